@@ -97,13 +97,13 @@ FIGURES: tuple[Figure, ...] = (
 
 STEP_METRICS = {
     figure.name: figure.name for figure in FIGURES if not figure.source
-} | {  # figure -> metric of a manifest
+} | {  # figure name -> its key in the metrics that are published with each version
     "staleness_p50": "age_p50",
     "staleness_p95": "age_p95",
 }
 NUM_FIRST = 4  # the reward figures; recipe-specific plots are inserted after them
 
-IN_STATUS = 0
+IN_STATUS = 0  # this and the next index the pairs of KINDS
 IN_METRICS = 1
 KINDS = {  # traffic kind -> its frozen names in the status and in Prometheus
     "announce": ("announce", "control"),
@@ -164,7 +164,7 @@ class Series:
     def columns(self, names: tuple[str, ...], since: float, points: int) -> dict[str, list[float | None]]:
         """Return at most `points` averages by name, None where there is no value, and their unix times as "t"."""
         rows = [row for row in self._rows if row[0] >= since]
-        size = max(1, -(-len(rows) // max(1, points)))
+        size = max(1, -(-len(rows) // max(1, points)))  # rounded up
         buckets = [rows[start : start + size] for start in range(0, len(rows), size)]
         columns: dict[str, list[float | None]] = {"t": [bucket[-1][0] for bucket in buckets]}
         for name in names:

@@ -81,7 +81,7 @@ def text_of(line: LogLine, *, colour: bool = False, stamp: bool = True) -> str:
     if line.exc:
         text += f"  exc={line.exc.splitlines()[-1]}"
     if stamp:
-        text = f"{line.t[11:23]} {text}"
+        text = f"{line.t[11:23]} {text}"  # the time of day
     return f"{COLOURS[line.level]}{text}\x1b[0m" if colour and line.level in COLOURS else text
 
 
@@ -162,7 +162,7 @@ class Logs:
         level: str = "info",
         *,
         file: Path | None = None,
-        ring: EventBuffer | None = None,
+        ring: EventBuffer | None = None,  # gets each line as an event, for the web page
         stream: TextIO | None = None,
     ) -> None:
         self._ring = ring

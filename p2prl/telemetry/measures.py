@@ -25,7 +25,7 @@ class Measures:
         self.step_began_at: float | None = None  # while this node computes a training step
 
     def refresh(self, status: Status, traffic: Traffic, buffered: int, capacity: int) -> None:
-        """Update the metrics from the status."""
+        """Update the metrics from the status. `buffered` groups wait for a step, which trains on `capacity` groups."""
         metrics = self.metrics
         metrics.set_state(status.state.now, status.state.reasons)
         for name, value in figures.values(status).items():
@@ -49,6 +49,7 @@ class Measures:
         self._totals[counter] = total
 
     def machine(self, lag_s: float, skew_s: float) -> None:
+        """Update the event loop's lag, and our clock's offset from the swarm's median."""
         self.metrics.event_loop_lag.set(lag_s)
         self.metrics.clock_skew.set(skew_s)
 
@@ -66,6 +67,7 @@ class Measures:
             metrics.rollout_duration.observe(took_s)
             metrics.rollout_tokens.labels("prompt").inc(len(group.prompt_ids))
             for trajectory in group.trajectories:
+                # `drawn`: sampled by the policy, not written by the environment.
                 sampled = sum(segment.num_tokens for segment in trajectory.completion.segments if segment.drawn)
                 metrics.rollout_tokens.labels("completion").inc(sampled)
                 if is_scored:
@@ -110,8 +112,8 @@ class Measures:
 
 
 def sizes_on_disk(home: Home) -> dict[str, int]:
-    """Return the bytes of the database, versions' states, deltas and checkpoints of all recipes. Run it in a thread."""
-    home = home.of(b"")
+    """Return the bytes of the database, full weights, deltas and checkpoints of all recipes. Run it in a thread."""
+    home = home.of(b"")  # the folders of all swarms
     files = {"db": home.database.parent.glob(f"{home.database.name}*"), "blobs": home.blobs.rglob("*")}
     files |= {"states": home.states.rglob("*"), "checkpoints": home.checkpoints.rglob("*")}
     return {kind: sum(map(_size, paths)) for kind, paths in files.items()}

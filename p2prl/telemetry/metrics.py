@@ -32,13 +32,16 @@ DIRECTIONS = ("in", "out")
 FRACTIONS = tuple(step / 10 for step in range(11))
 SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 MILLISECONDS = (0.001, 0.003, 0.01, 0.03, 0.05, 0.1, 0.3, 1.0, 3.0)
-AGES = (0.0, 1.0, 2.0, 3.0, 5.0, 8.0, 13.0, 21.0, 34.0, 55.0, 89.0)
+AGES = (0.0, 1.0, 2.0, 3.0, 5.0, 8.0, 13.0, 21.0, 34.0, 55.0, 89.0)  # staleness, in versions
 
 Metric = TypeVar("Metric", Counter, Gauge, Histogram)
 
 
 class Metrics:
-    """All metrics of a node. `refusals` are admission's reason codes, `environment` is the recipe's."""
+    """All metrics of a node.
+
+    `refusals` are the reason codes of admission, the validation of a peer's rollout group. `environment` is the recipe's.
+    """
 
     def __init__(
         self, version: str = "", *, torch: str = "", environment: str = "", refusals: tuple[str, ...] = ()
@@ -49,7 +52,7 @@ class Metrics:
         build = {"version": version, "python": platform.python_version(), "torch": torch}
         labels = {name: (value,) for name, value in build.items()}
         self._add(Gauge, "build_info", "1, with what this node runs", **labels).labels(**build).set(1)
-        shown = [figure for figure in figures.FIGURES if figure.metric]
+        shown = [figure for figure in figures.FIGURES if figure.metric]  # the web page's plotted metrics
         self.figures = {figure.name: self._add(Gauge, figure.metric, figure.text) for figure in shown}
         self._add_work()
         self._add_machine()
@@ -118,6 +121,7 @@ class Metrics:
         self.weights_failures = add(
             Counter, "weights_failures", "Failed downloads of versions", reason=WEIGHTS_FAILURES
         )
+        # "states" are full weights, and "blobs" are weight deltas.
         self.disk_bytes = add(Gauge, "disk_bytes", "Bytes on disk", kind=("db", "states", "blobs", "checkpoints"))
         self.http_requests = add(Counter, "http_requests", "Requests to this API", route=("/healthz",), code=("200",))
         # These names are published for dashboards, but nothing updates them yet.

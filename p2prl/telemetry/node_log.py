@@ -55,8 +55,8 @@ class NodeLog:
         if isinstance(error, OverQuota) and error.peer:  # the peer rate-limits this node, which is its right
             error = Unreachable(str(error), peer=error.peer)
         peer = error.peer or peer
-        if self.faults.count(error.code, peer, self._clock.monotonic()):
-            level = "debug" if error.code in ORDINARY else "warning"
+        if self.faults.count(error.code, peer, self._clock.monotonic()):  # true when a log line is due
+            level = "debug" if error.code in ORDINARY else "warning"  # honest peers cause the ordinary ones too
             self._write(level, "peer's fault", {"peer": peer, "code": error.code, "why": str(error)[:200]})
 
     def notice(self, code: str, message: str, fix: str, level: str = "warning") -> None:

@@ -23,7 +23,7 @@ class NodeStatus(Record, frozen=True, kw_only=True):
     peer_id: str = ""
     name: str = ""
     role: str = "full"
-    boot_id: str = ""
+    boot_id: str = ""  # random, new at each start
     started_at: str = ""
 
 
@@ -40,8 +40,8 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     id: str = ""
     recipe: str = ""
     policy_version: str = ""  # the newest, TERM.STEP.HASH8
-    term: int = 0  # the election term
-    leader: str = ""
+    term: int = 0  # the election term, which rises with each new leader
+    leader: str = ""  # peer id of the elected learner, which runs the optimiser
     role: str = "follower"  # of this node in this term; or "leader"
     peers_alive: int = 0
     peers_relayed: int = 0
@@ -123,7 +123,7 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     eval_sets: dict[str, tuple[float | None, float | None]] = {}  # rewards on the recipe's sets: now, before training
     reward_functions: dict[str, float | None] = {}  # the mean of each in the last step, in a swarm with reward code
     num_groups: int = 0
-    buffered: int = 0
+    buffered: int = 0  # accepted groups that wait for a step
     refused: dict[str, int] = {}  # groups of all workers that this node refused, by reason
     last: dict[str, float] = {}  # metrics of the last step
     learners: dict[str, LearnerRow] = {}  # by peer
@@ -136,7 +136,7 @@ class TrafficStatus(Record, frozen=True, kw_only=True):
 
 class TermChange(Record, frozen=True, kw_only=True):
     term: int = 0
-    at: float = 0.0  # unix seconds of the first verified manifest of this term
+    at: float = 0.0  # unix seconds of the first verified version of this term
 
 
 class FailoverStatus(Record, frozen=True, kw_only=True):
@@ -144,6 +144,8 @@ class FailoverStatus(Record, frozen=True, kw_only=True):
 
 
 class FetchStatus(Record, frozen=True, kw_only=True):
+    """A download of weights in progress: `num_bytes` out of `of_bytes`. `kind` is as in `WayRow`."""
+
     version: str = ""
     kind: str = ""
     num_bytes: int = 0  # verified
@@ -174,7 +176,7 @@ class Status(Record, frozen=True, kw_only=True):
     traffic: TrafficStatus = TrafficStatus()
     failover: FailoverStatus = FailoverStatus()
     fetches: tuple[FetchStatus, ...] = ()
-    health: tuple[HealthItem, ...] = ()
+    health: tuple[HealthItem, ...] = ()  # current problems
 
     @property
     def ready(self) -> bool:
@@ -196,7 +198,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     refused: int = 0
     faults: int = 0  # that an honest node doesn't make
     trust: float = 0.0  # 0 to 1; a stranger starts at 0.8
-    quarantined: bool = False
+    quarantined: bool = False  # shut out for some hours, since its trust is too low
     sent_bytes: int = 0
     received_bytes: int = 0
     software: str = ""
@@ -263,14 +265,14 @@ class AwaitedRow(Record, frozen=True, kw_only=True):
 
     version: str = ""
     num_files: int = 0
-    whole_files: int = 0
+    whole_files: int = 0  # completely downloaded
     num_bytes: int = 0
-    here_bytes: int = 0
+    here_bytes: int = 0  # downloaded so far
 
 
 class WeightsReport(Record, frozen=True, kw_only=True):
     schema: int = SCHEMA
-    head: str = ""
+    head: str = ""  # this node's newest version
     best: tuple[str, float] | None = None  # of the trained versions kept here, with its held-out reward
     full_bytes: int = 0  # of the base model's weights
     held_bytes: int = 0
