@@ -1,5 +1,8 @@
 """A user's preferences: defaults < config.toml < P2PRL_SECTION__KEY < `--set section.key=value`.
 
+Terms in the keys' documentation: the leader is the elected learner that runs the optimiser, and its committee is the
+learners that share a step's gradient. A successor is a changed recipe that continues a run.
+
 The daemon never writes the file. An unknown section or key is refused wherever it comes from.
 """
 

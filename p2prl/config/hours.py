@@ -11,6 +11,7 @@ from p2prl.errors import ConfigError
 
 DAY_NAMES = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 DAYS = tuple(name[:3] for name in DAY_NAMES)
+DAY_MINUTES = 24 * 60
 WEEK = frozenset(range(7))
 WEEKEND = frozenset({5, 6})
 PHRASES = (
@@ -66,6 +67,8 @@ def _spans(text: str, strict: bool) -> list[Span]:
         has_range = "-" in "".join(names) or bool(match["last"])
         if pending_days and not match["first"] and not (has_range and item.startswith(" ")):
             days = pending_days
+        # Decide whether the pending days share this item's time. They do in "mon, wed 1-2" and, with no space after the
+        # comma, in "mon-wed,fri 1-2". In "sat-sun, mon-fri 1-2" the weekend is meant whole.
         is_weekend_apart = pending_days == WEEKEND and days == WEEK - WEEKEND
         shares_time = not is_weekend_apart and (not has_range or not item.startswith(" "))
         if pending_days and not shares_time:
@@ -75,11 +78,11 @@ def _spans(text: str, strict: bool) -> list[Span]:
                     f"does the time of {item.strip()!r} count for {before} too? If so, write '{before},{item.strip()}'. "
                     f"If not, write '{before} all day, {item.strip()}'"
                 )
-            spans.append(Span(pending_days, 0, 1440))
+            spans.append(Span(pending_days, 0, DAY_MINUTES))
         spans.append(Span(days | pending_days if shares_time else days, *_times(match["start"], match["end"])))
         pending_days = frozenset()
         names = []
-    return [*spans, Span(pending_days, 0, 1440)] if pending_days else spans
+    return [*spans, Span(pending_days, 0, DAY_MINUTES)] if pending_days else spans
 
 
 def _days(first: str, last: str | None) -> frozenset[int]:
@@ -109,7 +112,7 @@ def _times(first: str, last: str) -> tuple[int, int]:
         raise ConfigError(
             f"{first}-{last} has no length: the node would never work then. For whole days, leave the time out"
         )
-    return start, end if end > start else end + 1440
+    return start, end if end > start else end + DAY_MINUTES
 
 
 def describe_hours(spans: Sequence[Span]) -> str:
@@ -121,8 +124,10 @@ def describe_hours(spans: Sequence[Span]) -> str:
     parts = []
     for span in spans:
         days = "every day" if span.days == WEEK else ", ".join(DAYS[day].title() for day in sorted(span.days))
-        times = f"from {clock(span.start)} to {clock(span.end)}" + (" of the next day" if span.end >= 1440 else "")
-        parts.append(f"{days} {'all day' if (span.start, span.end) == (0, 1440) else times}")
+        times = f"from {clock(span.start)} to {clock(span.end)}" + (
+            " of the next day" if span.end >= DAY_MINUTES else ""
+        )
+        parts.append(f"{days} {'all day' if (span.start, span.end) == (0, DAY_MINUTES) else times}")
     return "; ".join(parts)
 
 
@@ -134,14 +139,18 @@ def is_open(spans: Sequence[Span], now: float, zone: tzinfo | None = None) -> bo
     yesterday = (wall.weekday() - 1) % 7
     return any(
         (today in span.days and span.start <= minute < span.end)
-        or (yesterday in span.days and span.start <= minute + 1440 < span.end)
+        or (yesterday in span.days and span.start <= minute + DAY_MINUTES < span.end)
         for span in spans
     )
 
 
 @lru_cache(maxsize=4)
 def opens_at(spans: tuple[Span, ...], minute: int, zone: tzinfo | None) -> float | None:
-    """Return when the next span begins. Searching minute by minute handles daylight saving changes."""
+    """Return the Unix time at which the next span begins after `minute`, in minutes since the epoch.
+
+    Searching minute by minute handles daylight saving changes.
+    """
     return next(
-        (60.0 * later for later in range(minute + 1, minute + 8 * 1440) if is_open(spans, 60.0 * later, zone)), None
+        (60.0 * later for later in range(minute + 1, minute + 8 * DAY_MINUTES) if is_open(spans, 60.0 * later, zone)),
+        None,
     )

@@ -61,6 +61,7 @@ class PauseReason(msgspec.Struct, frozen=True):
     until: float | None = None
 
 
+# All codes of a `PauseReason`. `core.pause` sets "successor" when the swarm moved to a recipe that this node can't follow.
 CODES = ("user", "hours", "on_battery", "in_use", "hot", "traffic", "disk", "successor")
 
 
@@ -124,7 +125,7 @@ def paused(limits: Limits, time: str, now: float, zone: tzinfo | None = None) ->
     clock = re.sub(r"^(?:until|till) ", "", text)
     if not clock:
         until = FOREVER
-    elif clock != text or re.search(r":|[ap]\.?m\.?$", clock):
+    elif clock != text or re.search(r":|[ap]\.?m\.?$", clock):  # a time of day, not a duration
         start = parse_clock(clock)
         until = opens_at((Span(WEEK, start, start + 1),), int(now // 60), zone) or FOREVER
     else:

@@ -14,7 +14,7 @@ SECONDS = {
 }
 DURATION_PART = re.compile(rf"({NUMBER}) ?([a-z]+)(?:,? (?:and )?)?")
 CLOCK = re.compile(r"(?P<hour>\d\d?)(?:[:.](?P<minute>[0-5]\d))? ?(?:(?P<half>[ap])\.?m\.?)?")
-NAMED_TIMES = {"noon": 720, "midnight": 0}
+NAMED_TIMES = {"noon": 720, "midnight": 0}  # minutes since midnight
 AMOUNT = re.compile(
     rf"\s*(?P<number>{NUMBER})\s*(?P<prefix>[kmgt]i?)?(?P<unit>b|bytes?|bits?)?(?P<rate> ?/ ?s(?:ec)?|ps)?\s*",
     re.IGNORECASE,
