@@ -1,7 +1,8 @@
 """Recipes: the model, task and hyperparameters that all nodes of a swarm share, and the swarm id derived from them.
 
 The `swarm_id` is a hash of every key but the name (`values.canonical`), and is part of every topic, key and protocol name.
-So a recipe never changes: a run goes on in a successor (`core/lineage.py`). No node can override a key.
+So a recipe never changes: a run goes on in a successor, a new recipe that names it as `parent` (`core/lineage.py`). No node
+can override a key.
 
 A text that names no schema always means schema UNSAID; `find` writes that into the text.
 """
@@ -133,17 +134,17 @@ class Recipe(Section):
 
     @property
     def root_id(self) -> bytes:
-        """The id of the first swarm of this recipe's lineage."""
+        """The id of the run's first swarm, before any successor."""
         return bytes.fromhex(self.parent.root) or self.swarm_id
 
     @property
     def start(self) -> Version:
-        """The version that this swarm's chain begins with: the base model, or a successor's inherited weights."""
+        """The version that this swarm's training starts from: the base model, or a successor's inherited weights."""
         return Version(term=0, step=self.parent.step, hash=bytes.fromhex(self.parent.hash or self.model.hash))
 
     @property
     def has_reward_code(self) -> bool:
-        """Whether rewards come from the founder's functions, which only learners run."""
+        """Whether rewards come from the recipe's own Python functions, which only learners run."""
         return bool(self.reward.hash)
 
     @property
@@ -171,7 +172,7 @@ class Recipe(Section):
         return self.learner.training == "lora" or bool(self.objective.kl_base)
 
     def may_learn(self, peer_id: str) -> bool:
-        """Whether the recipe lets this peer lead. `Rosters.may_learn` asks the founder's roster too."""
+        """Whether the recipe lets this peer train. `Rosters.may_learn` also checks a public swarm's signed learner list."""
         return not self.learner.learners or peer_id in self.learner.learners
 
     def canonical(self) -> bytes:

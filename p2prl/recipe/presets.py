@@ -2,18 +2,21 @@
 
 from typing import Any
 
+# See `objectives.gepo`. A completion counts as on-policy if the policy has drifted less than `near` from its sampler, and
+# it is at most `near_age` versions stale. Others are clipped above at 1 + `clip_high`. `min_spread` is a floor on the
+# standard deviation that normalises advantages.
 DEFAULT_OPTIONS: dict[str, float] = {"clip_high": 1.0, "near": 0.2, "near_age": 4, "min_spread": 0.35}
 DEFAULT_OBJECTIVE: dict[str, Any] = {
     "name": "gepo_vcpo",
     "clip": 0.05,
-    "step_size": "segments",
-    "step_power": 0.5,
-    "solved": "best",
+    "step_size": "segments",  # scale the learning rate by the effective sample size of 16-token segments,
+    "step_power": 0.5,  # raised to this power
+    "solved": "best",  # a group counts as solved at the step's best reward, not only at 1
     "options": DEFAULT_OPTIONS,
 }
 MAX_AGE = 256  # maximum staleness: 30 minutes at 10 s a version, plus time queued for a step
 SCREENING = 4  # groups generated per group trained on; most of the gain comes by 4
-COMPUTE = "auto"  # for a model of the Hub with one learner; a committee checks float32 gradients more strictly
+COMPUTE = "auto"  # precision for a Hub model with one learner; several check each other more strictly in float32
 TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
 # A user's own data needs room for worked answers. Evaluating those is expensive, so evaluations are smaller and rarer.
 OWN_DATA_TOKENS = 256

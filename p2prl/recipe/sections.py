@@ -1,5 +1,9 @@
 """The sections of a recipe and their keys. A field's docstring is its user documentation.
 
+A version is the weights after a step. Workers generate rollouts, and the leader is the elected learner that runs the
+optimiser. An audit is a learner's check that a group was sampled from the version that it names. A successor is a changed
+recipe that continues a run, and a lineage is all recipes of one run. A card is a public swarm's signed listing.
+
 A new key needs a default that changes nothing, since recipes of schema 5 leave out keys at their default. A key that
 is meant to improve learning says "Experimental." until docs/benchmarks.md shows a gain.
 """

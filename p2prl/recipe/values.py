@@ -1,5 +1,8 @@
 """Check the values of a recipe, and encode them in a canonical form. Pure.
 
+The hash of that form is the swarm's id, so it must stay the same across releases. A schema is a version of the recipe
+format.
+
 Canonical form: sorted msgpack of every key but the name. Equal values of one type give the same bytes, however they were
 written; true is not a number.
 
@@ -95,9 +98,9 @@ def canonical(recipe: "Recipe") -> bytes:
         return msgspec.msgpack.Encoder(order="sorted").encode(_unsigned_zero(value))
     if not recipe.has_reward_code:
         del value["reward"]
-    if not recipe.is_successor:
+    if not recipe.is_successor:  # it continues no earlier run
         del value["parent"]
-    if not recipe.needs:
+    if not recipe.needs:  # it names no minimum release
         del value["needs"]  # newer than these schemas, as those in OLDER_DEFAULTS
     for path, before in OLDER_DEFAULTS[5].items():
         section, key = path.split(".")
