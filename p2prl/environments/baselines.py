@@ -16,7 +16,7 @@ SAME = "the same answer"
 ALTERED = "altered right answer"
 MAX_LISTED = 26  # references in one baseline completion
 TOLERATED = 0.1  # margin by which a baseline may beat the best constant answer
-MAX_ALTERED = 0.5
+MAX_ALTERED = 0.5  # this and the next: the mean reward above which that baseline is reported
 MAX_SAME = 0.9
 _WRAP_AROUND = {"9": "0", "z": "a", "Z": "A"}
 _DESCRIPTIONS = {
@@ -37,7 +37,7 @@ class Task(NamedTuple):
 
 
 def baseline_rewards(tasks: Sequence[Task], reward: Callable[[int, str], float]) -> tuple[dict[str, float], list[str]]:
-    """Return the mean reward of each baseline. `reward` takes a task's position and a completion."""
+    """Return each baseline's mean reward, and the exploits found. `reward` takes a task's position and a completion."""
     indices_by_member: dict[str, list[int]] = defaultdict(list)
     for index, task in enumerate(tasks):
         indices_by_member[task.member].append(index)
@@ -73,7 +73,7 @@ def baseline_completions(tasks: Sequence[Task]) -> list[dict[str, str]]:
 def altered(right: str) -> str:
     """Return the reference with every digit changed, or every letter if it has none. A grader may ignore the last few."""
     pattern = "[0-9]" if re.search("[0-9]", right) else "[A-Za-z]"
-    parts = _MARKUP.split(right)
+    parts = _MARKUP.split(right)  # the text is at even indices, the markup at odd ones
     parts[::2] = [
         re.sub(pattern, lambda match: _WRAP_AROUND.get(match[0]) or chr(ord(match[0]) + 1), part) for part in parts[::2]
     ]

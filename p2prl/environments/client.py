@@ -1,8 +1,8 @@
 """The daemon's side of the environment process. The next request restarts a hung or dead process.
 
 If scoring a group crashes the process, its completions are scored one by one, so that only the culprits get 0. After two of
-those the rest is not scored; the group's worker does the same. An unscored completion can't be compared with the
-environment's replies, so its group is refused if it contains any.
+those the rest is not scored; the worker that generated the group does the same, so their rewards agree.
+An unscored completion can't be compared with the environment's replies, so its group is refused if it contains any.
 """
 
 import asyncio
@@ -198,7 +198,7 @@ def _batches(items: Sequence[T]) -> list[tuple[T, ...]]:
 
 def _unscored(single: ScoringItem, why: str) -> ScoringResult:
     """Give 0 to a completion that can't be scored, and refuse it if it has environment tokens, which are then unchecked."""
-    if any(len(runs) > 1 for runs in single.runs):
+    if any(len(runs) > 1 for runs in single.runs):  # `runs`: the lengths of its alternating turns
         return zero_rewards(1, f"completion 0: the environment's turns can't be compared: {why}", bad_turns=0)
     return zero_rewards(1, why)
 
@@ -206,5 +206,6 @@ def _unscored(single: ScoringItem, why: str) -> ScoringResult:
 def _refused_group(single: ScoringResult, index: int, count: int) -> ScoringResult:
     """Refuse a group for its completion at `index`, which was scored alone."""
     detail = single.details[0].replace("completion 0:", f"completion {index}:", 1)
+    # These fields hold the index of the first completion with a wrong finish reason or wrong environment turns, or -1.
     flaws: dict[str, Any] = {name: index for name in ("bad_finish", "bad_turns") if getattr(single, name) >= 0}
     return zero_rewards(count, detail, too_slow=single.too_slow, **flaws)

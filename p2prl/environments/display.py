@@ -95,7 +95,7 @@ async def decode_completions(
         parts += [completion.token_ids[end - length : end] for length, end in zip(runs, ends, strict=True)]
         parts += [()] * (len(runs) % 2)  # pad, so that policy turns stay at even indices
     texts = await environment.texts(parts)
-    completions = tuple(map(_shown, trajectories, (texts[begin:] for begin in begins)))
+    completions = tuple(map(_decoded, trajectories, (texts[begin:] for begin in begins)))
     if len(versions) < 2:
         return completions
     return tuple(
@@ -114,6 +114,7 @@ async def _in_pieces(
     for segment in trajectory.completion.segments:
         begin = end
         end = end + segment.num_tokens
+        # Even turns are the policy's, so a new turn begins where this segment's speaker is the other one.
         turn += segment.drawn != (turn % 2 == 0)
         if segment.drawn:
             steps.append((turn, versions[segment.version].step))
@@ -131,7 +132,7 @@ async def _in_pieces(
     )
 
 
-def _shown(trajectory: Trajectory, texts: Sequence[str]) -> DecodedCompletion:
+def _decoded(trajectory: Trajectory, texts: Sequence[str]) -> DecodedCompletion:
     """`texts` begins with those of the completion."""
     completion = trajectory.completion
     runs = turn_lengths(completion.segments)
@@ -182,7 +183,7 @@ def trajectories_of(completions: Sequence[Completion], result: ScoringResult) ->
 
 
 def too_long_text(prompt: Prompt, completion_tokens: int, context: int) -> str:
-    """Name a prompt that leaves no room for a completion."""
+    """Name a prompt that leaves no room for a completion. A test prompt's index is shown without its offset."""
     return (
         f"prompt {prompt.index % HELD_OUT_FROM} ({quote(prompt.text[:60])}) has {len(prompt.token_ids):,} tokens, which with "
         f"{completion_tokens:,} for the completion is over the context of {context:,}"

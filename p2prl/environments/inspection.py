@@ -1,4 +1,4 @@
-"""The child process behind `p2prl env`, with PYTHONHASHSEED=0 and a node's limits.
+"""The child process behind `p2prl env`, with PYTHONHASHSEED=0 and a node's time and memory limits.
 
 `python -m p2prl.environments.inspection` reads one request as JSON from stdin, and writes one reply or `Failed` to stdout.
 What an environment prints goes to stderr.
@@ -31,7 +31,7 @@ from p2prl.errors import ConfigError, P2prlError
 LOAD_LIMITS = Limits(call_s=60.0, memory_bytes=2**36)  # for another package's imports, or a large data file
 NUM_CHECKED = 100  # prompts, a tenth of them held out
 NUM_REPEATED = 10  # prompts whose wrong completions are scored twice
-WRONG = ("I don't know.", "7", "\ufffd" * 50)
+WRONG = ("I don't know.", "7", "\ufffd" * 50)  # completions that should earn nothing
 
 
 class ListQuestion(msgspec.Struct, frozen=True, tag=True):
@@ -39,7 +39,7 @@ class ListQuestion(msgspec.Struct, frozen=True, tag=True):
 
 
 class ShowQuestion(msgspec.Struct, frozen=True, tag=True):
-    spec: Spec  # of one member, whose version may be left out
+    spec: Spec  # of a single environment, whose version may be left out
     count: int = 3
 
 
@@ -78,7 +78,7 @@ class ShowReply(msgspec.Struct, frozen=True, tag=True):
     num_prompts: int | None
     prompts: tuple[Shown, ...]
     held_out: Shown
-    unsafe: str = ""
+    unsafe: str = ""  # why its prompts differ between machines
     data_hash: str = ""
     parameters: tuple[str, ...] = ()
     turns: bool = False  # the environment replies to completions
@@ -99,7 +99,7 @@ class CheckReply(msgspec.Struct, frozen=True, tag=True):
 
     name: str
     version: str
-    members: dict[str, int]
+    members: dict[str, int]  # prompts sampled from each environment of a mixture
     num_distinct: int
     longest_characters: int
     reference: float
@@ -294,7 +294,7 @@ def main() -> int:
     try:
         request = msgspec.json.decode(sys.stdin.buffer.read(), type=Question)
         if not isinstance(request, ListQuestion):
-            restrict(request.spec)
+            restrict(request.spec)  # give up access to the user's files
         match request:
             case ListQuestion(folders):
                 reply = ListReply(tuple(registry.entries([Path(folder) for folder in folders])))

@@ -53,7 +53,7 @@ class ScoringResult(msgspec.Struct, frozen=True, array_like=True):
     bad_turns: int = -1
     too_slow: bool = False
     by_function: tuple[dict[str, float | None], ...] = ()  # of each completion, where reward code has scored it
-    unscored: tuple[int, ...] = ()  # completions that it gave no reward of their own
+    unscored: tuple[int, ...] = ()  # completions that reward code gave no reward of their own
 
     @property
     def refused(self) -> bool:
@@ -88,7 +88,7 @@ class Preview(msgspec.Struct, frozen=True):
 
 class Request(msgspec.Struct, frozen=True):
     id: int
-    indices: tuple[int, ...] = ()
+    indices: tuple[int, ...] = ()  # of prompts to build
     groups: tuple[ScoringItem, ...] = ()
     turns: tuple[TurnItem, ...] = ()
     parts: tuple[tuple[int, ...], ...] = ()  # alternating policy and environment turns, to decode
@@ -112,7 +112,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     num_prompts: int | None
     stop_ids: tuple[int, ...]
     pad_id: int
-    period: int | None = None  # see `mixture.period_of`
+    period: int | None = None  # after how many indices the training prompts repeat; None for a generator or a mixture
     num_held_out: int | None = None  # None: the environment generates its prompts
 
 

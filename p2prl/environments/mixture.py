@@ -10,7 +10,7 @@ from itertools import accumulate
 
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM, Conversing, Environment
 
-_MAX_VERSION_CHARACTERS = 128  # `records.Name`
+_MAX_VERSION_CHARACTERS = 128  # the limit of `records.Name`, in which rollout groups carry it
 
 
 class Mixture:
@@ -45,6 +45,7 @@ class Mixture:
 def member_number(index: int, bounds: Sequence[float]) -> int:
     """Return the number of the member that `index` falls to. `bounds` are the running sums of the weights."""
     digest = blake2b(b"%d" % index, digest_size=6, person=b"p2prl mixture").digest()
+    # The 48-bit hash serves as a uniform number in [0, 1).
     return min(bisect_right(bounds, int.from_bytes(digest) / 2**48 * bounds[-1]), len(bounds) - 1)
 
 

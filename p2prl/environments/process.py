@@ -54,7 +54,7 @@ def _start(
     cache: Path,
     spec_json: str,
     stop_json: str,
-    confined: Callable[[Spec], None] = lambda spec: None,
+    drop_file_access: Callable[[Spec], None] = lambda spec: None,
     options_json: str = "{}",
 ) -> tuple[Scorer, Ready]:
     if os.environ.get("PYTHONHASHSEED") != "0":
@@ -63,7 +63,7 @@ def _start(
         )
     spec = decode(spec_json)
     tokenizer = load_tokenizer(source, cache, msgspec.json.decode(options_json))
-    confined(spec)
+    drop_file_access(spec)
     environment = open_environment(spec)
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
     stops = StopStrings(stop, tokenizer.decode, tokenizer.stop_ids) if stop else None

@@ -28,7 +28,8 @@ class Environment(Protocol):
     `Conversing` one text per turn.
 
     Optional attributes: `unsafe`, why its prompts differ between machines; `data_hash`, the hash of its data file;
-    `num_held_out`, the size of its test set; and `revision`. From revision 2 on, completions keep their special tokens.
+    `num_held_out`, the size of its test set; and `revision`, the version of its grading rules. From revision 2 on,
+    completions keep their special tokens.
     """
 
     @property
@@ -57,7 +58,7 @@ class ChatEnvironment(Protocol):
 
 @runtime_checkable
 class TabularEnvironment(Protocol):
-    """An environment whose prompts have columns, as JSON values, which a founder's reward functions get."""
+    """An environment whose prompts have columns, as JSON values, which a recipe's reward functions get."""
 
     def columns(self, index: int) -> dict[str, Any]: ...
 

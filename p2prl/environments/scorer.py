@@ -3,6 +3,8 @@
 Rewards are in [0, 1] and details are short, whatever the environment's code does. In a multi-turn completion, the
 environment's ("given") tokens must equal its replies on this machine, or the group is refused. An environment error ends an
 honest worker's conversation, so no turn may follow one.
+
+The policy's tokens are called `drawn`, and `runs` are the lengths of the alternating drawn and given turns.
 """
 
 import json
@@ -39,7 +41,10 @@ class TurnMismatch(P2prlError):
 
 
 class PromptRules(msgspec.Struct, frozen=True):
-    """See the same names in `Spec`. With reward code, every completion to the recipe's own prompts is worth 0 here."""
+    """`preamble`: the recipe's system prompt and few-shot turns. `keeps_special_tokens`: graders see tags like </think>.
+
+    With reward code, another process computes the rewards, and completions of the recipe's own prompts get 0 here.
+    """
 
     preamble: tuple[dict[str, str], ...] = ()
     keeps_special_tokens: bool = False
@@ -101,8 +106,8 @@ class Scorer:
     ) -> None:
         """`stops` is None if the recipe has no stop strings; then all of a completion's text counts."""
         self._environment = Guarded(environment, guard)
-        self._guard = guard
-        self._names_member = isinstance(environment, Mixture)
+        self._guard = guard  # runs a call within time and memory limits
+        self._names_member = isinstance(environment, Mixture)  # details then begin with the environment's name
         self._tokenizer = tokenizer
         self._stops = stops
         self._rules = rules
@@ -168,7 +173,7 @@ class Scorer:
         return result.rewards[0], result.details[0]
 
     def check(self, item: ScoringItem) -> ScoringResult:
-        """Check a group's prompt tokens for admission, and score its completions."""
+        """Check that a group's prompt tokens are those of its index, and score its completions."""
         count = len(item.completions)
         try:
             mismatch = "" if self.prompt(item.index).token_ids == item.prompt_ids else "the prompt has other tokens"
@@ -222,7 +227,7 @@ class Scorer:
             raise TurnMismatch(f"what it was given can't be what the environment says: {error}") from error
         if item.finishes[position : position + 1] == ("stop",) and self._next_reply(item.index, parts, texts):
             raise TurnMismatch(f"it ends after turn {len(texts)}, and the environment has more to say")
-        if self._prompts.has_reward_code and item.index < SETS_FROM:
+        if self._prompts.has_reward_code and item.index < SETS_FROM:  # not in an extra evaluation set
             return 0.0, ""
         if len(texts) == 1 and self._opens_reasoning(item):
             texts = [THINK_OPEN + texts[0]]

@@ -33,6 +33,8 @@ PINNED = {"reasoning-gym==0.1.25": "tasks", "math-verify==0.9.0": "tasks", "veri
 
 
 class Member(msgspec.Struct, frozen=True):
+    """One environment of a mixture, or the only one."""
+
     name: str
     version: str = ""
     params: dict[str, Any] = {}
@@ -40,10 +42,12 @@ class Member(msgspec.Struct, frozen=True):
 
 
 class Spec(msgspec.Struct, frozen=True):
+    """A recipe's environment settings, in a form that the environment process can read without pydantic."""
+
     members: tuple[Member, ...]
     mixed: bool = False
     same_python: str = ""
-    folders: tuple[str, ...] = ()
+    folders: tuple[str, ...] = ()  # searched for data files
     rules: TurnRules = TurnRules()
     sets: tuple[Member, ...] = ()  # only to evaluate on
     preamble: tuple[dict[str, str], ...] = ()  # the recipe's system prompt and few-shot turns
@@ -52,6 +56,7 @@ class Spec(msgspec.Struct, frozen=True):
     @property
     def keeps_special_tokens(self) -> bool:
         """Whether rewards see tags like <answer> and </think> where these are special tokens."""
+        # The graders of revision 1, which older recipes keep, never saw them.
         return self.has_reward_code or any(member.params.get("revision", 1) != 1 for member in self.members)
 
 

@@ -32,7 +32,7 @@ _STARTS = {split: f'{{"{SPLIT}":"{split}"'.encode() for split in ("train", "test
 def encode_row(split: str, columns: Mapping[str, Any]) -> bytes:
     """Return a row's line. The split comes first, so that a node finds it without parsing the rest."""
     rest = json.dumps(columns, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
-    return _STARTS[split] + b"," + rest[1:].encode() + b"\n"
+    return _STARTS[split] + b"," + rest[1:].encode() + b"\n"  # `rest` without its opening brace
 
 
 def is_canonical(path: Path) -> bool:
@@ -65,7 +65,7 @@ class CanonicalFile:
 
     def row(self, index: int) -> tuple[dict[str, Any], str]:
         """Return the row of a prompt index, and its name for messages."""
-        position = self.split.place(index)
+        position = self.split.place(index)  # held-out indices map to test rows, others to training rows
         where = f"row {position + 1} of {self._name}"
         start = self._offsets[position]
         try:

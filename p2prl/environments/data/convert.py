@@ -1,4 +1,8 @@
-"""Convert a user's data set to the canonical file, in one streaming pass, and choose the grader that suits it."""
+"""Convert a user's data set to the canonical file, in one streaming pass, and choose the grader that suits it.
+
+The canonical file is the JSON Lines form that peers exchange (`canonical`). A layout says which columns hold the prompt and
+the reference answer.
+"""
 
 import re
 from collections import Counter
@@ -86,9 +90,9 @@ class _Conversion:
         self._layout = recognise(first.columns, first.where, options.template, options.answer)
         self._first = first
         # Sheets, JSON keys and a column named split can hold splits too, so all rows have to be looked at.
-        in_rows = bool(first.part) or any(name in first.columns for name in ("split", SPLIT))
-        self._splits = {split for split, _ in self._rows(files)} if in_rows else {file.split for file in files}
-        self._in_rows = in_rows
+        rows_name_splits = bool(first.part) or any(name in first.columns for name in ("split", SPLIT))
+        self._splits = {split for split, _ in self._rows(files)} if rows_name_splits else {file.split for file in files}
+        self._rows_name_splits = rows_name_splits
 
     def _rows(self, files: Sequence[DataFile]) -> Iterator[tuple[str, Row]]:
         known = known_columns(self._options.template, self._options.answer)
@@ -106,7 +110,9 @@ class _Conversion:
                 "Name it with --param answer=COLUMN, or score completions yourself with --reward FILE"
             )
         test_split = next((split for split in (TEST, VALIDATION) if split in self._splits), "")
-        test_files = [file for file in self._files if file.split == test_split or (self._in_rows and not file.split)]
+        test_files = [
+            file for file in self._files if file.split == test_split or (self._rows_name_splits and not file.split)
+        ]
         for split, row in self._rows(test_files if test_split else ()):
             if split == test_split:
                 self._add(row, TEST)
@@ -128,6 +134,7 @@ class _Conversion:
         """Write a row. Without a `split`, the hash of its prompt decides, so that equal prompts stay together."""
         counts = self._result.counts
         layout = self._layout
+        # `with_derived` joins Alpaca's instruction and input into one column.
         columns = with_derived(layout, {name: value for name, value in row.columns.items() if name != SPLIT})
         messages = render(layout.template, columns, row.where)
         text = "\n".join(message["content"] for message in messages if message["role"] != "system")

@@ -43,7 +43,7 @@ def detect_encoding(path: Path) -> str:
     with _open_bytes(path) as file:
         start = file.read(64)
     encoding = next((name for mark, name in _BYTE_ORDER_MARKS if start.startswith(mark)), "")
-    if not encoding and start.count(0) > len(start) // 4:
+    if not encoding and start.count(0) > len(start) // 4:  # many zero bytes: UTF-16 without a byte order mark
         encoding = "utf-16-be" if start[0] == 0 else "utf-16-le"
     decoder = codecs.getincrementaldecoder("utf-8")()
     is_utf8 = True

@@ -71,6 +71,7 @@ def _looks_like_hub(source: str) -> bool:
 
 def _infer_splits(names: Sequence[str], source: str) -> dict[str, str]:
     """Return the split of each data file among `names`."""
+    # Skip hidden files, Office's lock files and macOS archive metadata.
     visible = (name for name in names if not re.search(r"(^|/)(\.|~\$|__MACOSX)", name))
     data = sorted(name for name in visible if suffix_of(name) and PurePosixPath(name).name not in _METADATA)
     if not data:

@@ -52,7 +52,10 @@ def known_columns(template: str, answer: str) -> set[str]:
 
 
 def recognise(columns: Mapping[str, Any], where: str, template: str = "", answer: str = "") -> Layout:
-    """Return the layout of a data set's first row. `template` and `answer` are the user's choices, if any."""
+    """Return the layout of a data set's first row. `template` and `answer` are the user's choices, if any.
+
+    `where` names the row in error messages.
+    """
     prompt = _first(columns, PROMPTS)
     choices = _choices(columns)
     if not template and not prompt:
@@ -147,6 +150,7 @@ def _final(text: str) -> str:
 
 
 def _letter(answer: Any, layout: Layout, columns: Mapping[str, Any], where: str) -> str:
+    """Return the letter of the right option, from a reference that is its label, letter, text or index."""
     values = [lookup(columns, name) for name in layout.choices]
     options = (options_of(values[0]) or []) if len(values) == 1 else list(map(as_text, values))
     letters = list(ascii_uppercase[: len(options) or len(ascii_uppercase)])

@@ -1,5 +1,7 @@
 """Read tables as spreadsheets save them: with any separator, title rows, empty rows and repeated headers.
 
+The header is the row with the most `known` names: the lower-case column names that the caller expects.
+
 Cells of CSV files are text. A column becomes numbers, booleans or lists where all its cells are such and nothing is lost.
 """
 
@@ -164,7 +166,7 @@ def _cell(cell: Any) -> Any:
     if cell.data_type == "e":
         return None
     if isinstance(value, str):
-        return _structure(value) or value.replace("_x000D_", "")
+        return _structure(value) or value.replace("_x000D_", "")  # xlsx's escape for a carriage return
     if isinstance(value, datetime.datetime) and value.time() == datetime.time():
         return value.date().isoformat()
     if isinstance(value, int | float) and "%" in (cell.number_format or ""):

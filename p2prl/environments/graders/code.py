@@ -50,6 +50,7 @@ class Test(msgspec.Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
+        """Whether exactly one of the two pairs is set."""
         if self.call:
             return self.result is not None and self.output is None and not self.input
         return self.output is not None and self.result is None
@@ -64,6 +65,7 @@ class PythonTests(Grader):
         self._sandbox = Sandbox()
 
     def gold(self, value: object, where: str) -> tuple[Test, ...]:
+        """Parse and validate a row's tests. `where` names the row in error messages."""
         try:
             data = json.loads(value) if isinstance(value, str) else value
             tests = msgspec.convert(data, tuple[Test, ...])
@@ -83,8 +85,8 @@ class PythonTests(Grader):
             return 0.0, f"a program of {num_bytes} bytes; it takes 1 to {_MAX_PROGRAM_BYTES}"
         if "\0" in program:
             return 0.0, "a program with a null character"
-        wrong = self._calls(gold, program) if gold[0].call else self._prints(gold, program)
-        return (0.0, wrong[:200]) if wrong else (1.0, f"all {len(gold)} tests passed")
+        failure = self._calls(gold, program) if gold[0].call else self._prints(gold, program)
+        return (0.0, failure[:200]) if failure else (1.0, f"all {len(gold)} tests passed")
 
     def reference(self, gold: Any) -> str | None:
         return None

@@ -85,6 +85,7 @@ class MathGrader(Grader):
             return 0.0, f"expected {text}"[:200]
         if self._same_form and not self._is_simplified(parsed, candidate):
             return 0.0, f"worth the same, but not worked out: expected {text}"[:200]
+        # A parse result's last item is its source text. Without `no_copy` the prompt is "", and this never applies.
         if _notation(str(candidate[-1])) != _notation(str(parsed[-1])) and self._appears_in(prompt, parsed):
             return 0.0, f"worth the same, as the prompt is: expected {text}"[:200]
         return 1.0, "right"

@@ -1,4 +1,4 @@
-"""Compare how far two expressions of equal value are simplified.
+"""Compare how far two sympy expressions of equal value are simplified.
 
 So sqrt(63) is not 3 sqrt(7), and a product of brackets is not its expansion.
 
@@ -43,7 +43,7 @@ def form_of(expression: Any) -> Form:
         return forms[0]
     if kind == "Pow" and forms[1] == -1 and isinstance(forms[0], Fraction) and forms[0]:
         return 1 / forms[0]
-    if kind in ("Add", "Mul"):
+    if kind in ("Add", "Mul"):  # flatten nested sums and products
         forms = [
             inner for form in forms for inner in (form[1:] if isinstance(form, tuple) and form[0] == kind else [form])
         ]

@@ -12,6 +12,8 @@ _PLAIN = (
     r"|(?<![0-9],)[0-9]+,[0-9]+(?![0-9]|[,.][0-9])"  # with a decimal comma, and not in a list
     r"|[0-9]+(?:\.[0-9]+)?|(?<![\w.])\.[0-9]+)"
 )
+# A sign and a currency symbol; the whole part of a mixed number; then \frac{above}{below}, the short form \frac12
+# (`digits`), or a plain value with an exponent or a divisor.
 _NUMBER = re.compile(
     r"(?P<sign>(?<![\w)\]}.%-])[-+]?)?(?:\\?[$€£¥] ?(?P<late_sign>-)?)?"
     r"(?:(?P<whole>[0-9]+) ?(?=\\[dt]?frac)|(?P<mixed>[0-9]+) (?=[0-9]{1,2}/[0-9]))?"

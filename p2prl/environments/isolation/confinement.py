@@ -35,9 +35,10 @@ def python_rights() -> dict[str, int]:
 def restrict(spec: Spec) -> None:
     """Limit file access to Python, the environments' data and the scratch folder. Call it before loading environments."""
     if any("sandbox" in member.params for member in spec.members):
-        sandbox_runner.start()
+        sandbox_runner.start()  # now, since a confined process can't start bubblewrap
     named = [Path(member.name.removeprefix("dataset:")).expanduser() for member in spec.members]
     links = [path for folder in spec.folders for path in Path(folder).glob("*")]  # they may lead out of the folder
     data = map(str, (*spec.folders, *links, *filter(Path.is_absolute, named)))
     rights = python_rights() | dict.fromkeys(data, confine.READ)
+    # `ESCAPES` are the system calls to deny: those that reach other processes or change the machine.
     confine.restrict(rights | {tempfile.gettempdir(): confine.CHANGE}, ESCAPES)

@@ -50,7 +50,10 @@ class Guard(Protocol):
 
 
 class Guarded:
-    """Wraps an environment, or a mixture of them, so that every call into its code runs under `guard`."""
+    """Wraps an environment, or a mixture of them, so that every call into its code runs under `guard`.
+
+    A member is the environment of the mixture that a prompt index belongs to.
+    """
 
     def __init__(self, environment: Environment, guard: Guard) -> None:
         self.environment = environment
@@ -124,7 +127,7 @@ class Guarded:
         return value, detail
 
 
-_REPEAT_S = 0.2
+_REPEAT_S = 0.2  # between alarms, once the time is up
 _GRACE_S = 3.0
 _MAX_MESSAGE_CHARACTERS = 1000
 
@@ -149,7 +152,7 @@ class LimitGuard:
 
     @contextmanager
     def within(self, seconds: float) -> Iterator[None]:
-        """Implements `scorer.Within`; may be nested."""
+        """Give all guarded calls in the block one shared time budget. May be nested."""
         self._budgets.append((time.monotonic() + seconds, seconds))
         try:
             yield

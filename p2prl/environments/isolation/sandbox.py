@@ -89,7 +89,7 @@ class SandboxLimits(msgspec.Struct, frozen=True):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """`trouble` is empty if the program ended by itself with exit code 0."""
+    """`trouble` says why it failed, and is empty if the program ended by itself with exit code 0."""
 
     output: bytes
     trouble: str = ""
@@ -154,6 +154,7 @@ def _memory_file(content: bytes = b"") -> BinaryIO:
 
 
 def _bubblewrap(rules: int) -> list[str]:
+    """Return bubblewrap's command line, to run as the user nobody (65534). `rules`: the seccomp filter's descriptor."""
     command = ["bwrap", "--unshare-all", "--unshare-user", "--disable-userns", "--die-with-parent", "--new-session"]
     command += ["--cap-drop", "ALL", "--uid", "65534", "--gid", "65534", "--hostname", "sandbox", "--clearenv"]
     for path in _readable():

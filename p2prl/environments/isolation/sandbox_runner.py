@@ -1,4 +1,4 @@
-"""Run programs in the sandbox for a process that is confined, in which bubblewrap can't work.
+"""Run programs in the sandbox for a process that is confined by Landlock and seccomp, in which bubblewrap can't work.
 
 Each connection over the inherited socket carries one program and its input. Closing it ends the program.
 

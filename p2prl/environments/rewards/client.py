@@ -19,6 +19,7 @@ from p2prl.runtime.paths import Home
 
 MODULE = "p2prl.environments.rewards.process"
 START_TIMEOUT_S = 600.0  # for imports, and a reward model from a slow disk
+# Environment variables that reward code always gets.
 _HARMLESS = ("PATH", "LANG", "LC_ALL", "TZ", "PYTHONPATH", "LD_LIBRARY_PATH", "VIRTUAL_ENV")
 _FOR_NETWORK = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE")
 _GPU_DEVICES = ("nvidia*", "dxg", "kfd", "dri")

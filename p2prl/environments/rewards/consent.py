@@ -11,6 +11,7 @@ from p2prl.runtime.paths import Home
 
 _YES = "yes"
 _NO = "no"
+# The PyPI name of packages that are imported under another name.
 _DISTRIBUTIONS = {"sklearn": "scikit-learn", "yaml": "pyyaml", "PIL": "pillow", "bs4": "beautifulsoup4"}
 
 
@@ -33,7 +34,7 @@ def may_score(recipe: Recipe, home: Home) -> bool:
 
 
 def stored_file(recipe: Recipe, home: Home) -> Path | None:
-    """Return this home's copy of the recipe's reward file, from its founder or from peers."""
+    """Return this node's copy of the recipe's reward file, stored here by `store` or downloaded from peers."""
     for folder in (home.datasets, home.of(recipe.swarm_id).data):
         path = folder / stored_name(recipe.reward.hash)
         if path.is_file() and source_hash(path.read_bytes()) == recipe.reward.hash:

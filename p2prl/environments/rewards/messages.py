@@ -8,12 +8,12 @@ from p2prl.environments.messages import RewardInput
 class Setup(msgspec.Struct, frozen=True, tag=True):
     """`readable` and `devices` are paths beyond Python's own; `keep` names the environment variables that stay."""
 
-    path: str
-    name: str
+    path: str  # of the stored copy of the reward file
+    name: str  # its original name, for tracebacks
     hash: str
     functions: tuple[str, ...]
     is_chat: bool
-    scratch: str
+    scratch: str  # the only writable folder
     readable: tuple[str, ...]
     devices: tuple[str, ...]
     keep: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""The reward process: the only place where a founder's reward file is imported.
+"""The reward process: the only place where a recipe's reward file is imported.
 
 Completions come from strangers, and a notebook's reward may well call eval() on them. So before the import the process
 loses the user's files and environment variables, and the network unless the owner allows it. What the file prints goes to
@@ -67,6 +67,7 @@ def _start(setup: Setup) -> RewardFunctions:
         if not callable(function := getattr(module, name, None)):
             raise ConfigError(f"{setup.name} has no function {name}; correct `functions` in the recipe's [reward]")
         functions[name] = function
+    # `words_of`: the spellings by which the file may ask for a column.
     return RewardFunctions(functions, setup.name, setup.is_chat, words_of(source))
 
 
@@ -80,6 +81,7 @@ def _confine(setup: Setup) -> None:
         resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
     rights = python_rights() | dict.fromkeys(setup.readable, confine.READ)
     rights |= dict.fromkeys((setup.scratch, *setup.devices), confine.CHANGE)
+    # The second argument is the system calls to deny.
     confine.restrict(rights, ESCAPES if setup.network else ESCAPES | {"socket"})
 
 

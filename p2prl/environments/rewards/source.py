@@ -52,7 +52,7 @@ def source_hash(source: bytes) -> str:
 
 
 def stored_name(digest: str) -> str:
-    """Return the name of a reward file among a home's data files."""
+    """Return the name of a reward file among a node's data files."""
     return f"reward-{digest[:16]}.py"
 
 

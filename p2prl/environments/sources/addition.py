@@ -39,7 +39,7 @@ class Addition:
         return value
 
     def _pair(self, index: int) -> tuple[int, int]:
-        """Return the numbers to add, sampled again until they are on the index's side of the split."""
+        """Return the numbers to add, sampled again until they are a held-out pair exactly if the index is a held-out one."""
         source = random.Random(index)
         while True:
             pair = self._number(source), self._number(source)

@@ -1,4 +1,8 @@
-"""A data set as an environment from grader revision 2 on: chats and lists of references from a canonical file."""
+"""A data set as an environment from grader revision 2 on: chats and lists of references from a canonical file.
+
+The canonical file is the JSON Lines form that `recipe new` converts data to. A recipe pins the revision of the grading
+rules. A gold is a reference answer as the grader has parsed it.
+"""
 
 from functools import lru_cache
 from typing import Any
@@ -24,11 +28,11 @@ class CanonicalRows:
         self.data_hash = data_hash
         self.num_prompts: int | None = len(file.split.training)
         self.num_held_out = len(file.split.evaluation)
-        self.notes: list[str] = []  # of a conversion on the fly
+        self.notes: list[str] = []  # warnings, if the data was converted while loading
         self._file = file
         self._template = template
         self._grader = grader
-        self._rule = rule
+        self._rule = rule  # how to extract the final answer, such as "boxed"
         self._golds = lru_cache(maxsize=256)(self._read_golds)  # the completions of a group share them
 
     def messages(self, index: int) -> list[Message]:

@@ -49,10 +49,10 @@ class RowsEnvironment:
         self.version = package_version(grader.package)
         self.data_hash = data_hash
         self._prompts = prompts
-        self._golds = golds
+        self._golds = golds  # reference answers, as the grader has parsed them
         self._grader = grader
-        self._rule = rule
-        self._split = Split.by_row(data_hash, prompts)
+        self._rule = rule  # the parameter `extract`
+        self._split = Split.by_row(data_hash, prompts)  # maps a prompt index to a training or held-out row
         self.num_prompts: int | None = len(self._split.training)
         self.num_held_out = len(self._split.evaluation)
 
@@ -113,13 +113,13 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsE
 
 
 def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path) -> CanonicalRows:
-    wanted = params.get("hash", "")
+    expected_hash = params.get("hash", "")
     notes: list[str] = []
-    if canonical.is_canonical(path) and "answer" not in params and (wanted or "template" in params):
-        digest = _checked_hash(path, wanted)
+    if canonical.is_canonical(path) and "answer" not in params and (expected_hash or "template" in params):
+        digest = _checked_hash(path, expected_hash)
         file = canonical.CanonicalFile(path)
-    elif wanted:
-        _checked_hash(path, wanted)
+    elif expected_hash:
+        _checked_hash(path, expected_hash)
         raise ConfigError(
             f"revision 2 reads {path.name} as `p2prl recipe new --env FILE` converts it, which also chooses the column "
             "of answers; make the recipe with that command"
@@ -154,11 +154,11 @@ def _options(params: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in params.items() if key not in _DEFAULTS | _REVISION}
 
 
-def _checked_hash(path: Path, wanted: str) -> str:
+def _checked_hash(path: Path, expected_hash: str) -> str:
     digest = rows.data_hash(path)
-    if wanted and wanted != digest:
+    if expected_hash and expected_hash != digest:
         raise ConfigError(
-            f"{path} has hash {digest[:16]}, the recipe wants {wanted[:16]}: "
+            f"{path} has hash {digest[:16]}, the recipe wants {expected_hash[:16]}: "
             "it is another file or another version. Get the very file that the recipe names"
         )
     return digest

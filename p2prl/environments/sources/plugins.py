@@ -50,6 +50,7 @@ class Plugin:
         self.num_prompts: int | None = None if self._split is None else len(self._split.training)
 
     def _local_index(self, index: int) -> int:
+        """Return the index that the plug-in gets: with `num_prompts`, one in its training part or its held-out tail."""
         return index if self._split is None else self._split.place(index)
 
     def prompt(self, index: int) -> str:

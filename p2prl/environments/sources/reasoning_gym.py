@@ -63,8 +63,8 @@ class ReasoningGym:
         self._score = options["score"]
         self._extract = options["extract"]
         self._template = options["template"]
-        self.revision: int = options["revision"]
-        self._reseeded: Any = None
+        self.revision: int = options["revision"]  # from 2 on, only the text after </think> is graded
+        self._reseeded: Any = None  # the one instance, for a data set in _RESEEDED
         self._sampled = lru_cache(maxsize=256)(self._sample)  # a group's completions share one question
 
     def _seeded(self, seed: int) -> Any:

@@ -78,7 +78,7 @@ class ConversingTaskset(TasksetEnvironment):
         return conversation.inputs[-1] if needs_completion else None
 
     def responses(self, index: int, turns: Sequence[str]) -> Sequence[str]:
-        return self._replay(index, turns)[0].inputs[1:]
+        return self._replay(index, turns)[0].inputs[1:]  # the first input is the prompt
 
 
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
@@ -159,8 +159,8 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
         ) from error
     if not tasks:
         raise ConfigError(f"{owner} has no tasks; an environment needs at least one")
-    plain = "env" not in known
-    shared = env.taskset.toolsets(env.taskset.config)
+    plain = "env" not in known  # verifiers' default single-agent environment, with no simulated user
+    shared = env.taskset.toolsets(env.taskset.config)  # tools of the whole task set
     obstacle = _env_needs(name, env, shared) or next(filter(None, (_task_needs(task, plain) for task in tasks)), "")
     if obstacle:
         raise ConfigError(f"{owner} {obstacle}: p2prl plays a task with one agent, by code alone; take another")
