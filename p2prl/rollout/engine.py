@@ -59,7 +59,10 @@ class Engine(Protocol):
         raise EngineError(f"{self.name} can't share a GPU with the learner; run with --role rollout")
 
     def configurations(self) -> Iterator[str]:
-        """Switch to each configuration in turn, fastest first, so that it can be probed. Yields what each one disables."""
+        """Switch to each set of optimisations in turn, fastest first, and yield what it disables.
+
+        The caller keeps the first one whose log-probs match those of plain transformers.
+        """
         yield ""
 
     def keep_configuration(self) -> None:
@@ -101,6 +104,7 @@ def check_request(
 def numbers_of_row(numbers: Sequence[Numbers], row: int, num_answers: int) -> Numbers:
     """Return the random stream of a row, in the order prompt 0 completion 0, prompt 0 completion 1, ..."""
     first = numbers[row // num_answers]
+    # `answer` is the completion's index in its group.
     return msgspec.structs.replace(first, answer=first.answer + row % num_answers)
 
 

@@ -76,16 +76,16 @@ class EngineClient:
         self._threads = threads
         self._log = log
         self._sampling = recipe.sampling.record()
-        self._setup = Wish()
+        self._setup = Wish()  # the settings requested at the last start
         self._special_ids: tuple[Sequence[int], int] = ((), 0)  # stop ids and pad id, for restarts
         self._probed: set[Version] = set()  # since the last start
         self.probe: messages.Probed | None = None  # the last one that passed
         self.config = config
-        self.plan = Plan()
+        self.plan = Plan()  # the engine, precision and memory budget that the process chose
         self.ready = messages.Ready("")
         self.sleeps = False  # whether `sleep` will be called
         self.is_asleep = False
-        self._engine = config.rollout.engine
+        self._engine = config.rollout.engine  # its name, or "auto"
         self.version: Version | None = None  # loaded
         self.busy_s = 0.0  # total generation time
         self._replied_at = 0.0
@@ -126,7 +126,7 @@ class EngineClient:
             sleeps=self.sleeps,
             dictated=recipe.sampling.is_verifiable,
             precisions=recipe.sampling.precisions,
-            splits=config.gpus == "all",
+            splits=config.gpus == "all",  # allow tensor parallelism
         )
         try:
             self.ready = await self._child.start(setup, timeout_s=START_TIMEOUT_S)
@@ -289,7 +289,7 @@ class GpuEngines:
         )
 
     async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
-        if not isinstance(make(0), messages.Generate):
+        if not isinstance(make(0), messages.Generate):  # built with a dummy id, only to see its type
             replies = await asyncio.gather(*(child.request(make, timeout_s=timeout_s) for child in self._children))
             return replies[0]
         least_busy = self._num_in_flight.index(min(self._num_in_flight))

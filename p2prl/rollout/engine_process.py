@@ -49,6 +49,7 @@ def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], Non
             pkgutil.resolve_name(serve)(pipe.detach(), setup, plan, files)
     engine = make_engine(setup, plan)
     server = Server(engine, pipe, plan)
+    # The probe compares log-probs with plain transformers. The built-in model, which has no folder, is not probed.
     if plan is not None and files is not None and files.folder is not None:
         from p2prl.rollout.probe import Prober  # needs torch, unlike an engine without a model
 
@@ -59,19 +60,21 @@ def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], Non
 
 def prepare_plan(setup: Setup) -> tuple[Plan, ModelFiles] | None:
     """Return what to load and how, and the model's files; None for an engine without a model. Raises ConfigError."""
+    # `on`: the devices that it loads a model on.
     if setup.engine != engines.AUTO and not engines.find(setup.engine).on:
         return None
     from p2prl.models.load import prepare
     from p2prl.planning.hardware import describe, measure
 
     files = prepare(setup.source, Path(setup.models_cache), lambda _: None)
-    forbid_spilling()
+    forbid_spilling()  # of GPU memory into RAM, in WSL
     return decide(setup, measure(setup.device, setup.splits), describe(files)), files
 
 
 def make_engine(setup: Setup, plan: Plan | None) -> Engine:
     """Make the engine in this process, without the weights of a version yet."""
     kind = engines.find(plan.engine if plan else setup.engine)
+    # Verifiable sampling prescribes each token's random number, which the engine must support.
     if setup.dictated and not kind.takes_numbers:
         raise EngineError(engines.without_numbers(kind))
     return pkgutil.resolve_name(kind.make)(setup, plan)
@@ -185,5 +188,6 @@ class Server:
 
 
 if __name__ == "__main__":
+    # The message types for `run_child`, with a failure at start-up marked as fatal.
     at_start = SimpleNamespace(Request=Request, Failed=partial(messages.Failed, fatal=True))
     raise SystemExit(run_child(int(sys.argv[1]), at_start, start, niceness=NICENESS))

@@ -6,6 +6,9 @@ preceding token. A group that spans more than `MAX_VERSIONS` versions is dropped
 
 Workers can't pick their prompts: the index is derived from the worker, the version and the group's counter (its sequence
 number on that worker). A group lists exactly the versions that sampled it, and all completions start under the first.
+
+A segment is a run of tokens from one version (`drawn`) or from the environment. With verifiable sampling, each token's
+random number is derived like the prompt, so that a learner can check the completion.
 """
 
 import itertools
@@ -69,10 +72,10 @@ def requests_at_once(batch_s: float) -> int:
 
 def batch_limits(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
     """Return (groups per batch, maximum batches in flight) for the engines that `ready` describes."""
-    if ready.num_answers == 0:
+    if ready.num_answers == 0:  # its capacity in concurrent completions; 0: it serves one request at a time
         return GROUPS_PER_BATCH, ready.num_engines * requests_at_once(batch_s)
     num_groups = max(1, ready.num_answers // group_size)
-    size = -(-num_groups // BATCHES)
+    size = -(-num_groups // BATCHES)  # rounded up
     return size, ready.num_engines * (-(-num_groups // size) + 1)  # plus one queued batch per engine
 
 
@@ -86,6 +89,7 @@ def next_batch(
         key = sampling_key(swarm, worker, version, counter) if swarm else b""
         if difficulty is None:
             return PromptChoice(counter, prompt_index(worker, version, counter, num_prompts), key)
+        # `tickets` gives each prompt's sampling weight.
         index = prompt_index(worker, version, counter, num_prompts, difficulty.tickets)
         return PromptChoice(counter, index, key, difficulty.group_size(index))
 
@@ -94,7 +98,7 @@ def next_batch(
 
 def call_seed(worker: str, counter: int) -> int:
     """Return the seed for the batch that begins with `counter`. A worker uses no counter twice, so no seed comes twice."""
-    return int.from_bytes(blake3(f"p2prl seed {worker} {counter}".encode()).digest(length=8), "little") >> 1
+    return int.from_bytes(blake3(f"p2prl seed {worker} {counter}".encode()).digest(length=8), "little") >> 1  # 63 bits
 
 
 def make_group(
@@ -138,7 +142,7 @@ def mean_and_error(rewards: Sequence[Sequence[float]]) -> tuple[float, float]:
     return fmean(means), stdev(means) / math.sqrt(len(means)) if len(means) > 1 else 0.0
 
 
-SEED_STRIDE = 0xD1B54A32D192ED03
+SEED_STRIDE = 0xD1B54A32D192ED03  # odd, so that its multiples don't repeat modulo 2**63
 Choose = Callable[[Version, Sequence[int]], Sequence[PromptChoice]]  # prompts for these counters, under this version
 
 
@@ -171,7 +175,7 @@ class Rollout:
     def add_environment_reply(self, token_ids: Tokens) -> None:
         """Append tokens that the policy didn't sample."""
         segments = (Segment(self.completion.segments[-1].version, len(token_ids), drawn=False),)
-        self._append(Completion(token_ids, bytes(4 * len(token_ids)), segments, ""))
+        self._append(Completion(token_ids, bytes(4 * len(token_ids)), segments, ""))  # log-probs: float32 zeros
 
     def add_turn(self, turn: Completion, versions: Sequence[Version]) -> None:
         """Append a further turn, whose segments index `versions`."""
@@ -297,6 +301,7 @@ class Sampler:
         """Return the batch with the rewards of the recipe's reward code, if it has any. Raises ConfigError."""
         groups = []
         for group, result in batch.groups:
+            # Indices from SETS_FROM on belong to the extra evaluation sets, which have their own graders.
             uses_reward_code = self._recipe.has_reward_code and group.prompt.index < SETS_FROM
             if uses_reward_code and result.prompt_ok and not result.refused:
                 scores = await self._environment.run_reward_code(scoring_item(group.prompt, group.completions))

@@ -4,6 +4,9 @@ A group's counter (its sequence number on this worker) is never reused, even aft
 version) is loaded at once, even within a completion, except during an evaluation. The recipe and the quota set by the
 leader (the elected learner) cap our groups in flight, that is, being sampled or waiting for the learner, so that none
 is wasted. While the learner holds a shared GPU, completions in progress are suspended and none is lost.
+
+With verifiable sampling, learners audit groups: they check that each was sampled from the versions that it names. A worker
+is new, with a separate quota, until enough of its groups have been trained on; then it is proven.
 """
 
 import asyncio
@@ -78,8 +81,9 @@ class RolloutLoop:
         self._loaded_at = -math.inf
         self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_verifiable else MAX_UNAUDITED_VERSIONS
         self._batch_s = math.inf  # generation time of the last batch
+        # Turns a fractional quota into whole groups. The argument is a phase in [0, 1) that staggers the workers.
         self._in_flight_slots = InFlightSlots(blake3(context.me.encode()).digest()[0] / 256)
-        self._leader_deadline = context.now() + 1.5 * REPEAT_S  # any leader will have announced itself by then
+        self._leader_deadline = context.now() + 1.5 * REPEAT_S  # a leader announces itself every REPEAT_S
         self.waiting = ""  # why nothing is sampled, for the status
         self.num_tokens = 0  # sampled since the start
 
@@ -126,6 +130,7 @@ class RolloutLoop:
             await self._wait_for_batches_below(len(self._generating))
             return
         waiting = [row.has_advantage for row in self._groups.waiting()]
+        # Counted in batch slots: with `fill_step`, groups without advantages take up less than one.
         num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
         num_groups = min(size, self._num_allowed(num_waiting) - num_waiting)
         if num_groups > 0:
@@ -141,7 +146,7 @@ class RolloutLoop:
         else:
             is_full = num_waiting >= recipe.learner.max_in_flight
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"
-            if self._leadership.is_far_ahead():
+            if self._leadership.is_far_ahead():  # our head is too stale for the leader
                 self.waiting = "catching_up"
             await asyncio.sleep(IDLE_S)
         # The first groups come before the first evaluation, since the learner is waiting for them.
@@ -158,9 +163,11 @@ class RolloutLoop:
         quota = self._leadership.quota()
         allowed = quota.new if self._groups.is_new_worker else quota.proven
         learner = self._context.recipe.learner
+        # With screening, the leader takes surplus groups and trains on those whose rewards vary most.
         is_screened = not (self._groups.is_new_worker or self._leadership.leads) and bool(self._leadership.leader)
         allowed = min(allowed, learner.max_quota if is_screened else learner.max_in_flight)
         if not self._groups.is_new_worker:  # new workers wait in a separate queue, which is not network latency
+            # A distant worker needs more groups in flight for the same throughput.
             allowed *= self._groups.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
         return self._in_flight_slots.now(allowed, num_in_flight, self._context.now())
 
@@ -224,7 +231,7 @@ class RolloutLoop:
     async def _load(self, head: Version) -> None:
         self._num_loads += 1
         self._loaded_at = self._context.now()
-        with self._versions.reading(head):
+        with self._versions.reading(head):  # keeps its weights file on disk
             await self._engine.load(self._versions.state_path(head), head)
 
     async def _generate(self, num_groups: int) -> None:
@@ -286,7 +293,7 @@ class RolloutLoop:
         return groups
 
     async def _publish(self, groups: Sequence[Group]) -> None:
-        await self._groups.make_room()
+        await self._groups.make_room()  # in the database's write-ahead log
         headers = [header for group in groups if (header := await self._groups.keep(group)) is not None]
         if headers:
             is_scored = not self._context.recipe.has_reward_code
@@ -298,15 +305,15 @@ class RolloutLoop:
 
     async def _evaluate_when_due(self) -> None:
         """Complete the held-out prompts under a version, when it is this node's turn."""
-        if (trial := self._evaluator.due()) is None:
+        if (job := self._evaluator.due()) is None:
             return
         self.waiting = self.waiting and "evaluating"
-        with self._versions.reading(trial.head.version, *trial.averaged):
-            await self._evaluate(trial)
+        with self._versions.reading(job.head.version, *job.averaged):
+            await self._evaluate(job)
 
-    async def _evaluate(self, trial: EvaluationJob) -> None:
+    async def _evaluate(self, job: EvaluationJob) -> None:
         log = self._context.log
-        (head, is_cross_check, averaged) = trial
+        (head, is_cross_check, averaged) = job
         num_completions, num_sets = (
             (CROSS_CHECK_COMPLETIONS, 0) if is_cross_check else (EVAL_COMPLETIONS, len(self._context.recipe.eval.sets))
         )
@@ -325,21 +332,22 @@ class RolloutLoop:
             return
         rewards = [reward for prompt_rewards in _rewards(batches) for reward in prompt_rewards]
         await self._evaluator.record_score(
-            trial, Score(reward, error, tuple(sets)), (min(rewards), max(rewards)), private
+            job, Score(reward, error, tuple(sets)), (min(rewards), max(rewards)), private
         )
         log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
+            # Save some completions for `p2prl answers --beside`.
             await keep_evaluated(self._context, self._environment, head.version, groups)
             if averaged:
-                await self._evaluate_average(trial)
+                await self._evaluate_average(job)
         except (P2prlError, OSError) as error:
             log.warning("evaluation is incomplete", why=str(error)[:200])
 
-    async def _evaluate_average(self, trial: EvaluationJob) -> None:
+    async def _evaluate_average(self, job: EvaluationJob) -> None:
         """Score the mean weights of the last versions. The next `_step` loads the head again before it samples."""
         await self._wait_for_batches_below(1)  # no completion goes on with averaged weights
-        async with self._evaluator.average(trial) as (path, name), self._loading:
+        async with self._evaluator.average(job) as (path, name), self._loading:
             await self._engine.load(path, name)
             reward, _ = _score(await self._complete_from(HELD_OUT_FROM, EVAL_COMPLETIONS))
         self._evaluator.averaged(name.step, reward)

@@ -90,7 +90,7 @@ class Generate(msgspec.Struct, frozen=True, tag=True):
 
 
 class Probe(msgspec.Struct, frozen=True, tag=True):
-    """Compare the engine with plain transformers under `version`, which is loaded from `path`. `Failed` if they differ."""
+    """Compare log-probs with plain transformers under `version`, which is loaded from `path`. `Failed` if they differ."""
 
     id: int
     path: str

@@ -31,7 +31,7 @@ class ModuleWeights:
         self._targets = find_targets(module, lora.targets) if lora else {}
         self._bases = map_state(base) if base is not None and lora is not None else {}
         self._quantised: dict[str, QuantisedWeight] = {}
-        if precision and precision not in WIDE:
+        if precision and precision not in WIDE:  # WIDE: float32 and bfloat16
             self._quantised = quantise_layers(module, precision)
         weight = next(module.parameters())
         self.device = weight.device
@@ -50,12 +50,12 @@ class ModuleWeights:
     def load(self, weights: Path, step: int) -> None:
         """Load a version. If the file doesn't match the model, keep the old weights and raise BadRecord or StoreError."""
         self.move(self.device)
-        if self._lora is None or step == 0:
+        if self._lora is None or step == 0:  # version 0 is the base model's full weights, even with LoRA
             if is_adapter_file(weights):
                 raise BadRecord("it is adapters alone, but this recipe's versions are whole weights")
             load_into(self.module, weights, self._quantised)
             return
-        pairs = read_pairs(weights, self._targets, self._lora.rank)
+        pairs = read_pairs(weights, self._targets, self._lora.rank)  # LoRA's A and B, by weight name
         for name, target in self._targets.items():
             base = self._bases[name].to(self.device)
             merged = merge(base, pairs[name], self._lora.scale, target.transposed)

@@ -26,11 +26,12 @@ class Prober:
         assert files.folder is not None, "the built-in policy is not probed"
         self._files = files
         self._lora = setup.lora
-        # Differs from merged weights by their rounding.
+        # With "name", vLLM applies the adapters unmerged, while the reference merges them and rounds the result to bf16.
         is_unmerged = setup.lora is not None and setup.adapters == "name"
         self._tolerance = TOLERANCES.get(precision, TOLERANCES["bfloat16"])
         if is_unmerged:
             self._tolerance = max(self._tolerance, TOLERANCES["bfloat16"])
+        # Temperature 1, without top-p and top-k.
         self.sampling = Sampling(1.0, 1.0, 0, min(NUM_NEW_TOKENS, context // 2), setup.stop)
         self.prompts = [prompt[: context - self.sampling.max_new_tokens] for prompt in probe_prompts(files.folder)]
 
@@ -48,7 +49,7 @@ class Prober:
         return gap
 
     def run(self, engine: Engine, request: Probe) -> Probed:
-        """Probe an engine, which keeps the first of its configurations that passes. Raises EngineError if none does."""
+        """Probe an engine, which keeps the fastest set of optimisations that passes. Raises EngineError if none does."""
         faults = []
         # An engine of another package need not inherit from `Engine`.
         for switched_off in getattr(engine, "configurations", lambda: [""])():

@@ -82,7 +82,7 @@ class Request(NamedTuple):
     group_size: int
     sampling: Sampling
     uniform: Tensor  # [rows, max_new_tokens]: the random number of each token
-    between: Between
+    between: Between  # called between forward passes; with the argument True it may load new weights
     versions: list[Version]
     completions: list[list[Completion]]
 
@@ -141,6 +141,7 @@ class TransformersEngine(Engine):
         self._is_probing = False
 
     def configurations(self) -> Iterator[str]:
+        """Switch to each of CONFIGURATIONS from the current one on, until the probe calls `keep_configuration`."""
         original = self._shortcuts
         self._is_probing = True
         for shortcuts in list(CONFIGURATIONS)[list(CONFIGURATIONS).index(original) :]:
@@ -214,6 +215,7 @@ class TransformersEngine(Engine):
         return Drawn(request.completions, tuple(request.versions))
 
     def _uniform(self, num_prompts: int, group_size: int, length: int, seed: int, numbers: Sequence[Numbers]) -> Tensor:
+        """Return each token's random number [rows, length]: from `numbers`, the streams of verifiable sampling, or `seed`."""
         num_rows = num_prompts * group_size
         if not numbers:
             generator = torch.Generator(self._device).manual_seed(seed)
@@ -277,7 +279,7 @@ class TransformersEngine(Engine):
         for row, (token, logprob) in zip(rows, sampled, strict=True):
             row.tokens.append(token)
             row.logprobs.append(logprob)
-            row.stamps.add(self.version)
+            row.stamps.add(self.version)  # record which version sampled it
             row.has_stopped = token in self._stop_ids or self._stops.complete(row.tokens)
 
     def _new_decoder(self, num_slots: int, max_length: int) -> Decoder:

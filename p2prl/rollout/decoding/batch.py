@@ -16,7 +16,7 @@ class Row:
 
     index: int
     prompt: Sequence[int]
-    stamps: Stamps
+    stamps: Stamps  # which policy version sampled each token
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     has_stopped: bool = False
@@ -40,6 +40,7 @@ class RunningBatch:
             self._decoder = self._new_decoder()
             self.rows += joining
             return self._prefill(self._decoder, self.rows, first_slot=0)
+        # Rows that shared a slot fork when they sample different tokens.
         branches = assign_slots((row.slot, row.tokens[-1]) for row in self.rows)
         slots = {branch: slot for slot, branch in enumerate(branches)}
         for row in self.rows:

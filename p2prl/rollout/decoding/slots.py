@@ -1,7 +1,7 @@
 """Decoding over a preallocated KV cache, in which sequences of any length come and go.
 
-Each sequence has a slot and starts at its column 0. A step writes one column of each slot and reads the rest in place. Keys
-and values are copied only when a sequence forks, or moves into a slot that became free.
+Each sequence has a slot and starts at its column 0; a column is a token position. A step writes one column of each slot and
+reads the rest in place. Keys and values are copied only when a sequence forks, or moves into a slot that became free.
 """
 
 from collections.abc import Iterator, Sequence
@@ -74,6 +74,7 @@ class SlotDecoder:
         return torch.cat(logits)
 
     def step(self, parents: Sequence[int], tokens: Sequence[int]) -> Tensor:
+        """Make slot `s` the sequence of slot `parents[s]` plus `tokens[s]`, and return the next logits [S, V]."""
         self._copy_slots(parents)
         columns = to_device([self._lengths[parent] for parent in parents], self._device)
         self._lengths = [self._lengths[parent] + 1 for parent in parents]
@@ -107,6 +108,7 @@ class SlotDecoder:
     def _attend_spans(
         self, spans: Sequence[Span], layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor
     ) -> Tensor:
+        """One layer's attention during prefill: cache each span's keys and values, then attend within its slot."""
         if layer.number not in self._layers:
             self._layers[layer.number] = [self._allocate(key), self._allocate(value)]
         keys, values = (tensor.transpose(1, 2) for tensor in self._layers[layer.number])

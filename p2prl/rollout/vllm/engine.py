@@ -108,10 +108,10 @@ class Slots:
 
 MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # in flight at once
 LOGITS_BYTES = 4 * 2**20  # of a completion: four float32 copies for a vocabulary of 256k
-LOGITS_SHARE = 0.1
+LOGITS_SHARE = 0.1  # of the free GPU memory, at most
 T = TypeVar("T")
 KILL_S = 5.0  # a killed process is gone at once, unless it waits for the disk
-SEED_STRIDE = 0x9E3779B97F4A7C15
+SEED_STRIDE = 0x9E3779B97F4A7C15  # odd, so that different numbers give different seeds modulo 2**63
 
 
 def max_sequences(plan: Plan) -> int:
@@ -211,7 +211,7 @@ class VllmEngine:
     async def load(self, weights: Path, version: Version) -> None:
         """Switch to other weights. Raises EngineError and keeps the old ones when it can't."""
         async with self._loading:
-            folder = await asyncio.to_thread(self._weights, weights, version)
+            folder = await asyncio.to_thread(self._weights, weights, version)  # prepares the folder that vLLM reads
             if self._asleep is not None:
                 self.paused_at = time.monotonic()
                 await self._llm.wake_up(["weights"])
@@ -259,7 +259,7 @@ class VllmEngine:
         before = -1
         while before != self.num_tokens or not self._llm.engine_core.outputs_queue.empty():
             before = self.num_tokens
-            for _ in range(10):  # rounds of the event loop: queue, collector, completion
+            for _ in range(10):  # let outputs travel from vLLM's queue through its collector to `_complete`
                 await asyncio.sleep(0)
 
     async def generate(
@@ -348,7 +348,7 @@ class VllmEngine:
     ) -> Completion:
         from vllm.v1.engine.exceptions import EngineDeadError, EngineGenerateError  # pyright: ignore[reportMissingImports]
 
-        stamps = Stamps(versions)
+        stamps = Stamps(versions)  # records which version sampled each token
         token_ids = list[int]()
         logprobs = list[float]()
         reason = None

@@ -40,6 +40,7 @@ class VersionLoader(DefaultModelLoader):
             _forget_expert_kernels(model)
         layers = {name.rpartition(".")[2] for name, _ in model.named_modules(remove_duplicate=False)}
         stored = super().get_all_weights(model_config, model)
+        # With LoRA adapters merged in, and tied weights repeated.
         for name, tensor in version_tensors(Path(model_config.model), stored, self._repeated):
             if name in self._repeated and name.split(".")[-2] not in layers:
                 continue  # vLLM's model has no output layer of its own, and uses the embeddings

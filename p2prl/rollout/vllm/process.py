@@ -49,6 +49,7 @@ def run(
 
 
 def weights_of(setup: Setup, files: ModelFiles, scratch: Path) -> Folders:
+    """Return what hands versions to vLLM: as its own LoRA adapters ("name"), or as full or merged weights."""
     if setup.lora is not None and setup.adapters == "name":
         return Adapters(files, scratch, setup.lora)
     return Folders(files, scratch, setup.lora)
@@ -64,6 +65,7 @@ async def _run(
     requests: Any,
 ) -> int:
     stops = load_stop_strings(setup.stop, setup.source, Path(setup.models_cache), setup.stop_ids)
+    # `dictated`: verifiable sampling, where each token's random number is prescribed.
     engine = VllmEngine.start(plan, setup.group_size, setup.stop_ids, stops, weights, setup.sleeps, setup.dictated)
     try:
         num_completions = engine.max_completions(setup.max_new_tokens)
@@ -81,7 +83,7 @@ class Server:
         self._num_completions = num_completions
         self._working: dict[asyncio.Task, int] = {}  # with their requests' ids
         self._dead = asyncio.Event()
-        self.prober: Prober | None = None
+        self.prober: Prober | None = None  # compares log-probs with plain transformers
 
     async def serve(self) -> int:
         """Return 0 at a `Stop` or when the daemon has closed the pipe, 1 when vLLM is dead."""

@@ -13,7 +13,7 @@ from p2prl.rollout.vllm.weights import OVERRIDES, Folders
 
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
 LOGITS_PROCESSOR = "p2prl.rollout.vllm.sampling:VerifiableSampling"
-KEPT_COMPILED = 6
+KEPT_COMPILED = 6  # folders of compiled models in vLLM's cache
 Randomness = int | Numbers  # a seed for vLLM's sampler, or the random stream of verifiable sampling
 
 
@@ -53,7 +53,7 @@ def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, v
     from vllm.engine.arg_utils import AsyncEngineArgs  # pyright: ignore[reportMissingImports]
 
     return AsyncEngineArgs(
-        model=str(weights.first()),
+        model=str(weights.first()),  # the base model's folder
         hf_overrides=OVERRIDES,
         dtype=plan.dtype,  # pyright: ignore[reportArgumentType]
         enforce_eager=plan.device == "cpu",

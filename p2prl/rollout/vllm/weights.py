@@ -87,7 +87,7 @@ def version_tensors(
     shared = {}
     for name, tensor in stored:
         if spec and name in spec.transposed:
-            pair = factors[name + HALVES[0]], factors[name + HALVES[1]]
+            pair = factors[name + HALVES[0]], factors[name + HALVES[1]]  # LoRA's A and B
             tensor = merge(tensor.to(device), pair, spec.scale, spec.transposed[name]).cpu()
         if name in repeated.values():
             shared[name] = tensor
@@ -125,8 +125,8 @@ class Folders:
 
     def loader_args(self) -> dict[str, Any]:
         """Return the arguments of vLLM's engine that have `loader.VersionLoader` read the folder."""
-        is_whole = self._text_module is self._module
-        prefixes = {"": ""} if is_whole else architecture.text_prefixes(self._module, self._text_module)
+        runs_whole_model = self._text_module is self._module
+        prefixes = {"": ""} if runs_whole_model else architecture.text_prefixes(self._module, self._text_module)
         return {
             "load_format": LOAD_FORMAT,
             "worker_extension_cls": "p2prl.rollout.vllm.loader.Extension",
@@ -170,13 +170,13 @@ class Folders:
 
     def _check(self, weights: Path) -> None:
         shapes = _shapes(weights)
-        wrong = sorted(
+        mismatched = sorted(
             name for name in shapes.keys() | self._shapes.keys() if shapes.get(name) != self._shapes.get(name)
         )
-        if wrong:
+        if mismatched:
             raise BadRecord(
-                f"these weights are of another model: {wrong[0][:64]!r} and {len(wrong) - 1} more tensors differ in name, "
-                "type or shape; check the recipe's model"
+                f"these weights are of another model: {mismatched[0][:64]!r} and {len(mismatched) - 1} more tensors "
+                "differ in name, type or shape; check the recipe's model"
             )
 
     @cached_property
@@ -186,7 +186,7 @@ class Folders:
 
     @cached_property
     def _text_module(self) -> Any:
-        """Return the model that vLLM runs: without towers, it needs neither memory nor processors for images."""
+        """Return the text part, which vLLM runs: it needs neither memory nor processors for images."""
         is_multimodal = architecture.is_multimodal(self._module.config)
         return (architecture.text_skeleton(self._module) if is_multimodal else None) or self._module
 
