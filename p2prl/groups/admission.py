@@ -80,8 +80,8 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     vocab_size: int | None = None
     turns: TurnRules = ONE_TURN
     precisions: tuple[str, ...] = (*WIDE, "int8")
-    is_verifiable: bool = False
-    hard_group_size: int = 0
+    is_verifiable: bool = False  # workers sample with seeded random numbers, which learners can check in an audit
+    hard_group_size: int = 0  # the group size of hard prompts; 0: the same as for others
 
 
 class AdmissionLookups(msgspec.Struct, frozen=True):
@@ -151,7 +151,7 @@ def conclude(group: Group, group_id: bytes, result: ScoringResult) -> Verdict:
         return refusal(group_id, "wrong_prompt", detail)
     if result.too_slow:
         return refusal(group_id, "too_slow", result.details[0] if result.details else "")
-    if result.bad_finish >= 0:
+    if result.bad_finish >= 0:  # the index of the completion at fault, or -1
         return refusal(group_id, "bad_finish", f"completion {result.bad_finish}")
     if result.bad_turns >= 0:
         return refusal(group_id, "wrong_turns", result.details[0] if result.details else "")
@@ -302,7 +302,7 @@ def _in_vocabulary(tokens: tuple[int, ...], rules: AdmissionRules) -> bool:
 
 def are_logprobs(data: bytes) -> bool:
     """Whether these are little-endian float32 log-probs, finite and not above 0."""
-    if not data[3::4].translate(None, VALID_HIGH_BYTES):
+    if not data[3::4].translate(None, VALID_HIGH_BYTES):  # fast path: every float's high byte shows that it is valid
         return True
     values = array("f", data)
     if sys.byteorder == "big":

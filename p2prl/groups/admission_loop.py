@@ -1,5 +1,7 @@
 """Check the groups that peers send: each is admitted for training, or refused with a verdict for its worker.
 
+A manifest is the signed record of a policy version. A worker is quarantined for a while after too many refused groups.
+
 A group is admitted only when it passes the rules of `admission` and the environment gives the same rewards here. A bad group
 costs its worker's reputation and never ends the loop. A group gets one verdict, and none while this node is too far behind to
 tell.
@@ -112,6 +114,7 @@ class AdmissionLoop:
         self._arrived: asyncio.Queue[ArrivedGroup] = asyncio.Queue(MAX_ARRIVED)
 
     def _lottery(self, worker: str, version: Version, counter: int) -> int:
+        """Return the index of the prompt that is assigned to the worker's group with this counter."""
         return prompt_index(worker, version, counter, self._rules.num_prompts, self._groups.difficulty(version).tickets)
 
     def _group_size(self, version: Version, index: int) -> int | None:
@@ -193,7 +196,7 @@ class AdmissionLoop:
     async def _conclude(self, examined: Sequence[ArrivedGroup], results: Sequence[ScoringResult]) -> None:
         for arrived, result in zip(examined, results, strict=True):
             await asyncio.sleep(0)  # saving a large group takes a moment too
-            await self._groups.make_room()
+            await self._groups.make_room()  # flushes the database's write-ahead log when due
             signed = arrived.signed
             verdict = admission.conclude(signed.record, signed.id, result)
             if reason := admission.already_here(signed.record, signed.id, self._lookups):  # earlier in this batch

@@ -41,7 +41,7 @@ class Entry(msgspec.Struct, frozen=True):
     is_new: bool = False  # few groups of its worker were checked so far
     queued: int = 0  # a new worker's position in the queue of new workers
     num_waited: int = 0  # versions since this leader first saw it
-    reward_variance: float = 0.0  # used by screening, ignored here
+    reward_variance: float = 0.0  # used by `screening.py`, ignored here
 
     @property
     def source(self) -> str:
@@ -72,7 +72,7 @@ def rules_of(recipe: Recipe) -> SelectionRules:
 def num_slots(has_advantage: Sequence[bool], recipe: Recipe) -> int:
     """Return how many batch slots some groups fill, given which of them have non-zero advantages."""
     learner = recipe.learner
-    if not learner.fill_step:
+    if not learner.fill_step:  # with `fill_step`, groups whose rewards are all equal come on top of the batch
         return len(has_advantage)
     return max(sum(has_advantage), len(has_advantage) * learner.groups_per_step // learner.max_groups)
 
@@ -108,6 +108,7 @@ def choose(
         until = usable.index(batch[-1]) if len(batch) < len(counted) else len(usable)
         zero_advantage = [entry for entry in usable[:until] if not entry.has_advantage]
         batch += _fair(zero_advantage, rules.max_zero_advantage)
+        # Apply the new workers' cap again, to the enlarged batch.
         if num_proven := sum(not entry.is_new for entry in batch):
             new_counter = itertools.count()
             batch = [
@@ -151,6 +152,7 @@ def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
     one_in = dict.fromkeys(sources, worker_divisor) | (
         {NEW: NEWCOMER_ONE_IN} if NEW in sources and len(sources) > 1 else {}
     )
+    # A proven worker gets at least one slot.
     caps = {source: limit // divisor or (source != NEW) for source, divisor in one_in.items()}
     taken: Counter[str] = Counter()
     batch: list[Entry] = []

@@ -1,6 +1,7 @@
 """Detect workers that cherry-pick their prompts or random numbers.
 
-Both are derived from a group's counter and its first policy version, so a worker could try many and keep those it likes.
+Both are derived from a group's counter (its worker's serial number for it) and its first policy version, so a worker
+could try many and keep those it likes.
 Two sequential likelihood-ratio tests, with the statistic of `logprob_check`, look for that:
 
 * Counters. An honest worker's are consecutive, but a learner misses some groups and a restart skips some counters. The null
@@ -60,7 +61,7 @@ class CounterCheck:
 
 def log_likelihood_ratio(gap: int) -> float:
     """Return the log-likelihood ratio of cherry-picked to honest, for a counter `gap` away from the nearest one seen."""
-    p_picked = 1 / (gap * (gap + 1))
+    p_picked = 1 / (gap * (gap + 1))  # a heavy-tailed distribution over gaps, which sums to 1
     arrival_rate = max(1 / gap, 1 / MAX_SKIPPED)
     p_honest = arrival_rate * (1 - arrival_rate) ** (gap - 1)  # the maximum likelihood under the null hypothesis
     return math.log(p_picked / ((1 - 1 / CRASH_ONE_IN) * p_honest + p_picked / CRASH_ONE_IN))

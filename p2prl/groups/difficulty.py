@@ -4,7 +4,8 @@ A table has one byte for each environment of a mix, or for each prompt of a fini
 share bytes. 0 means not seen yet, and 1 to 255 is a running mean of the reward, from zero to solved. That level gives a
 prompt its "tickets": its integer sampling weight in `prompt_assignment`.
 
-A group follows the table of its first version, so every peer with that manifest can check it. Any bytes are a valid table,
+A group follows the table of its first version, so every peer can check it: the leader publishes a table with each
+version. Any bytes are a valid table,
 and whatever a leader writes, no prompt has less than an eighth of the weight of another.
 """
 
@@ -29,7 +30,7 @@ _TICKETS = bytes(HARD if 0 < level < HARD_BELOW else SOLVED if level >= SOLVED_F
 
 
 class Difficulty:
-    """One version's table, which is empty if sampling is uniform. `period`: see `mixture.period_of`."""
+    """One version's table, which is empty if sampling is uniform. `period`: the size of a finite prompt set."""
 
     def __init__(self, recipe: Recipe, period: int | None = None, table: bytes = b"") -> None:
         self._recipe = recipe
@@ -56,7 +57,7 @@ class Difficulty:
         if not self.table:
             return b""
         best = max(trajectory.reward for group in groups for trajectory in group.trajectories)
-        solved_from = self._recipe.objective.solved_from(best)
+        solved_from = self._recipe.objective.solved_from(best)  # the lowest reward that counts as solved
         table = bytearray(self.table)
         relative_rewards: dict[int, list[float]] = defaultdict(list)
         for group in groups:

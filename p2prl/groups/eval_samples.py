@@ -60,6 +60,7 @@ async def keep_evaluated(
 ) -> None:
     """Keep the texts of an evaluation's first groups. Raises OSError."""
     first = sorted(groups, key=lambda group: group.prompt_index)[:MAX_PROMPTS]
+    # The policy's turns, and the environment's replies between them.
     max_characters = MAX_CHARACTERS // (2 * context.recipe.environment.max_turns - 1)
     shown = tuple([await shown_group(environment, group, max_characters) for group in first])
     await asyncio.to_thread(

@@ -1,4 +1,8 @@
-"""What became of this node's own rollout groups: for its owner, and for its in-flight quota. No I/O, no clock."""
+"""What became of this node's own rollout groups: for its owner, and for its in-flight quota. No I/O, no clock.
+
+A group is in flight until it is trained on or given up, and the quota limits how many a worker has. In screening, the
+leader picks the surplus groups whose rewards vary most.
+"""
 
 import math
 from collections import Counter, deque
@@ -51,7 +55,7 @@ class Outcomes:
             self._round_began_at = now
 
     def saw_version(self, queue_s: float) -> None:
-        """Record the QUEUE_S metric of a new head, whoever generated its groups; 0 means unknown."""
+        """Record the QUEUE_S metric of a new version, whoever generated its groups; 0 means unknown."""
         if 0 < queue_s < math.inf:
             self._queues_s.append(queue_s)
 

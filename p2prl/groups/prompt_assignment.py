@@ -1,5 +1,7 @@
 """Derive a worker's prompts and per-token random numbers from a hash, so that any peer can verify them and none can choose.
 
+The hash covers the worker, the policy version and `counter`, the worker's serial number for the group.
+
 Held-out indices (`HELD_OUT_FROM` and up) are never sampled: they are for evaluation alone.
 """
 
@@ -14,7 +16,7 @@ from p2prl.records import Group, Version
 
 NUMBER_BYTES = 4
 MAX_TICKETS = 8
-_RULE = b"p2prl lottery 1\0"
+_RULE = b"p2prl lottery 1\0"  # this and the next are domain separators of the hashes
 _SAMPLING = b"p2prl draws 1\0"
 _NUMBERS = struct.Struct("<QQQ")
 

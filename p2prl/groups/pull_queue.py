@@ -1,5 +1,8 @@
 """The queue of announced groups: known, wanted, being pulled, or here. It holds no clock and no socket.
 
+Workers announce a rollout group by its small header, and learners pull (download) its body. In a digest exchange, a peer
+lists the ids that it knows, and is offered the groups that it lacks.
+
 A group's announcer is the peer that we learnt of it from: its worker, or a peer that offered it in a digest exchange. A new
 key is a peer with few verified groups. An owner is the key under which announcers share their limits.
 
@@ -273,7 +276,7 @@ class PullQueue:
             self._mark_done(group_id)
 
     def trained(self, listed: Sequence[bytes]) -> None:
-        """Forget the groups that manifests list. Short ids stand for groups whose bodies are not here."""
+        """Forget the groups that were trained on. Short ids (prefixes) stand for groups whose bodies are not here."""
         if prefixes := {group_id[:PREFIX_BYTES] for group_id in listed if is_short(group_id)}:
             for group_id in [known_id for known_id in self._entries if known_id[:PREFIX_BYTES] in prefixes]:
                 self._drop(group_id)

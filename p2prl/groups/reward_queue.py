@@ -1,5 +1,8 @@
 """Score rollout groups in a swarm with reward code, whose workers send them unscored.
 
+Reward code is the recipe's own Python reward functions, which only learners run. New keys are workers without a track
+record. The standby is next in line to lead, and the committee helps the leader compute gradients.
+
     worker ── group ──> leader: admission ──> ScoringLoop ──> signed Rewards ──> training
                                                                     │
     workers, standby, committee, `p2prl answers`  <── RewardExchange ┘
@@ -142,6 +145,7 @@ class ScoringLoop:
             await self._score(row)
             has_scored = True
             if is_new:
+                # A token bucket, in which at most 1 s of idle time is saved up.
                 self._new_keys_at = max(self._new_keys_at, began - 1.0) + (now() - began) / NEW_KEYS_SHARE
         return has_scored
 

@@ -42,7 +42,7 @@ def with_rewards(group: Group, rewards: Rewards, functions: Sequence[str]) -> Gr
 
 
 def range_in(metrics: Mapping[str, float]) -> Range | None:
-    """Return the range that a manifest's metrics state, if it is one."""
+    """Return the range that a version's published metrics state; None if it is missing or invalid."""
     low = metrics.get(REWARD_LOW, math.nan)
     high = metrics.get(REWARD_HIGH, math.nan)
     return (low, high) if -1e18 <= low <= high <= 1e18 else None
@@ -74,7 +74,7 @@ def normalised(group: Group, reward_range: Range) -> Group:
 
 
 def step_metrics(groups: Iterable[Group], reward_range: Range) -> dict[str, float]:
-    """Return a step's range, its mean reward in the founder's units, and the mean of each function."""
+    """Return a step's range, its mean reward before normalisation, and the mean of each function."""
     trajectories = [trajectory for group in groups for trajectory in group.trajectories]
     by_function: dict[str, list[float]] = {}
     for trajectory in trajectories:

@@ -89,7 +89,7 @@ class SampleReader:
         return [row for row in rows if row.has_rewards or not self._context.recipe.has_reward_code]
 
     async def read(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
-        """Return up to `limit` groups: of the peer whose name or id begins with `peer`, of tasks with `task`."""
+        """Return up to `limit` groups: of the peer whose name or id begins with `peer`, with the text `task`."""
         workers = [worker for worker, name in self._names().items() if worker.startswith(peer) or name.startswith(peer)]
         if peer and len(workers) != 1:
             return Reading(note=f"{len(workers) or 'no'} peers have a name or id that begins so. See: p2prl peers")
@@ -117,15 +117,15 @@ class SampleReader:
             note = f"{len(samples)} found among at most {len(ids)} groups; name a version or a peer to search others"
         return Reading(source, note, samples)
 
-    async def compare(self, step: int | None, beside: int, task: str, limit: int) -> Reading:
+    async def compare(self, step: int | None, baseline_step: int, task: str, limit: int) -> Reading:
         """Return pairs of groups: the completions of two evaluated versions to one held-out prompt. None is the newest."""
-        baseline, other = [await self._evaluated(target) for target in (beside, 2**53 if step is None else step)]
+        baseline, other = [await self._evaluated(target) for target in (baseline_step, 2**53 if step is None else step)]
         if baseline is None or other is None or baseline.version == other.version:
             return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
         others = {group.shown.index: group for group in other.written()}
         wanted = (group for group in baseline.written() if task.casefold() in group.shown.prompt.casefold())
         pairs = [(group, others[group.shown.index]) for group in wanted if group.shown.index in others]
-        is_exact = beside == baseline.version.step and step in (None, other.version.step)
+        is_exact = baseline_step == baseline.version.step and step in (None, other.version.step)
         note = "" if is_exact else "these are the nearest versions that were evaluated"
         recipe = self._context.recipe
         groups = (replace(group, shown=readable(group.shown, recipe)) for pair in pairs[:limit] for group in pair)

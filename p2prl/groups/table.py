@@ -1,5 +1,8 @@
 """Rollout groups on disk: their bodies, their state, the counters of our own groups.
 
+A body is the signed group, and a counter its worker's serial number for it. A home is a node's data directory. The head's
+chain is the versions up to the newest one; their records (manifests) may list groups by short ids, which are prefixes.
+
 A counter is never used twice, even after a crash. The id of a trained group is remembered, also when its body
 was pruned or never came. Our own groups that wait for the learner are never pruned. Recipes of one home share the file, and
 each sees only its own groups. Rows of groups that no step has used are also kept in memory, since the loops ask for them many
@@ -41,6 +44,7 @@ _SAMPLED = f"""
     ) WHERE number <= {MAX_SAMPLED} AND total <= {MAX_SAMPLE_BYTES}
 """
 _STATE = "CASE WHEN trained THEN 'trained' ELSE state END"
+# The column `teaches` is `has_advantage`.
 _COLUMNS = (
     f"id, maker, counter, term, step, hash, own, {_STATE}, reason, reward_mean, num_answers, made_at, content_bytes, "
     "updated_at, teaches, EXISTS (SELECT 1 FROM rewards WHERE rewards.id = groups.id), reward_variance"
