@@ -72,12 +72,13 @@ def list_steps(folder: Path) -> list[Path]:
 
 
 def read_steps(folder: Path, chain: Mapping[int, Version]) -> Iterator[tuple[Version, StepInput]]:
-    """Yield the archived steps in their order, without those of branches that lost. `chain` has versions by step.
+    """Yield the archived steps in their order, without those of abandoned forks. `chain` has versions by step.
 
     Raises StoreError for a file that can't be read.
     """
     for _, paths in itertools.groupby(list_steps(folder), lambda path: path.name.partition("-")[0]):
         steps = [step for path in paths if (step := _read(path)) is not None]
+        # Where `chain` lacks the step, the last file counts.
         yield from (step for step in steps if chain.get(step[0].step, steps[-1][0]) == step[0])
 
 

@@ -1,5 +1,8 @@
 """Decide when the leader audits a group, so that audits neither lose late work nor hold up training.
 
+An audit checks that a group's completions were really sampled from the policy. New keys are workers without a track record.
+The head is the newest version.
+
 An audit scores each token under the weights that sampled it, with one forward pass for each version in the group.
 
 **Old weights.** The cache can't hold `max_age` states (full copies of the weights). It holds one old state and the deltas
@@ -113,6 +116,7 @@ class AuditQueue:
             if is_budgeted and _cost(group) > free_tokens:
                 is_cheap = self._is_cheap(group)
                 charge_s = (_cost(group) - free_tokens) * token_s
+                # Wait until the charged time is only TIME_SHARE of the elapsed time.
                 self._spent_until[is_cheap] = max(self._spent_until[is_cheap], now) + charge_s / TIME_SHARE
         return {group_id: group for group_id, group in batch.items() if group_id in still_waiting}
 
@@ -188,7 +192,7 @@ class AuditQueue:
             return False
         wanted = sorted(self._awaiting_weights[group_id], key=lambda version: version.step)  # each from the one before
         with contextlib.ExitStack() as pins:
-            pins.enter_context(versions.reading(*wanted))
+            pins.enter_context(versions.reading(*wanted))  # protects these weights from deletion
             is_built = await self._rebuild(wanted)
             if self._awaiting_weights.pop(group_id, None) is None:
                 return True

@@ -1,5 +1,9 @@
 """Use other learners' work to check workers, without trusting those learners.
 
+An audit re-scores a group to check that it was really sampled from the policy. The head is the newest version, the roster
+the founder's signed list of learners, and the standby next in line to lead. Committee members each compute the partial
+gradient of a work unit, a part of the batch.
+
 `DelegatedAudits` lets idle learners audit waiting groups (see `groups/audits.py`), which saves the leader's time.
 `WorkerSuspicion` decides which importance ratios from committee members the leader must recompute.
 """
@@ -82,6 +86,7 @@ class DelegatedAudits:
         self._asked_head = versions.head_id
         try:
             body = await context.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
+            # `Lot`: a work unit's message, used here for its ids.
             delegated = codec.decode(body, Lot).group_ids[: self._max_groups]
             if self._leadership.stands_by():
                 admitted = {row.id for row in self._groups.to_train()}
@@ -110,7 +115,7 @@ class DelegatedAudits:
     async def _on_ask(self, peer: str, body: bytes) -> bytes:
         context = self._context
         audits = self._verdicts.audits
-        context.rosters.check(peer, "asks for groups to audit")
+        context.rosters.check(peer, "asks for groups to audit")  # raises unless it is a learner
         is_first_at_head = body == self._versions.head_id and self._delegated_head.get(peer) != body
         is_due = is_first_at_head and peer not in audits.barred
         if not (context.rosters.founder and self._leadership.leads and is_due):

@@ -1,5 +1,9 @@
 """Trains and publishes versions while this node leads; stands by, or computes gradients for the leader, while it does not.
 
+The head is the newest version, a manifest a version's signed record, and the lease the leader's heartbeat, which names the
+head. Before a step, screening picks the surplus groups whose rewards vary most, and audits check that groups were really
+sampled from the policy. A committee of other learners may share the gradient's computation.
+
 A group is in one manifest of a chain. A version's files are in place before its lease is gossiped. A step whose
 parent is no longer the head is discarded. A group that makes steps fail is found and refused.
 """
@@ -113,7 +117,7 @@ class LearnerLoop:
         self._leadership = leadership
         self._groups = groups
         self._verdicts = verdicts
-        self._learner = learner
+        self._learner = learner  # the trainer process
         self._threads = threads
         self._committee = committee
         self._member = member
@@ -135,8 +139,8 @@ class LearnerLoop:
         """Train, or stand by, until the node is paused by its user's limits."""
         context = self._context
         leadership = self._leadership
-        leadership.stand(False)
-        self._versions.settle()
+        leadership.stand(False)  # not a candidate in elections for now
+        self._versions.settle()  # saves the newest versions again, in case of an earlier crash
         self._loaded_id = None  # after a failure the state of the learner is unknown
         while context.pause.current is None or leadership.leads:
             helps = context.offers_to_help and leadership.is_in_committee(context.me)
@@ -276,11 +280,12 @@ class LearnerLoop:
         ages = self._next.ages(groups)
         parent = versions.manifest(parent_id)
         fresh_ess = {} if parent is None else parent.fresh_ess
+        # On-policy groups, to measure their effective sample size (`rho_on`).
         fresh = () if fresh_ess else self._next.fresh(ids)
-        (bases, anchor) = self._next.bases()
+        bases, anchor = self._next.bases()  # versions to write deltas from; whether to publish the full weights too
         began = self._context.now()
         head = versions.head
-        chances = self._groups.chances(ids, groups)
+        chances = self._groups.chances(ids, groups)  # the prompts' relative sampling probabilities
         reward_range = None
         if self._context.recipe.has_reward_code:
             reward_range = rewards.next_range(rewards.range_in(parent.metrics) if parent else None, groups)

@@ -1,5 +1,7 @@
 """Replicates the leader's optimiser state to the standby, the learner that is next in line to lead.
 
+The head is the newest version. A committee is several learners that each compute a partial gradient of a step.
+
 With a committee, the standby copies one checkpoint and then replays every step from its partial gradients. It fetches them
 from the members that computed them, which spares the leader's uplink. Without a committee there are no partial gradients,
 so the standby copies checkpoints periodically, and loads the newest when it has to make a step.
@@ -166,6 +168,7 @@ class Standby:
                 async with asyncio.timeout(COPY_S):
                     if not await self._copy(leader):
                         continue
+                # Resets the backoff, which is multiplied by 4 below.
                 pause_s = ASK_S / 4 if self._is_single_learner else pause_s
             except (PeerError, OSError) as error:
                 context.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
@@ -219,6 +222,7 @@ class Standby:
         self._is_requested = False
 
     def _may_send_to(self, peer: str) -> bool:
+        """Whether the peer is our standby, and our connection can afford to send it a checkpoint."""
         is_fast = CHECKPOINT_SIZE_RATIO * self._versions.max_bytes <= COPY_S * (
             self._context.transport.uplink or math.inf
         )

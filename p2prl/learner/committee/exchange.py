@@ -1,5 +1,7 @@
 """Keeps the partial gradients of the last steps on disk, serves them, and downloads those of other learners.
 
+A partial gradient is one learner's gradient of a part of the batch. `parent_id` names the version that a step starts from.
+
 No file is read or written on the event loop. Of a download only the size and the hash are checked here.
 """
 
@@ -17,7 +19,7 @@ from p2prl.trainer.parallel.messages import GRADIENT, MAX_HEAD_BYTES, PartReques
 from p2prl.trainer.protocol import hash_of, max_partial_bytes
 from p2prl.versions.store import Versions
 
-KEPT_STEPS = 8  # steps whose partial gradients are kept, so that a standby can catch up
+KEPT_STEPS = 8  # steps whose partial gradients are kept, so that the learner next in line to lead can replay them
 _folders_lock = threading.Lock()
 
 
@@ -56,6 +58,7 @@ async def download(
         return path
     learner = context.recipe.learner
     (peer, *others) = holders
+    # The number of parameters is half the bytes of the bf16 weights.
     max_bytes = max_partial_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
     try:
         items = context.transport.stream(peer, GRADIENT, codec.encode(PartRequest(part_hash)), max_bytes=max_bytes)

@@ -1,5 +1,8 @@
 """Share one version's gradient among learners: the leader assigns work units, collects partial gradients and checks some.
 
+The committee is the peers that help the leader in this way. The roster is the founder's signed list of learners, the head
+is the newest version, and a manifest is a version's signed record.
+
 A work unit (`Lot` on the wire) is a subset of the step's groups, and a round is the work on one step. `CommitteeMembers`
 and `WorkScheduler` make the decisions. Partial gradients are files, and no file is read or written on the event loop.
 Downloads are limited to the largest valid size. The leader chooses which partial gradients to verify, by recomputing them,
@@ -74,6 +77,7 @@ class CommitteeMembers:
     def __init__(self, max_members: int) -> None:
         self.members: tuple[str, ...] = ()
         self.strikes: Counter[str] = Counter()
+        # Members beyond the first `_num_learning` train only if they can sample meanwhile.
         self._max_members = self._num_learning = max_members
         self.num_partials: Counter[str] = Counter()
         self._checks_since_failure: dict[str, int] = {}
@@ -238,6 +242,7 @@ class Committee:
             for peer, info in self._peers.infos().items()
             if info.can_help and peer in live and (learner.members == "any" or context.rosters.may_learn(peer))
         }
+        # The number of parameters is half the bytes of the bf16 weights.
         part_bytes = gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
         ranked = rank(infos, context.swarm, learner.committee * part_bytes / context.recipe.step_tokens)
         honest = (peer for peer in ranked if not self._peers.is_quarantined(peer))
@@ -266,6 +271,7 @@ class Committee:
         for peer, units in zip((context.me, *peers), units_by_peer, strict=True):
             self._scheduler.expect(peer, rows.get(peer, LearnerRow()).tokens_per_s)
             for unit in units:
+                # All its groups are still free, and they fit into the batch.
                 if 0 < len(unit) == len(free & {*unit}) <= context.recipe.learner.max_groups - len(taken):
                     self._inherited[unit] = peer
                     self._heard_at[peer] = context.now()

@@ -40,7 +40,7 @@ class CommitteeMember:
         self._groups = groups
         self._exchange = exchange
         self._gpu_lock = gpu_lock
-        self._parent_id = b""
+        self._parent_id = b""  # names the version that the current step starts from
         self._files: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the work unit is computed
         self._late_call: asyncio.Task[bytes] | None = None
         context.transport.serve(wire.HELD, self._on_held)
@@ -73,7 +73,7 @@ class CommitteeMember:
         step = StepInput(
             groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=nonzero_range(unit.reward_range)
         )
-        async with self._gpu_lock.learn():
+        async with self._gpu_lock.learn():  # pauses sampling if it shares the GPU
             path = await self.gradient_file(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
         await self._call(wire.PARTIAL, PartOffer(parent_id, unit.number, *file))
@@ -117,7 +117,7 @@ class CommitteeMember:
         )
 
     async def _on_held(self, peer: str, body: bytes) -> bytes:
-        self._context.rosters.check(peer, "asks for work units")
+        self._context.rosters.check(peer, "asks for work units")  # raises unless it is a learner
         return codec.encode(HeldLots(self.held(codec.decode(body, LotRequest).parent_id)))
 
     async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:

@@ -95,6 +95,7 @@ class WorkScheduler:
 
     def begin(self, sizes: Mapping[Hash, int], inherited: Mapping[GroupIds, str], now: float) -> None:
         """Open a round for groups with so many tokens. `inherited`: work units that learners have from an earlier leader."""
+        # Lower the estimates of learners that got no work, but no upload time below the fastest one measured.
         sends = (self._paces[work.done_by].send_s for work in self.units.values() if work.done_by)
         fastest_s = min((send_s for send_s in sends if send_s > MIN_S), default=0.0)
         for peer in (self._expected_next | self._asked_at.keys()) - {
@@ -232,9 +233,8 @@ class WorkScheduler:
         num_assigned = Counter(learner for unit, work in self.units.items() for learner in work.begun for _ in unit)
         queue = sorted(priority(learner, 0) for learner in group_s)
         shares = Counter[str]()
-        for _ in self._unassigned[
-            :: 1 if len(group_s) == len(paces) else 2
-        ]:  # half of them wait until all are measured
+        stride = 1 if len(group_s) == len(paces) else 2  # half of the groups wait until all learners are measured
+        for _ in self._unassigned[::stride]:
             shares[learner := queue[0][-1]] += 1
             heapq.heapreplace(queue, priority(learner, shares[learner]))
         share = shares[peer]
