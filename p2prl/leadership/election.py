@@ -1,5 +1,8 @@
 """Elect the leader: one lease a term, won by a majority of a small electorate and renewed by gossip.
 
+Terms and votes are as in Raft. A lease is the leader's signed heartbeat, the head is a node's newest model version, and the
+standby is the learner that keeps a trainer running, to lead next.
+
 `decide` is pure: it takes a state, an event and monotonic seconds, and returns the next state and the actions that `store.py`
 carries out in order. Records arrive verified: their signatures are good, the signer is the leader, candidate or voter that
 the record names, and the recipe lets it learn.
@@ -50,11 +53,11 @@ class ElectionRules(msgspec.Struct, frozen=True):
     """Timing of elections. A new leader takes over within suspect_s + vote_s and one training step."""
 
     renew_s: float = 1.0
-    suspect_s: float = 3.5
+    suspect_s: float = 3.5  # the lease timeout
     late_weight: float = 1.5  # extra timeout for each second by which renewals, or this node's event loop, were late
     kept_late: float = 0.995  # decay of that lateness at each tick: a half-life of 35 s
     suspect_at_most_s: float = 10.0
-    vote_s: float = 2.0
+    vote_s: float = 2.0  # the timeout of a round of votes
     heard_s: float = 5.0
     electorate: int = 7
     rank_delay_s: float = 1.0  # the k-th candidate waits k times this long, so a dead first one blocks nobody
@@ -279,6 +282,7 @@ def _on_lease(state: ElectionState, lease: Lease, now: float, proven: bool = Fal
         late_s = max(late_s, now - state.lease_at - 1.5 * state.rules.renew_s)
     elif state.leader:
         past = (*state.past, (state.term, state.leader, state.sequence))[-KEPT_LEASES:]
+    # Follow this leader. A lease that resigns is backdated, so that it expires at once.
     state = _set(state, role=Role.FOLLOWER, term=lease.term, leader=lease.leader, past=past, late_s=late_s)
     lease_at = now - _lease_timeout_s(state) if lease.resigns else now
     state = _set(state, standby=lease.standby, sequence=lease.sequence, lease_at=lease_at, round=None)

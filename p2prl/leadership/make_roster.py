@@ -11,7 +11,7 @@ from collections.abc import Collection
 from p2prl.errors import ConfigError
 from p2prl.records import Hash, Roster, RosterLearner
 
-HEAD = "p2prl-roster:"
+HEAD = "p2prl-roster:"  # the prefix of a roster as text
 MAX_LEARNERS = 64
 
 
@@ -40,7 +40,7 @@ def make_roster(
     start, since = (bytes(32), 0) if before is None else (before.go_on_from, before.since)
     if go_on_from is not None:
         start = go_on_from
-        since = number
+        since = number  # versions after `start` are valid only if made under this roster or a later one
         expiry = {peer: expires_at for peer, expires_at in expiry.items() if expires_at > now}
     if len(expiry) > MAX_LEARNERS:
         raise ConfigError(

@@ -1,5 +1,9 @@
 """The in-flight quota (`allowance` on the wire): each worker generates only as many groups as the learner can use.
 
+The leader announces quotas in leases (its signed heartbeats) and manifests (the signed records of versions). A worker's key
+is new until enough of its groups were verified, and proven after that. Screening picks each batch from up to
+`learner.screening` times as many groups, and so raises the demand.
+
 A group is in flight from the start of its sampling until it is trained on or given up. A leader can't count the workers of a
 large swarm, and needn't: where groups are to spare it lowers the quota of all, and where some are missing it raises it.
 
@@ -24,9 +28,8 @@ METRICS = "allowance", "new_allowance"  # in a manifest
 IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being sampled
 SPARE = 1 / 30  # target surplus, in batches per version of max_age: small enough that few groups expire
 TREND = 0.5  # weight of a shrinking surplus's trend in its forecast
-STALENESS_MARGIN = (
-    1.5  # a shortage raises the quota only below a staleness of max_age / this: more groups would just expire
-)
+# A shortage raises the quota only below a staleness of max_age / this: more groups would just expire.
+STALENESS_MARGIN = 1.5
 MAX_CHANGE = 0.5  # relative change of the quota in one step
 MAX_AHEAD = 1.75  # cap, as a multiple of the quota under which the step's groups were sampled
 GROWTH = 4  # factor by which the quota rises when no group arrives at all

@@ -1,5 +1,7 @@
 """Rank candidates and choose the electorate of a term, with the same result on all nodes that know the same peers.
 
+A term is one leader's time in office, and its electorate is the peers that vote on who leads it.
+
 The result depends only on hashes and announced capacities, not on the node or the order of its records.
 """
 
@@ -40,6 +42,7 @@ def _capacity_class(info: Candidate, token_bytes: float) -> tuple[int, int]:
     speed = info.learn_speed
     if speed and info.uplink:
         speed = int(1 / (1 / speed + token_bytes / info.uplink))
+    # Log2 of the speed, and of the memory in units of 4 GiB; negated to sort the best first.
     return -speed.bit_length(), -(info.accelerator_bytes >> 32).bit_length()
 
 

@@ -1,5 +1,8 @@
 """This node's part in elections: its votes, the leader that it follows, and the lease that it renews as leader.
 
+The head is the newest model version, and a manifest a version's signed record. The roster is the founder's signed list of
+learners. The standby is next in line to lead, and the committee helps the leader compute gradients.
+
 A lease is the leader's signed heartbeat, and counts only when that leader published it. `election.decide` makes every
 decision. Only peers that may learn, by the recipe or by the founder's roster, vote and lead, and they lead only from a
 version that is valid under the roster.
@@ -63,7 +66,7 @@ class LeaseTopics:
             self._context.transport.subscribe(VOTERS, self._handler)
 
     async def publish(self, lease: Lease, signed: bytes, head: Manifest | None) -> None:
-        """Publish our lease. A failure is logged. After a head that `is_quick`, nodes ask each other for newer ones."""
+        """Publish our lease. A failure is logged. While versions come quickly, nodes poll each other for newer ones."""
         topics = {VOTERS: signed}
         now = self._context.now()
         if self._context.rosters.founder and (
@@ -81,7 +84,7 @@ class LeaseTopics:
 
 
 def compressed(signed: bytes, swarm: bytes, publisher: str) -> bytes:
-    writer = zlib.compressobj(wbits=-9, zdict=swarm + publisher.encode())
+    writer = zlib.compressobj(wbits=-9, zdict=swarm + publisher.encode())  # raw deflate with a 512-byte window
     return writer.compress(signed) + writer.flush()
 
 
@@ -164,9 +167,8 @@ class Leadership:
         # When the database was lost, the votes of the earlier run are unknown.
         silent_until = context.now() + SILENT_S if database.notice else 0.0
         self._voted_term_key = swarm_key("voted_term", context.swarm)
-        voted = database.run("SELECT MAX(value) FROM marks WHERE name IN (?, 'voted_term')", (self._voted_term_key,))[
-            0
-        ][0]
+        sql = "SELECT MAX(value) FROM marks WHERE name IN (?, 'voted_term')"  # `marks` is a key-value table
+        voted = database.run(sql, (self._voted_term_key,))[0][0]
         self._election = ballot.ElectionState(
             context.me, context.swarm, voted_term=voted or 0, silent_until=silent_until
         )
@@ -181,6 +183,7 @@ class Leadership:
         self._lease_age_s = 0.0  # of its newest one
         self._ranked: tuple[object, tuple[str, ...]] = None, ()  # the state of peers and roster, and its candidates
         share = DELTA_SHARE[context.recipe.learner.training]
+        # Bytes of weight deltas that a leader uploads per trained token.
         self._token_bytes = share * versions.max_bytes / context.recipe.step_tokens
         self.votes: tuple[bytes, ...] = ()  # for the term that we lead or led last
         self.members: tuple[bytes, ...] = ()  # tags of the committee: of the newest lease, or for our own
@@ -281,10 +284,12 @@ class Leadership:
         """Show a notice if no learner is heard. This exposes peers that replay an old swarm: they can't sign fresh leases."""
         heard_at = self._fresh_at
         rosters = self._context.rosters
-        is_over = rosters.newest is not None and not rosters.learners()  # which has a notice of its own
+        has_expired = rosters.newest is not None and not rosters.learners()  # which has a notice of its own
         is_replayed = self._lease_age_s > OLD_LEASE_S and not self.leads
-        is_known = is_over or (self._context.can_learn and not is_replayed) or NONE_IS_ABLE in self._context.log.notices
-        if is_known or self._context.now() - (began if heard_at is None else heard_at) < ALONE_S:
+        needs_no_notice = (
+            has_expired or (self._context.can_learn and not is_replayed) or NONE_IS_ABLE in self._context.log.notices
+        )
+        if needs_no_notice or self._context.now() - (began if heard_at is None else heard_at) < ALONE_S:
             self._context.log.clear(NO_LEARNER)
             return
         text = "no learner of this swarm is heard, so this node may have an old version of the model"
@@ -425,7 +430,7 @@ class Leadership:
         lease = self._verified(data)
         if publisher != lease.leader:
             raise BadRecord("sent a lease of another leader", peer=publisher)  # a replay
-        self._context.rosters.check(publisher, "claims to lead")
+        self._context.rosters.check(publisher, "claims to lead")  # raises unless it is a learner
         # An old lease is followed all the same: a wrong clock must not split the swarm.
         age_s = self._context.unix() - lease.signed_at if lease.signed_at else 0.0
         if age_s <= OLD_LEASE_S:
