@@ -3,7 +3,7 @@
 It is a hard link to the weights, with the reward in its name. Another link keeps the newest candidate while its scores come
 in.
 
-The links are in the folder of states, where no other file has such a name, so that nothing else deletes them.
+The links are in the `states` folder of weight files, where no other file has such a name, so that nothing else deletes them.
 """
 
 import math
@@ -40,11 +40,13 @@ class BestKeeper:
         self._seen: object = None
 
     def moved(self, version: Version) -> None:
-        """Handle a new version of the head's chain, and the score that came with it."""
+        """Handle a new version of the chain that this node follows, and the score that came with it."""
+        # A new roster (the founder's list of learners) may revoke versions.
         seen = self._store.results.newest, self._context.rosters.number
         if seen != self._seen:
             self._seen = seen
             self.update()
+        # The version is on the periodic evaluation schedule.
         if self._context.can_learn and not self._store.scores.is_last(version):
             self.update(version)
 
@@ -66,6 +68,7 @@ class BestKeeper:
             )
             is_in_range = newest and (self._context.recipe.has_reward_code or 0.0 <= newest.score.reward <= 1.0)
             if newest and scored and is_in_range:
+                # The leader and all `eval.nodes` others have reported.
                 is_final = newest.num_nodes > self._context.recipe.eval.nodes
                 keep_if_best(states, scored, kept[scored], newest.score.reward, is_final)
             if is_new and candidate in kept and candidate != scored:

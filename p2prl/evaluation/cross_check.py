@@ -1,5 +1,8 @@
 """Learners cross-check each other's versions, and two of them can stop one that publishes bad weights or false scores.
 
+The roster is the list of learners, signed by the swarm's founder. A version is suspect if its published reward differs from
+the one measured here, or if its reward has collapsed. Stopping a learner also rolls its versions back.
+
 A validator is a learner on the founder's newest roster that evaluates another learner's versions itself (`scores.py`). It
 gossips its result as an `Opinion`. One validator's suspicion only raises a notice. After CONCLUSIVE_AFTER suspect versions
 in a row, its opinion is conclusive: all learners store and repeat it until the founder names a version to resume from. So
@@ -112,6 +115,7 @@ class CrossCheck:
 
     @property
     def _since(self) -> int:
+        """The number of the roster with the founder's last rollback; -1 without a roster."""
         roster = self._context.rosters.newest
         return -1 if roster is None else roster.since
 

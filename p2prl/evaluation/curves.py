@@ -1,7 +1,8 @@
-"""Training curves by step, from the metrics in manifests.
+"""Training curves by step, from the metrics in manifests (the signed records of versions).
 
-The page, the public page, the Python API and the model card all read these, so that their figures agree. A successor's
-record carries the curves of the swarms before it.
+The dashboard, the public page, the Python API and the model card all read these, so that their figures agree. A run can
+continue under a changed recipe, a successor, whose record carries the earlier curves. The lineage is the first recipe with
+all its successors.
 """
 
 import math
@@ -16,7 +17,7 @@ from p2prl.telemetry.status import Change, finite
 from p2prl.versions.chain.credit import step_row
 
 MAX_ROWS = 256
-MAX_SETS = 4
+MAX_SETS = 4  # extra test sets in a recipe
 Rows = dict[int, dict[str, float]]  # values by step and name
 Columns = dict[str, list[float | None]]  # one value for each step of the column "t"
 

@@ -32,7 +32,7 @@ METHOD = "score"
 
 
 class ScoreReport(Wire, frozen=True):
-    """Mean rewards of held-out prompts under a version: the recipe's own, then each of its sets that could be evaluated.
+    """Mean rewards of held-out prompts under a version: the recipe's own, then each extra test set that was evaluated.
 
     `sets` has an entry for each set, None if it was not evaluated. Releases before 0.2 don't know this field, and drop
     reports that lack the reward of a set.
@@ -73,12 +73,14 @@ class Evaluator:
         """Pop the evaluation that this node must run now, if any."""
         scores = self._store.scores
         leadership = self._leadership
+        # The standby (next in line to lead) cross-checks routinely, other learners while any version is suspect.
         validates = self._is_validator and (leadership.stands_by() or scores.is_disputed)
         scores.is_scored_here = leadership.leads or validates
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
         if self._context.recipe.has_reward_code and not self._context.can_learn:
             return None
+        # `is_last`: a former leader's final version, which is due outside the periodic schedule.
         is_ours = leadership.leads or (self._is_chosen(due.version) and not scores.is_last(due.version))
         cross_checks = (validates and scores.needs_cross_check(due.version)) or (
             self._is_validator and scores.is_last(due.version)
@@ -90,12 +92,12 @@ class Evaluator:
         return EvaluationJob(due, not is_ours, averaged if has_average else ())
 
     @asynccontextmanager
-    async def average(self, trial: EvaluationJob) -> AsyncIterator[tuple[Path, Version]]:
-        """Give a file with the mean weights of the trial's versions, and a name for an engine to load it under."""
+    async def average(self, job: EvaluationJob) -> AsyncIterator[tuple[Path, Version]]:
+        """Give a file with the mean weights of the job's versions, and a name for an engine to load it under."""
         path = self._versions.files.staged_state()
-        last = trial.head.version
+        last = job.head.version
         try:
-            name = await asyncio.to_thread(write_average, [*map(self._versions.state_path, trial.averaged)], path)
+            name = await asyncio.to_thread(write_average, [*map(self._versions.state_path, job.averaged)], path)
             yield path, Version(last.term, last.step, name)
         finally:
             await asyncio.to_thread(path.unlink, missing_ok=True)
@@ -141,20 +143,24 @@ class Evaluator:
         return [prompt_index(secret, self._versions.base, number, num_prompts) for number in numbers]
 
     async def record_score(
-        self, trial: EvaluationJob, score: Score, seen: tuple[float, float] = UNIT_RANGE, private: Score | None = None
+        self,
+        job: EvaluationJob,
+        score: Score,
+        reward_range: tuple[float, float] = UNIT_RANGE,
+        private: Score | None = None,
     ) -> None:
         """Record the score of a finished evaluation, and report it to the leader.
 
-        `seen`: the lowest and highest reward of a completion. `private`: the score on `private_prompts`.
+        `reward_range`: the lowest and highest reward of a completion. `private`: the score on `private_prompts`.
         """
-        (manifest_id, version, _) = trial.head
+        manifest_id, version, _ = job.head
         scores = self._store.scores
         if self._is_validator and self._versions.tree.is_valid(manifest_id):
             if self._context.recipe.has_reward_code:
-                scores.observe_range(*seen)
+                scores.observe_range(*reward_range)
             on_private = private and Measurement(private.reward, private.error, version.step)
-            scores.measured(trial.head, Measurement(score.reward, score.error, version.step), on_private)
-        if trial.is_cross_check:
+            scores.measured(job.head, Measurement(score.reward, score.error, version.step), on_private)
+        if job.is_cross_check:
             return
         self._record(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader):

@@ -1,5 +1,8 @@
 """The scores of versions on held-out prompts, measured by several nodes.
 
+A set is an extra test set of the recipe. The leader publishes the results as metrics in manifests, the signed records of
+versions.
+
 A node has one score for a version. The median counts, so that one false score among three changes little. A set
 that no node could evaluate has no score. Numbers of other learners may be anything, and are dropped unless they are finite.
 """
@@ -45,7 +48,7 @@ class Evaluations:
         self._scores: dict[str, Score] = {}  # of the newest version, by node
 
     def take(self, peer: str, step: int, score: Score, head: int) -> None:
-        """Count a node's score, unless a later version up to the step `head` has one."""
+        """Count a node's score, unless a later version has one. Scores beyond `head`, the newest step, were rolled back."""
         if step == self._start and self.base is None and len(score.sets) == self.num_sets:  # however late it comes
             self.base = score
         newest = -1 if self.newest is None else self.newest.step

@@ -18,7 +18,7 @@ from p2prl.records import Hash, Version
 MAX_STANDARD_ERRORS = 3.0  # standard errors that two scores may differ by
 SLACK = 0.05  # extra tolerance, since a standard error from few prompts is itself noisy
 REMEMBERED = 8  # versions in each table
-CROSS_CHECK_EVERY = 2  # the standby checks one in this many of the evaluated versions
+CROSS_CHECK_EVERY = 2  # the standby (next in line to lead) checks one in this many of the evaluated versions
 
 
 class Measurement(NamedTuple):
@@ -30,7 +30,7 @@ class Measurement(NamedTuple):
 
 
 class Head(NamedTuple):
-    """A version that was, or is, the head."""
+    """A version that was, or is, the newest one, with the id of its signed record and the learner that trained it."""
 
     manifest_id: Hash
     version: Version
@@ -51,6 +51,7 @@ class Scores:
         self._average = average
         self._recent = list[Version]()  # recent versions that weight averaging will need
         self.every = every
+        # The largest standard error of a mean of rewards in [0, 1].
         self._max_error = 0.5 / math.sqrt(max(1, num_prompts))
         self._due: dict[bool, Head] = {}  # True: the newest periodic version; False: a former leader's last one
         self.is_scored_here = False  # whether this node scores versions now
@@ -100,6 +101,7 @@ class Scores:
 
     def moved(self, head: Head, parent: Head | None = None) -> None:
         """Update the schedule for a new version of the head's chain. The same versions are due on all nodes."""
+        # `-step % every` is the number of steps until the next evaluation.
         if self.every and self._average > 1 and -head.version.step % self.every < self._average:
             earlier = [version for version in self._recent if version.step < head.version.step]
             self._recent = [*earlier, head.version][-2 * self._average :]

@@ -1,6 +1,7 @@
-"""The owner of all that a node knows about the quality of versions.
+"""All that a node knows about the quality of versions.
 
-It follows the head, pins the weights that evaluations still need, and adds the newest results to this node's manifests.
+It follows the head (the newest version), protects the weights that evaluations still need from deletion, and adds the
+newest results to the manifests (signed version records) that this node publishes.
 """
 
 import math
@@ -43,6 +44,7 @@ class EvaluationStore:
     def _read(self, manifest: Manifest) -> None:
         self.results.read(manifest.metrics)
         if (published := self.results.newest) is not None:
+            # A learner is responsible for its own measurement, but not for the median of all nodes.
             own = manifest.metrics.get("eval_own", math.nan)
             reward, learner = (own, manifest.learner) if math.isfinite(own) else (published.score.reward, "")
             self.scores.published(Measurement(reward, published.score.error, published.step), learner)
