@@ -1,6 +1,7 @@
 """Report the versions on this node's disk, why each is kept, and the progress towards a better one. Pure.
 
 A state is a version's full weights. A content is a downloadable file: a delta, or an anchor (a published state).
+The head is the newest version in use, and a manifest a version's signed record. `held.parts` are partial downloads.
 """
 
 from collections.abc import Iterable, Sequence
@@ -79,7 +80,7 @@ def make_disk_report(
     beside: Sequence[Manifest] = (),
     roster: Roster | None = None,
 ) -> DiskReport:
-    """Make the report. `chain` and `beside` are as in `find_garbage`, `base` is the recipe's first version."""
+    """Make the report. `chain`: the head and its ancestors; `beside`: other branches; `base`: the first version."""
     garbage = find_garbage(chain, held, needs, beside)
     versions = tuple(_holding(manifest, chain[0].version, held, garbage, needs) for manifest in chain)
     on_chain = _names(chain)
@@ -129,7 +130,7 @@ def _awaited(
 
 
 def _is_revoked(manifest: Manifest, roster: Roster) -> bool:
-    """Whether the founder's roster has removed this version's learner, or rolled its branch back."""
+    """Whether the founder's list of learners has removed this version's learner, or rolled its branch back."""
     return manifest.roster < roster.since or all(learner.peer_id != manifest.learner for learner in roster.learners)
 
 

@@ -1,5 +1,9 @@
 """All policy versions that this node knows: their manifests (signed records), the head in use, the weights on disk.
 
+The head is the newest version, and its chain is the head with its ancestors. To follow a head is to download it. A state is
+a file of full weights, and an anchor a published state. The roster is the founder's signed list of learners, which can also
+roll training back.
+
 This object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
 by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are
 here and verified. The part of the chain that plans and the page need is in memory; older manifests are on disk.
@@ -59,10 +63,12 @@ def is_milestone(step: int, start: int = 0) -> bool:
 
     `start` is the step of the chain's base, to which the first manifest ties all others.
     """
+    # `step & (step - 1) == 0`: a power of two.
     return step % MILESTONE_EVERY == 0 or step & (step - 1) == 0 or step == start + 1
 
 
 def milestone_before(step: int) -> int:
+    """Return the largest multiple of MILESTONE_EVERY or power of two below `step`."""
     last = max(0, step - 1)
     return max(last - last % MILESTONE_EVERY, 1 << last.bit_length() >> 1)
 
@@ -230,6 +236,7 @@ class Versions:
             self._context.log.notice(
                 "going_back", text, "wait; if it lasts, no peer has that version: tell the founder"
             )
+            # If the learners have expelled one of their number, go straight to the version that they resume from.
             valid = filter(
                 self.tree.is_valid, () if self._context.rosters.has_stopped else self.tree.ancestors(self.head_id)
             )

@@ -1,5 +1,7 @@
 """The weight files on this node's disk, by hash: states (full weights) and contents (downloaded deltas and anchors).
 
+An anchor is a published state. Contents and their partial downloads (parts) are in the `blobs` folder.
+
 A file gets its name only after it was synced to the disk, so a named file is whole, even after a crash.
 Half-written files are deleted at the start. Later damage is found when a file is used. Methods may block: call them in a
 thread. The list may be read from any thread.

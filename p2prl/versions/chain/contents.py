@@ -26,7 +26,7 @@ def content_name(content_bytes: int, pieces: Sequence[Hash]) -> Hash:
 
 
 def content_of(path: Path, kind: str, base: Version | None) -> Content:
-    """Describe a file as a manifest lists it."""
+    """Describe a file as a version's signed record lists it."""
     num_bytes, pieces = _read(path)
     return Content(kind, base, content_name(num_bytes, pieces), num_bytes, pieces)
 
@@ -64,7 +64,7 @@ def max_content_bytes(base: Path, lora: Lora | None) -> int:
     """Compute how large a content of a version may be, so that larger ones are refused before they are downloaded.
 
     All versions have the base's tensors, or the recipe's adapters of them. A delta is only published when it is smaller
-    than its state.
+    than the full weights.
 
     Raises BadRecord or StoreError for a base that can't be read.
     """
@@ -77,7 +77,7 @@ def max_content_bytes(base: Path, lora: Lora | None) -> int:
 
 
 def _adapters(tensors: Sequence[TensorLocation], lora: Lora) -> Iterable[tuple[str, tuple[int, ...]]]:
-    """Yield both halves of each target's adapter; of all matrices when a target is no tensor's name."""
+    """Yield LoRA's A and B of each target's adapter; of all matrices when a target is no tensor's name."""
     matrices = [tensor for tensor in tensors if len(tensor.shape) == 2]
     layers = {tensor.name: tensor.name.removesuffix(".weight").rpartition(".")[2] for tensor in matrices}
     targets = [tensor for tensor in matrices if layers[tensor.name] in lora.targets]

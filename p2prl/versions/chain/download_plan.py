@@ -58,15 +58,15 @@ def cheapest_path(
     sources: Mapping[Version, Sequence[WeightSource]],
     states: AbstractSet[Hash],
     contents: AbstractSet[Hash] = frozenset(),
-    without: AbstractSet[Hash] = frozenset(),
-    wrong: AbstractSet[SourceId] = frozenset(),
+    unserved: AbstractSet[Hash] = frozenset(),
+    bad_sources: AbstractSet[SourceId] = frozenset(),
     parts: Mapping[Hash, int] = {},
     start: int = 0,
 ) -> Path | None:
     """Return the path with the fewest bytes, then the fewest sources; None when there is none.
 
-    `states`, `contents` and so many bytes of `parts` are on the disk. Contents in `without` (no peer served them lately)
-    and sources in `wrong` (they gave weights with another hash) are not used.
+    `states`, `contents` and `parts` (bytes of partial downloads) are on the disk. `unserved` contents (no peer served
+    them lately) and `bad_sources` (they gave weights with another hash) are not used.
     Dijkstra's algorithm, from the target back.
 
     A node that has only the base, at step `start`, takes an anchor when two anchors are newer, since other nodes have
@@ -74,6 +74,8 @@ def cheapest_path(
     that follow a recent download.
     """
     tie_breaker = itertools.count()
+    # Entries: bytes, number of sources, tie breaker, version, sources from there to the target, anchors passed, and whether
+    # peers have probably deleted one of these sources.
     queue: list[tuple] = [(0, 0, next(tie_breaker), target, (), 0, False)]
     done = set[Version]()
     last_resort = None
@@ -92,7 +94,7 @@ def cheapest_path(
         for source in version_sources:
             content = source.content
             name = source.content.content_hash
-            if name in without or source.id in wrong:
+            if name in unserved or source.id in bad_sources:
                 continue
             is_here = name in contents or name in parts
             cost = 0 if name in contents else max(1, content.content_bytes - parts.get(name, 0))

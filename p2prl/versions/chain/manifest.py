@@ -38,7 +38,7 @@ def is_short(group_id: Hash) -> bool:
 
 
 def is_quick(manifest: Manifest | None) -> bool:
-    """Whether a version came within QUICK_S of its parent, so that more will come before the next swarm-wide lease."""
+    """Whether a version came within QUICK_S of its parent, so that more will come before the next swarm-wide heartbeat."""
     return manifest is not None and any(map(is_short, manifest.group_ids[:1]))
 
 
@@ -107,13 +107,14 @@ def make_manifest(
     groups: Sequence[TrainedGroup],
     votes: tuple[bytes, ...],
     now: float,
-    roster: int = 0,
-    receipts: tuple[PartReceipt, ...] = (),
+    roster: int = 0,  # number of the founder's list of learners; 0 without a founder
+    receipts: tuple[PartReceipt, ...] = (),  # who computed each partial gradient
     difficulty: bytes = b"",
-    strikes: tuple[str, ...] = (),
-    screened_out: Sequence[Hash] = (),
+    strikes: tuple[str, ...] = (),  # learners whose partial gradients failed a check
+    screened_out: Sequence[Hash] = (),  # surplus groups that were discarded for ones whose rewards vary more
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
+    # Only swarms with custom reward code have REWARD_HIGH.
     max_metrics = 2 * MAX_METRICS if REWARD_HIGH in report.metrics else MAX_METRICS
     # Releases without founders need full ids, and so does a standby that replays a step from its partial gradients.
     took_s = report.wall_s + report.metrics.get("wait_s", math.inf)

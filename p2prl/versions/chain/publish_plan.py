@@ -1,7 +1,7 @@
 """Choose the files that a learner publishes with a version, and validate those that a manifest lists. Pure.
 
 A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
-anchor (a published state).
+anchor (a published state). A manifest is the signed record of a version.
 """
 
 from collections.abc import Iterable
@@ -62,7 +62,7 @@ def to_publish(chain: Iterable[Manifest], base: Version, state_bytes: int) -> Ne
         anchor = manifest.version
         if has_anchor(manifest):
             break
-        since_bytes += manifest.contents[0].content_bytes
+        since_bytes += manifest.contents[0].content_bytes  # the first content is the delta from the parent
         num_since += 1
     else:
         if anchor.step > base.step + 1:

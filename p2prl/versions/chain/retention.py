@@ -1,5 +1,8 @@
 """Choose the weight files to delete, so that the cache fits its budget. Pure.
 
+A manifest is the signed record of a version. The head is the newest version, and its chain is the head with its ancestors.
+Versions on other branches are "beside" the chain.
+
 A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
 anchor (a published state). Files are named by their hash, so versions with the same weights share one.
 
@@ -161,6 +164,7 @@ def _for_audits(chain: Sequence[Manifest], held: DiskUsage, max_age: int) -> Ite
         step = manifest.version.step
         # `step & -step` is the largest power of two that divides the step, so the surviving states are evenly spaced.
         spacing = head_step + 1 if age < NUM_RECENT else step & -step
+        # One number that sorts by spacing, then by step.
         yield "state", manifest.version.hash, (AUDIT_CACHE, spacing * (head_step + 1) + step)
     ages = [age for age, manifest in enumerate(chain) if manifest.version.hash in held.states]
     if chain[-1].parent_id == BASE_ID:

@@ -1,5 +1,7 @@
 """Manifests and the head on disk: a table in the node's database, and a journal that survives the loss of the database.
 
+A manifest is the signed record of a version. Manifests link to their parents in a chain, whose newest is the head.
+
 A manifest is in the journal before it is in the table, so a node alone keeps its chain if its database is
 corrupt. A manifest that a full disk refused is written before any later one and before the head: the chain has no holes.
 """
@@ -143,7 +145,7 @@ class ManifestTable:
         self._unsaved: dict[bytes, Row] = {}
         if database.path != MEMORY:
             self._journal = Journal(database.path.with_name(f"{database.path.stem}.manifests"))
-            if database.notice:
+            if database.notice:  # the database was damaged, and has been replaced by an empty one
                 rows = [msgspec.structs.astuple(row) for row in self._journal.rows()]
                 database.run_each(INSERT, rows)
                 database.notice += f" {len(rows)} versions were restored from the journal."
@@ -209,7 +211,7 @@ class ManifestTable:
         self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (swarm_key("head", self._swarm), manifest_id))
 
     def checkpoints(self) -> dict[str, bytes]:
-        """Return the signed checkpoints of the chain, by signer."""
+        """Return the checkpoints (learners' signed statements of which chain is theirs), by signer."""
         rows = self._database.run("SELECT value FROM marks WHERE name = ?", (swarm_key("signed_chain", self._swarm),))
         return msgspec.msgpack.decode(rows[0][0], type=dict[str, bytes]) if rows else {}
 

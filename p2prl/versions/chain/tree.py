@@ -1,5 +1,8 @@
 """The tree of versions: the order of heads, the ages of versions, the groups that each branch was trained on.
 
+A manifest is the signed record of a version, and a link is its `TreeNode`. A head is the tip of a branch, and its chain is
+the path to it from the base version. A term is one leader's time in office.
+
 A version's step is its parent's plus one, its term is not lower, and its cumulative number of groups is its
 parent's plus its own. No group is trained on twice on one chain. Where old versions are missing, a link has the next older
 one that is known as its parent.
@@ -33,7 +36,7 @@ class TreeNode(msgspec.Struct, frozen=True):
     group_ids: tuple[bytes, ...] = ()
     group_rewards: tuple[float, ...] = ()
     group_answers: tuple[int, ...] = ()  # completions in each group
-    roster: int = 0
+    roster: int = 0  # the number of the roster that its learner knew
 
 
 OrderKey = tuple[bool, int, int, int, int]
@@ -76,6 +79,7 @@ class ValidVersions:
         """Assess a new link, after its parent."""
         if self._roster is None:
             return
+        # `since` is the number of the roster with the last rollback.
         is_made_by_learner = link.learner in self._learners and link.roster >= self._roster.since
         if link.id == self._roster.go_on_from or (link.parent_id in self._ids and is_made_by_learner):
             self._ids.add(link.id)

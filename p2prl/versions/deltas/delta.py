@@ -1,5 +1,7 @@
 """Encode the change between two states (weight files) as a small, bit-exact delta, and apply deltas. Blocking; no torch.
 
+A word is 16 bits, a chunk a run of words, and a frame the coded changes of several chunks. An anchor is a published state.
+
     encode:  both states, chunk by chunk -> difference -> frames -> file
     apply:   parent, chunk by chunk -> patch by one delta after the other -> file -> its state hash
 

@@ -1,5 +1,7 @@
 """Find the changes between two states in a chunk (a run of 16-bit words), and apply them.
 
+A state is a file of weights. A word's class is its exponent, and its rank is its index when the chunk is sorted by class.
+
 A change is a gap to the last change of the same class (`delta_positions`), and a difference between two words in the
 order of the numbers they stand for: nearly always one step up or down, but bit-exact whatever it is. Its sign is relative
 to the weight's own, since weights that began at zero keep moving away from it.

@@ -124,6 +124,7 @@ def _push(keys: np.ndarray, frequencies: np.ndarray, num_lanes: int) -> tuple[np
         rounds.append(leaving.astype(np.uint16))
         lanes[full] = leaving >> _WORD
         times = (lanes / frequency.astype(np.float64)).astype(np.uint32)  # exact: 32 bits by 13 in a double
+        # The update of x in the module's docstring, rearranged.
         lanes += times * (np.uint32(_SLOTS) - frequency) + start
     rounds.reverse()
     return states, np.concatenate(rounds) if rounds else np.zeros(0, np.uint16)

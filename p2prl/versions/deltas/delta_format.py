@@ -1,5 +1,8 @@
 """Read and write the file of a delta: a header, frames of changes, a hash.
 
+A delta turns one state (a file of weights) into another. A chunk is a run of 16-bit words, and a word's class is its
+exponent. Each change has a gap to the last change in its class, a size, and a direction (`shrinks`).
+
     magic | parent's state hash | child's | parameters | changes | frame ... | blake3 of everything before
     frame:  chunks, bytes | changes of each class and chunk | gaps and sizes as symbols | their plain bits
 

@@ -22,6 +22,7 @@ assert _MAX_SYMBOL < _FLAG
 def symbols_of(numbers: np.ndarray, flags: np.ndarray) -> tuple[np.ndarray, bytes]:
     """Return symbols [N] uint8, and the plain bits."""
     doubles = numbers.astype(np.float64).view(np.uint64)  # a symbol consists of exponent and mantissa
+    # The shift keeps the exponent and two mantissa bits; 1023 + 3 is the biased exponent of _EXACT.
     floating = (doubles >> np.uint64(50)).astype(np.int64) - ((1023 + 3) << 2) + _EXACT
     symbols = np.where(numbers < _EXACT, numbers, floating).astype(np.uint8)
     num_bits = _num_bits(symbols)

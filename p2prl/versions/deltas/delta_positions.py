@@ -1,8 +1,8 @@
-"""Renumber the positions of a chunk so that words with the same exponent (a class) lie together.
+"""Renumber the positions of a chunk of weights so that 16-bit words with the same exponent (a class) lie together.
 
 A word's exponent decides how likely a step changes it: updates are about as large as the learning rate for all weights,
 and one shows when it is a good part of the weight's last bit. So changes are spread evenly within a class, and the gaps
-between them are cheap to code. Both sides know the classes from the parent.
+between them are cheap to code. Both sides know the classes from the weights before the step.
 
 The rank of a word is the number of words in lower classes and of earlier ones in its own. It needs no sorting: each class
 is a bit mask over the chunk, and running counts of its bits (by the 64-bit lane) are looked up or searched.
@@ -88,7 +88,7 @@ class Classes:
 def _classes(words: np.ndarray, is_fp16: bool) -> np.ndarray:
     if is_fp16:
         return (words >> 10) & 31
-    exponents = (words << 1) >> 8
+    exponents = (words << 1) >> 8  # drops a bf16's sign and its 7 mantissa bits
     np.clip(exponents, LOWEST_BF16, LOWEST_BF16 + NUM_CLASSES - 1, out=exponents)
     return exponents - LOWEST_BF16
 

@@ -1,5 +1,8 @@
 """Verifies with the learners that a chain with gaps is the swarm's real one.
 
+A chain is a sequence of manifests (signed version records), and the head is its newest. The roster is the founder's signed
+list of learners, and the standby is next in line to lead. A checkpoint here is a signed statement, not model weights.
+
 A node that joins late gets only the newest manifests and the milestones (old manifests that every node keeps), so it can't
 check the parent links. It asks learners to confirm the chain instead. The leader and the standby also sign a checkpoint of
 their chain periodically. All nodes keep the newest ones, so that a node can join while no learner is reachable. A learner's
@@ -78,6 +81,7 @@ class ChainCheck:
         leader = self._versions.leader
         rosters = self._context.rosters
         learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
+        # `ids` has the newest first, and its first `num_whole` have no gaps. Send an even sample of those.
         spaced = tuple(ids[: num_whole : -(-num_whole // MAX_NEWEST)])
         starts = range(num_whole, len(ids), MAX_MILESTONES)
         bodies = [codec.encode(ChainRequest(spaced, tuple(ids[start : start + MAX_MILESTONES]))) for start in starts]

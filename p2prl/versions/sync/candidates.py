@@ -13,9 +13,11 @@ FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 300.0
 MIN_S = 1e-3  # a shorter wait may be below the clock's resolution
 MAX_HOLDERS = 64
-REPEAT_S = 10.0  # the longest interval between two leases that the leader gossips to all nodes
+REPEAT_S = (
+    10.0  # the longest interval between two leases (heartbeats with its head) that the leader gossips to all nodes
+)
 NUM_ASKS = 2  # polls for newer versions within that interval
-NEWEST = b"newest"  # in place of a manifest id: whatever the upstream peer has
+NEWEST = b"newest"  # in place of a manifest id: the newest version of the peer that relays versions to us
 
 
 class Candidate(msgspec.Struct, frozen=True):

@@ -1,5 +1,9 @@
 """Sync to the swarm's best head: fetch its manifests, then its weights by the cheapest path, and adopt it.
 
+A head is the newest version of a chain, a manifest a version's signed record, and a lease the leader's heartbeat, which
+names its head. The roster is the founder's signed list of learners, and the committee the learners that share a step's
+gradient. Milestones are the few old manifests that all nodes keep.
+
 A head is adopted only when its whole chain was checked and its weights verified; the old head stays in use until then.
 Waits end for lack of progress, and a new head of the leader interrupts a slow download from another peer.
 
@@ -122,9 +126,8 @@ class Follower:
         self._leader_head = b""  # the last head that the leader named, which orders the tree of `upstream`
         self._polled_head = b""  # the newest head that polling has found since then
         self._bypass_upstream_until = -math.inf  # until then, poll a learner instead
-        self._collected_head = (
-            b""  # the head at which old files were deleted last; b"" after an attempt to follow another one
-        )
+        # The head at which old files were deleted last; b"" after an attempt to follow another one.
+        self._collected_head = b""
         self._pruned_at = self._joined_at = 0  # steps of the head
 
     async def run(self) -> None:
@@ -263,7 +266,7 @@ class Follower:
         delta = manifest.contents[0]
         turn_s = TURN * delta.content_bytes / leader.uplink if leader and leader.uplink else 0.0
         position = tags.index(short_peer_hash(context.me)) + 1
-        turn = position.bit_length() - 1
+        turn = position.bit_length() - 1  # a binomial broadcast tree, with the leader at position 0
         wanted = (short_peer_hash(manifest.learner), *tags)[position - 2**turn]
         source = next((peer for peer in self._peers.probable() if short_peer_hash(peer) == wanted), "")
         if not source or len(delta.pieces) > 1 or not 0 < turn_s < MAX_TURN_S:
@@ -361,7 +364,7 @@ class Follower:
         if best == versions.head_id or path is None or path.num_bytes > 0:
             return
         try:
-            await self.weights.obtain(version, tuple)
+            await self.weights.obtain(version, tuple)  # `tuple()`: no peers to download from
             versions.adopt(best)
         except PeerError as error:
             text = "can't rebuild the newest version from the deltas on this disk; it will be downloaded"
@@ -400,6 +403,7 @@ def upstream(
     ordered = sorted({me, *peers} - {holder}, key=sort_key)
     index = ordered.index(me)
     members_per_known = max(1.0, (num_members - 1) / len(ordered))  # members for each one that we know
+    # The estimate scales our 64-bit hash to the size of the swarm.
     rank = index if members_per_known == 1 else int.from_bytes(sort_key(me)[:8]) * (num_members - 1) >> 64
     position = (rank + (FAN_OUT - FIRST_FAN_OUT) * (num_members > LARGE)) // FAN_OUT
     if not position:

@@ -33,7 +33,7 @@ _DOMAIN = b"p2prl model files 1\0"
 
 class ModelFile(Wire, frozen=True):
     name: Name
-    content: Content
+    content: Content  # its size, and the hashes of its pieces
 
 
 class ModelList(Wire, frozen=True):

@@ -1,5 +1,7 @@
 """Finds the files that peers may download from us, and detects damaged ones.
 
+A content is any downloadable file, named by its hash and listed in a manifest, the signed record of a version.
+
 A local state file (a version's full weights) is served as that version's anchor (its published full weights) only if their
 bytes are identical. A damaged file is no longer served, and is fetched again. Whole files are hashed one at a time,
 whatever peers ask for.
@@ -40,7 +42,7 @@ class ServedFiles:
             lambda content_hash: self.find(content_hash) if context.pause.uploads else None,
             self._pieces,
             on_damage=self._on_damage,
-            spares=lambda: versions.leader == context.me,
+            spares=lambda: versions.leader == context.me,  # the leader uploads few copies of each piece
             pulled=versions.uploads,
         ).partials
 
@@ -103,7 +105,7 @@ class ServedFiles:
             text = f"{what} was damaged on this disk; it is fetched again"
             self._context.log.warning(text, fix="check the disk if this happens often")
             self.lost.add(content_hash)
-            self._versions.news.set()
+            self._versions.news.set()  # wakes the loop that downloads versions
 
     def _drop_damaged(self, content_hash: Hash) -> str:
         """Stop serving a file whose contents don't match its name, and return a description of it."""

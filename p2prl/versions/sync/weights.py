@@ -1,6 +1,7 @@
 """Fetch the weights of a version by the cheapest path, rebuild old ones, repair damaged files, and delete old files.
 
 A state is a file with full weights. A content is a downloadable file: a delta, or an anchor (a published state).
+A source is a content with the version that it gives, and a path is a sequence of sources. The head is the newest version.
 
 A state is used only when its hash is the version's. When a content has the right hash and gives a wrong state, its
 publisher is blamed and the content is never used again. When a path fails, the next cheapest is tried, also after an
@@ -179,15 +180,15 @@ class WeightsFetcher:
 
     # -- fetching ---------------------------------------------------------------------------------------------------
 
-    def plan(self, target: Version, without: frozenset[Hash] = frozenset()) -> download_plan.Path | None:
-        """Return the cheapest path from the files here. Contents in `without` are not used."""
+    def plan(self, target: Version, unserved: frozenset[Hash] = frozenset()) -> download_plan.Path | None:
+        """Return the cheapest path from the files here. Contents in `unserved` are not used."""
         held = self._files.held
         sources = download_plan.sources_of(self._versions.manifests())
         states = {*held.states, self._versions.base.hash}
         contents = held.contents.keys()
         start = self._versions.base.step
         return download_plan.cheapest_path(
-            target, sources, states, contents, without, self._bad.keys(), held.parts, start
+            target, sources, states, contents, unserved, self._bad.keys(), held.parts, start
         )
 
     async def obtain(self, target: Version, holders: Holders, first_peer: str = "") -> None:
@@ -398,12 +399,12 @@ class WeightsFetcher:
         versions = self._versions
         history = [manifest for _, manifest in versions.history()]
         floor = versions.head.step - context.recipe.learner.max_age
-        beside = [m for m in versions.side_manifests() if m.version.step >= floor]  # one may be the next head
+        pending = [m for m in versions.side_manifests() if m.version.step >= floor]  # one may be the next head
         pins = versions.pins()
         if (preferred := pins.preferred) and not versions.has_state(preferred) and (path := self.plan(preferred)):
             wanted = {source.version for source in path.sources}  # its download goes on between new heads
-            beside += [manifest for manifest in history if manifest.version in wanted]
-        needs = retention.RetentionRules(
+            pending += [manifest for manifest in history if manifest.version in wanted]
+        rules = retention.RetentionRules(
             context.recipe.learner.max_age,
             context.config.storage.cache,
             states=frozenset((*versions.in_use, *pins.states)),
@@ -411,13 +412,14 @@ class WeightsFetcher:
             pulled=versions.uploads.now(context.now()),
             audits=context.recipe.sampling.is_verifiable and context.can_learn,
         )
-        garbage = retention.find_garbage(history, self._files.held, needs, beside).without(versions.unread)
-        named = {content.content_hash for manifest in (*history, *beside) for content in manifest.contents}
+        # `unread` files may belong to another release.
+        garbage = retention.find_garbage(history, self._files.held, rules, pending).without(versions.unread)
+        named = {content.content_hash for manifest in (*history, *pending) for content in manifest.contents}
         self.served.forget_all_but(named)
-        await asyncio.to_thread(self._drop, garbage, beside)
+        await asyncio.to_thread(self._drop, garbage, pending)
 
-    def _drop(self, garbage: retention.Garbage, beside: Sequence[Manifest]) -> None:
-        """Delete garbage, and all partial files except those of versions beside the chain, which may become the head."""
+    def _drop(self, garbage: retention.Garbage, pending: Sequence[Manifest]) -> None:
+        """Delete garbage, and all partial files except those of `pending` versions, whose download may go on."""
         self._files.collect(garbage)
-        named = {content.content_hash for manifest in beside for content in manifest.contents}
+        named = {content.content_hash for manifest in pending for content in manifest.contents}
         self._files.drop_parts((named | self._versions.unread) - garbage.parts)

@@ -84,7 +84,7 @@ class PieceStream(msgspec.Struct):
 class PieceScheduler:
     """One download. The caller reports events, then does what `decide` returns."""
 
-    def __init__(self, content: Content, have: Iterable[int], me: str, now: float, source: random.Random) -> None:
+    def __init__(self, content: Content, have: Iterable[int], me: str, now: float, rng: random.Random) -> None:
         self._content = content
         self._me = me
         self._missing = set(range(len(content.pieces))) - set(have)  # neither verified nor being verified
@@ -94,7 +94,7 @@ class PieceScheduler:
         self._num_started = 0
         self._progress_at = self._last_piece_at = now  # when we last made progress, and got the last piece
         self._stops: list[Stop] = []
-        self._random = source
+        self._random = rng
         self._speed = 0.0  # bytes a second of a usual stream; 0 while no piece has come
         self.min_speed = 0.0  # bytes a second, below which a stream does not count as making progress
         self.patience_s = PATIENCE_S  # once all peers have answered that they have nothing
@@ -113,7 +113,7 @@ class PieceScheduler:
             if peer not in self.holders and peer != self._me and len(self.holders) < MAX_HOLDERS:
                 self.holders[peer] = Holder(peer)
             if referred and peer in self.holders:
-                self.holders[peer].ask_at = -1.0
+                self.holders[peer].ask_at = -1.0  # due at once, and sorted first
 
     def answered(self, peer: str, have: frozenset[int], now: float) -> None:
         holder = self.holders[peer]

@@ -106,6 +106,7 @@ class PieceServer:
             index = min(left, key=lambda index: policy.num_copies(name, index))  # peers get different pieces first
             del left[index]
             rules = LEARNER if self._spares() else OF_SMALL if is_small else HOLDER
+            # Peers to ask instead of us, or None to serve the piece. `without` are those that failed the caller.
             referrals = policy.refer(rules, name, index, peer, request.without, now())
             if referrals is not None or index not in have:
                 yield codec.encode(PieceHead(index, 0, (referrals or ())[-MAX_NAMED:]))

@@ -188,7 +188,7 @@ class _Download:
             progress.bytes_per_s = 0.5 * (before + rate) if before else rate
             self._measured_at = now
             self._num_received = 0
-        min_speed = min(MIN_SPEED, (self._transport.rates[1] or math.inf) / 3)
+        min_speed = min(MIN_SPEED, (self._transport.rates[1] or math.inf) / 3)  # `rates[1]` is the download cap
         self._scheduler.min_speed = min_speed / max(1, len(self._streams)) / len(self._node.running)
 
     def _do(self, action: Ask | Start | Stop) -> None:

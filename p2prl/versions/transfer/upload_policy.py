@@ -1,5 +1,7 @@
 """Decide which peers to upload a piece to: a few at a time, which pass it on. A learner uploads few copies of each piece.
 
+A content is a weight file, which is transferred in pieces. New keys are peers without a track record.
+
 An upload counts as a copy while it makes progress, and afterwards until another peer names its receiver as
 useless. No peer is referred to an upload that stalls, takes long or is repeated. A peer that reports to get no pieces at all
 is served after `patience_s`. Uploads to new keys, which may pass nothing on, never keep another peer waiting. The tables
@@ -90,6 +92,7 @@ class UploadPolicy:
         since = self._refused.setdefault((content, peer), now)
         if len(self._refused) > MAX_REFUSED:
             self._refused.popitem(last=False)
+        # A peer names itself in `without` to report that it gets no pieces at all.
         return None if peer in without and now - since >= rules.patience_s else copies
 
     @contextmanager

@@ -99,8 +99,8 @@ def test_a_wrong_source_bars_its_content_only_for_that_version() -> None:
     other = msgspec.structs.replace(way, version=version(9))
     ways[version(9)] = (other,)
     states = {version(1).hash}
-    assert download_plan.cheapest_path(version(9), ways, states, wrong={other.id}) is None
-    found = download_plan.cheapest_path(version(3), ways, states, wrong={other.id})
+    assert download_plan.cheapest_path(version(9), ways, states, bad_sources={other.id}) is None
+    found = download_plan.cheapest_path(version(3), ways, states, bad_sources={other.id})
     assert found is not None and found.sources == (way,)
 
 
@@ -373,7 +373,7 @@ def test_a_peer_that_downloads_old_anchors_for_ever_leaves_one_to_newcomers(
         here = {*contents, *(names[name] for name in states if name in names)}
         ways_here = download_plan.sources_of(manifests)
         lost = frozenset(way.content.content_hash for each in ways_here.values() for way in each) - here
-        assert download_plan.cheapest_path(version(step), ways_here, set(), without=lost) is not None, (
+        assert download_plan.cheapest_path(version(step), ways_here, set(), unserved=lost) is not None, (
             f"after step {step}"
         )
 
