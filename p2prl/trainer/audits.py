@@ -57,7 +57,7 @@ LOG_ODDS_FALSE = math.log(100)  # the least evidence against a completion whose 
 LOG_ODDS_ABSURD = 100.0  # of a completion with log-probs so low that a step leaves it out
 LOG_PROVEN = math.log(1e12)  # a group's log-likelihood ratio above which its other versions are not scored
 EPS = 1e-4  # the precision of cumulative probabilities
-ANY_AGE = 2**62
+ANY_AGE = 2**62  # a staleness limit that masks no token
 
 
 @torch.no_grad()
@@ -98,6 +98,7 @@ def check_sampling(
     return tuple(tuple(next(evidence) for _ in group.trajectories) for group in step.groups)
 
 
+# Shapes: B completions of at most A tokens, N scored tokens.
 def _random_numbers(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) -> tuple[Tensor, dict[Version, Tensor]]:
     """Return the random number of each sampled token [B, A], and the tokens [B, A] to score under each version."""
     version_index = numpy.full(rows.batch.mask.shape, -1)
@@ -148,6 +149,7 @@ def _odds(low: Tensor, high: Tensor, numbers: Tensor, limits: Limits) -> Tensor:
 
 def _evidence(odds: Tensor, errors: Tensor, lengths: Tensor, limits: Limits) -> Tensor:
     """Return the evidence against each completion [B], from its tokens' odds and the errors of their log-probs [B, A]."""
+    # A gross log-prob error adds to a token's odds of being forged.
     odds = (odds + (errors > limits.gross) / RARE[1]).double()
     log_ratios = torch.stack([(share * (odds - 1)).log1p().sum(1) for share in SHARES])
     log_odds_forged = log_ratios.logsumexp(0) - math.log(len(SHARES))

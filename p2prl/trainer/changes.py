@@ -1,5 +1,8 @@
 """Find what a step changed on the device that holds the weights, so that only the changes leave a GPU.
 
+Weights are compared as 16-bit words, a chunk at a time. A delta codes a changed word's position as its rank when the chunk
+is sorted by exponent class: the bf16 exponent, clamped to NUM_CLASSES values.
+
 The delta is the one that `versions.deltas` makes of the two files, byte for byte.
 """
 
@@ -50,6 +53,7 @@ class ChangeFinder:
         self._waiting = []
         self._num_waiting = 0
         positions = (pair[0] != pair[1]).nonzero().flatten()
+        # Bits 7 to 14 of a bf16.
         exponents = ((pair[0].int() >> 7) & 0xFF).clamp_(LOWEST_BF16, LOWEST_BF16 + NUM_CLASSES - 1)
         order = torch.argsort(exponents, stable=True)
         ranks = torch.empty_like(order)

@@ -99,7 +99,7 @@ def _newest(policy: Policy, folder: Path, wanted: Callable[[Version], bool]) -> 
 
 def _load(policy: Policy, folder: Path, manifest: Manifest) -> Loaded:
     path = folder / Path(manifest.data).name
-    if manifest.rule != RULE or hash_of(path) != manifest.data_hash:
+    if manifest.rule != RULE or hash_of(path) != manifest.data_hash:  # `rule` is the format version
         raise StoreError("its data is not what its manifest says")
     masters: dict[str, Tensor] = {}
     moments: Moments = {}

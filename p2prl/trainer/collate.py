@@ -47,7 +47,7 @@ class Rows:
     temperature: Tensor  # float [B]
     batch: Batch
     num_dropped: int  # completions that contradict themselves
-    chances: dict[int, float] = field(default_factory=dict)  # `StepInput.chances`, by the group's number
+    chances: dict[int, float] = field(default_factory=dict)  # relative sampling probability of each group's prompt
 
     def only(self, chosen: Tensor) -> "Rows":
         """Return the rows without the completions that are not `chosen` (bool [B]); statistics are still those of all."""
@@ -103,10 +103,10 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
             raise BadGroups(bad, vocab_size)
     rows = []
     ages = []
-    for number, (group, versions) in enumerate(zip(step.groups, step.ages, strict=True)):
+    for number, (group, version_ages) in enumerate(zip(step.groups, step.ages, strict=True)):
         for trajectory in group.trajectories:
             completion = trajectory.completion
-            token_ages = _token_ages(completion, versions)
+            token_ages = _token_ages(completion, version_ages)
             if token_ages is not None and len(completion.logprobs) == 4 * len(token_ages) and group.prompt_ids:
                 rows.append((number, group, trajectory))
                 ages.append(token_ages)
@@ -172,11 +172,11 @@ def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) 
     return batches
 
 
-def _token_ages(completion: Completion, versions: Sequence[int]) -> list[int] | None:
+def _token_ages(completion: Completion, version_ages: Sequence[int]) -> list[int] | None:
     """Return the staleness of each token; None for segments that don't fit the tokens."""
     segments = completion.segments
     if sum(segment.num_tokens for segment in segments) != len(completion.token_ids):
         return None
-    if any(segment.version >= len(versions) for segment in segments):
+    if any(segment.version >= len(version_ages) for segment in segments):
         return None
-    return [versions[segment.version] for segment in segments for _ in range(segment.num_tokens)]
+    return [version_ages[segment.version] for segment in segments for _ in range(segment.num_tokens)]

@@ -22,13 +22,15 @@ from p2prl.trainer.metrics import PartialGradient, step_size_ess, with_ess
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
 
-ENOUGH = 256  # completions or segments, after which a precision is not measured again
+ENOUGH = (
+    256  # completions (or token segments, if the recipe measures those), after which a precision is not measured again
+)
 Aged = tuple[Group, tuple[int, ...]]  # with the ages of its versions
 
 
 @torch.no_grad()
 def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[float, dict[str, FreshEss]]:
-    """Return the batch's rho if it were fresh, 0.0 without a usable completion, and the states to remember."""
+    """Return the batch's rho if it were fresh, 0.0 without a usable completion, and the sums by precision."""
     known = dict(step.fresh_ess)
     expected = EssState()
     waiting = _by_precision((group, (0,)) for group in step.fresh if is_in_vocabulary(group, policy.vocab_size))
@@ -52,7 +54,7 @@ def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:
 
 
 def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Recipe) -> EssState:
-    partial_grad = PartialGradient()
+    partial_grad = PartialGradient()  # only accumulates the effective sample size here
     objective = recipe_objective(recipe)
     chosen = msgspec.structs.replace(
         step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)

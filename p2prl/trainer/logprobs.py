@@ -1,5 +1,8 @@
 """Log-probs of the completions' tokens under the policy in training, under a proximal policy before it, and under version 0.
 
+Version 0 is the base model, and age is staleness in versions. Shapes: B completions of at most A tokens, N of them in a
+micro-batch.
+
 Invariant: at ages 0 and 1 the interpolated proximal policy is the sampler.
 """
 
@@ -55,7 +58,7 @@ def recompute_prox(policy: Policy, rows: Rows, budget: int) -> Rows:
 def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
     """Add the base model's log-probs. The backup of the policy's weights takes half the memory of the later gradient."""
     with swapped_weights(policy, policy.device) as load_weights:
-        load_weights(None if policy.adapters else policy.bases)
+        load_weights(None if policy.adapters else policy.bases)  # with LoRA, zero adapters give the base model
         return replace(rows, batch=replace(rows.batch, base_logp=all_logprobs(policy, rows, budget)))
 
 
@@ -65,5 +68,5 @@ def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
     logprobs = torch.zeros(rows.batch.mask.shape)
     for picked, is_real in policy.ranks.distribute(policy.micro_batches(rows, budget)):
         logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp.cpu()
-        logprobs[picked] = logp if is_real else 0.0
+        logprobs[picked] = logp if is_real else 0.0  # a dummy micro-batch only keeps the ranks in step
     return torch.stack(policy.ranks.all_gather(logprobs)).sum(0)

@@ -1,5 +1,7 @@
 """A step's metrics: sums while micro-batches run, means once all partial gradients are merged.
 
+Age is staleness in versions, and fresh means age 0. A live completion has an unmasked token. "Answers" are completions.
+
 Invariants: a mean is over all completions or tokens of the step, whichever learner computed them; `clip_fraction_fresh` is a
 share of the fresh completions (or tokens) alone: GEPO's weights clip some even when nothing is stale.
 """

@@ -44,6 +44,8 @@ def swapped_weights(
 
 
 class OldWeights:
+    """Loads older versions into the policy. `states` are the versions on disk, each with the path of its weights."""
+
     def __init__(self, policy: Policy, states: Sequence[DeltaBase] = ()) -> None:
         self._policy = policy
         self._paths = {state.version: Path(state.path) for state in states}

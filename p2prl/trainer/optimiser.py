@@ -60,7 +60,7 @@ class Optimiser:
 
     @cached_property
     def _residuals(self) -> dict[str, Tensor]:
-        """Allocated at its first use: a member of a committee makes no steps."""
+        """Allocated at its first use: a learner that only computes gradients for the leader makes no steps."""
         zeros = partial(torch.zeros, dtype=torch.int16, device=self._device)
         return {name: zeros(value.shape) for name, value in self._trained.items()}
 
@@ -114,6 +114,7 @@ class Optimiser:
             return "its moments are impossible with clipped gradients"
         if self._is_schedule_free:  # the lead is less than the sum of all steps, each of which is bounded
             max_step = 1 / math.sqrt(1 - beta2) + learner.weight_decay * master.abs().max().item()
+            # With the largest factor that sparsification can put on the rate.
             max_step *= learner.learning_rate * sparsity_factor(EPS)
             if state["exp_avg"].abs().max() > SLACK * num_versions * max_step:
                 return "its lead is impossible after so few versions"

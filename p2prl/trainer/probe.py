@@ -17,7 +17,7 @@ NUM_COMPLETIONS = 3  # enough for the trainer to share their prompt
 
 
 def probe_trainer(recipe: Recipe, cache: Path) -> tuple[float, list[str]]:
-    """Return the mean difference, and notes on shortcuts that are off. Raises ConfigError if the trainer is wrong."""
+    """Return the mean difference, and notes on fast paths that are off. Raises ConfigError if the trainer is wrong."""
     files = prepare(recipe.model.source, cache, lambda _: None)
     assert files.folder is not None, "the built-in policy is not probed"
     prompt, text = probe_prompts(files.folder)

@@ -52,13 +52,14 @@ def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
         torch.cuda.set_device(torchrun.gpu if torchrun else setup.rank)
         forbid_spilling()
         keep_attention_fused()
-    # One after the other, since a model takes twice its memory while it is read.
+    # With several ranks (`place` is their rendezvous), load one at a time: a model takes twice its memory while it is read.
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, offloads=setup.shares_gpu, ranks=ranks)
     folders = Folders(Path(setup.states), Path(setup.blobs))
     learner = Trainer(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads), setup.pass_tokens)
-    if setup.was_killed and not setup.rank:  # the others take its size
+    if setup.was_killed and not setup.rank:  # perhaps for lack of memory; the other ranks adopt rank 0's size
         learner.micro_batch_size.halve()
+    # Names a layer for which per-completion gradient norms (score norms) have no fast rule.
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
     notes = (f"steps are slow: score norms take one backward pass per completion, since {unknown}",) if unknown else ()
     return learner, protocol.Ready(policy.version, device, (*policy.notes, *notes))

@@ -29,8 +29,8 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
 
     recipe_json: str
     models_cache: str
-    states: str
-    blobs: str
+    states: str  # the folder of full weights
+    blobs: str  # the folder of weight deltas
     checkpoints: str
     threads: int
     was_killed: bool = False
@@ -82,7 +82,7 @@ class Check(msgspec.Struct, frozen=True, tag=True):
 
 
 class Audit(msgspec.Struct, frozen=True, tag=True):
-    """Check that a step's completions were sampled as the recipe prescribes. `states`: of older versions."""
+    """Check that a step's completions were sampled as the recipe prescribes. `states`: weight files of older versions."""
 
     id: int
     step: StepInput

@@ -64,5 +64,6 @@ def scored_step(
     is_per_completion = torch.allclose(leaf.grad, weight[:, None] * batch.mask, rtol=1e-4, atol=0.0)
     if any(ranks.all_gather(is_per_completion and is_real)):
         score_pass.gradient(weight[pieces[0]] * is_per_completion)
+    # Without the first piece, if its gradient was added above.
     deferred = [(rows, leaf.grad[rows].cpu()) for rows in pieces[is_per_completion:] if is_real]
     return TokenLogprobs(logp, entropy), (loss.detach(), metrics), deferred

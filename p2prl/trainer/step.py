@@ -1,5 +1,8 @@
 """One optimiser step: groups to a gradient, a gradient to the next weights.
 
+A `PartialGradient` has the summed gradient and metrics of some groups. Fresh means on-policy. Score norms are
+per-completion gradient norms. A micro-batch that is not `is_real` is a dummy, which keeps the GPU ranks in step.
+
 rho is the effective sample size as a fraction of the batch. It and the share of unsolved groups scale the step's learning
 rate and nothing else. A gradient or a rho that is not finite skips the step, is reported, and leaves the weights unchanged.
 """
@@ -144,7 +147,7 @@ def _measure_equal(
     policy: Policy, partial_grad: PartialGradient, rows: Rows, recipe: Recipe, loss_of: LossOf
 ) -> tuple[PartialGradient, Rows]:
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
-    equal = rows.batch.group_spread == 0
+    equal = rows.batch.group_spread == 0  # the standard deviation of the group's rewards
     objective = recipe_objective(recipe)
     micro_batches = policy.micro_batches(rows.only(equal), recipe.learner.micro_batch_tokens)
     for picked, is_real in policy.ranks.distribute(micro_batches):

@@ -30,7 +30,7 @@ def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: floa
 
 
 def sparsity_factor(share: float) -> float:
-    """Return the factor on the learning rate when this share of each gradient is sent: 1 for all of it, 2 from 1 % down.
+    """Return the learning rate's factor when this share of a gradient's entries is sent: 1 for all of it, 2 from 1 % down.
 
     Adam moves only the values that got a gradient, so a sparsified step is shorter. docs/benchmarks.md has the runs.
     """

@@ -1,5 +1,8 @@
 """Serves the daemon's requests with a policy: computes gradients, makes versions, and loads those of other learners.
 
+Learners can share a step: each computes the partial gradient of a work unit (some of the groups), and the leader merges
+them. Fresh means on-policy, and `rho_on` is the effective sample size ratio of fresh data.
+
 Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit.
 """
 
@@ -137,6 +140,7 @@ class Trainer:
         return notes
 
     def _audit(self, number: int, step: StepInput, old: OldWeights) -> protocol.Audited:
+        """Re-score groups to check that they were really sampled from the versions that they name."""
         self._check_parent(step)
         with self._policy.on_compute_device():
             evidence = self._retry_on_oom(
@@ -184,12 +188,14 @@ class Trainer:
         )
 
     def _as_rounded(self, rows: Rows, theirs: Ratios) -> PartialGradient:
+        """Compute the gradient with another learner's importance ratios, within rounding, so that both clip alike."""
         shifted, mine = self._retry_on_oom(
             lambda recipe: partials.as_rounded(self._policy, rows, theirs, recipe.learner)
         )
         return with_log_ratios(self._whole_gradient(shifted), mine)
 
     def _probe(self, unit: StepInput, before: DeltaBase) -> Ratios:
+        """Return some log ratios under the previous version, to detect a learner that still computes with it."""
         old = OldWeights(self._policy, [before])
         with contextlib.closing(old.visit([old.nearest(before.version)])) as visit:
             next(visit)

@@ -26,7 +26,7 @@ Encode = Callable[[DeltaBase, Path], delta.DeltaInfo]  # write the delta from a 
 
 class Folders(msgspec.Struct, frozen=True):
     states: Path
-    blobs: Path
+    blobs: Path  # the folder of deltas
 
 
 class StoredVersion(msgspec.Struct, frozen=True):

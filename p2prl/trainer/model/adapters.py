@@ -38,6 +38,7 @@ class Adapter:
         return (HALVES[0], self.a), (HALVES[1], self.b)
 
     def merged(self) -> Tensor:
+        # `wide` dequantises.
         base = self.base.wide() if isinstance(self.base, QuantisedWeight) else self.base.to(self.a.device)
         return merge(base, (self.a, self.b), self.scale, self.target.transposed)
 
@@ -121,7 +122,7 @@ def adapt(module: nn.Module, lora: Lora, bases: Mapping[str, Tensor], quantises:
         else:
             base = bases[name] if name in bases else weight.detach().bfloat16().clone()
         adapters[name] = Adapter(target, a, b, lora.scale, base)
-        vars(target.layer).pop("forward", None)  # of `layers.narrow`
+        vars(target.layer).pop("forward", None)  # the override that `layers.narrow` installed for bf16 storage
         target.layer.__class__ = AdaptedLayer
         vars(target.layer)["adapter"] = adapters[name]  # not a submodule, so not in the module's state
     return adapters

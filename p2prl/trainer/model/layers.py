@@ -41,7 +41,7 @@ def needs_weight_grad(ctx: Any, index: int) -> bool:
 
 
 def load_bf16(source: str, cache: Path) -> nn.Module:
-    """Return version 0 with bf16 matrices, without a float32 copy of the whole model where that is possible."""
+    """Return the base model with bf16 matrices, without a float32 copy of the whole model where that is possible."""
     module = load_module(source, cache, torch.bfloat16)
     if any(value.dtype == torch.bfloat16 for value in module.buffers()):  # loading rounded them, unlike in the engines
         module = load_module(source, cache, torch.float32)

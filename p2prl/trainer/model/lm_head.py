@@ -38,7 +38,7 @@ class LmHead:
         self._output: Any = module.get_output_embeddings()  # pyright: ignore[reportCallIssue]
         is_last = type(self._output) is nn.Linear and _is_last(module, self._output)
         self.layer: nn.Linear | None = self._output if is_last else None
-        self.on_use: Callable[[LmHeadInputs], None] | None = None  # for score norms
+        self.on_use: Callable[[LmHeadInputs], None] | None = None  # a hook for per-completion gradient norms
 
     @contextmanager
     def cut(self) -> Iterator[None]:
@@ -152,7 +152,7 @@ class _Logprobs(torch.autograd.Function):
             logits = _all_logits(hidden[chunk].float(), weight, temperature[chunk])
             for rows in _tiles(logits):
                 all_logp = logits[rows].log_softmax(-1)
-                logsumexp[chunk][rows] = logits[rows].amax(-1) - all_logp.amax(-1)
+                logsumexp[chunk][rows] = logits[rows].amax(-1) - all_logp.amax(-1)  # logit - log-prob, at any token
                 logp[chunk][rows] = all_logp.gather(1, ids[chunk][rows, None]).squeeze(1)
                 entropy[chunk][rows] = _entropy(all_logp)
             saved_logits = logits if len(chunks) == 1 else None

@@ -75,7 +75,7 @@ class Policy:
         * `bases`: an existing copy of the base model's weights.
         * `device`: where the policy computes; see `on_compute_device`.
         * `home`: with several `ranks`, the module arrives in CPU memory and this rank's shard moves to this device.
-        * `quantises`: see `adapt`.
+        * `quantises`: with LoRA, store the frozen base weights in 4 bits.
         * `fixed`: tensors in each version's file that are not trained, such as stored buffers or an image tower.
         """
         self.module = module
@@ -114,7 +114,7 @@ class Policy:
         # The roundings of the master weights, under their names in the version's file; backward passes leave gradients there.
         halves = {name + half: value for name, adapter in self.adapters.items() for half, value in adapter.halves}
         self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
-        self._halves = torch.nn.ParameterList(halves.values())  # no part of the module
+        self._halves = torch.nn.ParameterList(halves.values())  # LoRA's A and B, which are not in the module
         self.shards.train(self._trained)
         if self.ranks.count > 1:
             self._move(torch.device(home))
@@ -138,6 +138,7 @@ class Policy:
         source = recipe.model.source
         version = Version(0, 0, bytes.fromhex(recipe.model.hash))
         module, notes = load_for_training(source, cache)
+        # The suffix ROUNDED marks a model whose weights were rounded to nf4.
         quantises = device == "cuda" and source.endswith(ROUNDED) and find_spec("bitsandbytes") is not None
         base = map_state(prepare(source, cache, lambda _: None).weights)
         bases = base if recipe.needs_base else None
@@ -327,7 +328,7 @@ class Policy:
             return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
         shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
         cache = None
-        zero = 0
+        zero = 0  # a 0 that depends on the prompts' pass, so that FSDP gathers weights for its backward pass
         begin = first - 1 if shared else 0
         if self.shares_prompts and any(self.ranks.all_gather(bool(shared))):  # all processes run equally many passes
             cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))

@@ -311,7 +311,7 @@ class _Call:
 
     layer: torch.nn.Module
     value: Tensor
-    version: int
+    version: int  # autograd's count of in-place changes to `value`
     rows: int
     edge: GradientEdge | None
     num_inputs: int
@@ -345,6 +345,7 @@ class ScoreNorms:
         heads = list[LmHeadInputs]()
         with nullcontext() if self.unknown else self._hooked(calls, heads):
             logp = logprobs()
+        # If any rank falls back, all do.
         reason = max(self.shards.ranks.all_gather(self.unknown or self._fallback_reason(logp, calls, heads)))
         if reason:
             warnings.warn(

@@ -1,7 +1,7 @@
 """Compress a gradient for the leader by top-k sparsification and block quantisation.
 
-The tensors are treated as one flat vector, of which the largest `share` is sent. Index gaps and signs are coded as in a
-weight delta. Magnitudes are multiples of a step size that BLOCK entries share, and entries that round to 0 are left out.
+The tensors are treated as one flat vector, of which the largest `share` is sent. Index gaps and signs are entropy coded
+(rANS). Magnitudes are multiples of a step size that BLOCK entries share, and entries that round to 0 are left out.
 There is no error feedback: the residual would be the gradient of an older policy, and that made training worse.
 
 Whatever the bytes, `add` adds finite numbers at valid indices, each at most once, or raises BadRecord. It allocates by what
@@ -154,6 +154,7 @@ def _decode_run(
     if counts.sum() > num:
         raise BadRecord("a partial gradient has more entries than it says")
     num = int(counts.sum())
+    # Each block had 5 bytes: its float32 step and its count.
     symbols, data = delta_entropy.decode(data[5 * num_steps :], _contexts(num), 2)
     gaps, is_negative, data = delta_integers.numbers_of(symbols[:num], data)
     magnitudes = symbols[num:]

@@ -1,7 +1,7 @@
 """Shard a policy's weights and gradient among a learner's ranks with torch's FSDP2.
 
 FSDP gathers a block's matrices when the block runs, and frees them afterwards. The embeddings and the LM head stay gathered
-until all micro-batches are done, since `head` uses them outside the module. Vectors and adapters are small, and replicated
+until all micro-batches are done, since `LmHead` uses them outside the module. Vectors and adapters are small, and replicated
 on every rank.
 
 A hook reduce-scatters each gradient as soon as it is computed. FSDP's own reduction would round it to the weights' bf16,
@@ -28,20 +28,22 @@ class Shards:
         self._in_use: dict[int, Tensor] = {}  # the unsharded parameter, by the id of the trained one
         self._totals: dict[int, Tensor] = {}  # this rank's gradient shard, by the id of the unsharded parameter
 
-    def divide(self, module: nn.Module, work: torch.device, home: torch.device) -> None:
-        """Shard the module's bf16 matrices, keeping this rank's rows on `home`. Nothing large touches another device."""
+    def divide(self, module: nn.Module, compute_device: torch.device, storage_device: torch.device) -> None:
+        """Shard the module's bf16 matrices, keeping this rank's rows on `storage_device`. Nothing large goes elsewhere."""
         from torch.distributed.device_mesh import init_device_mesh  # these take a second to import
         from torch.distributed.fsdp import fully_shard
 
         matrices = _take_matrices(module)
-        mesh = init_device_mesh(work.type, (self.ranks.count,))
+        mesh = init_device_mesh(compute_device.type, (self.ranks.count,))
         small = {value for value in module.parameters() if not value.is_meta}
         for name, block in (*_blocks(module), ("", module)):
             fully_shard(block, mesh=mesh, reshard_after_forward=block is not module, ignored_params=small)
             block.register_forward_pre_hook(partial(self._before_pass, name))
         self._root = module
         self._root.set_reshard_after_backward(False, recurse=False)
-        module._apply(lambda value: torch.empty_like(value, device=home) if value.is_meta else value.to(home))
+        module._apply(
+            lambda value: torch.empty_like(value, device=storage_device) if value.is_meta else value.to(storage_device)
+        )
         for name in list(matrices):
             copy_into(module.get_parameter(name), matrices.pop(name))
 

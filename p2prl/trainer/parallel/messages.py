@@ -23,7 +23,7 @@ WORK_UNIT = "lot"
 BUSY = "busy"
 PARTIAL = "part"
 HELD = "held"
-CHECKPOINT = "checkpoint"
+CHECKPOINT = "checkpoint"  # for the standby, the learner next in line to lead, to copy the optimiser state
 GRADIENT = "gradient"
 OPTIMISER = "optimiser"
 WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
@@ -48,7 +48,7 @@ class HeldLots(Wire, frozen=True):
 
 
 class Lot(Wire, frozen=True):
-    """A work unit: the groups to compute, none while there is no work. `ages[g][v]`: see `StepInput`."""
+    """A work unit: the groups to compute, none while there is no work. `ages[g][v]`: staleness of group g's version v."""
 
     number: Count = 0
     group_ids: GroupIds = ()

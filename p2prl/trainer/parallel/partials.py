@@ -36,9 +36,8 @@ MAX_NORM_RATIO = 1.15  # ratio of the two norms, in either direction
 MAX_LOG_RATIO = 0.3  # mean difference of a completion's log ratio
 TOKEN_LOG_RATIO = 0.05  # the same for long completions, times the root of their tokens
 FLOAT32_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
-OUTLIER_FACTOR = (
-    6  # one completion may differ by this multiple of the limit: one false ratio can ruin the effective sample size
-)
+# One completion may differ by this multiple of the limit: one false ratio can ruin the effective sample size.
+OUTLIER_FACTOR = 6
 MAX_RHO = 0.1  # difference in the effective sample size ratio
 MAX_ROUNDING = 0.02  # the largest shift of a completion's mean log-prob that `as_rounded` applies
 PROBED = 2  # groups of a work unit that are scored under the version before, too
@@ -61,7 +60,7 @@ def weights_sample(policy: Policy, unit: StepInput) -> bytes:
     ranks = policy.ranks
     digest = blake3(b"p2prl weights sample 1\0" + b"".join(unit.group_ids))
     *begins, length = ranks.begins(policy.trained)
-    stride = length // SAMPLED | 1
+    stride = length // SAMPLED | 1  # odd, and so at least 1
     first = int.from_bytes(digest.digest(8))
     picked = [
         ranks.own(value)[(first - begin) % stride :: stride].bfloat16().cpu().view(torch.int16).numpy().tobytes()
@@ -121,8 +120,8 @@ def difference(theirs: PartialGradient, mine: PartialGradient, is_float32: bool 
     """
     num_groups = 1 + max((group for group, _ in mine.log_ratios), default=-1)
     gaps = _gaps(by_group(theirs, num_groups), by_group(mine, num_groups))
-    root = math.sqrt(mine.num_tokens / max(1, mine.num_completions))
-    limit = FLOAT32_LOG_RATIO * root if is_float32 else max(MAX_LOG_RATIO, TOKEN_LOG_RATIO * root)
+    sqrt_length = math.sqrt(mine.num_tokens / max(1, mine.num_completions))
+    limit = FLOAT32_LOG_RATIO * sqrt_length if is_float32 else max(MAX_LOG_RATIO, TOKEN_LOG_RATIO * sqrt_length)
     if sum(gaps) > limit * len(gaps) or max(gaps, default=0.0) > OUTLIER_FACTOR * limit:
         return "its log ratios are not those of the version"
     if abs(theirs.ess_weights.rho - mine.ess_weights.rho) > MAX_RHO:
@@ -237,8 +236,8 @@ def check(
         theirs = _read(path, unit, collate(unit, learner.max_age, policy.vocab_size), gradient, learner)
     except BadRecord as error:
         raise BadPartials({0: str(error)}) from None
-    if wrong := difference(replace(theirs, gradient=gradient), mine, is_float32(learner)):
-        raise BadPartials({0: wrong})
+    if fault := difference(replace(theirs, gradient=gradient), mine, is_float32(learner)):
+        raise BadPartials({0: fault})
     return theirs
 
 
@@ -285,6 +284,7 @@ def _check(head: PartHead, partial_grad: PartialGradient, rows: Rows) -> None:
     if not all(map(math.isfinite, numbers)):
         raise BadRecord("it has numbers that are not finite")
     top, total, squares, num = head.ess_weights
+    # Weights are relative to the largest, so 1 <= sum of squares <= sum <= count.
     is_possible = math.isfinite(top) and 1 <= squares <= total + _ROUNDING <= num + 2 * _ROUNDING
     counts = partial_grad.num_completions, int(num_segments(rows.batch).sum())
     if num not in counts or not (is_possible or (top, total, squares) == (-math.inf, 0, 0)):
