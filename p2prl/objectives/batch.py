@@ -44,7 +44,7 @@ class Batch:
     group_size: Tensor = _PREPARED  # long [B], live completions in the completion's group
     group_spread: Tensor = _PREPARED  # float [B], standard deviation (n - 1) of the group's rewards
     tail_moment: Tensor | None = None  # float [B, T], `tail_moments` of prox_logp; None without it
-    base_logp: Tensor | None = None  # float [B, T], under version 0
+    base_logp: Tensor | None = None  # float [B, T], under the base model
     entropy: Tensor | None = None  # float [B, T], of the policy at each token, without gradient
     step: int = 0  # of the version that is trained further
 

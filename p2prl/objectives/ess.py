@@ -70,7 +70,7 @@ def ess_ratio(log_ratio: Tensor) -> float:
 def lr_multiplier(rho: float, rho_on: float = 1.0, power: float = 0.5) -> float:
     """min(1, rho / rho_on) ** power; 0.0 (skip the step) when rho is not finite; an impossible rho_on counts as 1.
 
-    `rho_on` is the rho of fresh completions. `power` 0.5 is VCPO's square root; with 1.0 the step shrinks as fast as rho.
+    `rho_on` is the rho of on-policy data. `power` 0.5 is VCPO's square root; with 1.0 the step shrinks as fast as rho.
     """
     if not math.isfinite(rho) or rho < 0:
         return 0.0

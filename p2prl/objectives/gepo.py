@@ -1,5 +1,7 @@
 """GEPO's group expectation weights (arXiv 2508.17850), alone and with VCPO's baseline: gepo, gepo_vcpo.
 
+`batch.live` masks the usable completions. A score norm is the norm of the gradient of a completion's log-prob.
+
 Notation: p and q are a token's log-probs under the trained and the behaviour policy, and lp and lq their means over a
 completion. Age is staleness in versions. A "near" completion is almost on-policy, and the "band" is the clipping range.
 
@@ -106,6 +108,7 @@ def weigh(
 
 
 def used_log_weights(batch: Batch, logp: Tensor, options: Options) -> Tensor:
+    """Return the log weights for the effective sample size: -inf for clipped completions."""
     log_weights, low, high = weigh(batch, logp, **options)
     return torch.where(is_clipped(batch, log_weights.exp(), low, high), -torch.inf, log_weights)[batch.live]
 

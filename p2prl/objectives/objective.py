@@ -1,5 +1,7 @@
 """Objectives: pure loss functions with named options, which declare what they need from the learner.
 
+A live completion has at least one unmasked token. Its score norm is the norm of the gradient of its log-prob.
+
 An `Objective` wraps a function `(batch, logp, *, option=...)`: it prepares the batch and checks the options.
 
 Invariants: an unknown option is refused with the nearest name; the function never sees padding or a log-prob that is

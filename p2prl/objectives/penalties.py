@@ -2,7 +2,7 @@
 
 Notation: p and b are a token's log-probs under the policy and the base model, r its importance ratio, H the entropy.
 
-Invariants: a term depends on its own token alone, so that micro-batches of a batch add up. On fresh completions its
+Invariants: a term depends on its own token alone, so that micro-batches of a batch add up. On on-policy completions its
 expected gradient is that of the exact penalty over the whole vocabulary. Stale tokens weigh their importance ratio, at most
 MAX_RATIO.
 """

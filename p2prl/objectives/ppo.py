@@ -35,7 +35,7 @@ def clipped(ratio: Tensor, advantage: Tensor, low: float, high: float) -> Tensor
 
 
 def clip_metrics(batch: Batch, clipped: Tensor, advantage: Tensor) -> Metrics:
-    """Shares of clipped tokens (bool [B, T]; advantage [B, 1]). Fresh tokens are counted apart."""
+    """Shares of clipped tokens (bool [B, T]; advantage [B, 1]). Fresh (on-policy) tokens are counted apart."""
     return {
         "token_clip_fraction": token_share(batch, clipped),
         "token_clip_fraction_positive": token_share(batch, clipped & (advantage > 0)),

@@ -2,7 +2,8 @@
 
 p and q are a token's log-probs under the trained policy and the behaviour policy, and sg stops gradients.
 
-Notation: l = sum of (p - q) over a completion's tokens, lp and lq means over them [B]; A' and A as in `ppo`; T_i tokens.
+Notation: l = sum of (p - q) over a completion's tokens, lp and lq means over them [B]; T_i tokens;
+A = R - mean of the prompt group, and A' = A / (sd + 1e-4).
 
 Invariants: weights of `tis`, `mis` and `vespo` are detached, the gradient flows through p alone; no weight is ever
 exponentiated before it is bounded.

@@ -38,8 +38,9 @@ def cispo(batch: Batch, logp: Tensor, *, clip_high: float = 0.28, clip_low: floa
 def m2po(batch: Batch, logp: Tensor, *, second_moment: float = 0.04) -> Loss:
     """-(1/N) sum_i sum_t M r A': M drops the fewest tokens that bring the mean of (log r)^2 under `second_moment`.
 
-    Tokens are ranked by their drift under prox_logp, so that parts agree with the whole; without it under the policy,
-    and then the batch must be whole. Source: M2PO, arXiv 2510.01161, and its place in AReaL (the mask is over all tokens).
+    Tokens are ranked by their drift under prox_logp, the proximal policy, so that micro-batches agree with the whole;
+    without it under the policy, and then the batch must be whole.
+    Source: M2PO, arXiv 2510.01161, and its place in AReaL (the mask is over all tokens).
     """
     require_positive(second_moment=second_moment)
     moment = batch.tail_moment

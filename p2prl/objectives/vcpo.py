@@ -1,6 +1,7 @@
 """VCPO: truncated sequence weights with the baseline that makes a group's gradient least variable (arXiv 2602.17616).
 
 p is a token's log-prob, l_i a completion's log importance ratio, and its score the gradient of its summed log-prob.
+sg stops gradients, and a live completion has at least one unmasked token.
 
 b_g = sum(W R) / sum(W) over the group's live members, W_i = (omega_i ||score_i||)^2, where omega_i multiplies the score
 in the loss: the constant that minimises the second moment of the group's gradient. Leave-one-out takes the sums without
