@@ -48,7 +48,10 @@ def peer_of(text: str) -> str:
 
 
 def route_of(text: str) -> Multiaddr:
-    """Return a checked address without the peer that it leads to, for p2pd, which can't read hivemind's bytes of a relay."""
+    """Return a checked address without its last peer id, for dialling.
+
+    It is this library's `Multiaddr`, since p2pd (the libp2p daemon) can't read hivemind's encoding of a relayed address.
+    """
     return Multiaddr(text.rsplit("/p2p/", 1)[0])
 
 

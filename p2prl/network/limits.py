@@ -160,9 +160,9 @@ class ConcurrencyLimiter:
 
 
 class LoopTimeLimiter:
-    """Bounds the event loop's time that requests take: a few bytes can ask for a long search, during which no lease is sent.
+    """Bounds the event loop's time that requests take: a few bytes can ask for a long search, which delays heartbeats.
 
-    A peer that has used LOOP_SHARE is refused. New keys take turns in a quarter. `cpu` gives this thread's CPU seconds.
+    A peer that has used LOOP_SHARE is refused. New keys share a quarter of the time. `cpu` gives this thread's CPU seconds.
     """
 
     def __init__(self, now: Callable[[], float], cpu: Callable[[], float]) -> None:

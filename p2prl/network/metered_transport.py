@@ -196,6 +196,7 @@ class MeteredTransport:
                         began = self._now()
                         await self._throttle_upload(part)
                         if self._up.rate and began - self._proven_at < IDLE_S:
+                            # Stretch the turn, so that new keys get only their share of the cap.
                             await asyncio.sleep(began + NEWCOMER_ONE_IN * part / self._up.rate - self._now())
                 else:
                     await self._throttle_upload(part)

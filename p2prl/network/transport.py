@@ -1,6 +1,7 @@
 """The interface to the network, with two implementations.
 
-`libp2p/` runs hivemind's p2pd and DHT; `tests/sim/memory_transport.py` joins nodes of one process under virtual time.
+`libp2p/` runs hivemind's p2pd (the libp2p daemon) and its DHT, the "directory".
+`tests/sim/memory_transport.py` joins nodes of one process under virtual time.
 Both keep these rules:
 
 - `peer` in a handler is the caller that the connection proves, never the one that a record claims.

@@ -1,7 +1,7 @@
 """Join the network through known addresses, with a report on each.
 
-All addresses are tried at once, each with its own short timeout. p2pd itself would try them one after another, and exit when
-none answers.
+All addresses are tried at once, each with its own short timeout. p2pd, the libp2p daemon, would try them one after
+another, and exit when none answers.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false

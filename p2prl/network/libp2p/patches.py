@@ -1,5 +1,7 @@
 """Fixes for hivemind 1.1.12, installed when a transport starts.
 
+`ControlClient` is hivemind's connection to p2pd, the libp2p daemon.
+
 1. `TimedStorage.store`: a refused older record shortened the life of the stored one, so any peer could evict any record.
 2. `ControlClient`: when its p2pd died, pending and new calls waited for ever; a reply that raced a cancelled call
    ended the reading loop, and with it every later call.

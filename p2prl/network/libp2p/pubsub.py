@@ -1,4 +1,4 @@
-"""Topics over p2pd's gossipsub, for which hivemind has no Python API.
+"""Topics over the gossipsub of p2pd (the libp2p daemon), for which hivemind has no Python API.
 
 A handler gets each message of other peers once, with its publisher: p2pd signs every message and checks every signature. No
 message and no exception of a handler ends a subscription.
@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 
 class Topics:
     def __init__(self, prefix: str, session: Callable[[], Session], on_fault: Callable[[str, PeerError], None]) -> None:
-        self._prefix = prefix
+        self._prefix = prefix  # the swarm's id
         self._session = session
         self._on_fault = on_fault
         self._handlers: dict[str, TopicHandler] = {}

@@ -24,7 +24,7 @@ from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure, P2PDaemonErro
 from p2prl.network import addresses
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
-FLAGS = (  # of p2pd's relay service. By default a hidden leader could have 16 callers, and each would cost the relay 32 MB
+FLAGS = (  # of p2pd's relay service. By default a NATed leader could have 16 callers, and each would cost the relay 32 MB
     "-relayMaxCircuits=256",
     "-relayMaxReservations=512",
     f"-relayBufferSize={256 * 2**10}",
@@ -55,6 +55,7 @@ async def reserve(p2p: P2P, relay: PeerID) -> float:
             with contextlib.closing(writer):
                 writer.write(_RESERVE)
                 head = await reader.readexactly(1)
+                # The length is a varint of one or two bytes.
                 head += await reader.readexactly(1) if head[0] & 0x80 else b""
                 if (length := _varint(iter(head))) > MAX_MESSAGE_BYTES:
                     return 0
@@ -103,12 +104,14 @@ class Relays:
         relays = sorted((peer for peer, limit in self._limits.items() if limit and peer in dialled), key=self._is_small)
         return tuple(f"{dialled[relay]}/p2p-circuit/p2p/{me}" for relay in relays[:NUM_RELAYS])
 
-    async def renew(self, connected: Set[str], anew: Collection[str] = ()) -> None:
-        """Keep reservations at NUM_RELAYS of the connected peers that can carry weights. `anew` were just dialled."""
+    async def renew(self, connected: Set[str], redialled: Collection[str] = ()) -> None:
+        """Keep reservations at NUM_RELAYS of the connected peers that can carry weights. Ask `redialled` again now."""
         now = asyncio.get_running_loop().time()
         candidates = [peer for peer in self._dialled() if peer in connected]
         self._limits = {peer: limit for peer, limit in self._limits.items() if peer in candidates}
-        self._asked_at = {peer: at for peer, at in self._asked_at.items() if peer in self._limits and peer not in anew}
+        self._asked_at = {
+            peer: at for peer, at in self._asked_at.items() if peer in self._limits and peer not in redialled
+        }
         good = [peer for peer in self._limits if not self._is_small(peer)]
         wanted = good if len(good) >= NUM_RELAYS else [*good, *(peer for peer in candidates if peer not in good)]
         due = [peer for peer in wanted[:MAX_TRIED] if now - self._asked_at.get(peer, -math.inf) >= RENEW_S]
@@ -155,7 +158,7 @@ def _fields(message: bytes) -> dict[int, int | bytes]:
     data = iter(message)
     for first in data:
         number, kind = divmod(_varint(itertools.chain([first], data)), 8)
-        if kind not in (0, 2):
+        if kind not in (0, 2):  # the wire types varint and length-delimited
             raise ValueError("a field of an unknown kind")
         value = _varint(data)
         fields[number] = value if kind == 0 else bytes(itertools.islice(data, min(value, len(message))))

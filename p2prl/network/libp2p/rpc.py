@@ -1,4 +1,4 @@
-"""Unary calls and streams between peers, over p2pd.
+"""Unary calls and streams between peers, over p2pd (the libp2p daemon).
 
 A stream has an explicit end mark, since p2pd does not tell a broken stream from a complete one.
 

@@ -191,7 +191,7 @@ async def _start(settings: Settings, started: list[P2P], has_one_thread: bool = 
 def _daemon_class(
     files: Mapping[str, int], flags: Sequence[str], started: list[P2P], command_prefix: Sequence[str] = ()
 ) -> type[P2P]:
-    """Return a class for one confined p2pd that may use `files`. hivemind's own stays as it is for others in this process."""
+    """Return a class for one sandboxed p2pd that may use `files`. A subclass leaves hivemind's own `P2P` unchanged."""
     folder = TempFolder()
     rights = {**confine.system_files(), **files, folder.name: confine.CHANGE}
 

@@ -1,6 +1,6 @@
 """The `Transport` over hivemind 1.1.12: p2pd's connections, gossip and streams, and the DHT as directory.
 
-Handlers are kept here and registered again with each new p2pd, so they survive its restart.
+Handlers are kept here and registered again with each new p2pd (the libp2p daemon), so they survive its restart.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
@@ -33,7 +33,7 @@ ROUTES_EVERY = 60  # address refreshes for each refresh of the DHT's routing tab
 class Libp2pTransport:
     """One node's network. `prefix` is the swarm id in hex, which separates the calls, topics and records of swarms.
 
-    `address`: see the setting `swarm.address`.
+    `address`: a multiaddr to announce, "auto" to detect it, or "relay" to stay hidden behind relays.
     """
 
     def __init__(
@@ -169,10 +169,10 @@ class Libp2pTransport:
     def _dialled(self) -> dict[str, str]:
         return {peer: address for peer, address in self._known_addresses.items() if "/p2p-circuit" not in address}
 
-    async def _reserve(self, anew: Sequence[str] = ()) -> None:
+    async def _reserve(self, redialled: Sequence[str] = ()) -> None:
         """Stay reachable through relays, unless this node is known to be public."""
         if self._uses_relays and self._settings.reachability != "public" and self._known_addresses:
-            await self._relays.renew(await self.peers(), anew)
+            await self._relays.renew(await self.peers(), redialled)
 
     def _require_session(self) -> Session:
         if self._session is None:

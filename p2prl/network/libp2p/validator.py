@@ -1,4 +1,4 @@
-"""Validate directory records: they must be signed by their publisher, small and short-lived.
+"""Validate DHT records: they must be signed by their publisher, small and short-lived.
 
 A record's subkey is its publisher's peer id (as bytes). Its value is an Ed25519 signature over key, subkey, payload and
 expiration, then the payload: msgpack of bytes. So no peer can write in another's name, replace a dictionary by a plain
