@@ -33,13 +33,14 @@ class CardExchange:
     def __init__(self, context: NodeContext, peers: Peers) -> None:
         self._context = context
         self._peers = peers
+        # `root_id` is the swarm id of the run's first recipe, which stays the same when the recipe changes.
         self._cards = Cards(context.home.passed_cards, (context.recipe.root_id, context.rosters.founder))
         context.transport.serve(METHOD, self._on_request)
 
     async def run(self) -> None:
         await asyncio.sleep(FIRST_DELAY_S)
         for round_number in itertools.count():
-            # Only proven peers are asked: throwaway keys could crowd real swarms out with invented ones.
+            # Only peers with a track record are asked: throwaway keys could crowd real swarms out with invented ones.
             if others := [peer for peer in self._peers.others() if not self._peers.is_new(peer)]:
                 await self.ask(others[round_number % len(others)])
             is_due = self._context.rosters.may_learn(self._context.me) or round_number % WORKER_READS_EVERY == 0

@@ -22,7 +22,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import unique_name
 
-HEAD = "p2prl-card:"
+HEAD = "p2prl-card:"  # the prefix of a card as text
 MAX_CARD_BYTES = 2048
 MAX_TEXT_BYTES = 2**20
 MAX_CARDS = 64

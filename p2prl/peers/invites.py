@@ -30,6 +30,7 @@ def is_invite(text: str) -> bool:
 
 def unwrap(pasted: str) -> str:
     """Return the invite without what chats and mails put around and into it: quotes, words, line breaks, escapes."""
+    # "Cf": invisible formatting characters.
     visible = "".join(char for char in pasted if unicodedata.category(char) != "Cf")
     joined = re.sub(r"\n[\s>]*|\s|\\", "", visible).replace("&amp;", "&")
     match = re.search(rf"{SCHEME}([\w/:.?=&%-]*)", joined, re.IGNORECASE | re.ASCII)

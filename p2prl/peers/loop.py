@@ -1,5 +1,8 @@
 """Discover peers and track their liveness: dial, renew the DHT record, greet and ping, compare clocks and rosters.
 
+The roster is the founder's signed list of learners; `rosters.mark` is its number and hash. A lineage is the swarms of one
+run, each the successor of another under a changed recipe.
+
 A peer is greeted once with a `Hello` handshake, and pinged after that. Voters, the nodes that may be elected leader, call
 all other voters; the rest call a few neighbours.
 
@@ -85,9 +88,9 @@ class Pong(Wire, frozen=True):
 
     clock: float
     roster: Annotated[bytes, Meta(max_length=40)] = b""
-    held: Version | None = None
+    held: Version | None = None  # the peer's newest model version
     sequence: Count = 0
-    twins: Annotated[bytes, Meta(max_length=32)] = b""  # see `Rosters.twins_mark`
+    twins: Annotated[bytes, Meta(max_length=32)] = b""  # identifies conflicting rosters with the same number
 
 
 class PeersLoop:

@@ -22,6 +22,7 @@ from p2prl.runtime import releases
 RECOUNT_S = 1.0  # between two counts of the new peers
 MAX_RECLASSIFIED = 64  # new peers that each count checks for having become proven: all would take milliseconds
 RTT_WEIGHT = 0.2  # of a new sample in the moving average
+# A boot id distinguishes the runs of a node that keeps its key.
 KEPT_BOOTS = 4  # boot ids of earlier runs that are remembered for each peer
 
 
@@ -253,6 +254,7 @@ class Membership:
                 present.append((member.heard_at is not None, seen_at, peer, is_due))
         due = {*heapq.nsmallest(rules.min_greeted, present), *(each for each in present if each[-1])}
         num_gone = min(rules.greet_gone, len(gone))
+        # A window that rotates through the gone peers; the doubled list lets it wrap around.
         start = (round_number * num_gone) % max(1, len(gone))
         return (*(peer for _, _, peer, _ in sorted(due)), *(2 * sorted(gone))[start : start + num_gone])
 

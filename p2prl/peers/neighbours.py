@@ -8,7 +8,7 @@ all nodes join through them, and get their gossip anyway.
 import random
 from collections.abc import Collection, Set
 
-NUM_NEIGHBOURS = 6
+NUM_NEIGHBOURS = 6  # of a worker; learners, which vote in leader elections, all ping each other
 PING_EVERY = 2  # rounds between two pings, so each neighbour gets one every 24 s
 MAX_CANDIDATES = 3  # possible new neighbours that are tried in one round
 

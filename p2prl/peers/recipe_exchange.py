@@ -1,5 +1,8 @@
 """Serves this swarm's recipe to peers that know its hash, and fetches it for those that have only an invite.
 
+A recipe is a run's shared config, and its lineage is the earlier and later recipes of the same run. An invite has a swarm's
+id and some addresses.
+
 A recipe is used only when its hash is the invite's swarm id. After 60 s without a reply the command ends with
 exit code 75; the user is told after the first failure.
 """

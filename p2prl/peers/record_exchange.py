@@ -82,6 +82,7 @@ class RecordExchange:
         if context.rosters.may_learn(context.me):
             return self._read_pause_s
         min_factor = SETTLED_FACTOR if len(self._peers.live()) >= neighbours.NUM_NEIGHBOURS else 1.0
+        # Position * members estimates our rank: the further from being listed, the rarer the reads.
         return self._read_pause_s * max(min_factor, _hash_position(context.me) * self._peers.num_members() / MAX_LISTED)
 
     def _is_listed(self) -> bool:

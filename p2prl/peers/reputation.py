@@ -1,5 +1,8 @@
 """Reputations of workers: the mean of a beta posterior over the verdicts (admitted or refused) on their rollout groups.
 
+A key (peer id) is new until enough of its groups were trained on, and proven after that. An audit checks that a group was
+really sampled from the policy. A manifest is the signed record of a version.
+
 Only refusals that honest nodes don't cause count against a peer, so a late group does not. A peer with a low score is
 quarantined: all its groups are refused. Evidence decays exponentially, so that a repaired node leaves quarantine by
 itself. The table is bounded; the peer with the least evidence is evicted.
@@ -51,6 +54,7 @@ def after_verdict(standing: Standing, admitted: bool, reason: str, now: float) -
     if admitted:
         good += 1.0
     elif reason in PROVEN:
+        # Just enough bad evidence to bring the score down to PROVEN_SCORE.
         bad = max(bad, (PRIOR_GOOD + good) / PROVEN_SCORE - PRIOR_GOOD - PRIOR_BAD - good)
     elif reason not in INNOCENT:
         bad += GRAVE_WEIGHT if reason in GRAVE else 1.0

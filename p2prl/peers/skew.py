@@ -1,4 +1,4 @@
-"""Compare this node's clock with the swarm's, and decide whether the node must stop.
+"""Compare this node's clock with the swarm's, and decide whether it is so far off that the node must stop.
 
 Offsets are our clock minus a peer's, in seconds, each measured in a call of our own.
 

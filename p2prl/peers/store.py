@@ -21,7 +21,7 @@ NEW_GROUPS = 10  # good rollout groups after which a key counts as proven instea
 
 
 def saved_addresses(database: Database, root: bytes) -> list[str]:
-    """Return the addresses of a lineage's peers that earlier runs saved, the newest first."""
+    """Return the addresses of peers that earlier runs saved, the newest first. `root` is the id of the first recipe."""
     rows = database.run("SELECT address FROM addresses WHERE swarm IN (?, x'') ORDER BY number DESC", (root,))
     return [address for (address,) in rows]
 
@@ -189,12 +189,12 @@ class Peers:
         return peer != self._context.me and reputation.quarantined(standing, self._context.unix())
 
     def is_stranger(self, peer: str) -> bool:
-        """Whether this is an untrusted worker: another node of a public swarm that is not on the roster of learners."""
+        """Whether this is an untrusted worker: another node of a public swarm that is not one of its learners."""
         context = self._context
         return bool(context.rosters.founder) and peer != context.me and not context.rosters.may_learn(peer)
 
     def trained(self, workers: Sequence[bytes], anew: bool = False) -> None:
-        """Count the groups of new versions, by `Manifest.makers`. Raises StoreError.
+        """Count the groups of new versions, from the short hash of each one's worker. Raises StoreError.
 
         `anew`: forget all counts first, after a rollback: the revoked learner may have credited any keys.
         """
@@ -208,7 +208,7 @@ class Peers:
     def is_new(self, peer: str) -> bool:
         """Whether this is a stranger with few good groups so far, or in quarantine.
 
-        With verifiable sampling, admission earns nothing: it accepts forged completions too, which only an audit finds.
+        With verifiable sampling, admission earns nothing: it accepts forged completions too, which only re-scoring finds.
         """
         if not self.is_stranger(peer):
             return False
