@@ -1,4 +1,4 @@
-"""The list of engines by name.
+"""The inference engines that can generate rollouts, by name.
 
 A new engine is one file and one entry in `BUILT_IN`. An installed package adds its own by an entry point of the group
 `p2prl.engines` that names an `EngineKind`. Nothing here imports an engine, so commands can list them without torch.
@@ -15,7 +15,7 @@ from p2prl.errors import ConfigError
 ENTRY_POINT_GROUP = "p2prl.engines"
 AUTO = "auto"
 GIB = 2**30
-PRECISIONS = {"float32": 4.0, "bfloat16": 2.0, "int8": 1.0625, "nf4": 0.5625}  # bytes of a weight in a layer
+PRECISIONS = {"float32": 4.0, "bfloat16": 2.0, "int8": 1.0625, "nf4": 0.5625}  # bytes per weight, with scales
 WIDE = ("float32", "bfloat16")  # unquantised precisions; the others are dequantised to bfloat16 for each matmul
 
 
@@ -29,7 +29,7 @@ class Needs(msgspec.Struct, frozen=True):
     overhead_bytes: int
     dtype: str
     block: int = 1
-    compiles: bool = False
+    compiles: bool = False  # it compiles the model for a fixed context length
 
 
 class EngineKind(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +50,7 @@ class EngineKind(msgspec.Struct, frozen=True, kw_only=True):
     copies_shared: bool = False  # stores tied input and output embeddings twice
     splits: bool = False  # can split a model over several GPUs
     precisions: tuple[str, ...] = WIDE
-    takes_numbers: bool = False  # it samples by `messages.Generate.numbers`, as verifiable sampling requires
+    takes_numbers: bool = False  # it can sample with seeded random numbers, so that learners can verify its rollouts
     needs_native_dtype: bool = False  # it refuses a dtype that the GPU only emulates
 
 

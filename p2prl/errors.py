@@ -30,7 +30,7 @@ class PreflightFailed(P2prlError):
     exit_code = 6
 
 
-class HomeLocked(P2prlError):
+class HomeLocked(P2prlError):  # another node uses this data directory
     exit_code = 7
 
 
@@ -57,7 +57,7 @@ class BatchError(LearnerError, ValueError):
 
 
 class DeltaError(P2prlError):
-    """Two states have different tensors, so there is no delta between them."""
+    """Two weight files have different tensors, so there is no delta between them."""
 
 
 class StoreError(P2prlError):
@@ -110,7 +110,7 @@ class WrongSwarm(PeerError):
     code = "wrong_swarm"
 
 
-class Stale(PeerError):
+class Stale(PeerError):  # the record is out of date, or this node is
     code = "stale"
 
 

@@ -1,5 +1,9 @@
 """The records that travel between modules, processes and peers. No torch, no I/O.
 
+A swarm is the nodes that train by one recipe (the run's shared config), and its founder is the key that signs the `Roster`.
+Workers generate rollouts. Learners may train, and elect a leader, which may share each gradient with a committee. The head
+is the newest version, and a state is a file with a version's full weights.
+
 Wire records are frozen and encoded as arrays: a field is known by its position, so new fields are added at the end, with
 a default, and none is renamed or moved. The limits here are the widest that any recipe may use.
 """
@@ -90,8 +94,8 @@ class Manifest(Wire, frozen=True):
     Without `parts`, `learner` computed the gradient alone. `rho_on` is the effective sample size ratio that the batch would
     have if it were on-policy, and `fresh_ess` has the statistics behind that estimate, by engine precision.
 
-    If screening put a group into the batch, `group_rewards[i]` is that of the group it displaced, so their mean stays an
-    unbiased estimate of the policy's reward.
+    Screening prefers groups whose rewards vary most. If it put a group into the batch, `group_rewards[i]` is that of the
+    group it displaced, so their mean stays an unbiased estimate of the policy's reward.
     """
 
     version: Version

@@ -17,7 +17,7 @@ UNIT_RANGE = (0.0, 1.0)
 
 
 class DeltaBase(msgspec.Struct, frozen=True):
-    """A version to make a delta from or to audit under, and its state file."""
+    """A version to make a delta from or to re-score rollouts under, and its state file (the full weights)."""
 
     version: Version
     path: str
@@ -44,7 +44,7 @@ class StepInput(msgspec.Struct, frozen=True):
     parent: Version
     term: Count
     rho_on: float  # effective sample size ratio of on-policy data; 0.0: to be measured
-    fresh: tuple[Group, ...] = ()  # more fresh groups, only to measure rho_on
+    fresh: tuple[Group, ...] = ()  # more on-policy groups, only to measure rho_on
     bases: tuple[DeltaBase, ...] = ()
     anchor: bool = False
     parts: tuple[PartFile, ...] = ()  # partial gradients
@@ -54,7 +54,7 @@ class StepInput(msgspec.Struct, frozen=True):
 
 
 class StepReport(msgspec.Struct, frozen=True):
-    """The result of a step: the new version's state file, its contents, and metrics.
+    """The result of a step: the new version's state file, its downloadable files (`contents`), and metrics.
 
     `log_ratios[g]` holds a log importance ratio for each completion of group `g`: the parent policy over the policy that
     sampled the completion.
