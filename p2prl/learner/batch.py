@@ -23,6 +23,7 @@ from p2prl.versions.store import Versions
 
 WORKERS_AT_ONCE = 256  # classified between two yields to the event loop
 MAX_ABSENT = 256  # new workers that keep their queue position without a waiting group
+FRONT = -1  # queue position of a group whose turn was delayed by its audit
 RHO_ON_GROUPS = 64  # groups of version 0 to measure a fresh batch's effective sample size with
 
 
@@ -52,6 +53,9 @@ class BatchBuilder:
         self._num_since_new = 0  # groups in the batches since the last one with a new key's
         self._num_new_turns = 0  # batches that had a new key's group
         self.may_choose: Callable[[Hash], bool] = lambda group_id: True
+        self.awaits_audit: Callable[[Hash], bool] = lambda group_id: False
+        # Groups of new keys that got a turn and still wait, as when their audit had to rebuild old weights first.
+        self._had_turn: set[Hash] = set()
         self.screener = Screener(context.recipe.learner)
         self._entries: list[batch_selection.Entry] = []  # of the last choice
         self._waiting_since: dict[Hash, float] = {}
@@ -70,7 +74,8 @@ class BatchBuilder:
             choice = batch_selection.choose(
                 candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret
             )
-            is_owed = self._num_since_new >= NEWCOMER_ONE_IN - 1
+            is_resuming = any(entry.queued == FRONT and entry.id not in choice.dropped for entry in candidates)
+            is_owed = is_resuming or self._num_since_new >= NEWCOMER_ONE_IN - 1
             return batch_selection.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
         return await asyncio.to_thread(choose)
@@ -109,9 +114,11 @@ class BatchBuilder:
             await asyncio.sleep(0)
         for group in batch.values():
             self._queue.pop(group.maker, None)
-        has_new = any(self._verdicts.is_new(group.maker) for group in batch.values())
+        of_new_keys = {group_id for group_id, group in batch.items() if self._verdicts.is_new(group.maker)}
+        has_new = bool(of_new_keys - self._had_turn)
+        self._had_turn = set(self._groups.still_waiting(self._had_turn | of_new_keys))
         self._num_new_turns += has_new
-        self._num_since_new = 0 if has_new else self._num_since_new + len(batch)
+        self._num_since_new = 0 if has_new else self._num_since_new + len(batch) - len(of_new_keys)
         return batch
 
     def state_before(self) -> DeltaBase | None:
@@ -187,6 +194,7 @@ class BatchBuilder:
         if self._num_new_turns % 2:
             order.sort(key=lambda worker: codec.content_hash(self._secret + f"{head_step} {worker}".encode()))
         positions = {worker: position for position, worker in enumerate(order)}
+        resuming = {group_id for group_id in self._had_turn if not self.awaits_audit(group_id)}
         return [
             batch_selection.Entry(
                 id=row.id,
@@ -195,7 +203,7 @@ class BatchBuilder:
                 admitted_at=since[row.id],
                 has_advantage=row.has_advantage,
                 is_new=row.maker in waiting.new,
-                queued=positions.get(row.maker, 0),
+                queued=FRONT if row.id in resuming and row.maker in waiting.new else positions.get(row.maker, 0),
                 num_waited=head_step - self._first_seen[row.id],
                 reward_variance=row.reward_variance,
             )

@@ -133,6 +133,7 @@ class LearnerLoop:
         self._audits = DelegatedAudits(context, versions, leadership, groups, verdicts, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
         self._next.may_choose = self.audit_queue.may_choose
+        self._next.awaits_audit = self.audit_queue.is_due
         self.last: dict[str, float] = {}  # metrics of our last step
 
     async def run(self) -> None:

@@ -91,17 +91,32 @@ async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores)
 
 
 async def test_every_other_turn_of_new_keys_is_in_order_whatever_its_step(stores: Stores) -> None:
-    group_id = made(stores, 0, stores.versions.base)
+    made(stores, 0, stores.versions.base)
     chooses = next_batch_of(stores)
     chooses._verdicts.is_new = lambda worker: True
     waiting = await chooses.waiting()
     workers = [f"worker {number}" for number in range(8)]
     waiting = waiting._replace(rows=[replace(waiting.rows[0], maker=each) for each in workers], new=frozenset(workers))
     in_order = []
-    for _ in range(4):
+    for counter in range(1, 5):
         in_order.append([entry.queued for entry in chooses.candidates(waiting)] == list(range(8)))
-        await chooses.load([group_id])
+        await chooses.load([made(stores, counter, stores.versions.base)])
     assert in_order == [True, False, True, False]
+
+
+async def test_a_new_keys_group_keeps_its_turn_until_its_audit_is_done(stores: Stores) -> None:
+    made(stores, 0, stores.versions.base)
+    delayed = made(stores, 1, stores.versions.base)
+    chooses = next_batch_of(stores)
+    chooses._verdicts.is_new = lambda worker: True
+    awaiting = {delayed}
+    chooses.awaits_audit = awaiting.__contains__
+    await chooses.load([delayed])
+    other, entry = chooses.candidates(await chooses.waiting())
+    assert entry.queued == other.queued
+    awaiting.clear()
+    other, entry = chooses.candidates(await chooses.waiting())
+    assert entry.queued < other.queued
 
 
 def test_fresh_samples_are_the_fresh_groups_that_the_step_does_not_take(stores: Stores) -> None:
