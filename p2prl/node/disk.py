@@ -1,7 +1,7 @@
 """Check the free disk space. A node pauses while there is too little for its next versions.
 
-Invariant: a node needs more space to start or to continue than the limit at which it pauses, so that it does not flap
-at the limit (hysteresis, by the factor SLACK).
+Invariant: a node needs more space to start or to resume than the limit at which it pauses, so that it does not flap
+at the limit (hysteresis, by the factor RESUME_FACTOR).
 """
 
 import shutil
@@ -14,7 +14,7 @@ from p2prl.errors import PreflightFailed
 from p2prl.planning.resources import min_free_bytes
 from p2prl.runtime.paths import Home
 
-SLACK = 1.25
+RESUME_FACTOR = 1.25
 
 
 class DiskSpace(msgspec.Struct, frozen=True):
@@ -26,12 +26,13 @@ class DiskSpace(msgspec.Struct, frozen=True):
 
     @property
     def message(self) -> str:
-        return f"the disk is full: {_mb(self.free_bytes)} are free, this node needs {_mb(self.floor_bytes)}"
+        needed_bytes = int(RESUME_FACTOR * self.floor_bytes)
+        return f"the disk is full: {_mb(self.free_bytes)} are free, this node needs {_mb(needed_bytes)}"
 
 
 def assess(free_bytes: int, version_bytes: int, was_full: bool = False) -> DiskSpace:
     floor = min_free_bytes(version_bytes)
-    return DiskSpace(free_bytes, floor, free_bytes < (SLACK * floor if was_full else floor))
+    return DiskSpace(free_bytes, floor, free_bytes < (RESUME_FACTOR * floor if was_full else floor))
 
 
 def free_bytes(home: Home) -> int:
@@ -44,7 +45,7 @@ def check_room(home: Home, version_bytes: int = 0) -> None:
     room = assess(free_bytes(home), version_bytes, was_full=True)
     if room.full:
         raise PreflightFailed(
-            f"{room.message} and {_mb(int(SLACK * room.floor_bytes))} to start. "
+            f"{room.message} to start. "
             f"Free some space at {home.state} and {home.cache}, or choose another disk with --home"
         )
 
@@ -67,7 +68,7 @@ def require_disk_space(needs: Sequence[tuple[Path, int]]) -> None:
 
 def space_for_versions(home_cache: Path, version_bytes: int) -> tuple[Path, int]:
     """Return the space for the versions of a running node, as `require_disk_space` takes it."""
-    return home_cache, int(SLACK * min_free_bytes(version_bytes))
+    return home_cache, int(RESUME_FACTOR * min_free_bytes(version_bytes))
 
 
 def _existing(folder: Path) -> Path:

@@ -1,4 +1,4 @@
-"""DiskSpace on the disk."""
+"""Free space on the disk."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import PreflightFailed
-from p2prl.node.disk import SLACK, assess, check_room, free_bytes, require_disk_space, space_for_versions
+from p2prl.node.disk import RESUME_FACTOR, assess, check_room, free_bytes, require_disk_space, space_for_versions
 from p2prl.planning.resources import min_free_bytes
 from p2prl.runtime.paths import Home
 
@@ -21,7 +21,7 @@ def test_a_node_waits_below_its_floor_and_goes_on_well_above(free: int, version:
     floor = min_free_bytes(version)
     assert floor >= 2 * version
     assert assess(free, version).full == (free < floor)
-    assert assess(free, version, was_full=True).full == (free < SLACK * floor)
+    assert assess(free, version, was_full=True).full == (free < RESUME_FACTOR * floor)
 
 
 @given(sizes, st.lists(st.integers(-(2**20), 2**20), max_size=50))
@@ -32,6 +32,11 @@ def test_it_does_not_flap_on_its_own_small_writes(version: int, changes: list[in
         full = assess(free + change, version, was).full
         turns += was != full
     assert turns <= 1
+
+
+def test_a_paused_node_names_the_space_at_which_it_resumes() -> None:
+    floor = min_free_bytes(10**9)
+    assert assess(floor + 1, 10**9, was_full=True).message.endswith(f"needs {RESUME_FACTOR * floor / 1e6:.0f} MB")
 
 
 def test_downloads_to_one_disk_are_added_up(tmp_path: Path) -> None:
