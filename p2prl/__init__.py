@@ -23,11 +23,11 @@ From a prompt to a new version:
     rollout/loop.py           _generate   assigned prompts, completions by the engine, rewards by the environment
     groups/store.py           made        the group is signed and saved
     groups/exchange.py        announce    the leader and the standby get its header, and pull its body
-    groups/admission_loop.py  run         the learner checks signature, versions and rules, and computes the rewards
+    groups/admission_loop.py  run         the learner checks signature, versions and rules, and recomputes the rewards
     groups/store.py           admit       the group is saved for training
     groups/batch_selection.py choose      admitted groups form a batch
     learner/loop.py           _step       the batch is audited for forgeries, and goes to the trainer process
-    trainer/trainer.py        _train      one optimiser step on a loss of `objectives/`; the new weights as files
+    trainer/trainer.py        _train      one optimiser step (`step.py`, `objectives/`); the new weights as files
     versions/store.py         publish     a signed manifest lists the groups; the next lease names the new head
 
 From a version to an engine:

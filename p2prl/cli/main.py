@@ -112,7 +112,7 @@ class Invocation:
 
 
 class HelpFormatter(click.HelpFormatter):
-    """Shows commands in help texts as the user types them, such as `bin/p2prl status`."""
+    """Shows commands in help texts with the program name that the user typed."""
 
     def getvalue(self) -> str:
         return with_program_name(super().getvalue())

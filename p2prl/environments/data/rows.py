@@ -1,6 +1,7 @@
 """Read data files for grader revision 1: JSONL, Parquet, Arrow, and folders saved by Hugging Face `datasets`.
 
-Recipes pin a revision of the reading and grading rules, so that their rewards never change. Revision 2 uses `readers`.
+A recipe (a run's config) pins a revision of the reading and grading rules, so that its rewards never change.
+Revision 2 uses `readers`.
 
 The rows of a folder are those of its data files, in the order of their names. Parquet and Arrow need pyarrow.
 """
