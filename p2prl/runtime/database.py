@@ -21,7 +21,7 @@ MEMORY = Path(":memory:")
 QUICK_CHECK_BYTES = 64 * 2**20  # a larger file isn't routinely checked, since that would delay startup
 
 BROKEN = ("malformed", "not a database", "disk I/O error")  # SQLite's messages for a corrupt file
-SALVAGED = (("manifests", 5), ("addresses", 3))  # table, columns
+SALVAGED = ("manifests", "addresses")  # tables
 
 # Tables: `groups` has rollout groups (`maker`: the worker; `teaches`: has nonzero advantages), `manifests` the records of
 # model versions, `marks` key-value pairs, and `standings` peers' reputations. `sealed` is a record's signed bytes.
@@ -244,11 +244,15 @@ def _salvage(aside: Path, database: Database) -> None:
     """Copy the rows that can still be read; they are checked when they are used."""
     with contextlib.suppress(sqlite3.Error):
         with contextlib.closing(sqlite3.connect(aside)) as old:
-            for table, num_columns in SALVAGED:
-                placeholders = ", ".join("?" * num_columns)
+            for table in SALVAGED:
                 with contextlib.suppress(sqlite3.Error, StoreError):  # up to the first page that can't be read
-                    for row in old.execute(f"SELECT * FROM {table}"):
-                        database.run(f"INSERT OR IGNORE INTO {table} VALUES ({placeholders})", row)
+                    rows = old.execute(f"SELECT * FROM {table}")
+                    columns = [name for name, *_ in rows.description]  # an older schema has fewer
+                    placeholders = ", ".join("?" * len(columns))
+                    for row in rows:
+                        database.run(
+                            f"INSERT OR IGNORE INTO {table} ({', '.join(columns)}) VALUES ({placeholders})", row
+                        )
 
 
 def _notice(path: Path, aside: Path, why: str) -> str:

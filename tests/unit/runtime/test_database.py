@@ -143,9 +143,12 @@ def test_a_file_on_a_full_disk_is_opened_or_left_alone(small_disk) -> None:
     database.close()
 
 
-def test_what_can_be_read_of_a_corrupt_file_is_kept(path: Path) -> None:
+@pytest.mark.parametrize("schema", [1, len(MIGRATIONS)])
+def test_what_can_be_read_of_a_corrupt_file_is_kept(path: Path, schema: int, monkeypatch) -> None:
     """Manifests and addresses prove themselves when they are used; votes and counters don't."""
-    database = open_database(path, 1.0)
+    with monkeypatch.context() as patch:
+        patch.setattr(database_module, "MIGRATIONS", MIGRATIONS[:schema])
+        database = open_database(path, 1.0)
     for number in range(50):
         values = (bytes([number]) * 32, b"sealed" * 200, 1, number, b"")
         database.run("INSERT INTO manifests VALUES (?, ?, ?, ?, ?)", values)
