@@ -92,7 +92,7 @@ class GroupTable:
         version = group.versions[0]
         own = state == "own"
         with self._db.transaction():
-            trained = len(self._db.run("SELECT 1 FROM trained WHERE id IN (?, ?)", (header.id, short_id(header.id))))
+            trained = bool(self._db.run("SELECT 1 FROM trained WHERE id IN (?, ?)", (header.id, short_id(header.id))))
             values = (
                 header.id, group.maker, group.counter, version.term, version.step, version.hash, own, state, "",
                 header.reward_mean, header.num_answers, group.made_at, now, len(signed), trained, signed, self._swarm,

@@ -250,3 +250,10 @@ def test_a_second_group_with_the_same_short_id_is_a_duplicate(table: GroupTable)
     """Otherwise a manifest would list one short id twice, and all nodes would refuse it."""
     group_id = keep(table, 0)
     assert table.knows(group_id[:8] + b"x" * 24) and not table.knows(group_id[:7] + bytes([group_id[7] ^ 1]) * 25)
+
+
+def test_a_group_that_is_listed_by_both_its_ids_before_it_arrives_counts_as_trained(table: GroupTable) -> None:
+    group_id = factories.signed(factories.group(1, 1), 1)[0]
+    table.mark_trained([group_id, short_id(group_id)], NOW)
+    keep(table, 1)
+    assert ids(table.sample("newest", None, "", 10)) == [group_id]
