@@ -59,9 +59,10 @@ class Signed(Wire, frozen=True):
     checkpoints: Annotated[tuple[Annotated[bytes, Meta(max_length=MAX_SIGNED_BYTES)], ...], Meta(max_length=MAX_SIGNED)]
 
 
-def checkpoint_of(chain: Mapping[int, Hash], step: int) -> ChainCheckpoint:
+def checkpoint_of(chain: Mapping[int, Hash], step: int, base_step: int = 0) -> ChainCheckpoint:
     """Return the checkpoint at a step, from a chain's ids by step."""
-    milestones = b"".join(chain[earlier] for earlier in sorted(chain) if 0 < earlier < step and is_milestone(earlier))
+    steps = [earlier for earlier in sorted(chain) if base_step < earlier < step and is_milestone(earlier, base_step)]
+    milestones = b"".join(chain[earlier] for earlier in steps)
     return ChainCheckpoint(chain.get(step, codec.ZERO_HASH), step, codec.content_hash(milestones))
 
 
@@ -108,7 +109,7 @@ class ChainCheck:
         if step - self._signed_step in range(SIGN_EVERY) or context.me not in self.validators():
             return
         self._signed_step = step
-        signed = context.sign_record(checkpoint_of(self._chain(), step))
+        signed = context.sign_record(checkpoint_of(self._chain(), step, self._versions.base.step))
         self._keep({context.me: signed})
         try:
             await context.transport.publish(SIGNED, signed)
@@ -151,7 +152,8 @@ class ChainCheck:
                 await context.transport.call(peer, SIGNED, b"", timeout_s=ASK_S), Signed
             ).checkpoints:
                 signed = codec.verify_record(data, ChainCheckpoint, context.swarm)
-                fits = signed.record.step in newest and signed.record == checkpoint_of(chain, signed.record.step)
+                step = signed.record.step
+                fits = step in newest and signed.record == checkpoint_of(chain, step, self._versions.base.step)
                 if fits and self._may_sign(signed.signer):
                     checkpoints[signed.signer] = data
         except PeerError as error:

@@ -10,6 +10,7 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.versions.restore import restore
 from p2prl.versions.store import is_milestone
+from p2prl.versions.sync.attestation import checkpoint_of
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from tests.unit.version_nodes import Node, Swarm
 from tests.unit.versions.long_chain import lengthen
@@ -116,3 +117,12 @@ def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers
         swarm.close()
 
     virtual(program)
+
+
+@pytest.mark.parametrize("base_step", [0, 10])
+def test_a_checkpoint_covers_the_first_version_of_a_recipe(base_step: int) -> None:
+    chain = {step: bytes([step]) * 32 for step in range(base_step + 1, 41)}
+    forged = chain | {base_step + 1: b"x" * 32}
+    thinned = {step: chain[step] for step in chain if step == 40 or is_milestone(step, base_step)}
+    assert checkpoint_of(thinned, 40, base_step) == checkpoint_of(chain, 40, base_step)
+    assert checkpoint_of(forged, 40, base_step) != checkpoint_of(chain, 40, base_step)
