@@ -340,10 +340,17 @@ class Follower:
         elif self.weights.served.lost:
             repair = asyncio.create_task(self.weights.mend(holders))
         else:
+            self._context.log.clear("repair_failed")
             return
         news = asyncio.create_task(self._versions.news.wait())
         try:
             await asyncio.wait({repair, news}, return_when=asyncio.FIRST_COMPLETED)
+            if repair.done():
+                await repair
+                self._context.log.clear("repair_failed")
+        except StoreError as error:  # the head is unaffected, so the node carries on
+            fix = "free some disk space and check the disk; the node tries again with each version"
+            self._context.log.notice("repair_failed", str(error), fix)
         finally:
             await end_tasks([repair, news])
 

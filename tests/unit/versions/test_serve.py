@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from p2prl.errors import StoreError
 from p2prl.step_records import StepReport
 from p2prl.versions.chain.contents import hash_file
 from p2prl.versions.store import KnownManifest
@@ -180,3 +181,22 @@ async def test_while_a_large_file_is_read_nobody_waits_for_another(
     go_on.set()
     assert await reading == holder.versions.state_path(swarm.version(1))
     assert served.find(second) == holder.versions.state_path(swarm.version(2))
+
+
+async def test_a_repair_that_fails_on_the_disk_is_reported_until_it_succeeds(swarm: Swarm, monkeypatch) -> None:
+    swarm.grow(1)
+    holder, wanting = await pair(swarm, 1)
+    flip(holder.versions.files.content_path(swarm.content(1).content_hash))
+    await taken_until_it_is_found(holder, wanting, swarm, 1)
+    holder.versions.leader = swarm.learner.context.me
+    holder.versions.news.clear()
+
+    async def fail(*arguments) -> None:
+        raise StoreError("no space left")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(holder.fetcher, "_fetch", fail)
+        await holder.follower._repair()
+    assert holder.context.log.notices["repair_failed"].message == "no space left"
+    await holder.follower._repair()
+    assert not holder.fetcher.served.lost and "repair_failed" not in holder.context.log.notices
