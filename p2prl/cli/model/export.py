@@ -60,7 +60,7 @@ class ExportReply(msgspec.Struct, frozen=True):
     show_default=True,
     type=click.IntRange(1, 1000),
     metavar="N",
-    help="Write the mean weights of the last N versions on this disk. They often do better than the last one alone.",
+    help="Write the mean weights of the recipe's last N versions on this disk. They often beat the last one alone.",
 )
 @click.option("--recipe", "name", default="", metavar="NAME", help="Of this recipe's swarm. Default: the last one run.")
 @click.option("--adapter", is_flag=True, help="Only the adapters of a LoRA recipe, for the peft library.")
