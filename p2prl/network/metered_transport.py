@@ -75,6 +75,7 @@ class MeteredTransport:
         self.peers = inner.peers
         self.network = inner.network
         self.host = inner.host
+        self.is_relayed = inner.is_relayed
         self.dial = inner.dial
         self.on_fault: Callable[[str, PeerError], None] = lambda peer, error: None
         self._up = TokenBucket(up, CAP_BURST_S)

@@ -94,6 +94,10 @@ class Transport(Protocol):
         """Return the IP address that a connected peer has for us; "" behind a relay, or before `peers` returned it."""
         ...
 
+    def is_relayed(self, peer: str) -> bool:
+        """Whether the last call of `peers` found the peer connected through a relay only."""
+        ...
+
     def on_state(self, handler: StateHandler) -> None:
         """Call `handler(False)` when the network process died and `handler(True)` when it is back."""
         ...

@@ -67,6 +67,7 @@ from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import Database, open_database
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.installer import installed_version
 from p2prl.runtime.paths import Home
 from p2prl.runtime.tempdir import TempFolder
 from p2prl.telemetry.events import EventBuffer
@@ -305,7 +306,9 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         await asyncio.to_thread(hide_unusable_gpus)  # the probe is slow, and its result is kept
         plan = await asyncio.to_thread(_plan, config, recipe, home)
         config = config if plan is None else apply_plan(plan, config)
-        metrics = Metrics(__version__, environment=recipe.environment.name, refusals=tuple(REASONS))
+        metrics = Metrics(
+            __version__, torch=installed_version("torch"), environment=recipe.environment.name, refusals=tuple(REASONS)
+        )
         metrics.start_timestamp.set(clock.unix())
 
         def connect(log: NodeLog, pause: Pause) -> Transport:

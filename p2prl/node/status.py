@@ -128,6 +128,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
 
 def _swarm(stores: Stores) -> status.SwarmStatus:
     addresses = tuple(stores.context.transport.addresses())
+    live = stores.peers.live()  # includes this node
     return status.SwarmStatus(
         id=stores.context.swarm.hex(),
         recipe=stores.context.recipe.name,
@@ -135,7 +136,8 @@ def _swarm(stores: Stores) -> status.SwarmStatus:
         term=stores.leadership.term,
         leader=stores.leadership.leader,
         role="leader" if stores.leadership.leads else "follower",
-        peers_alive=len(stores.peers.live()) - 1,
+        peers_alive=len(live) - 1,
+        peers_relayed=sum(map(stores.context.transport.is_relayed, live)),
         reachability=stores.peers.reachability,
         addresses=addresses,
         invite=invite_text(Invite(stores.context.swarm, addresses)) if addresses else "",
@@ -305,6 +307,7 @@ def _peer_row(stores: Stores, member: Member, shares: Shares, heads: Sequence[tu
         peer_id=peer,
         name=info.name if info else "",
         role=info.role if info else "",
+        path="relay" if stores.context.transport.is_relayed(peer) else "direct",
         rtt_s=member.rtt_s,
         version=str(info.held) if info else "",
         step=info.held.step if info else 0,

@@ -60,7 +60,7 @@ class RecordOutcome(StrEnum):
 
 
 class Member(msgspec.Struct, frozen=True):
-    """One peer as we know it. `path` is "direct", "relayed" or "" when unknown."""
+    """One peer as we know it."""
 
     peer_id: str
     since: float  # when the peer was added
@@ -68,7 +68,6 @@ class Member(msgspec.Struct, frozen=True):
     info: PeerInfo | None = None
     rtt_s: float | None = None
     measured_at: float = float("-inf")  # of the last round trip
-    path: str = ""
     old_boots: tuple[bytes, ...] = ()
     num_unanswered: int = 0  # calls in a row without a reply
     outdated: releases.Outdated | None = None  # None where the peer speaks a wire schema of this release
@@ -185,12 +184,6 @@ class Membership:
         members = self._members.values()
         return frozenset(m.outdated for m in members if m.outdated and self._liveness(m, now) is not Liveness.GONE)
 
-    def path(self, peer: str, path: str) -> None:
-        """Note that the connection to `peer` is "direct" or "relayed". Unknown peers are ignored."""
-        member = self._members.get(peer)
-        if member is not None:
-            self._members[peer] = msgspec.structs.replace(member, path=path)
-
     def liveness(self, peer: str, now: float) -> Liveness:
         if peer == self.me:
             return Liveness.ALIVE
@@ -261,10 +254,10 @@ class Membership:
     def good_addresses(self, limit: int = 32) -> tuple[str, ...]:
         """Return addresses to save and dial at the next start, of peers that we heard ourselves.
 
-        Direct peers come before relayed ones, then the last heard first, with one address of each before the second ones.
+        Directly connected peers come first, the last heard at the front, with one address of each before the second ones.
         """
         heard = [m for m in self.members() if m.heard_at is not None and m.info is not None]
-        heard.sort(key=lambda m: (m.path == "relayed", -_last_seen_at(m), m.peer_id))
+        heard.sort(key=lambda m: (not self._network_of(m.peer_id), -_last_seen_at(m), m.peer_id))
         lists = [m.info.addresses for m in heard if m.info is not None]
         deepest = max((len(addresses) for addresses in lists), default=0)
         mixed = [addresses[i] for i in range(deepest) for addresses in lists if i < len(addresses)]

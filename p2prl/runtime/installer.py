@@ -102,7 +102,7 @@ class Installer:
         if wanted not in ("", "pip", "uv"):
             raise ConfigError(f"P2PRL_INSTALLER is pip or uv, not {wanted!r}")
         self._pip = [sys.executable, "-P", "-m", "pip", "--disable-pip-version-check"]
-        has_pip = bool(_version("pip"))
+        has_pip = bool(installed_version("pip"))
         prefers_pip = wanted == "pip" or (
             not wanted and has_pip and PIP_SOURCES.search(_output(*self._pip, "config", "list"))
         )
@@ -119,7 +119,7 @@ class Installer:
             command = [self._uv, "pip", "install", "--compile-bytecode", "--python", sys.executable]
             if _run(*command, *(["--reinstall"] if replace else []), *arguments):
                 return
-            if _version("pip"):
+            if installed_version("pip"):
                 _say("uv failed, so pip goes on")
                 self._uv = None
         if self._uv or not self._run_pip(*(["--force-reinstall"] if replace else []), *arguments):
@@ -134,17 +134,17 @@ def install(extras: Sequence[str]) -> None:
     requirements = [spec for extra in extras for spec in requirements_of(extra)]
     check_machine(extras, requirements)
     build, index = choose_torch(extras)
-    sizes = [EXTRAS[extra].size for extra in extras if not _version(EXTRAS[extra].package)]
+    sizes = [EXTRAS[extra].size for extra in extras if not installed_version(EXTRAS[extra].package)]
     sizes += [TORCH[build]] if build else []
-    sizes += [] if _version("hivemind") else [BASE]
+    sizes += [] if installed_version("hivemind") else [BASE]
     announce(Size(sum(size.download_mb for size in sizes), sum(size.disk_mb for size in sizes)), build)
     installer = Installer()
     with tempfile.TemporaryDirectory() as folder:
         lock = ["-c", _write_lock(Path(folder))]
-        if build and (index or _version("torch")):
+        if build and (index or installed_version("torch")):
             source = ["--index-url", index] if index else []
             deps_flags = [] if build == "rocm" else ["--no-deps"]  # only its own index has what ROCm's torch needs
-            installer.install(*deps_flags, *source, _pin("torch"), replace=bool(_version("torch")))
+            installer.install(*deps_flags, *source, _pin("torch"), replace=bool(installed_version("torch")))
             requirements.append("torch")
         # Install reasoning-gym's dependencies ourselves, to leave out the one that needs a compiler.
         if gym := next((spec for spec in requirements if _name(spec) == GYM), None):
@@ -185,7 +185,7 @@ def check_machine(extras: Sequence[str], requirements: Sequence[str]) -> None:
             raise NotHere(f"{extra} needs {needed}, and this is {machine}. The engine transformers works without it")
     if "amd" in extras and {"vllm", "nvidia"} & set(extras):
         raise ConfigError("amd and vllm or nvidia need different builds of torch. Choose one")
-    if COMPILED in map(_name, requirements) and not _version(COMPILED) and not has_compiler():
+    if COMPILED in map(_name, requirements) and not installed_version(COMPILED) and not has_compiler():
         raise ConfigError(
             f"{COMPILED} must be compiled, and this machine lacks a C compiler or Python's headers. Install them first, "
             "for example: sudo apt-get install gcc python3-dev"
@@ -199,7 +199,7 @@ def has_compiler() -> bool:
 
 def choose_torch(extras: Sequence[str]) -> tuple[str, str]:
     """Return the build of torch to install, "" to keep the one that is there; and its index, "" for PyPI."""
-    installed = _version("torch")
+    installed = installed_version("torch")
     if "amd" in extras:
         return "" if "rocm" in installed else "rocm", os.environ.get("ROCM_INDEX") or ROCM_INDEX
     if {"vllm", "nvidia"} & set(extras):
@@ -234,7 +234,7 @@ def announce(size: Size, build: str) -> None:
 
 def _write_lock(folder: Path) -> str:
     lines = (CONFIGS / "constraints.txt").read_text("utf-8").splitlines()
-    kept = [line for line in lines if CHECKOUT or not _version(_name(line))]
+    kept = [line for line in lines if CHECKOUT or not installed_version(_name(line))]
     file = folder / "constraints.txt"
     file.write_text("\n".join(kept), "utf-8")
     return str(file)
@@ -248,7 +248,8 @@ def _name(requirement: str) -> str:
     return re.split(r"[^\w.-]", requirement, maxsplit=1)[0].lower().replace("_", "-")
 
 
-def _version(package: str) -> str:
+def installed_version(package: str) -> str:
+    """Return a package's version without importing it; "" if it is not installed."""
     importlib.invalidate_caches()
     try:
         return metadata.version(package) if package else ""

@@ -189,7 +189,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     peer_id: str = ""
     name: str = ""
     role: str = ""
-    path: str = "direct"
+    path: str = "direct"  # or "relay"
     rtt_s: float | None = None
     version: str = ""
     step: int = 0

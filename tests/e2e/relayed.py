@@ -52,7 +52,7 @@ async def main(role: str, folder: str, address: str, holder: str = "") -> None:
             except PeerError:
                 await asyncio.sleep(1.0)  # as the follower does
                 continue
-            is_relayed = holder in await transport.peers() and not transport.host(holder)
+            is_relayed = holder in await transport.peers() and transport.is_relayed(holder)
             found = {"seconds": time.monotonic() - began, "is_whole": state_hash(path) == state_hash(VERSION)}
             print(json.dumps(found | {"is_relayed": is_relayed, "bytes": content.content_bytes}), flush=True)
             return

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,8 @@ def test_a_learner_a_maker_and_a_relay_are_a_swarm(make_node) -> None:
     here, there = series(learner), series(maker)
     steps = here["p2prl_train_steps_total"]
     assert steps >= 5
+    assert any(f'torch="{version("torch")}"' in name for name in here)
+    assert row["path"] == "direct" and here['p2prl_peers{path="relay"}'] == 0
     assert here["p2prl_train_tokens_total"] > 0 and here["p2prl_buffer_age_versions_count"] >= steps * 16
     assert here['p2prl_train_step_duration_seconds_count{stage="gradient"}'] == steps
     assert here['p2prl_admission_groups_total{reason="",verdict="admitted"}'] > 0

@@ -240,6 +240,9 @@ class MemoryTransport:
     def host(self, peer: str) -> str:
         return ""
 
+    def is_relayed(self, peer: str) -> bool:
+        return not self.network(peer)
+
     def on_state(self, handler: StateHandler) -> None:
         self._state_handlers.append(handler)
 

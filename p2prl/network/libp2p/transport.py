@@ -161,6 +161,9 @@ class Libp2pTransport:
         route = self._routes.get(peer)
         return route.split("/")[2] if route else ""
 
+    def is_relayed(self, peer: str) -> bool:
+        return self._routes.get(peer) == ""
+
     @property
     def _uses_relays(self) -> bool:
         settings = self._settings

@@ -95,13 +95,12 @@ def test_a_full_table_drops_who_was_never_heard_and_keeps_the_living():
 
 
 def test_good_addresses_come_from_peers_we_heard_direct_and_recent_first():
-    members = table()
+    relayed = peer(2)
+    members = Membership(ME, BOOT, network_of=lambda one: "" if one == relayed else "lan")
     for i, addresses in enumerate([("a0", "a1"), ("b0",), ("c0",), ("d0",)]):
         members.record(info(peer(i), addresses=addresses), 0.0)
     for i in (0, 1, 2):
         members.heard(peer(i), float(i))
-    members.path(peer(2), "relayed")
-    members.path(peer(20), "direct")
     assert members.good_addresses() == ("b0", "a0", "c0", "a1")
     assert members.good_addresses(limit=2) == ("b0", "a0")
 

@@ -38,7 +38,7 @@ class Machine:
         patch.setattr(subprocess, "run", self.run)
         patch.setattr(installer, "has_compiler", lambda: False)
         patch.setattr(installer, "nvidia_smi", lambda: "nvidia-smi")
-        patch.setattr(installer, "_version", lambda name: self.packages.get(name, ""))
+        patch.setattr(installer, "installed_version", lambda name: self.packages.get(name, ""))
         patch.setattr(installer, "_find_uv", lambda: self.uv)
         patch.setattr(installer, "_is_reachable", lambda _: self.reaches_torch)
 

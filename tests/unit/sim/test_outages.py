@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from p2prl.node.status import peer_rows
 from p2prl.peers.loop import SEARCH_S
 from p2prl.versions.sync import follower
 from tests.sim.memory_transport import Link
@@ -126,3 +127,15 @@ def test_a_member_that_reaches_each_version_after_its_round_gets_work_all_the_sa
     learning = Learning(groups_per_step=4, max_in_flight=8, committee=3)
     slow = {2: replace(pace, follow_s=1.5)}
     play(Scenario(3, 1e3, 1, pace=pace, learning=learning, paces=slow, links={2: Link(0.1)}), program)
+
+
+def test_the_status_shows_a_peer_that_is_left_with_a_relayed_connection() -> None:
+    async def program(swarm: Swarm) -> None:
+        node = swarm.lives[0]
+        assert await swarm.until(lambda: node.status().swarm.peers_alive == 1, 30)
+        assert node.status().swarm.peers_relayed == 0
+        swarm.world.network.networks[swarm.places[1].peer] = ""
+        assert node.status().swarm.peers_relayed == 1
+        assert [row.path for row in peer_rows(node.stores)] == ["relay"]
+
+    play(SMALL, program)

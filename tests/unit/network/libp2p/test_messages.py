@@ -29,6 +29,7 @@ async def test_a_handler_knows_its_true_caller(nodes: Nodes) -> None:
     server.serve("x/echo", echo)
     assert await client.call(server.peer_id, "x/echo", b"hi") == client.peer_id.encode() + b"|hi"
     assert server.peer_id in await client.peers() and client.network(server.peer_id) == "lan"
+    assert not client.is_relayed(server.peer_id)
 
 
 async def test_a_call_that_fails_says_why(nodes: Nodes) -> None:
