@@ -143,13 +143,15 @@ class Loops:
         supervisor.start("prune", self._prune)
 
     async def _check_network(self) -> None:
-        """Raises PreflightFailed when the bootstraps are in another swarm, unless that is a successor of ours."""
+        """Raises PreflightFailed when the bootstraps are in another swarm, unless that may be a successor of ours."""
         try:
             await self.peers.check_network()
         except PreflightFailed:
-            await self.succession.exchange.ask(
-                [report.peer for report in self.peers.reports if report.peer][:NUM_ASKED]
-            )
+            exchange = self.succession.exchange
+            reached = [report.peer for report in self.peers.reports if report.peer]
+            all_replied = await exchange.ask(reached[:NUM_ASKED])
+            if not all_replied or exchange.unreadable:
+                return  # the succession loop asks again, or tells the owner to update
             await self.peers.check_network()
             self._stores.context.log.clear("wrong_network")
 

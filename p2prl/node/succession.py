@@ -141,7 +141,7 @@ class Succession:
             demands = await asyncio.to_thread(self.needs_consent, lineage.agreed(), newest[0].recipe)
             self._extra_resources[newest[0].swarm] = demands
         outcome = decide(context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command)
-        if newest:  # peers of the successor are no wrong network
+        if newest or self.exchange.unreadable:  # peers of the successor are no wrong network
             context.log.clear("wrong_network")
         if outcome.follow:
             lineage.choose(outcome.follow.swarm, by_owner=False)

@@ -113,10 +113,11 @@ class LineageExchange:
         infos = self._peers.infos()
         return sorted(peer for peer in peers if peer not in infos or not is_older(infos[peer].software, FIRST_RELEASE))
 
-    async def ask(self, peers: Iterable[str]) -> None:
-        await asyncio.gather(*map(self._ask, peers))
+    async def ask(self, peers: Iterable[str]) -> bool:
+        """Fetch the successors that these peers know. Return False if a reply was lost or cut short."""
+        return all(await asyncio.gather(*map(self._ask, peers)))
 
-    async def _ask(self, peer: str) -> None:
+    async def _ask(self, peer: str) -> bool:
         context = self._context
         request = _request(context.transport, peer, context.recipe, self._known_ids())
         try:
@@ -126,11 +127,13 @@ class LineageExchange:
                     self._add(data)
         except TimeoutError:
             context.log.debug("a peer sends its successors slowly", peer=peer)
+            return False
         except PeerError as error:
             if error.code in ("unknown_method", "unreachable", "truncated"):  # an older release, or it is switching
                 context.log.debug("a peer sends no successors", peer=peer, why=str(error)[:200])
-            else:
-                context.log.blame(BadRecord(f"sent {error}", peer=peer))
+                return error.code == "unknown_method"
+            context.log.blame(BadRecord(f"sent {error}", peer=peer))
+        return True
 
     def _add(self, data: bytes) -> None:
         try:
