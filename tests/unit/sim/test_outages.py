@@ -5,11 +5,14 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from p2prl.core.lineage import UnreadableSuccessor
+from p2prl.errors import Unreachable
 from p2prl.node.status import peer_rows
+from p2prl.peers import lineage_exchange
 from p2prl.peers.loop import SEARCH_S
 from p2prl.versions.sync import follower
 from tests.sim.memory_transport import Link
-from tests.sim.scenarios import BadDisk, Cut, Join, Learning, Pace, Scenario
+from tests.sim.scenarios import BadDisk, Continue, Cut, Join, Learning, Pace, Scenario
 from tests.sim.swarm import Swarm, play
 
 PACE = Pace(step_s=4.0, generate_s=4.0)
@@ -137,5 +140,43 @@ def test_the_status_shows_a_peer_that_is_left_with_a_relayed_connection() -> Non
         swarm.world.network.networks[swarm.places[1].peer] = ""
         assert node.status().swarm.peers_relayed == 1
         assert [row.path for row in peer_rows(node.stores)] == ["relay"]
+
+    play(SMALL, program)
+
+
+async def continue_without(swarm: Swarm, node: int) -> None:
+    await asyncio.sleep(30)
+    await swarm.kill(node)
+    await swarm.suffer(Continue(0))
+    await asyncio.sleep(30)
+
+
+def test_a_returning_member_finds_the_successor_although_the_first_replies_are_lost(monkeypatch) -> None:
+    async def lose_reply(*arguments):
+        raise Unreachable("no reply")
+        yield
+
+    async def program(swarm: Swarm) -> None:
+        await continue_without(swarm, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(lineage_exchange, "_request", lose_reply)
+            swarm.start(1)
+            await asyncio.sleep(10)
+        assert await swarm.until(lambda: 1 in swarm.lives and swarm.lives[1].context.swarm == swarm.swarm_id, 30)
+
+    play(SMALL, program)
+
+
+def test_a_returning_member_is_told_to_update_for_a_successor_that_it_cannot_read(monkeypatch) -> None:
+    def refuse(*arguments):
+        raise UnreadableSuccessor("it needs p2prl 9.0.0")
+
+    async def program(swarm: Swarm) -> None:
+        await continue_without(swarm, 1)
+        monkeypatch.setattr(lineage_exchange, "read_successor", refuse)
+        swarm.start(1)
+        await asyncio.sleep(10)
+        notices = swarm.lives[1].context.log.notices
+        assert "9.0.0" in notices["successor"].message and "wrong_network" not in notices
 
     play(SMALL, program)
