@@ -24,11 +24,13 @@ _UNIT_POWER = re.compile(r"(?<=[A-Za-z}])\^(?:\{-?[0-9]\}|-?[0-9])")  # m^2
 _EXPRESSION_BEFORE = re.compile(r"(?:sqrt|√|\^|\\log|\\ln)[\s{(\[-]*\Z|\}\{\Z")
 _EXPRESSION_AFTER = re.compile(r" ?(?:\\pi|π|\\sqrt|√|\^(?!\{?\\circ))")
 _DECORATION = re.compile(r"[\s$%.]*")
+# East Asian keyboards type full-width forms. Their comma is left alone, since it separates clauses without a space.
+_FULL_WIDTH = {ord(character) + 0xFEE0: character for character in "0123456789.+-/%"}
 MAX_NUMBER_CHARACTERS = 100
 
 
 def _normalised(text: str) -> str:
-    text = text.replace("\u2212", "-").replace("{,}", ",").replace(",\\!", ",")
+    text = text.translate(_FULL_WIDTH).replace("\u2212", "-").replace("{,}", ",").replace(",\\!", ",")
     return _UNIT_POWER.sub("", _SPACING.sub(" ", text))
 
 

@@ -29,6 +29,9 @@ CASES = [
     ("number", "all", r"\frac{1}{2}", "1/2", 1),
     ("number", "all", "3,5", "3.5", 1),
     ("number", "all", "12 000", "12000", 1),
+    ("number", "all", "-2.5", "\uff0d\uff12\uff0e\uff15", 1),  # full-width
+    ("number", "all", "\uff12\uff14", "24", 1),
+    ("number", "all", "3.5", "3\uff0c5", 0),
     ("number", "all", "12 m^2", "12 m^2", 1),
     ("number", "all", "1.5", "1 1/2 cups", 1),
     ("number", "all", "2", r"3\sqrt{2}", 0),
