@@ -51,7 +51,7 @@ def test_a_benchmark_prints_its_figure(command, figure):
         ("draw_limits addition 2", "bfloat16"),
         ("draw_engines draws.jsonl", "honest"),
         pytest.param("checked_swarm 5", "of CPU time for each", marks=pytest.mark.long),
-        pytest.param("wire_costs", "gossip", marks=pytest.mark.long),
+        pytest.param("wire_costs", "a message on", marks=pytest.mark.long),
     ],
 )
 def test_a_script_runs_to_its_report(command, heading, monkeypatch, capfd):
@@ -67,7 +67,7 @@ def test_trl_trains_on_a_recipe():
     command = [sys.executable, "-m", "tests.bench.trl_run", "--steps", "2"]
     run = json.loads(subprocess.check_output(command, cwd=RESULTS.parents[2]))
     assert "trl:linear:0.0003" in run.values()
-    assert run["curve"][0][1] == pytest.approx(0.73, abs=0.05)
+    assert run["evaluations"][0][1] == pytest.approx(0.73, abs=0.05)
 
 
 @pytest.mark.long
