@@ -11,6 +11,7 @@ from tests import families
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 SETTINGS = ("sampling.max_new_tokens=8", "learner.groups_per_step=4", "learner.learning_rate=1e-3", "eval.prompts=0")
+NO_PROMPT_SHARING = "sharing of prompts is switched off, since it fails the probe"  # with recurrent layers
 DATED = "Today is {{ strftime_now('%d %b %Y') }}. " + families.CHAT
 SWITCHED = DATED + "{% if enable_thinking is false %}<think></think>{% endif %}"
 
@@ -54,7 +55,7 @@ def test_a_node_trains_a_family_on_rollouts_that_agree_with_its_learner(make_nod
     node.wait(lambda: node.step() >= 3, "three versions", 400)
     assert "engine_disagrees" not in node.health()
     assert node.end() == 0
-    assert "fails the probe" not in node.log.replace("sharing them fails the probe", "")
+    assert "fails the probe" not in node.log.replace(NO_PROMPT_SHARING, "")
     p2prl(node.home, "export", str(tmp_path / "export"))
     families.load(families.FAMILIES[family], tmp_path / "export")
 
@@ -64,7 +65,7 @@ def test_recipe_check_probes_the_engine_and_the_trainer(tmp_path):
     recipe = new_recipe(tmp_path, tmp_path / "home", "qwen3_next")
     found = json.loads(p2prl(tmp_path / "home", "recipe", "check", recipe, "--json"))
     assert max(found["probe"]["engine_gap"], found["probe"]["trainer_gap"]) < 1e-4
-    assert any("sharing them fails the probe" in warning for warning in found["warnings"])
+    assert any(NO_PROMPT_SHARING in warning for warning in found["warnings"])
 
 
 def test_nodes_whose_calendars_differ_accept_each_others_rollouts(make_node, tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -80,10 +81,10 @@ def planned_and_counted(
         num_rounds=1, max_s=1.0,
     )  # fmt: skip
     tokens = rows * (prompt + answer - 1)
-    planned = learner_memory_use(shape, recipe.learner, tokens, rows * answer, norms=norms, num_gpus=count).total
-    if (
-        recipe.learner.training == "lora"
-    ):  # bf16 copies of the adapted matrices, which a node maps from the model's file
+    with patch("p2prl.planning.trainer.may_share_prompts", return_value=False):  # as in `counted`
+        planned = learner_memory_use(shape, recipe.learner, tokens, rows * answer, norms=norms, num_gpus=count).total
+    if recipe.learner.training == "lora":
+        # bf16 copies of the adapted matrices, which a node maps from the model's file
         planned += 2 * shape.num_layers * sum(inputs * outputs for inputs, outputs in shape.matrices.values())
     return planned, counted(shape, recipe, plan, folder / "weights", ranks)
 
