@@ -148,12 +148,14 @@ def _require_same(old: Sequence[TensorLocation], new: Sequence[TensorLocation]) 
     if added or removed:
         raise DeltaError(
             f"the states have different tensors: {len(added)} added, {len(removed)} removed, such as "
-            f"{(added or removed)[0]!r}; publish an anchor"
+            f"{(added or removed)[0]!r}; this version needs an anchor (its full weights)"
         )
     for name, (dtype, shape) in after.items():
         if before[name] != (dtype, shape):
             was, is_now = (f"{kind} {list(form)}" for kind, form in (before[name], (dtype, shape)))
-            raise DeltaError(f"tensor {name!r} was {was} and is {is_now}; publish an anchor")
+            raise DeltaError(
+                f"tensor {name!r} was {was} and is {is_now}; this version needs an anchor (its full weights)"
+            )
 
 
 def _require_chain(headers: Sequence[Header], expected: bytes) -> None:
