@@ -42,9 +42,10 @@ async def prepare_base(
     objective = recipe.objective
     wanted = recipe.model
     is_default = all(getattr(objective, key) == value for key, value in DEFAULT_OBJECTIVE.items())
+    # `prox` names the proximal policy.
     is_known_to_work = (
         is_default or (objective.name in _BUILTIN_OBJECTIVES and not objective.options)
-    ) and objective.prox == "none"  # no proximal policy
+    ) and objective.prox == "none"
     recipe_to_check = "" if is_known_to_work or not learns else recipe.model_dump_json(by_alias=True)
     model = await prepare_model(wanted.source, home, progress, recipe_to_check, "runs" if runs else "")
     if model.source != wanted.source:

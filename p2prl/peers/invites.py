@@ -37,9 +37,8 @@ def unwrap(pasted: str) -> str:
     if match is None:
         return pasted
     body = match[1]
-    if up_to_last_peer := re.match(
-        r".*?12D3KooW\w{44}(?![&/%])", body
-    ):  # a peer id has 52 characters; a sentence may follow
+    # A peer id has 52 characters; a sentence may follow.
+    if up_to_last_peer := re.match(r".*?12D3KooW\w{44}(?![&/%])", body):
         body = up_to_last_peer[0]
     swarm, separator, query = body.partition("?")
     return SCHEME + swarm.lower() + separator + query

@@ -239,9 +239,8 @@ class PeersLoop:
         live = self._peers.live()
         self._offsets = {peer: offset_s for peer, offset_s in self._offsets.items() if peer in live}
         if context.rosters.may_learn(context.me):
-            newest = list(self._offsets.items())[
-                -neighbours.NUM_NEIGHBOURS :
-            ]  # voters answer in each round, others rarely
+            # Voters answer in each round, others rarely.
+            newest = list(self._offsets.items())[-neighbours.NUM_NEIGHBOURS :]
             self._offsets = {peer: each for peer, each in newest if not context.rosters.may_learn(peer)}
             greeted = self._voters_to_greet(connected - known)
         else:

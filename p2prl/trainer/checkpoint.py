@@ -72,9 +72,8 @@ def restore_moments(policy: Policy, folder: Path) -> tuple[Version | None, list[
     """
     step = policy.version.step
     loaded, notes = _newest(policy, folder, lambda version: step - MAX_BEHIND <= version.step <= step)
-    if (
-        len({*policy.ranks.all_gather(loaded and loaded[0])}) > 1 or loaded is None
-    ):  # all processes take the same, or none
+    # All processes take the same, or none.
+    if len({*policy.ranks.all_gather(loaded and loaded[0])}) > 1 or loaded is None:
         return None, notes
     version, masters, moments = loaded
     for name, old in masters.items():

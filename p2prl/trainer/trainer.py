@@ -240,9 +240,8 @@ class Trainer:
             partial_grad = self._retry_on_oom(partial(compute_gradient, self._policy, rows))
         measure = partial(measure_rho_on, self._policy, step)
         known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
-        rho_on, fresh_ess = self.ranks.from_rank_zero(
-            known
-        )  # GPUs may round differently, and all must make the same step
+        # GPUs may round differently, and all must make the same step.
+        rho_on, fresh_ess = self.ranks.from_rank_zero(known)
         timestamps.append(time.perf_counter())
         trim_heap()  # of activations, before the files of two versions are mapped
         with self._policy.all_or_nothing():

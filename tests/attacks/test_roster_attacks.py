@@ -25,9 +25,8 @@ async def test_1_a_version_by_a_stranger_for_which_it_voted_alone_is_refused(sie
     honest = siege.lives[:4]
     assert siege.are_on(evil, honest) == 0
     assert all(life.context.log.faults.of(stranger.context.me) for life in honest)
-    await siege.until(
-        lambda: siege.are_on(evil) == 0, 30
-    )  # the stranger's own node sees that its version does not count
+    # The stranger's own node sees that its version does not count.
+    await siege.until(lambda: siege.are_on(evil) == 0, 30)
 
 
 @besieged(learners=())
@@ -129,9 +128,8 @@ async def test_7_recorded_leases_of_a_dead_leader_hold_up_nobody(siege: Siege) -
     newcomer = siege.start(4)  # it remembers no lease
     successor = siege.leader()
     assert successor is not None
-    await siege.until(
-        lambda: newcomer.stores.leadership.leader == successor.context.me, REPEAT_S + 2
-    )  # the next lease for all
+    # The next lease for all.
+    await siege.until(lambda: newcomer.stores.leadership.leader == successor.context.me, REPEAT_S + 2)
     replaying.cancel()
 
 

@@ -64,9 +64,8 @@ def test_a_clock_that_goes_wrong_later_is_told_of_and_ends_nothing(make_node) ->
     join = ("--join", address(first))
     for number in range(2):
         make_node(f"other{number}").start(*relays, *join)
-    late = make_node("late").start(
-        *relays, *join, launcher=skewed(7, after_s=100)
-    )  # newcomers end; its start takes a while
+    # Newcomers end; its start takes a while.
+    late = make_node("late").start(*relays, *join, launcher=skewed(7, after_s=100))
     late.wait(lambda: late.status().get("swarm", {}).get("peers_alive", 0) >= 3, "three peers")
     assert "clock_skew" not in late.health()
     late.wait(lambda: late.health().get("clock_skew", {}).get("level") == "error", "the clock in the status")

@@ -107,9 +107,8 @@ def check(
                 own = slice(first, first + part.num_tokens)
                 likely = fresh(modules[generated.versions[part.version]], prompt, answer, sampling)
                 expected = likely.gather(1, torch.tensor(answer.token_ids)[:, None])[:, 0].numpy()
-                np.testing.assert_allclose(
-                    drawn[own], expected[own], atol=5e-3, rtol=0
-                )  # of another version: .1 and more
+                # Of another version: .1 and more.
+                np.testing.assert_allclose(drawn[own], expected[own], atol=5e-3, rtol=0)
                 first += part.num_tokens
             assert first == len(answer.token_ids)
 

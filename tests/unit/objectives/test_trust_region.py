@@ -101,9 +101,8 @@ def test_minpro_weighs_a_token_by_the_smallest_ratio_before_it(seed: int, hidden
         before = [float(ratio[answer, t]) for t in range(token) if batch.mask[answer, t]]
         least[answer, token] = min(before, default=1.0)
     weight = least * ratio
-    held = torch.where(
-        share < 0, weight > 1.28, weight < 0.8
-    )  # the loss is minus the objective: share < 0, advantage > 0
+    # The loss is minus the objective: share < 0, advantage > 0.
+    held = torch.where(share < 0, weight > 1.28, weight < 0.8)
     torch.testing.assert_close(solve("minpro", {}, batch, logp)[1], torch.where(held, 0.0, share * weight))
 
 

@@ -166,9 +166,8 @@ async def test_short_batches_overlap_and_never_more_groups_wait_than_may(tmp_pat
 
 async def test_a_node_rests_while_the_learner_has_enough(tmp_path: Path) -> None:
     engine = HeldEngine(batch_s=0.005)
-    loop, stores = await make_loop(
-        tmp_path, engine, max_in_flight=64, groups_per_step=1
-    )  # a step's share is always allowed
+    # A step's share is always allowed.
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=64, groups_per_step=1)
     stores.leadership.allow(Quota(proven=1.0, new=0.01))
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)

@@ -222,9 +222,8 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
         await expect(first).to_contain_text(["leader", "62.5%", "23 ms", "0 steps"])
         await expect(first.nth(3)).to_be_in_viewport(ratio=0.99)
         await page.get_by_label("Sort by").select_option("staleness")
-        await expect(first).to_contain_text(
-            ["amber-fox", f"{0.0625:.1%}", "3 steps"]
-        )  # a tie, rounded as in the terminal
+        # A tie, rounded as in the terminal.
+        await expect(first).to_contain_text(["amber-fox", f"{0.0625:.1%}", "3 steps"])
         await page.get_by_role("button", name="amber-fox").click()
         await expect(page.locator("#peers dl")).to_contain_text("4.0 MB received")
         await page.get_by_label("Find a peer").fill("otter")
