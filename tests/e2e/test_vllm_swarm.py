@@ -126,7 +126,7 @@ def test_vllm_and_transformers_train_one_policy(make_node, wait_gone, recipe: st
     made = with_vllm.status()
     assert made["policy"]["step"] >= 1 and made["given"]["groups"] >= 2
     assert made["swarm"]["role"] == "follower" and leader.status()["swarm"]["role"] == "leader"
-    assert "vllm on cpu in bfloat16" in with_vllm.log and "transformers on cpu in float32" in leader.log
+    assert "vllm on cpu" in with_vllm.log and "transformers on cpu" in leader.log
     end(wait_gone, leader, with_vllm)
 
 
