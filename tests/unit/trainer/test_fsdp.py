@@ -125,18 +125,19 @@ def cut_groups(ranks: Ranks, folder: Path) -> list[bytes]:
 
 
 def long_prompts(ranks: Ranks, folder: Path) -> list[bytes]:
-    """Train on prompts of 24 tokens, which some passes of a round run once for several answers, and others don't."""
+    """Train on prompts of 24 tokens, packed and padded. Of a round's padded micro-batches, only some share prompts."""
     shared: list[bool] = []
 
     def noted(*given: Any) -> Any:
         shared.append((found := collate.distinct_prompts(*given)) is not None)
         return found
 
-    with patch("p2prl.trainer.model.policy.distinct_prompts", noted):
-        kinds = {}, {"compute": "bfloat16"}, {"training": "lora"}, {"training": "lora", "compute": "bfloat16"}
-        found = [bits(ranks, folder, {}, changes, (4, 2, 5, 3, 4), 24) for changes in kinds]
+    kinds = {}, {"compute": "bfloat16"}, {"training": "lora"}, {"training": "lora", "compute": "bfloat16"}
+    packed = [bits(ranks, folder, {}, changes, (4, 2, 5, 3, 4), 24) for changes in kinds]
+    with patch.multiple("p2prl.trainer.model.policy", distinct_prompts=noted, may_pack=lambda module: False):
+        padded = [bits(ranks, folder, {}, changes, (4, 2, 5, 3, 4), 24) for changes in kinds]
     assert {*chain(*ranks.all_gather(shared))} == {False, True}
-    return found
+    return packed + padded
 
 
 def failures(ranks: Ranks, folder: Path) -> list[Any]:
