@@ -14,11 +14,12 @@ from p2prl.planning.trainer import MicroBatchSize
 from p2prl.recipe import Recipe, find
 from p2prl.runtime.codec import content_hash
 from p2prl.step_records import DeltaBase, PartFile, StepInput
-from p2prl.trainer import collate, protocol, step
+from p2prl.trainer import protocol, step
 from p2prl.trainer.model import score_norms
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.parallel.ranks import Ranks, local_shard
+from p2prl.trainer.shared_prompt import distinct_prompts
 from p2prl.trainer.trainer import Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 from tests.bench import step_run
@@ -129,7 +130,7 @@ def long_prompts(ranks: Ranks, folder: Path) -> list[bytes]:
     shared: list[bool] = []
 
     def noted(*given: Any) -> Any:
-        shared.append((found := collate.distinct_prompts(*given)) is not None)
+        shared.append((found := distinct_prompts(*given)) is not None)
         return found
 
     kinds = {}, {"compute": "bfloat16"}, {"training": "lora"}, {"training": "lora", "compute": "bfloat16"}
