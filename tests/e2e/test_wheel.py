@@ -49,7 +49,7 @@ def test_the_demo_runs_from_the_wheel_in_an_empty_home(folder: Path) -> None:
     bare = {"HOME": str(home), "TMPDIR": str(folder), "PATH": f"{env / 'bin'}:{os.defpath}", "OMP_NUM_THREADS": "1"}
     place = run(python, "-c", "import p2prl; print(p2prl.__file__)", cwd=home, env=bare)
     assert Path(place.strip()).is_relative_to(packages)
-    output = run(env / "bin" / "p2prl", "demo", "--nodes", "2", "--target-reward", "0.8", "--json", cwd=home, env=bare)
+    output = run(env / "bin" / "p2prl", "demo", "--nodes", "2", "--json", cwd=home, env=bare)
     summary = json.loads(output.splitlines()[-1])
     assert summary["reward_last"] > summary["reward_first"] and len(summary["nodes"]) == 2
 
