@@ -12,10 +12,10 @@ import tempfile
 from pathlib import Path
 
 import msgspec
+from blake3 import blake3
 
 from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
-from p2prl.environments.data.rows import data_hash
 from p2prl.errors import ConfigError, StoreError
 from p2prl.models import builtin
 from p2prl.models.load import WEIGHTS_NAME, model_folder
@@ -47,8 +47,13 @@ def inherit(recipe: Recipe, home: Home) -> None:
         carry_optimiser(origin, recipe)
     for name, expected_hash in missing_data_files(recipe, home).items():
         copies = (each.home.data / name for each in earlier)
-        if source := next((path for path in copies if path.is_file() and data_hash(path) == expected_hash), None):
+        if source := next((path for path in copies if _has_hash(path, expected_hash)), None):
             link(source, swarm_home.data / name)
+
+
+def _has_hash(path: Path, expected_hash: str) -> bool:
+    """Check a data file or a reward file as a download from a peer is checked."""
+    return path.is_file() and blake3().update_mmap(path).hexdigest() == expected_hash
 
 
 def _earlier(recipe: Recipe, home: Home) -> list[StoredVersions]:
@@ -116,18 +121,22 @@ def carry_optimiser(origin: StoredVersions, recipe: Recipe) -> int | None:
     return version.step
 
 
-def delete_earlier_weights(recipe: Recipe, home: Home, peer: str) -> None:
+def delete_earlier_weights(recipe: Recipe, home: Home, peer: str) -> list[Recipe]:
     """Free a worker's disk of earlier swarms' weights, so that successors don't multiply what its owner agreed to.
 
     The founder and the learners keep theirs, and so does every member of a private swarm, which has no founder.
+    Returns the recipes whose weights were deleted.
     """
     rosters = Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock())
     # The roster is the founder's signed list of learners, and `home.founder` is the founder's key file.
     if not rosters.founder or rosters.newest is None or rosters.names(peer) or home.founder.exists():
-        return
+        return []
+    deleted = []
     for successor in Lineage(recipe, home).path_to(recipe.swarm_id):
         swarm_home = home.of(successor.parent.swarm_id)
         if not Rosters(successor.parent, swarm_home.roster, SystemClock()).names(peer):
+            if swarm_home.states.exists():
+                deleted.append(successor.parent)
             for folder in (
                 swarm_home.states,
                 swarm_home.blobs,
@@ -136,6 +145,7 @@ def delete_earlier_weights(recipe: Recipe, home: Home, peer: str) -> None:
                 swarm_home.start.parent,
             ):
                 shutil.rmtree(folder, ignore_errors=True)
+    return deleted
 
 
 def link(source: Path, target: Path) -> None:

@@ -32,6 +32,7 @@ from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sour
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
 from p2prl.versions.transfer.partial import content_path
 
+MIN_FREE_BYTES = 2**20  # SQLite writes an index file even to read
 _NAME = re.compile("[0-9a-f]{64}")
 
 
@@ -321,6 +322,8 @@ def _reading(database: Path) -> Iterator[sqlite3.Connection]:
         with closing(sqlite3.connect(f"{database.absolute().as_uri()}?mode=ro", uri=True, timeout=5.0)) as connection:
             yield connection
     except sqlite3.Error as error:
+        if shutil.disk_usage(database.parent).free < MIN_FREE_BYTES:
+            raise StoreError(f"can't read the store {database}, because the disk is full; free some space") from None
         raise StoreError(
             f"can't read the store {database}: {error}; it may be corrupt or belong to another user"
         ) from None

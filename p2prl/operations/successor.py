@@ -72,9 +72,9 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         raise ConfigError("--best chooses the version by itself: leave out --version")
     parent, parent_text = find_run(home, request.origin)
     lineage = Lineage(parent, home)
-    _refuse_second_successor(home, parent, lineage.newest())
     document = _edited_document(home, parent, parent_text, request, reporter)
     draft = recipe_of(document, edited or "the edited recipe")
+    signed = _signed_before(home, lineage, draft, request)
     differences = tuple(changes(parent, draft))
     _check_edit(home, parent, draft, is_unchanged=not differences and step is None and not request.best)
     signer = find_signer(home, parent, request.key)
@@ -82,7 +82,9 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         _check_runs_here(home, parent, draft, request.trust_code, reporter)
 
     versions = versions_of(home, parent, parent_text)  # read late, since a running node keeps adding versions
-    if step is None:
+    if signed:
+        step = signed.recipe.start.step
+    elif step is None:
         step = versions.best()[0] if request.best else versions.last_good_step()
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
     _check_schedule(draft, step)
@@ -99,9 +101,9 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     )
     if request.is_dry:
         return planned
-    recipe, text = _start_from(home, versions, step, document)
+    recipe, text = (signed.recipe, signed.record.recipe) if signed else _start_from(home, versions, step, document)
     optimiser_step = carry_optimiser(origin_versions, recipe)
-    lineage.add(sign_successor(home, signer, versions, origin_versions, recipe, text))
+    lineage.add(signed or sign_successor(home, signer, versions, origin_versions, recipe, text))
     lineage.choose(recipe.swarm_id, by_owner=True)
     if edited and os.path.isfile(edited) and not Path(edited).resolve().is_relative_to(home.state.resolve()):
         _write_back(Path(edited), text, reporter)
@@ -154,14 +156,22 @@ def find_run(home: Home, name: str) -> tuple[Recipe, str]:
     return current_recipe(home, *recipes.find(str(matches[0])))
 
 
-def _refuse_second_successor(home: Home, parent: Recipe, newest: list[VerifiedSuccessor]) -> None:
-    later = [link for link in newest if link.recipe.parent.generation > parent.parent.generation]
-    if later and parent.learner.founder:
-        name = later[0].swarm.hex()[:8]
-        raise ConfigError(
-            f"this swarm has a successor already ({name}), and a second one would split its members. Follow that one, "
-            f"then continue it: {home.command} recipe follow {name}"
-        )
+def _signed_before(home: Home, lineage: Lineage, draft: Recipe, request: ContinueRequest) -> VerifiedSuccessor | None:
+    """Return the successor that the same request signed before it failed, as on a full disk. Refuse a different one."""
+    parent = lineage.recipe
+    later = [link for link in lineage.newest() if link.recipe.parent.generation > parent.parent.generation]
+    if not later or not parent.learner.founder:
+        return None
+    link = later[0]
+    if link.parent.swarm_id == parent.swarm_id and not changes(link.recipe, draft):
+        step = versions_of(home, parent, "").best()[0] if request.best else request.step
+        if step in (None, link.recipe.start.step):
+            return link
+    name = link.swarm.hex()[:8]
+    raise ConfigError(
+        f"this swarm has a successor already ({name}), and a second one would split its members. Follow that one, "
+        f"then continue it: {home.command} recipe follow {name}"
+    )
 
 
 def _edited_document(

@@ -8,10 +8,13 @@ import msgspec
 import pytest
 
 from p2prl import recipe as recipes
+from p2prl.cli.node import run
 from p2prl.cli.swarm.join import remember_run, set_up
 from p2prl.config import NodeConfig
-from p2prl.core.lineage import Lineage
-from p2prl.errors import ConfigError, SwarmUnreachable
+from p2prl.core.lineage import Lineage, read_successor
+from p2prl.environments.rewards import consent
+from p2prl.environments.rewards.source import source_hash, stored_name
+from p2prl.errors import ConfigError, StoreError, SwarmUnreachable
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.card import ExportInfo, Training, card
 from p2prl.models.state import state_hash
@@ -24,6 +27,7 @@ from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.trainer import protocol
 from p2prl.versions.transfer.partial import content_path
+from tests.successors import sign, successor_of
 from tests.unit.cli.homes import RECIPE, TEXT, add_versions, make_home
 from tests.unit.cli.test_weights import p2prl
 
@@ -249,3 +253,50 @@ def test_a_comparison_with_the_base_model_takes_the_newest_version_of_the_run(ho
     continued(home, "--version", "3")
     assert choose_models(home, request) == [3, 0]
     assert choose_models(home, EvaluationRequest(recipe="addition")) == [0]
+
+
+CODE = b"def f(completions):\n    return [0.0] * len(completions)\n"
+WITH_CODE = successor_of(RECIPE, reward={"file": "new.py", "hash": source_hash(CODE), "functions": ["f"]})
+
+
+def moved_on(home, parent, recipe):
+    lineage = Lineage(parent, home)
+    lineage.add(read_successor(sign(parent, recipe, Identity.load(home.identity)), parent))
+    lineage.choose(recipe.swarm_id, by_owner=False)
+
+
+def test_a_reward_file_that_came_from_a_peer_is_carried_over(home):
+    last = successor_of(WITH_CODE, learner={"learning_rate": 1e-5})
+    moved_on(home, RECIPE, WITH_CODE)
+    moved_on(home, WITH_CODE, last)
+    before = home.of(WITH_CODE.swarm_id)
+    before.create()
+    before.data.mkdir(parents=True)
+    (before.data / stored_name(source_hash(CODE))).write_bytes(CODE)
+    inherit(last, home)
+    assert consent.stored_file(last, home).read_bytes() == CODE
+
+
+@pytest.mark.parametrize("name", ["", "addition"])
+def test_trust_code_in_a_script_does_not_cover_a_successors_code(home, name):
+    consent.store(home, CODE)
+    moved_on(home, RECIPE, WITH_CODE)
+    setup = set_up(home, name, ())
+    run._settle_reward_code(home, setup, name, True)
+    assert setup.recipe.swarm_id == WITH_CODE.swarm_id and not consent.may_score(WITH_CODE, home)
+
+
+def test_a_change_can_be_repeated_if_the_disk_filled_just_after_it_was_signed(home, monkeypatch):
+    def is_full(*args, **options):
+        raise StoreError("No space left on device")
+
+    assert p2prl(home, "swarm", "create", "addition", "--name", "sums").exit_code == 0
+    setup = set_up(home, "sums", ())
+    remember_run(home, setup.recipe, setup.text)
+    with monkeypatch.context() as patch:
+        patch.setattr(Lineage, "choose", is_full)
+        assert p2prl(home, "recipe", "continue", *SLOWER).exit_code == 1
+    assert "already" in p2prl(home, "recipe", "continue", "--set", "learner.learning_rate=3e-4").output
+    made = continued(home, *SLOWER)
+    assert [swarm.hex() for swarm in Lineage(setup.recipe, home).links] == [made["swarm"]]
+    assert start_node(home).swarm_id.hex() == made["swarm"]
