@@ -232,7 +232,8 @@ class Node:
         self.home.create()
         self._failure_file.unlink(missing_ok=True)
         run = ["run", "--yes", f"--failure-file={self._failure_file}", *args]
-        with self.home.run_log.open("wb") as log:
+        self.home.run_log.write_bytes(b"")
+        with self.home.run_log.open("ab") as log:  # appending lets the node rotate it
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "p2prl", *self.home.options, *run],
                 stdin=subprocess.DEVNULL,

@@ -130,12 +130,13 @@ class RewardSection(Section):
 
 
 class StorageSection(Section):
-    keep_checkpoints: Annotated[int, Field(ge=1, le=100)] = 3
+    keep_checkpoints: Annotated[int, Field(ge=1, le=100)] = 2
     """How many of the learner's checkpoints to keep."""
     cache: Size = 10_000_000_000
-    """Disk space for versions of the weights, like "10GB". The newest version and those in use always stay."""
+    """Disk space for all of the node's files except base models and the archive, like "10GB". Files in use, and the last
+    and best version of each recipe, always stay."""
     archive: Size = 10_000_000_000
-    """Disk space for the archive of `learner.keep = "all"`. When it is full, the oldest steps go."""
+    """Disk space for the archive of `learner.keep = "all"`, of all recipes together. When it is full, the oldest steps go."""
 
 
 class WebSection(Section):

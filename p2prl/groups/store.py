@@ -30,6 +30,7 @@ MAX_REASONS = 64  # different reasons for refusals that the leader may name
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
 STALE_START_S = 120.0  # time to pull a group whose first tokens are too stale, but whose later ones may not be
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
+MIN_BODIES_BYTES = 64 * 2**20  # between these bounds, bodies may take a tenth of storage.cache
 MAX_BODIES_BYTES = 512 * 2**20
 LARGE_BYTES = 2**17  # larger groups are verified in a thread
 LARGE_TOKENS = 2**14  # larger groups are signed in a thread
@@ -448,7 +449,8 @@ class Groups:
         learner = self._context.recipe.learner
         older_than = self._context.unix() - KEEP_BODIES_S
         num_young = 2 * (learner.max_age + 1) * learner.max_groups
-        await asyncio.to_thread(self._table.prune, MAX_BODIES_BYTES, older_than, num_young)
+        max_bytes = min(MAX_BODIES_BYTES, max(MIN_BODIES_BYTES, self._context.config.storage.cache // 10))
+        await asyncio.to_thread(self._table.prune, max_bytes, older_than, num_young)
 
 
 async def _in_thread_if_large(read: Callable[[bytes], T], data: bytes) -> T:

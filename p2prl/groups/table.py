@@ -245,13 +245,12 @@ class GroupTable:
             self._db.run(f"DELETE FROM groups WHERE rowid IN ({old})", (older_than,))
             ((stored_bytes,),) = self._db.run("SELECT COALESCE(SUM(content_bytes), 0) FROM groups")
             order = f"CASE WHEN trained = 1 THEN 0 WHEN {done} THEN 1 ELSE 2 END"
-            candidates = (
-                f"SELECT rowid, id, content_bytes FROM groups WHERE ({done}) OR own = 0 ORDER BY {order}, rowid"
-            )
+            may_go = f"({done}) OR own = 0 OR swarm != ?"
+            candidates = f"SELECT rowid, id, content_bytes FROM groups WHERE {may_go} ORDER BY {order}, rowid"
             evicted_rows: list[tuple[int]] = []
             evicted_ids: list[bytes] = []
             if stored_bytes > max_bytes:
-                for rowid, group_id, content_bytes in self._db.run(candidates):
+                for rowid, group_id, content_bytes in self._db.run(candidates, (self._swarm,)):
                     if stored_bytes <= max_bytes:
                         break
                     stored_bytes -= content_bytes
@@ -264,7 +263,7 @@ class GroupTable:
             pruned = before - self._count("groups")
         for group_id in evicted_ids:
             self._unused.pop(group_id, None)
-        self._db.run("PRAGMA incremental_vacuum")
+        self._db.shrink()
         return pruned
 
     def _count(self, table: str) -> int:

@@ -49,7 +49,9 @@ class Archive:
         folder = self._context.home.archive
         if self._files is None:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._files = deque((path, path.stat().st_size) for path in list_steps(folder))
+            of_others = (path for path in folder.parent.glob(f"*/*{SUFFIX}") if path.parent != folder)
+            oldest_first = (*sorted(of_others, key=lambda path: path.stat().st_mtime), *list_steps(folder))
+            self._files = deque((path, path.stat().st_size) for path in oldest_first)
             self._num_bytes = sum(size for _, size in self._files)
         data = zstandard.compress(
             msgspec.msgpack.encode((version, msgspec.structs.replace(step, fresh=(), bases=(), parts=())))

@@ -187,6 +187,7 @@ class LearnerLoop:
                     shares_gpu=self._gpu_lock.shared,
                     pass_tokens=context.config.learner.pass_tokens,
                     num_ranks=0 if context.config.learner.gpus == "all" else 1,
+                    keep_checkpoints=context.config.storage.keep_checkpoints,
                 ),
                 timeout_s=STEP_TIMEOUT_S,  # a large model, a slow disk, a busy machine
             )

@@ -206,7 +206,7 @@ class Standby:
         await asyncio.to_thread(
             manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(offered, data=data.name))
         )
-        await asyncio.to_thread(protocol.prune, data.parent)
+        await asyncio.to_thread(protocol.prune, data.parent, context.config.storage.keep_checkpoints)
         self._newest = offered.version
         self.copied = None if self._is_single_learner else offered.version
         context.log.info("copied the leader's optimiser", version=str(offered.version))

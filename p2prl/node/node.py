@@ -51,6 +51,7 @@ from p2prl.node.peer_files import (
 from p2prl.node.public_page import keep_page_updated
 from p2prl.node.sensors import Sensors
 from p2prl.node.status_loop import StatusLoop
+from p2prl.node.storage.keeper import StorageKeeper
 from p2prl.node.stores import Stores, open_stores
 from p2prl.node.throttle import Throttle
 from p2prl.peers.loop import HELLO
@@ -68,7 +69,7 @@ from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import Database, open_database
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.installer import installed_version
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.tempdir import TempFolder
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.metrics import Metrics
@@ -88,9 +89,9 @@ def make_children(
     """Return the child processes as the loops use them, and those that compute. They start when they are needed."""
     threads = child_threads(context.config)
     environment = EnvironmentClient(context.recipe, context.home, log, context.config.reward)
-    engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1)
+    engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1, context.home.compile_environ)
     module = "p2prl.trainer.process"
-    environ = child_environ(threads) | learner_messages.ENVIRON
+    environ = child_environ(threads) | learner_messages.ENVIRON | context.home.compile_environ
     learner = Child(module, (), learner_messages.Reply, environ=environ, stderr=log)
     for child in (*engines, learner):
         child.on_death = on_death
@@ -149,6 +150,7 @@ class Node:
         self._throttle = Throttle(stores.context.pause, children)
         self.loops = Loops(stores, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu)
         self._status = StatusLoop(stores, self.loops, plan)
+        self._storage = StorageKeeper(stores.context, stores.versions)
         self._sensors = Sensors(stores.context)
         self.control = Control(stores, self.loops.supervisor, self.stop)
         self.control.child_pids = lambda: [child.pid for child in children if child.pid]
@@ -260,7 +262,9 @@ class Node:
         context.log.log_deferred()
         self.loops.supervisor.start("limits", self._sensors.run)
         self.loops.supervisor.start("share", self._throttle.run)
+        await self._storage.before_engines_start()
         await self.loops.start()
+        self.loops.supervisor.start("storage", self._storage.run)
         self.loops.supervisor.start("status", lambda: self._status.run(self.control))
         self.loops.supervisor.start("disk", self._status.watch_disk)
         if context.recipe.learner.founder:
@@ -447,7 +451,5 @@ def take_lock(home: Home) -> FileLock:
 
 
 def write_node_file(home: Home, url: str) -> None:
-    staged = home.node_file.with_suffix(".staged")
-    started = SystemClock().unix()
-    staged.write_text(json.dumps({"pid": os.getpid(), "url": url, "started_at": started, "version": __version__}))
-    staged.rename(home.node_file)
+    about = {"pid": os.getpid(), "url": url, "started_at": SystemClock().unix(), "version": __version__}
+    replace_file(home.node_file, json.dumps(about).encode())

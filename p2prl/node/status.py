@@ -336,7 +336,7 @@ def weights_report(stores: Stores) -> status.WeightsReport:
     versions = stores.versions
     retention = RetentionRules(
         context.recipe.learner.max_age,
-        context.config.storage.cache,
+        versions.budget_bytes,
         states=frozenset(versions.in_use),
         contents=frozenset(versions.transfers),
         pulled=versions.uploads.now(context.now()),

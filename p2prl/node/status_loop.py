@@ -10,12 +10,10 @@ from p2prl.node.loops import Loops
 from p2prl.node.status import Rates, make_status
 from p2prl.node.stores import Stores
 from p2prl.planning.machine import MachinePlan
-from p2prl.telemetry.measures import sizes_on_disk
 from p2prl.telemetry.status import Status, encode
 
 STATUS_S = 1.0
 RATE_S = 60  # rounds over which tokens a second are counted
-DISK_S = 30.0
 DISCOVERY_S = 60.0  # after the start, before a missing learner is reported
 SCORER_S = 10.0  # the same with reward code, where a forgotten --trust-code is the likelier cause
 
@@ -89,13 +87,9 @@ class StatusLoop:
 
     async def watch_disk(self) -> None:
         context = self._stores.context
-        next_sizes = 0.0
         version_bytes = self._stores.versions.state_path(self._stores.versions.base).stat().st_size
         while True:
             room = disk.assess(disk.free_bytes(context.home), version_bytes, context.pause.disk_full)
             fix = f"free some space at {context.home.state} and {context.home.cache}; the node then goes on by itself"
             context.pause.disk(room.full, room.message, fix)
-            if context.now() >= next_sizes:
-                context.measures.disk(await asyncio.to_thread(sizes_on_disk, context.home))
-                next_sizes = context.now() + DISK_S
             await asyncio.sleep(STATUS_S)

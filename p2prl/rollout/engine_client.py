@@ -9,7 +9,7 @@ engine that ran on a GPU is not restarted on the CPU: the node continues without
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Protocol
 
@@ -47,18 +47,22 @@ def child_environ(threads: int) -> dict[str, str]:
     return {"OMP_NUM_THREADS": str(threads), "RAYON_NUM_THREADS": str(threads), "TOKENIZERS_PARALLELISM": "false"}
 
 
-def engine_child(threads: int, stderr: IO[bytes] | None, gpus: Sequence[str] = ()) -> Child:
+def engine_child(
+    threads: int, stderr: IO[bytes] | None, gpus: Sequence[str] = (), variables: Mapping[str, str] = {}
+) -> Child:
     """Return the engine's process, not started yet. `gpus`: names of those that it may use; (): all."""
-    environ = child_environ(threads) | ({VISIBLE: ",".join(gpus)} if gpus else {})
+    environ = child_environ(threads) | dict(variables) | ({VISIBLE: ",".join(gpus)} if gpus else {})
     return Child(MODULE, (), messages.Reply, environ=environ, stderr=stderr, patience_s=10.0)
 
 
-def engine_children(config: NodeConfig, stderr: IO[bytes] | None, gpus_each: int = 1) -> list[Child]:
+def engine_children(
+    config: NodeConfig, stderr: IO[bytes] | None, gpus_each: int = 1, variables: Mapping[str, str] = {}
+) -> list[Child]:
     """Return a process for each `gpus_each` GPUs where the user wants all of them used, else one."""
     threads = child_threads(config)
     names = [*gpus()] if config.rollout.gpus == "all" else []
     gpu_sets = [names[begin : begin + gpus_each] for begin in range(0, len(names) - gpus_each + 1, gpus_each)]
-    return [engine_child(threads, stderr, gpu_set) for gpu_set in gpu_sets or [()]]
+    return [engine_child(threads, stderr, gpu_set, variables) for gpu_set in gpu_sets or [()]]
 
 
 def was_killed(error: P2prlError) -> bool:

@@ -13,6 +13,7 @@ import socket
 import sys
 from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import IO, Any
 
 import psutil
@@ -276,6 +277,12 @@ def trim_log(log: IO[bytes]) -> None:
         with open(f"{log.name}.1", "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as older:
             older.write(full.read(MAX_LOG_BYTES))
     log.truncate(0)
+
+
+def trim_log_file(path: Path) -> None:
+    """Do the same for a log that other processes append to, if it exists."""
+    with contextlib.suppress(OSError), open(path, "r+b") as log:
+        trim_log(log)
 
 
 def describe_exit(code: int | None, log: str = "") -> str:

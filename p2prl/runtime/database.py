@@ -19,6 +19,8 @@ from p2prl.errors import StoreError
 
 MEMORY = Path(":memory:")
 QUICK_CHECK_BYTES = 64 * 2**20  # a larger file isn't routinely checked, since that would delay startup
+MAX_FREED_PAGES = 4096  # at once, since other statements wait meanwhile
+MAX_WAL_BYTES = 4 * 2**20  # to which the write-ahead log is cut back after a large transaction
 
 BROKEN = ("malformed", "not a database", "disk I/O error")  # SQLite's messages for a corrupt file
 SALVAGED = ("manifests", "addresses")  # tables
@@ -102,6 +104,7 @@ class Database:
         run = self._connection.execute
         run("PRAGMA auto_vacuum = INCREMENTAL")  # before the first table, else it has no effect
         run("PRAGMA journal_mode = WAL")
+        run(f"PRAGMA journal_size_limit = {MAX_WAL_BYTES}")
         run("PRAGMA synchronous = NORMAL")
         (version,) = run("PRAGMA user_version").fetchone()
         if version > len(MIGRATIONS):
@@ -144,6 +147,12 @@ class Database:
             with contextlib.suppress(sqlite3.Error):
                 with contextlib.closing(sqlite3.connect(f"{self.path.resolve().as_uri()}?mode=rw", uri=True)) as second:
                     second.execute("PRAGMA wal_checkpoint(PASSIVE)")
+
+    def shrink(self) -> None:
+        """Give free pages back to the file system. Not for use inside a transaction."""
+        with self._locked_with_store_errors():
+            # `execute` would stop after the first page.
+            self._connection.executescript(f"PRAGMA incremental_vacuum({MAX_FREED_PAGES})")
 
     def run(self, sql: str, values: Sequence[Any] = ()) -> list[tuple]:
         """Execute one statement and return its rows."""

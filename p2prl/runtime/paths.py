@@ -1,9 +1,9 @@
 """Paths of a node's files: in the XDG folders, or in one folder with `--home` or P2PRL_HOME.
 
-`create` makes the folders, readable by their owner alone (0700). Each swarm has its own folder of weights (`Home.of`),
-so a node that changes its recipe never deletes the weights of the earlier swarm.
+`create` makes the folders, readable by their owner alone (0700). Each swarm has its own folder of weights (`Home.of`).
 """
 
+import contextlib
 import os
 import shlex
 from dataclasses import dataclass, replace
@@ -26,6 +26,8 @@ def replace_file(path: Path, data: bytes) -> None:
             os.fsync(file.fileno())
         staged.replace(path)
     except OSError as error:
+        with contextlib.suppress(OSError):
+            staged.unlink()
         raise StoreError(f"can't write {path}: {error.strerror}; free some disk space") from error
 
 
@@ -225,6 +227,17 @@ class Home:
     @property
     def models(self) -> Path:
         return self.cache / "models"
+
+    @property
+    def compiled(self) -> Path:
+        """The caches of torch.compile."""
+        return self.cache / "compiled"
+
+    @property
+    def compile_environ(self) -> dict[str, str]:
+        """Variables that put a child's compile caches into this home, unless the user has chosen other folders."""
+        folders = {"TORCHINDUCTOR_CACHE_DIR": "inductor", "TRITON_CACHE_DIR": "triton"}
+        return {name: os.environ.get(name, str(self.compiled / folder)) for name, folder in folders.items()}
 
     @property
     def scratch(self) -> Path:

@@ -74,7 +74,15 @@ def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, offloads=setup.shares_gpu, ranks=ranks)
     folders = Folders(Path(setup.states), Path(setup.blobs))
-    learner = Trainer(recipe, policy, folders, Path(setup.checkpoints), max(1, setup.threads), setup.pass_tokens)
+    learner = Trainer(
+        recipe,
+        policy,
+        folders,
+        Path(setup.checkpoints),
+        max(1, setup.threads),
+        setup.pass_tokens,
+        setup.keep_checkpoints,
+    )
     if setup.was_killed and not setup.rank:  # perhaps for lack of memory; the other ranks adopt rank 0's size
         learner.micro_batch_size.halve()
     # Names a layer for which per-completion gradient norms (score norms) have no fast rule.

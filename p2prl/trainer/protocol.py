@@ -39,6 +39,7 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     num_ranks: int = 1
     rank: int = 0
     place: str = ""  # the rendezvous: a file, or host:port
+    keep_checkpoints: int = 2
 
 
 class Follow(msgspec.Struct, frozen=True, tag=True):

@@ -57,12 +57,14 @@ class Trainer:
         checkpoints: Path,
         threads: int = 1,
         pass_tokens: int = 0,
+        keep_checkpoints: int = checkpoint.KEEP,
     ) -> None:
         """`pass_tokens`: the most tokens in a micro-batch, within the recipe's bound; 0: as many as improve throughput."""
         self._recipe = recipe
         self._policy = policy
         self._folders = folders
         self._checkpoints = checkpoints
+        self._keep_checkpoints = keep_checkpoints
         self._threads = threads
         enough = saturating_tokens_for(
             policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms
@@ -100,7 +102,7 @@ class Trainer:
             case protocol.Audit(id, step, states):
                 return self._audit(id, step, OldWeights(self._policy, states))
             case protocol.Checkpoint(id):
-                checkpoint.save(self._policy, self._checkpoints, time.time())
+                checkpoint.save(self._policy, self._checkpoints, time.time(), self._keep_checkpoints)
                 return protocol.Checkpointed(id, self._policy.version)
             case _:
                 raise LearnerError(f"the learner can't be asked for {type(request).__name__} now")

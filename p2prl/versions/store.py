@@ -155,6 +155,7 @@ class Versions:
     def __init__(self, context: NodeContext, database: Database, base_path: Path) -> None:
         recipe = context.recipe
         self._context = context
+        self._budget_bytes: int | None = None
         self.table = ManifestTable(database, context.swarm)
         self.base = recipe.start
         self._base_path = base_path
@@ -474,6 +475,14 @@ class Versions:
             del self.known[name]
 
     # -- weights ----------------------------------------------------------------------------------------------------
+
+    @property
+    def budget_bytes(self) -> int:
+        """The part of `storage.cache` that the home's other files leave for these versions."""
+        return self._context.config.storage.cache if self._budget_bytes is None else self._budget_bytes
+
+    def limit_disk(self, budget_bytes: int) -> None:
+        self._budget_bytes = budget_bytes
 
     def state_path(self, version: Version) -> Path:
         """Return the path of the version's weights, whether they are here or not."""

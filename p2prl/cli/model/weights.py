@@ -1,8 +1,8 @@
 """`p2prl weights`: list the versions on this disk, verify them, delete what is no longer needed.
 
 A version is stored as a state (its full weights), as deltas from earlier versions, or both. `gc` needs a stopped daemon,
-since a running one collects garbage itself. The weights of other swarms in the home (the node's data directory) are
-listed and verified, but never deleted.
+since a running one collects garbage itself. The last and the best version of other recipes are deleted only by
+`gc --forget`.
 
 In the store, `contents` are downloadable files (deltas, or full weights) and `parts` are unfinished downloads. The head is
 the newest version, and the chain is the signed records (manifests) of it and its ancestors.
@@ -27,6 +27,7 @@ from p2prl.operations.export import worse_than_start
 from p2prl.runtime.paths import Home
 
 if TYPE_CHECKING:
+    from p2prl.node.storage.account import DiskAccount
     from p2prl.node.stored_versions import StoredVersions
     from p2prl.versions.disk_report import DiskReport, VersionFiles
     from p2prl.versions.weight_files import WeightStore
@@ -39,7 +40,7 @@ FOUND_CORRUPT = 1  # exit code
 @json_option
 @click.pass_context
 def weights(ctx: click.Context, as_json: bool) -> None:
-    """List, verify or delete the versions on this disk."""
+    """Show what takes up the node's disk space, and verify or delete versions of the model."""
     if ctx.invoked_subcommand is None:
         _list(ctx, as_json)
 
@@ -52,7 +53,11 @@ def list_(ctx: click.Context, as_json: bool) -> None:
 
 
 def _list(ctx: click.Context, as_json: bool) -> None:
+    from p2prl.node.storage.account import measure_home
+
     versions = _versions(ctx)
+    account = measure_home(versions.home)
+    limit_bytes = _limit_bytes(versions.home)
     usage = _disk_report(versions, _store(versions.home))
     other_swarms = _other_swarm_sizes(versions.home)
     retained = [stored for stored in usage.versions if stored.kept]  # `kept`: the reason to keep its files
@@ -75,6 +80,12 @@ def _list(ctx: click.Context, as_json: bool) -> None:
                 "others": {"files": usage.others.num_files, "bytes": usage.others.num_bytes},
                 "other_recipes": {"folders": len(other_swarms), "bytes": sum(other_swarms.values())},
                 "bytes": usage.num_bytes,
+                "home": {
+                    "bytes": account.total_bytes,
+                    "limited_bytes": account.limited_bytes,
+                    "limit_bytes": limit_bytes,
+                    "by_kind": account.by_kind,
+                },
             }
         )
         return
@@ -111,6 +122,21 @@ def _list(ctx: click.Context, as_json: bool) -> None:
     for swarm in dict.fromkeys(folder.name for folder in other_swarms):
         folders = {folder: num_bytes for folder, num_bytes in other_swarms.items() if folder.name == swarm}
         echo(_describe_other(replace(versions.home, swarm=swarm), folders))
+    _show_account(account, limit_bytes)
+    if account.by_kind["other_recipes"] and account.limited_bytes > limit_bytes:
+        echo(f"To delete all weights of another recipe: {versions.home.command} weights gc --forget SWARM")
+
+
+def _show_account(account: "DiskAccount", limit_bytes: int) -> None:
+    from p2prl.node.storage.account import KINDS, OUTSIDE_LIMIT
+
+    echo(
+        f"\nThis node's files take {size(account.total_bytes)}. Of these, {size(account.limited_bytes)} count towards "
+        f"the limit of {size(limit_bytes)} (storage.cache)."
+    )
+    for kind, num_bytes in account.by_kind.items():
+        if num_bytes:
+            echo(f"{size(num_bytes):>10}  {KINDS[kind]}{' (outside the limit)' if kind in OUTSIDE_LIMIT else ''}")
 
 
 def _describe_other(home: Home, folders: dict[Path, int]) -> str:
@@ -173,9 +199,15 @@ def verify(ctx: click.Context, as_json: bool) -> None:
 @weights.command()
 @click.option("--dry-run", is_flag=True, help="Only say what would be deleted.")
 @click.option("--unread", is_flag=True, help="Also delete versions that only another release of p2prl can read.")
+@click.option("--forget", metavar="SWARM", help="Also delete all weights of this other recipe, even its last and best.")
 @json_command
-def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
-    """Delete old versions that neither this node nor its peers need, and files that `verify` set aside."""
+def gc(ctx: click.Context, dry_run: bool, unread: bool, forget: str | None, as_json: bool) -> None:
+    """Delete old versions that neither this node nor its peers need, and files that `verify` set aside.
+
+    If the node's files exceed storage.cache, older versions of other recipes and old logs are deleted too.
+    """
+    from p2prl.node.storage.leftovers import to_collect
+
     versions = _versions(ctx)
     home = versions.home
     with _locked(home):
@@ -199,7 +231,13 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, as_json: bool) -> None:
         sizes = [table[name] for table, names in tables for name in names]
         aside = [path for folder in (home.states, home.blobs) for path in folder.glob(f"*/*{CORRUPT}")]
         sizes += [path.stat().st_size for path in aside]
+        leftovers = to_collect(home, versions.recipe, _limit_bytes(home) + sum(sizes), forget)
+        for leftover, freed in leftovers:
+            sizes += freed
+            echo(f"{'would delete' if dry_run else 'deleting'} {leftover.what}", err=True)
         if not dry_run:
+            for leftover, _ in leftovers:
+                leftover.delete()
             store.sweep()  # deletes half-written files
             store.collect(garbage)
             # Keep unfinished downloads for recent versions off the chain, since the node may adopt one next.
@@ -250,15 +288,19 @@ def _other_swarm_sizes(home: Home) -> dict[Path, int]:
     return sizes
 
 
-def _disk_report(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
+def _limit_bytes(home: Home) -> int:
     from p2prl import config
+
+    return config.load(home.config_file, os.environ)[0].storage.cache
+
+
+def _disk_report(versions: "StoredVersions", store: "WeightStore") -> "DiskReport":
     from p2prl.core.roster import Rosters
     from p2prl.runtime.clock import SystemClock
     from p2prl.versions.chain.retention import RetentionRules
     from p2prl.versions.disk_report import make_disk_report
 
-    settings, _ = config.load(versions.home.config_file, os.environ)
-    retention = RetentionRules(versions.recipe.learner.max_age, settings.storage.cache)
+    retention = RetentionRules(versions.recipe.learner.max_age, _limit_bytes(versions.home))
     # The signed list of learners, which may order a rollback to an older version.
     roster = Rosters(versions.recipe, versions.home.roster, SystemClock()).newest
     return make_disk_report(

@@ -231,7 +231,7 @@ class _Runner:
         node.control.list_swarms = partial(list_swarms, home)
         node.control.check_swarm = partial(check_swarm, home)
         node.loops.succession.failure = self._failure
-        node.on_started = partial(self._on_started, setup, context.me)
+        node.on_started = partial(self._on_started, setup, node)
         _introduce(home, node)
         loop = asyncio.get_running_loop()
         signals: list[int] = []
@@ -256,15 +256,17 @@ class _Runner:
             raise click.exceptions.Exit(INTERRUPTED)  # work in progress was given up
         return node
 
-    def _on_started(self, setup: "Setup", peer: str) -> None:
+    def _on_started(self, setup: "Setup", node: "Node") -> None:
         from p2prl.cli.swarm.join import remember_run
         from p2prl.node.inheritance import delete_earlier_weights
 
         self._has_started = True
         with contextlib.suppress(StoreError):  # a full disk: the node says so itself
             remember_run(self._home, setup.recipe, setup.text)
-        if setup.recipe.is_successor:
-            delete_earlier_weights(setup.recipe, self._home, peer)
+        context = node.stores.context
+        for earlier in delete_earlier_weights(setup.recipe, self._home, context.me):
+            text = "deleted this worker's copy of an earlier recipe's weights; the swarm's learners keep theirs"
+            context.log.info(text, swarm=earlier.swarm_id.hex()[:8])
 
 
 def _introduce(home: Home, node: "Node") -> None:

@@ -406,7 +406,7 @@ class WeightsFetcher:
             pending += [manifest for manifest in history if manifest.version in wanted]
         rules = retention.RetentionRules(
             context.recipe.learner.max_age,
-            context.config.storage.cache,
+            versions.budget_bytes,
             states=frozenset((*versions.in_use, *pins.states)),
             contents=self._in_progress,
             pulled=versions.uploads.now(context.now()),

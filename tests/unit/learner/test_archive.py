@@ -88,3 +88,11 @@ async def test_a_damaged_file_is_named(open_node_stores: MakeStores) -> None:
     list_steps(folder)[0].write_bytes(b"nonsense")
     with pytest.raises(StoreError, match="000000001"):
         versions_in(folder)
+
+
+async def test_the_limit_holds_for_all_recipes_together(open_node_stores: MakeStores) -> None:
+    stores = open_node_stores(config=config())
+    earlier = (await keep(stores, [step_of(1), step_of(2)])).rename(stores.context.home.of(bytes(32)).archive)
+    size = max(path.stat().st_size for path in list_steps(earlier))
+    folder = await keep(open_node_stores(config=config(f"{3 * size + 20}B")), [step_of(3), step_of(4)])
+    assert (len(list_steps(earlier)), len(list_steps(folder))) == (1, 2)

@@ -184,3 +184,11 @@ def test_a_large_file_that_failed_in_use_is_checked_at_the_next_start(path: Path
     assert "was corrupt" in database.notice
     database.close()
     assert open_database(path, 4.0).notice == ""
+
+
+def test_deleted_rows_give_their_space_back(path: Path) -> None:
+    with contextlib.closing(open_database(path, 1.0)) as database:
+        database.run("INSERT INTO marks VALUES ('large', zeroblob(2000000))")
+        database.run("DELETE FROM marks")
+        database.shrink()
+    assert path.stat().st_size < 200_000
