@@ -14,6 +14,7 @@ from benchmarks.real_model import real_model
 from benchmarks.replay import replay
 from benchmarks.rollout import rollout
 from benchmarks.scale import scale
+from benchmarks.soak import soak
 from benchmarks.staleness_study import staleness
 from benchmarks.step import step
 from benchmarks.swarm import swarm
@@ -53,6 +54,7 @@ class Benchmarks(click.Group):
         replay,
         rollout,
         scale,
+        soak,
         staleness,
         step,
         swarm,

@@ -60,12 +60,18 @@ class Processes:
             signal.signal(signal.SIGINT, before)
 
     def daemon(
-        self, name: str, role: str, join: Sequence[str] = (), recipe: str = "addition", module: str = "p2prl"
+        self,
+        name: str,
+        role: str,
+        join: Sequence[str] = (),
+        recipe: str = "addition",
+        module: str = "p2prl",
+        options: Sequence[str] = (),
     ) -> subprocess.Popen:
         """Start `p2prl run` in the home `root/name`; `recipe` may be an invite."""
         home = self.root / name
         command = [sys.executable, "-P", "-m", module, "--home", str(home), "run", recipe, "--role", role]
-        command += ["--parent-pipe", str(self._read_end)]
+        command += ["--parent-pipe", str(self._read_end), *options]
         for value in LOCAL:
             command += ["--set", value]
         for address in join:
@@ -152,12 +158,12 @@ def cost(pid: int) -> Cost:
         rss_bytes=sum(info.rss for info in memory),
         pss_bytes=sum(info.pss for info in memory),
         cpu_s=sum(time.user + time.system for time in times),
-        by_process={_label(member): info.rss for member, info in zip(tree, memory, strict=True)},
+        by_process={label(member): info.rss for member, info in zip(tree, memory, strict=True)},
         mapped=frozenset(mapped.path for member in tree for mapped in member.memory_maps()),
     )
 
 
-def _label(process: psutil.Process) -> str:
+def label(process: psutil.Process) -> str:
     """The program, or the module that Python runs: p2pd, environments.process."""
     words = process.cmdline()
     modules = [words[index + 1] for index, word in enumerate(words[:-1]) if word == "-m"]

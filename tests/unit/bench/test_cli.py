@@ -23,6 +23,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "replay",
         "rollout",
         "scale",
+        "soak",
         "staleness",
         "step",
         "swarm",
