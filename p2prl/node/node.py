@@ -67,6 +67,7 @@ from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hin
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import Database, open_database
+from p2prl.runtime.heap import trim_heap
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.installer import installed_version
 from p2prl.runtime.paths import Home, replace_file
@@ -81,6 +82,7 @@ from p2prl.web.logins import ensure_token
 from p2prl.web.server import Server, listen, port_of, url_of
 
 DRAIN_S = 30.0
+TRIM_S = 30.0
 
 
 def make_children(
@@ -265,6 +267,7 @@ class Node:
         await self._storage.before_engines_start()
         await self.loops.start()
         self.loops.supervisor.start("storage", self._storage.run)
+        self.loops.supervisor.start("heap", _trim_heap_regularly)
         self.loops.supervisor.start("status", lambda: self._status.run(self.control))
         self.loops.supervisor.start("disk", self._status.watch_disk)
         if context.recipe.learner.founder:
@@ -291,6 +294,12 @@ class Node:
         self._database.close()
         self._context.home.node_file.unlink(missing_ok=True)
         self._lock.release()
+
+
+async def _trim_heap_regularly() -> None:
+    while True:
+        await asyncio.to_thread(trim_heap)
+        await asyncio.sleep(TRIM_S)
 
 
 async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:

@@ -9,6 +9,7 @@ A run's lineage is its first recipe, whose id is `root_id`, and all successors. 
 
 import asyncio
 import contextlib
+import gc
 import os
 import resource
 import shutil
@@ -79,6 +80,7 @@ def run(
     from p2prl.cli.swarm.join import set_up
     from p2prl.network.addresses import check
     from p2prl.node.disk import check_room
+    from p2prl.runtime.heap import use_one_heap
     from p2prl.trainer.parallel import cluster
 
     if failure_file is not None:
@@ -88,6 +90,7 @@ def run(
     if rank is not None and rank.number:
         echo(f"this is GPU {rank.gpu} of the learner on {rank.host}", err=True)
         raise click.exceptions.Exit(cluster.join_cluster(rank))
+    use_one_heap()
     home = home_of(ctx)
     check_room(home)
     options = {"log.level": invocation(ctx).log_level, "node.role": role, "rollout.engine": engine}
@@ -159,6 +162,8 @@ class _Runner:
             if self._is_stopped or not (node.is_switching or node.control.next_swarm):
                 return
             setup = self._next(setup, node)
+            del node
+            gc.collect()  # its objects form cycles, and are too old for the frequent collections
 
     def _next(self, setup: "Setup", node: "Node") -> "Setup":
         """Return the setup of the next node: for a successor, or for the swarm that the owner chose on the web page."""
