@@ -11,9 +11,10 @@ import msgspec
 from p2prl.config import limits
 from p2prl.config.hours import describe_hours, parse_hours
 from p2prl.config.limits import Limits, PauseReason, SensorReadings
-from p2prl.errors import ConfigError, StoreError
+from p2prl.errors import ConfigError
 from p2prl.runtime import wsl
 from p2prl.runtime.clock import Clock
+from p2prl.runtime.paths import replace_file
 from p2prl.runtime.program import with_program_name
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.telemetry.status import LimitRow, LimitsReport, rfc3339
@@ -166,9 +167,4 @@ def read_limits(file: Path) -> Limits:
 
 def save_limits(file: Path, user_limits: Limits) -> None:
     """Replace the file atomically. Raises StoreError."""
-    staged = file.with_suffix(".staged")
-    try:
-        staged.write_bytes(msgspec.json.encode(user_limits))
-        staged.replace(file)
-    except OSError as error:
-        raise StoreError(f"can't save the limits in {file}: {error.strerror}. Free some disk space") from None
+    replace_file(file, msgspec.json.encode(user_limits))

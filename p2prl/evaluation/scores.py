@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from p2prl.records import Hash, Version
+from p2prl.runtime.bounded import BoundedDict
 from p2prl.step_records import REWARD_REACH, UNIT_RANGE
 
 MAX_STANDARD_ERRORS = 3.0  # standard errors that two scores may differ by
@@ -62,13 +63,13 @@ class Scores:
         self.on_move: Callable[[Version], None] = lambda version: None  # called only if evaluation is enabled
         self.agreed: Scored | None = None  # the newest version whose published score was confirmed here
         self.suspects: tuple[Scored, ...] = ()  # consecutive suspect versions
-        self._measured: dict[int, tuple[Head, Measurement]] = {}
+        self._measured = BoundedDict[int, tuple[Head, Measurement]](REMEMBERED)
         self._best = -math.inf  # the highest reward measured here
-        self._private: dict[int, Measurement] = {}  # on this node's own prompts, by step
+        self._private = BoundedDict[int, Measurement](REMEMBERED)  # on this node's own prompts, by step
         self._best_private = -math.inf
         self._lows: list[float] = []  # the two lowest of the evaluations' lowest rewards, in a swarm with reward code
         self._highs: list[float] = []
-        self._published: dict[int, tuple[Measurement, str]] = {}
+        self._published = BoundedDict[int, tuple[Measurement, str]](REMEMBERED)
 
     @property
     def kept(self) -> tuple[Hash, ...]:
@@ -115,7 +116,7 @@ class Scores:
 
     def published(self, evaluation: Measurement, learner: str = "") -> None:
         """Record a score from a manifest. `learner` claims to have measured it; "" if it was relayed from other nodes."""
-        _put(self._published, evaluation.step, (evaluation, learner))
+        self._published[evaluation.step] = (evaluation, learner)
         self._compare(evaluation.step)
 
     def observe_range(self, low: float, high: float) -> None:
@@ -148,9 +149,9 @@ class Scores:
     def measured(self, head: Head, evaluation: Measurement, private: Measurement | None = None) -> None:
         """Record this node's scores of another learner's version, on the held-out prompts and on its private ones."""
         if private is not None:
-            _put(self._private, private.step, private)
+            self._private[private.step] = private
             self._best_private = max(self._best_private, self._assured(private))
-        _put(self._measured, evaluation.step, (head, evaluation))
+        self._measured[evaluation.step] = (head, evaluation)
         self._best = max(self._best, self._assured(evaluation))
         self._compare(evaluation.step)
 
@@ -194,10 +195,3 @@ class Scores:
 def differ(one: Measurement, other: Measurement) -> bool:
     """Whether two scores of one version differ by more than chance."""
     return not abs(one.reward - other.reward) <= MAX_STANDARD_ERRORS * math.hypot(one.error, other.error) + SLACK
-
-
-def _put(table: dict, step: int, value: object) -> None:
-    table.pop(step, None)
-    table[step] = value
-    if len(table) > REMEMBERED:
-        del table[next(iter(table))]

@@ -18,12 +18,12 @@ passed a forged group, its results are ignored from then on, and the workers tha
 
 import math
 from collections.abc import Sequence
-from typing import TypeVar
 
 from blake3 import blake3
 
 from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.records import Hash
+from p2prl.runtime.bounded import BoundedDict
 
 NUM_PROBATION_GROUPS = 10  # a worker must pass this many audits to leave probation
 AUDIT_ONE_GROUP_IN = 20  # after probation
@@ -34,8 +34,6 @@ LOG_LIMIT = math.log(1e4)  # on one group's log-likelihood ratio: refuses fewer 
 LOG_SUSPECT_LIMIT = math.log(20)  # on a worker's test statistic; near-deterministic completions alone raise it to 10
 MAX_AUDITED_VERSIONS = 8  # policy versions in one group: workers use no more, and the leader rebuilds no more
 MAX_REMEMBERED = 4096  # entries in each table of workers or groups
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 
 class Audits:
@@ -44,11 +42,13 @@ class Audits:
     def __init__(self, secret: bytes) -> None:
         self._key = blake3(b"p2prl audits 1\0" + secret).digest()
         self._workers = LogprobCheck()
-        self._counts: dict[str, int] = {}  # audits passed, by worker
-        self._passed: dict[Hash, None] = {}
-        self._flagged: dict[str, None] = {}
-        self._disputed: dict[Hash, None] = {}  # groups that another learner did not pass
-        self._vouched: dict[Hash, tuple[str, str]] = {}  # groups that another learner passed: that learner, the worker
+        self._counts = BoundedDict[str, int](MAX_REMEMBERED)  # audits passed, by worker
+        self._passed = BoundedDict[Hash, None](MAX_REMEMBERED)
+        self._flagged = BoundedDict[str, None](MAX_REMEMBERED)
+        self._disputed = BoundedDict[Hash, None](MAX_REMEMBERED)  # groups that another learner did not pass
+        self._vouched = BoundedDict[Hash, tuple[str, str]](
+            MAX_REMEMBERED
+        )  # groups that another learner passed: that learner, the worker
         self.barred: set[str] = set()  # learners that passed a forged group
 
     def is_due(self, worker: str, group_id: Hash, parent: Hash, is_exact: bool = True) -> bool:
@@ -86,11 +86,11 @@ class Audits:
         if auditor in self.barred:
             return
         if not log_ratio <= 0:
-            _put(self._disputed, group_id, None)
+            self._disputed[group_id] = None
         elif self.may_delegate(worker, group_id):
             self._workers.is_implausible(worker, [max(log_ratio, -LOG_LIMIT)])
-            _put(self._counts, worker, self._counts.get(worker, 0) + 1)
-            _put(self._vouched, group_id, (auditor, worker))
+            self._counts[worker] = self._counts.get(worker, 0) + 1
+            self._vouched[group_id] = (auditor, worker)
 
     def _bar(self, auditor: str) -> None:
         self.barred.add(auditor)
@@ -117,21 +117,13 @@ class Audits:
         is_cumulative_failure = log_ratio > LOG_SUSPECT_LIMIT and self._workers.log_statistic(worker) > LOG_LIMIT
         if is_cheater or is_cumulative_failure or log_ratio > (LOG_LIMIT if is_exact else 0.0):
             self._counts.pop(worker, None)
-            _put(self._flagged, worker, None)
+            self._flagged[worker] = None
             if is_exact and group_id in self._vouched:
                 self._bar(self._vouched[group_id][0])
             return "undrawn_maker" if is_cheater else "undrawn" if is_exact else "weights_gone"
-        _put(self._counts, worker, self._counts.get(worker, 0) + (group_id not in self._vouched))
-        _put(self._passed, group_id, None)
+        self._counts[worker] = self._counts.get(worker, 0) + (group_id not in self._vouched)
+        self._passed[group_id] = None
         return ""
-
-
-def _put(table: dict[Key, Value], key: Key, value: Value) -> None:
-    """Set a value, and forget the one that was set first when there are too many."""
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > MAX_REMEMBERED:
-        del table[next(iter(table))]
 
 
 def log_likelihood_ratio(evidence: Sequence[float]) -> float:

@@ -12,7 +12,6 @@ time limit while its bytes keep coming, so a slow uplink only delays a worker's 
 import asyncio
 import contextlib
 import random
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import islice
@@ -33,6 +32,7 @@ from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.peers.store import Peers
 from p2prl.records import Announcement, Count, GroupHeader, Hash, PeerId, Version, Wire
 from p2prl.runtime import codec
+from p2prl.runtime.bounded import BoundedDict
 from p2prl.versions.store import Versions
 
 DIGEST_S = 3.0
@@ -180,7 +180,7 @@ class GroupExchange:
         self._slow: dict[pull_queue.Pull, bool] = {}  # slow pulls in progress -> whether the peer is a new worker
         self._pull_only = set[str]()  # validators that want no deliveries
         # Bodies by (worker, group id). The oldest are evicted, and then pulled instead.
-        self._delivered = OrderedDict[tuple[str, Hash], bytes]()
+        self._delivered = BoundedDict[tuple[str, Hash], bytes](MAX_DELIVERED)
         if context.can_learn:
             context.transport.subscribe(ANNOUNCE, self._on_gossip)
         context.transport.serve(ANNOUNCE, self._on_announcement)
@@ -298,8 +298,6 @@ class GroupExchange:
         if self._leadership.stands_by():
             for header, data in zip(delivery.announcement.headers, delivery.bodies, strict=False):
                 self._delivered[peer, header.id] = data if len(data) == header.content_bytes else b""
-            while len(self._delivered) > MAX_DELIVERED:
-                self._delivered.popitem(last=False)
         return PULLS if self._context.transport.rates[1] else b""
 
     def _accept_from(self, peer: str, record: Announcement) -> None:

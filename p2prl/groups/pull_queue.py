@@ -25,6 +25,7 @@ from operator import attrgetter
 import msgspec
 
 from p2prl.records import Announcement, GroupHeader
+from p2prl.runtime.bounded import BoundedDict
 from p2prl.versions.chain.manifest import PREFIX_BYTES, is_short, short_id
 
 IsNew = Callable[[str], bool]
@@ -163,7 +164,7 @@ class PullQueue:
         self._start = 0  # offset at which the last `to_pull` began its scan
         self._shares = Shares()
         self._announcers = Announcers()
-        self._done: OrderedDict[bytes, None] = OrderedDict()
+        self._done = BoundedDict[bytes, None](self._rules.max_done)
         self._asked: dict[bytes, None] = {}  # groups being pulled, and some that have arrived since
 
     def __len__(self) -> int:
@@ -273,7 +274,7 @@ class PullQueue:
         """Drop groups for good: they are not pulled, not in digests, and don't count as new again."""
         for group_id in group_ids:
             self._drop(group_id)
-            self._mark_done(group_id)
+            self._done[group_id] = None
 
     def trained(self, listed: Sequence[bytes]) -> None:
         """Forget the groups that were trained on. Short ids (prefixes) stand for groups whose bodies are not here."""
@@ -388,9 +389,3 @@ class PullQueue:
         entry = self._entries.pop(group_id, None)
         if entry is not None:
             self._uncharge(entry)
-
-    def _mark_done(self, group_id: bytes) -> None:
-        self._done[group_id] = None
-        self._done.move_to_end(group_id)
-        while len(self._done) > self._rules.max_done:
-            self._done.popitem(last=False)

@@ -21,6 +21,7 @@ from p2prl.groups.pull_queue import IsNew, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
 from p2prl.runtime import codec
+from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.database import Database
 from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.store import HeadMove, Versions
@@ -62,7 +63,7 @@ class Groups:
         self.outcomes = Outcomes(context.now())
         self._in_time: set[Hash] = set()  # our waiting groups that reached the leader with half of `max_age` to spare
         self._newest: dict[Hash, Version] = {}  # newest version of each waiting group whose first is too stale
-        self._refusals: dict[Hash, str] = {}  # reasons, the oldest first: a group refused at admission has no row
+        self._refusals = BoundedDict[Hash, str](MAX_REFUSALS)  # reasons: a group refused at admission has no row
         self._database = database
         self._logged_bytes = 0
         self.period: int | None = None  # after how many indices the prompts repeat; set when the environment starts
@@ -234,8 +235,6 @@ class Groups:
         self.count_refused(reason)
         self._give_up((group_id,), "refused", reason)
         self._refusals[group_id] = reason
-        if len(self._refusals) > MAX_REFUSALS:
-            del self._refusals[next(iter(self._refusals))]
 
     def why_given_up(self, group_id: Hash) -> str:
         """Return the reason for which this node refused or dropped a group, or "" if it did neither."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from p2prl.groups.screening import Candidate, screen
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import MAX_SCREENED_OUT, Hash
+from p2prl.runtime.bounded import BoundedDict
 
 STANDING = 4  # steps for which a surplus must last
 FLUCTUATION = 2  # a surplus up to this many times the smallest recent one is no burst
@@ -35,7 +36,7 @@ class Screener:
 
     def __init__(self, learner: LearnerSection) -> None:
         self._learner = learner
-        self._balances: dict[str, int] = {}
+        self._balances = BoundedDict[str, int](MAX_BALANCES)
         self._surpluses = deque([0], maxlen=STANDING - 1)
 
     def select(self, batch: Sequence[Hash], eligible: Sequence[Candidate]) -> Selection:
@@ -63,5 +64,3 @@ class Screener:
         for worker in selection.balances:
             self._balances.pop(worker, None)
         self._balances |= {worker: balance for worker, balance in selection.balances.items() if balance}
-        while len(self._balances) > MAX_BALANCES:
-            del self._balances[next(iter(self._balances))]

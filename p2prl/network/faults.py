@@ -3,7 +3,9 @@
 Tables are bounded (the peer whose last fault is oldest makes room); counts by kind never fall.
 """
 
-from collections import Counter, OrderedDict
+from collections import Counter
+
+from p2prl.runtime.bounded import BoundedDict
 
 LOG_EVERY_S = 60.0
 MAX_PEERS = 1024
@@ -18,8 +20,8 @@ class Faults:
 
     def __init__(self) -> None:
         self.by_kind: Counter[str] = Counter()
-        self._by_peer: OrderedDict[str, Counter[str]] = OrderedDict()
-        self._logged: OrderedDict[tuple[str, str], float] = OrderedDict()
+        self._by_peer = BoundedDict[str, Counter[str]](MAX_PEERS)
+        self._logged = BoundedDict[tuple[str, str], float](MAX_PEERS)
 
     def count(self, kind: str, peer: str, now: float) -> bool:
         """Count a fault; True when this kind was not logged for this peer in the last minute."""
@@ -30,15 +32,10 @@ class Faults:
             counts = self._by_peer.setdefault(peer, Counter())
             counts[kind] += 1
             self._by_peer.move_to_end(peer)
-            if len(self._by_peer) > MAX_PEERS:
-                self._by_peer.popitem(last=False)
         logged_at = self._logged.get((peer, kind))
         if logged_at is not None and now - logged_at < LOG_EVERY_S:
             return False
         self._logged[peer, kind] = now
-        self._logged.move_to_end((peer, kind))
-        if len(self._logged) > MAX_PEERS:
-            self._logged.popitem(last=False)
         return True
 
     def peers(self) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import types
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -19,6 +19,7 @@ import msgspec
 
 from p2prl.errors import OverQuota
 from p2prl.network.transport import Traffic
+from p2prl.runtime.bounded import BoundedDict
 
 MAX_PEERS = 1024
 REQUESTS_PER_S = 50.0
@@ -38,13 +39,11 @@ class PerPeerLru(Generic[T]):
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
-        self._rows: OrderedDict[str, T] = OrderedDict()
+        self._rows = BoundedDict[str, T](MAX_PEERS)
 
     def __getitem__(self, key: str) -> T:
         if key not in self._rows:
             self._rows[key] = self._make()
-            if len(self._rows) > MAX_PEERS:
-                self._rows.popitem(last=False)
         self._rows.move_to_end(key)
         return self._rows[key]
 

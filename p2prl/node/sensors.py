@@ -21,9 +21,11 @@ import psutil
 
 from p2prl.config.limits import Limits, SensorReadings
 from p2prl.core.context import NodeContext
+from p2prl.errors import StoreError
 from p2prl.node import disk
 from p2prl.planning.footprint import DAY_S, overuse
 from p2prl.runtime.accelerator import nvidia_smi
+from p2prl.runtime.paths import replace_file
 from p2prl.runtime.wsl import wsl_version
 
 POLL_S = 1.0
@@ -166,9 +168,8 @@ class Sensors:
         file = self._context.home.traffic_file
         self._bytes_by_day = dict(sorted(self._bytes_by_day.items())[-KEPT_DAYS:])
         try:
-            file.with_suffix(".staged").write_bytes(msgspec.json.encode(self._bytes_by_day))
-            file.with_suffix(".staged").replace(file)
-        except OSError as error:  # a full disk, which is reported elsewhere
+            replace_file(file, msgspec.json.encode(self._bytes_by_day))
+        except StoreError as error:  # a full disk, which is reported elsewhere
             self._context.log.debug("the traffic of today was not saved", why=str(error)[:200])
 
 

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from p2prl.core.context import NodeContext
-from p2prl.errors import PeerError, Stale
+from p2prl.errors import PeerError, Stale, StoreError
 from p2prl.peers.cards import Cards, has_only_public_addresses, read_card
 from p2prl.peers.store import Peers
 from p2prl.runtime import codec
@@ -77,7 +77,7 @@ class CardExchange:
                         self._cards.add(listed)
         except PeerError as error:
             self._context.log.blame(error, peer)
-        except OSError as error:
+        except (OSError, StoreError) as error:
             self._context.log.debug("cards not saved", why=str(error))
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:

@@ -7,7 +7,6 @@ recipe can confirm that this key founded it: `node/swarm_news.py` checks that.
 import base64
 import binascii
 import contextlib
-import os
 import re
 from pathlib import Path
 from typing import Annotated
@@ -21,6 +20,7 @@ from p2prl.records import Address, Count, Name, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import unique_name
+from p2prl.runtime.paths import replace_file
 
 HEAD = "p2prl-card:"  # the prefix of a card as text
 MAX_CARD_BYTES = 2048
@@ -113,10 +113,7 @@ class Cards:
         with contextlib.suppress(OSError, PeerError):
             if read_card(path.read_bytes(), 0.0).card.made_at >= listed.card.made_at:
                 return
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        staged = path.with_name(f".{os.getpid()}")
-        staged.write_bytes(listed.signed)
-        staged.replace(path)
+        replace_file(path, listed.signed)
         for old in self._files()[:-MAX_CARDS]:
             old.unlink(missing_ok=True)
 

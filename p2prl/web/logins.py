@@ -12,6 +12,7 @@ import shlex
 from pathlib import Path
 
 from p2prl.errors import ConfigError
+from p2prl.runtime.bounded import BoundedDict
 
 CODE_S = 60.0
 MAX_CODES = 16
@@ -27,16 +28,13 @@ class Logins:
             )
         self._token = token.encode()
         self._key = hashlib.blake2b(self._token, person=b"p2prl-session").digest()
-        self._codes: dict[str, float] = {}  # expiry time, by code
+        self._codes = BoundedDict[str, float](MAX_CODES)  # expiry time, by code
 
     def is_token(self, text: str) -> bool:
         return hmac.compare_digest(text.encode(), self._token)
 
     def issue_code(self, now: float) -> str:
         """Return a code for one login. It replaces the oldest when there are MAX_CODES."""
-        self._codes = {code: until for code, until in self._codes.items() if until > now}
-        while len(self._codes) >= MAX_CODES:
-            del self._codes[next(iter(self._codes))]
         code = secrets.token_urlsafe(24)
         self._codes[code] = now + CODE_S
         return code

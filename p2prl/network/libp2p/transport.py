@@ -22,6 +22,7 @@ from p2prl.network.libp2p.relay import Relays
 from p2prl.network.libp2p.rpc import Calls, Streams
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, Settings, addresses_to_announce, launch
 from p2prl.network.transport import JoinReport, StateHandler
+from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.identity import Identity
 
 MAX_KEPT_ADDRESSES = 32
@@ -55,7 +56,7 @@ class Libp2pTransport:
         self._announced: tuple[str, ...] = ()
         self._stored: DHTLocalStorage | None = None
         self._routes: dict[str, str] = {}  # addresses of directly connected peers
-        self._known_addresses: dict[str, str] = {}  # addresses that answered, by peer; the last one is the newest
+        self._known_addresses = BoundedDict[str, str](MAX_KEPT_ADDRESSES)  # addresses that answered, by peer
         self._num_refreshed = 0
         self._state_handlers: list[StateHandler] = []
         self._tasks: list[asyncio.Task] = []
@@ -128,10 +129,7 @@ class Libp2pTransport:
         reports = await bootstrap.join(self._session, addresses)
         for report in reports:
             if report.peer:
-                self._known_addresses.pop(report.peer, None)
                 self._known_addresses[report.peer] = report.address
-        while len(self._known_addresses) > MAX_KEPT_ADDRESSES:
-            del self._known_addresses[next(iter(self._known_addresses))]
         if answered := [report.peer for report in reports if report.peer]:
             await self._reserve(answered)
         return reports

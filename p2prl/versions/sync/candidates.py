@@ -9,6 +9,8 @@ from collections import OrderedDict
 
 import msgspec
 
+from p2prl.runtime.bounded import BoundedDict
+
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 300.0
 MIN_S = 1e-3  # a shorter wait may be below the clock's resolution
@@ -37,7 +39,7 @@ class HeadCandidates:
 
     def __init__(self) -> None:
         self._announced: OrderedDict[str, bytes] = OrderedDict()  # the longest waiting first
-        self._pauses: OrderedDict[str, _Pause] = OrderedDict()
+        self._pauses = BoundedDict[str, _Pause](4 * MAX_HOLDERS)
         self._asks: list[float] = []  # when to ask for NEWEST
 
     def expect_more(self, now: float) -> None:
@@ -81,8 +83,6 @@ class HeadCandidates:
         if candidate.holder == leader:
             length_s = FIRST_PAUSE_S
         self._pauses[candidate.holder] = _Pause(length_s, now + length_s)
-        if len(self._pauses) > 4 * MAX_HOLDERS:
-            self._pauses.popitem(last=False)
         self.resume(candidate, leader)
 
     def resume(self, candidate: Candidate, leader: str) -> None:

@@ -9,7 +9,6 @@ interruption; a partial file reduces the cost of its path. Large files are read 
 """
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from threading import Event
@@ -21,6 +20,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError, Unreachable
 from p2prl.records import Hash, Manifest, Version
+from p2prl.runtime.bounded import BoundedDict
 from p2prl.step_records import StepReport
 from p2prl.versions.chain import download_plan, publish_plan, retention
 from p2prl.versions.chain.download_plan import WeightSource
@@ -167,7 +167,7 @@ class WeightsFetcher:
         self._versions = versions
         self._files = versions.files
         self._max_path_bytes = MAX_STATES * versions.max_bytes
-        self._bad: OrderedDict[download_plan.SourceId, None] = OrderedDict()  # sources that gave a wrong result
+        self._bad = BoundedDict[download_plan.SourceId, None](MAX_BAD)  # sources that gave a wrong result
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
         self._in_progress: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
         self._bytes_per_s = 0.0  # of the last download; 0: it was quick
@@ -353,8 +353,6 @@ class WeightsFetcher:
     def _refuse(self, source: WeightSource, why: str) -> NoReturn:
         """Blame the publisher: the file has the right hash and gives the wrong weights. Raises BadRecord."""
         self._bad[source.id] = None
-        if len(self._bad) > MAX_BAD:
-            self._bad.popitem(last=False)
         if not self._is_needed_elsewhere(source.content.content_hash):
             self._files.drop_content(source.content.content_hash)
         text = f"the {source.content.kind} of version {source.version} is wrong ({why[:120]})"

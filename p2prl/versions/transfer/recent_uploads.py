@@ -6,9 +6,9 @@ the bytes.
 """
 
 import math
-from collections import OrderedDict
 
 from p2prl.records import Hash
+from p2prl.runtime.bounded import BoundedDict
 
 MAX_CONTENTS = 256
 MIN_S = 5.0
@@ -18,15 +18,13 @@ MAX_IN_A_ROW_S = 24 * 3600.0
 
 class RecentUploads:
     def __init__(self) -> None:
-        self._times: OrderedDict[Hash, tuple[float, float]] = OrderedDict()  # when the first and last bytes were sent
+        self._times = BoundedDict[Hash, tuple[float, float]](MAX_CONTENTS)  # when the first and last bytes were sent
         self.last_at = -math.inf
 
     def sent(self, content: Hash, now: float) -> None:
         self.last_at = now
         began, last = self._times.pop(content, (now, now))
         self._times[content] = (began if now <= _until(began, last) else now), now
-        if len(self._times) > MAX_CONTENTS:
-            self._times.popitem(last=False)
 
     def now(self, now: float) -> frozenset[Hash]:
         """Return the contents to keep."""

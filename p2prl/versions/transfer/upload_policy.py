@@ -12,13 +12,13 @@ any peer would have it at equal shares of the rate.
 """
 
 import math
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 import msgspec
 
 from p2prl.records import Hash
+from p2prl.runtime.bounded import BoundedDict
 
 MAX_PIECES = 2**13
 MAX_COPIES = 16
@@ -64,9 +64,9 @@ class Upload(msgspec.Struct, eq=False):
 class UploadPolicy:
     def __init__(self, is_new: Callable[[str], bool] = lambda peer: False) -> None:
         self._is_new = is_new
-        self._uploads: OrderedDict[tuple[Hash, int], dict[str, Upload]] = OrderedDict()  # the last upload to each peer
+        self._uploads = BoundedDict[tuple[Hash, int], dict[str, Upload]](MAX_PIECES)  # the last upload to each peer
         self._running: dict[Upload, None] = {}
-        self._refused: OrderedDict[tuple[Hash, str], float] = OrderedDict()  # when a peer was first refused a content
+        self._refused = BoundedDict[tuple[Hash, str], float](MAX_REFUSED)  # when a peer was first refused a content
 
     def num_copies(self, content: Hash, index: int) -> int:
         return len(self._uploads.get((content, index), ()))
@@ -90,8 +90,6 @@ class UploadPolicy:
         ):
             return None
         since = self._refused.setdefault((content, peer), now)
-        if len(self._refused) > MAX_REFUSED:
-            self._refused.popitem(last=False)
         # A peer names itself in `without` to report that it gets no pieces at all.
         return None if peer in without and now - since >= rules.patience_s else copies
 
@@ -99,15 +97,11 @@ class UploadPolicy:
     def upload(self, content: Hash, index: int, peer: str, now: float) -> Iterator[Upload]:
         """Count an upload. The caller sets `moved` while it sends bytes, and `given_at` after the last one."""
         self._refused.pop((content, peer), None)
-        uploads = self._uploads.setdefault((content, index), {})
+        uploads = self._uploads.setdefault((content, index), BoundedDict(MAX_COPIES))
         self._uploads.move_to_end((content, index))
         upload = Upload(peer, content, now if uploads.pop(peer, None) is None else -math.inf, now)
         uploads[peer] = upload
         self._running[upload] = None
-        if len(uploads) > MAX_COPIES:
-            del uploads[next(iter(uploads))]
-        if len(self._uploads) > MAX_PIECES:
-            self._uploads.popitem(last=False)
         try:
             yield upload
         finally:

@@ -72,7 +72,9 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
             case "older release":
                 monkeypatch.setattr(exchange, "DELIVER", "unknown there")
             case "crowded out":
-                monkeypatch.setattr(exchange, "MAX_DELIVERED", 0)
+                for life in lives:
+                    life.loops.exchange._delivered.clear()
+                    life.loops.exchange._delivered.maxlen = 0
         await asyncio.sleep(5)  # a maker finds out once that a judge wants no deliveries
         heard.clear()
         before = maker.stores.groups.counts.admitted
