@@ -18,6 +18,27 @@ def _parse_seeds(ctx: click.Context, option: click.Parameter, text: str) -> rang
     return range(int(found[1]), int(found[2] or found[1]) + 1)
 
 
+def _finds_mutants(as_json: bool) -> bool:
+    """Each scenario must pass as it is, and break the expected invariant with a bug planted."""
+    from tests.sim.fault_search import Result, check
+    from tests.sim.mutants import MUTANTS, SCENARIOS
+
+    def tell(name: str, result: Result, is_right: bool) -> bool:
+        found = "; ".join(map(str, result.violations)) or "nothing found"
+        row = {"mutant": name, "as_expected": is_right, "violations": result.violations}
+        click.echo(json.dumps(row) if as_json else f"{'ok' if is_right else 'WRONG':<6}{name}: {found}")
+        return is_right
+
+    outcomes = []
+    for name, scenario in SCENARIOS.items():
+        result = check(scenario)
+        outcomes.append(tell(f"no bug ({name})", result, not result.violations))
+    for name, mutant in MUTANTS.items():
+        result = mutant.search()
+        outcomes.append(tell(name, result, mutant.invariant in (each.invariant for each in result.violations)))
+    return all(outcomes)
+
+
 @click.command()
 @click.option("--seeds", default="0..99", show_default=True, metavar="FIRST..LAST", callback=_parse_seeds)
 @click.option("--minutes", type=click.FloatRange(min=0, min_open=True), help="Begin no seed after so much CPU time.")
@@ -26,6 +47,7 @@ def _parse_seeds(ctx: click.Context, option: click.Parameter, text: str) -> rang
     "--save", type=click.Path(file_okay=False, path_type=Path), help="Write failing scenarios to this folder."
 )
 @click.option("--log", "shows_log", is_flag=True, help="Print each scenario and the logs of its nodes.")
+@click.option("--mutants", is_flag=True, help="Check the search itself: it must find each of its planted bugs.")
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each seed.")
 @click.pass_context
 def faults(
@@ -35,14 +57,17 @@ def faults(
     shrinks: bool,
     save: Path | None,
     shows_log: bool,
+    mutants: bool,
     as_json: bool,
 ) -> None:
-    """Run swarms through crashes, partitions, sleep, wrong clocks and bad disks; exit with 1 if an invariant breaks.
+    """Run swarms through crashes, partitions, sleep, wrong clocks, bad disks and failing reward code.
 
-    A scenario that is saved in tests/sim/regressions is a test.
+    The exit code is 1 if an invariant breaks. A scenario that is saved in tests/sim/regressions is a test.
     """
     from tests.sim import fault_search
 
+    if mutants:
+        ctx.exit(0 if _finds_mutants(as_json) else BROKEN)
     failed = list[int]()
     num_run = 0
     began = time.process_time()

@@ -15,6 +15,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - run: bin/bench faults --mutants
       - run: |
           first=$((GITHUB_RUN_NUMBER * 100000))
           bin/bench faults --seeds "$first..$((first + 99999))" --minutes 60 --shrink --save failures

@@ -8,7 +8,7 @@ faults last, and then demands that the swarm heals. A scenario replays exactly, 
 import asyncio
 import random
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from typing import NamedTuple
 
 import msgspec
@@ -19,9 +19,11 @@ from p2prl.node import contribution
 from p2prl.peers.reputation import INNOCENT
 from tests.sim.life import Life
 from tests.sim.memory_transport import Conditions, Link
+from tests.sim.reasons import false_reasons
 from tests.sim.scenarios import (
     LEADER,
     BadDisk,
+    BadJudge,
     Continue,
     Crash,
     Cut,
@@ -45,21 +47,16 @@ TURN_VERSIONS = 80  # in which every worker must be trained on
 SMALL_CACHE_BYTES = 300_000  # for 8 states, so that audits rebuild old ones
 LOOK_S = 5.0
 MAX_ROWS = 256  # of a table that does not record history
+GROWTH_VERSIONS = 6  # between two measurements of the tables
+GROWTH_ROUNDS = 8  # a table leaks if it grows in each of them
 MAX_TASKS = 64  # of a node
-HISTORY = {  # tables that grow with the run, and their limits
-    "Audits._passed": 4096,
-    "Audits._vouched": 4096,
-    "PullQueue._done": 65536,
+HISTORY = {  # tables without a `maxlen` that grow with the run, and their limits
     "Versions.known": 1024,
     "VersionTree._links": 4096,
     "VersionTree._by_version": 4096,
     "VersionTree._chain": 4096,
     "VersionTree._trained": 65536,
     "ValidVersions._ids": 4096,
-    "Supervisor.lags": 300,
-    "Groups._refusals": 4096,
-    "Groups._trained_unscored": 1024,
-    "GroupExchange._delivered": 512,
     "_Steering._announced": 257,
     "WeightStore._content_bytes": 1024,
     "WeightStore._state_bytes": 1024,
@@ -108,6 +105,8 @@ def scenario_of(seed: int) -> Scenario:
         events.append(_fault(source, round(at, 1), num_nodes, is_long, events))
     if num_learners and source.random() < 0.25:
         events.append(Continue(round(source.uniform(20.0, at), 1)))
+    if learning.scorers:
+        events += _bad_judges(random.Random(f"judge {seed}"), at)
     if is_long:
         events += [SlowBatch(100.0, num_nodes - 1, 1800.0), Sleep(200.0, source.choice((LEADER, 1)), 7200.0)]
     scenario = Scenario(
@@ -132,6 +131,11 @@ def scenario_of(seed: int) -> Scenario:
     if source.random() < 0.6:
         return scenario
     return replace(scenario, learning=replace(learning, screening=4), knows_workers=source.random() < 0.5)
+
+
+def _bad_judges(source: random.Random, until: float) -> Iterator[BadJudge]:
+    for call_s, fails_one_in in source.sample(((2.0, 0), (20.0, 0), (0.0, 1), (10.0, 1), (0.0, 3)), 2):
+        yield BadJudge(round(source.uniform(10.0, until), 1), round(source.uniform(10, 150), 1), call_s, fails_one_in)
 
 
 def _fault(source: random.Random, at: float, num_nodes: int, is_long: bool, before: list[Event]) -> Event:
@@ -207,6 +211,8 @@ class _Search:
         swarm.world.network.conditions = replace(self._scenario.conditions, tail=0.0, loss=0.0)
         healed_at = swarm.now
         healed_after_s = await self._heals()
+        if not self._found:
+            await self._check_growth()
         self._check_groups()
         self._check_logs()
         self._check_tables()
@@ -357,46 +363,67 @@ class _Search:
                 self._broke(
                     "no honest peer is blamed", f"{each.at:.0f} s: node {each.node} gave up a group as {each.reason}"
                 )
+        for each in false_reasons(recorder, self._scenario):
+            detail = f"{each.at:.0f} s: node {each.node} gave up {each.group.hex()[:8]} as {each.reason}"
+            self._broke("no group is given up for a false reason", detail)
         waiting = {
             row.id
             for life in swarm.lives.values()
             for row in life.stores.groups.to_train() + life.stores.groups.to_score()
         }
-        given_up = {each.group: each for each in recorder.given_up if recorder.made[each.group].node == each.node}
+        given_up = {each.group for each in recorder.given_up if recorder.made[each.group].node == each.node}
         for group, made in recorder.made.items():
             if group in trained or group in waiting or made.swarm != swarm.swarm_id:
                 continue
-            if (end := given_up.get(group)) is None:
+            if group not in given_up:
                 self._broke(
                     "no group is lost", f"{group.hex()[:8]}, made by node {made.node} at {made.at:.0f} s, vanished"
                 )
-            elif end.reason == "too_old" and not self._may_be_too_old(made.step, end.at):
-                self._broke(
-                    "no group is lost", f"node {made.node} dropped one of version {made.step} at {end.at:.0f} s"
-                )
-
-    def _may_be_too_old(self, step: int, at: float) -> bool:
-        """Staleness counts along two branches where the chain has forked."""
-        published = [
-            version.manifest.version.step for version in self._swarm.recorder.published.values() if version.at <= at
-        ]
-        has_forked = len(published) > len(set(published))
-        return has_forked or max(published, default=0) - step > self._scenario.learning.max_age
 
     def _check_logs(self) -> None:
-        """Nothing fails but for a bad disk or a wrong clock."""
+        """Nothing fails but for a bad disk, a bad judge or a wrong clock."""
         events = self._scenario.events
         disks = [(event.at, event.at + event.for_s + 1) for event in events if isinstance(event, BadDisk)]
+        outages = [
+            (each.at, each.at + each.for_s + 1) for each in events if isinstance(each, BadJudge) and each.fails_one_in
+        ]
         has_skew = any(isinstance(event, Skew) for event in events)
         for line in self._swarm.recorder.lines:
             text = f"{line.event} {line.values}"
             is_disk = any(begin <= line.at <= end for begin, end in disks) and "disk" in text
-            if line.level == "error" and not is_disk and not (has_skew and "this clock is" in text):
+            is_judge = "the reward code fails" in text and any(begin <= line.at <= end for begin, end in outages)
+            if line.level == "error" and not is_disk and not is_judge and not (has_skew and "this clock is" in text):
                 self._broke("no loop fails", f"{line.at:.0f} s: node {line.node}: {text[:300]}")
             if line.event.startswith("nobody can get") and not any(
                 isinstance(each, Cut) and each.one_way for each in events
             ):
                 self._broke("no honest peer is blamed", f"{line.at:.0f} s: node {line.node} barred its leader")
+
+    async def _check_growth(self) -> None:
+        """In a calm swarm nothing grows for long, except the tables of HISTORY and those that enforce their own bound."""
+        swarm = self._swarm
+        first = before = self._sizes()
+        growing = set(first)
+        for _ in range(GROWTH_ROUNDS):
+            step = swarm.best().head.step + GROWTH_VERSIONS
+            if not await self._watch(lambda step=step: swarm.best().head.step >= step, self._patience_s):
+                return self._broke("progress", f"the healed swarm does not reach version {step}")
+            after = self._sizes()
+            growing = {name for name in growing if after[name] > before[name]}
+            if not growing:
+                return
+            before = after
+        grown = (f"{name} grew from {first[name]} to {before[name]}" for name in sorted(growing))
+        self._broke("bounded tables", ", ".join(grown))
+
+    def _sizes(self) -> Counter[str]:
+        """Add up each table over all nodes."""
+        sizes = Counter({"the number of tasks": len(asyncio.all_tasks())})
+        for life in self._swarm.lives.values():
+            for name, table in tables_of(life):
+                if name not in HISTORY and getattr(table, "maxlen", None) is None:
+                    sizes[name] += len(table)
+        return sizes
 
     def _check_tables(self) -> None:
         max_age = self._scenario.learning.max_age
@@ -404,8 +431,10 @@ class _Search:
         # Groups of branches that lost wait again, beyond any quota.
         num_returned = sum(len(version.groups) for version in published) - self._swarm.trained_by().total()
         for number, life in self._swarm.lives.items():
-            for name, size in table_sizes(life).items():
-                if size > HISTORY.get(name, MAX_ROWS) + num_returned:
+            for name, table in tables_of(life):
+                if (size := len(table)) > (
+                    getattr(table, "maxlen", None) or HISTORY.get(name, MAX_ROWS) + num_returned
+                ):
                     self._broke("bounded tables", f"{name} of node {number} has {size} rows")
             horizon = life.stores.versions.head.step - 2 * max_age - HEAL_VERSIONS
             if any(
@@ -420,6 +449,12 @@ class _Search:
 def table_sizes(life: Life) -> Counter[str]:
     """Return the length of each container that the node's own objects hold."""
     sizes = Counter[str]()
+    for name, table in tables_of(life):
+        sizes |= {name: len(table)}
+    return sizes
+
+
+def tables_of(life: Life) -> Iterator[tuple[str, Sized]]:
     seen = set[int]()
     objects: list[object] = [life.stores, life.loops]
     while objects:
@@ -429,7 +464,6 @@ def table_sizes(life: Life) -> Counter[str]:
                 continue
             seen.add(id(value))
             if isinstance(value, dict | list | set | deque):
-                sizes |= {f"{type(owner).__name__}.{name}": len(value)}
+                yield f"{type(owner).__name__}.{name}", value
             elif type(value).__module__.startswith("p2prl."):
                 objects.append(value)
-    return sizes

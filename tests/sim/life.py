@@ -6,7 +6,7 @@ one finds only what was written.
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +33,7 @@ from p2prl.telemetry.status import Status
 from p2prl.versions.chain.manifest import TrainedGroup
 from tests.sim.event_loop import context_of
 from tests.sim.memory_transport import MemoryNetwork
-from tests.sim.scenarios import Pace
+from tests.sim.scenarios import BadJudge, Pace
 from tests.sim.scripted_ports import EngineScript, Gpu, LearnerScript, ScriptedChild, ScriptedEnvironment
 from tests.sim.trace import Fault, GivenUp, Line, Made, Published, Recorder
 
@@ -56,6 +56,7 @@ class World:
     up: int = 0
     down: int = 0
     cache_bytes: int = 0
+    bad_judges: list[BadJudge] = field(default_factory=list)  # those that are under way
 
 
 class NodeClock:
@@ -169,6 +170,7 @@ class Life:
         )
         self.learner.is_disk_bad = lambda: place.is_disk_bad
         self.environment = ScriptedEnvironment(pace, has_reward_code=world.recipe.has_reward_code)
+        self.environment.bad_judges = world.bad_judges
         ports = Ports(self.engine, self.learner, self.environment)
         self.loops = Loops(self.stores, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu)
         self.fatal: P2prlError | None = None  # with which the daemon would end
@@ -190,12 +192,18 @@ class Life:
 
         def on_made(group: Group, signed: bytes = b"") -> GroupHeader | None:
             if header := made(group, signed):
-                recorder.made[header.id] = Made(now(), number, header.version.step, self.context.swarm)
+                recorder.made[header.id] = Made(
+                    now(), number, header.version.step, self.context.swarm, group.versions, group.prompt_index
+                )
             return header
 
         def on_give_up(group_ids: Sequence[Hash], state: str, reason: str) -> None:
             give_up(group_ids, state, reason)
-            recorder.given_up += (GivenUp(now(), number, each, state, reason) for each in group_ids)
+            for each in group_ids:
+                named = recorder.made[each].versions if each in recorder.made else ()
+                knows = all(versions.tree.find(version) is not None for version in named)
+                has_weights = all(map(versions.has_state, named))
+                recorder.given_up.append(GivenUp(now(), number, each, state, reason, versions.head, knows, has_weights))
 
         def on_publish(report: StepReport, trained: Sequence[TrainedGroup], *args: Any, **options: Any) -> None:
             before = versions.head_id

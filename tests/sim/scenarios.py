@@ -135,7 +135,20 @@ class Continue(msgspec.Struct, frozen=True, tag=True):
     at: float
 
 
-Passing = Continue | Crash | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown  # faults that end by themselves
+class BadJudge(msgspec.Struct, frozen=True, tag=True):
+    """The reward code of all nodes takes `call_s` longer, and raises for one in `fails_one_in` prompts; 0: for none."""
+
+    at: float
+    for_s: float
+    call_s: float = 0.0
+    fails_one_in: int = 0
+
+    def fails(self, prompt_index: int) -> bool:
+        return self.fails_one_in > 0 and prompt_index % self.fails_one_in == 0
+
+
+# Faults that end by themselves.
+Passing = Continue | Crash | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown | BadJudge
 Event = Kill | Restart | Join | Leave | Partition | Silence | Rest | Heal | Passing
 
 

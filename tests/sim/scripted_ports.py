@@ -21,7 +21,7 @@ from blake3 import blake3
 from p2prl.config import RewardSection
 from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnItem, scoring_item_of
 from p2prl.environments.protocol import Environment
-from p2prl.environments.rewards.totals import GroupScores, combine
+from p2prl.environments.rewards.totals import GroupScores, combine, unscored
 from p2prl.environments.scorer import PromptRules, Scorer
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
@@ -39,7 +39,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 from p2prl.trainer.version_files import Folders, store_version
-from tests.sim.scenarios import Pace
+from tests.sim.scenarios import BadJudge, Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
 WEIGHTS_BYTES = 2**15  # enough that a delta is small beside it
@@ -378,6 +378,7 @@ class ScriptedEnvironment:
         self._scorer = Scorer(environment, tokenizer, _unlimited, prompts=PromptRules(has_reward_code=has_reward_code))
         self._grader = Scorer(environment, tokenizer, _unlimited)
         self.num_scored = 0
+        self.bad_judges: Sequence[BadJudge] = ()
         self._tokenizer, self._environment = tokenizer, environment
         self.ready: Ready | None = None
 
@@ -407,8 +408,10 @@ class ScriptedEnvironment:
 
     async def run_reward_code(self, item: ScoringItem) -> GroupScores:
         """Stand in for reward code that pays -5 or 15."""
-        await asyncio.sleep(self._pace.judge_s)
+        await asyncio.sleep(self._pace.judge_s + sum(fault.call_s for fault in self.bad_judges))
         self.num_scored += 1
+        if any(fault.fails(item.index) for fault in self.bad_judges):
+            return unscored(len(item.completions), 1, "f raised OSError: 503")
         values = [(20 * reward - 5,) for reward in self._grader.check(item).rewards]
         return combine(values, [""] * len(values), [1.0])
 

@@ -343,6 +343,10 @@ class Swarm:
                 }
                 among_friends = sorted({*range(self.scenario.num_bootstraps), *validators})
                 await self._crash(range(self.scenario.num_learners) or among_friends, for_s)
+            case scenarios.BadJudge(_, for_s):
+                self.world.bad_judges.append(fault)
+                await asyncio.sleep(for_s)
+                self.world.bad_judges.remove(fault)
             case scenarios.Continue():
                 await self._continue()
             case scenarios.Cut(_, side, for_s, one_way):

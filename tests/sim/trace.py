@@ -6,7 +6,7 @@ Everything here is in virtual time and nothing depends on this process: the same
 import msgspec
 from blake3 import blake3
 
-from p2prl.records import Hash, Manifest
+from p2prl.records import Hash, Manifest, Version
 from p2prl.versions.chain.manifest import TrainedGroup
 
 
@@ -132,6 +132,8 @@ class Made(msgspec.Struct, frozen=True):
     node: int
     step: int
     swarm: Hash
+    versions: tuple[Version, ...]
+    prompt_index: int
 
 
 class GivenUp(msgspec.Struct, frozen=True):
@@ -142,6 +144,9 @@ class GivenUp(msgspec.Struct, frozen=True):
     group: Hash
     state: str
     reason: str
+    head: Version  # the node's, at that moment
+    knows_versions: bool  # that sampled the group
+    has_weights: bool
 
 
 class Published(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from benchmarks.faults import faults
 from p2prl.peers.loop import PeersLoop
 from tests.sim import fault_search
 from tests.sim.fault_search import check, scenario_of
+from tests.sim.mutants import MUTANTS
 from tests.sim.scenarios import Cut, Learning, Pace, Scenario, Skew
 
 REGRESSIONS = sorted(Path(fault_search.__file__).with_name("regressions").glob("*.json"))
@@ -52,3 +53,10 @@ def test_a_planted_fault_is_found_shrunk_saved_and_replayed(tmp_path: Path, monk
 def test_a_bad_range_of_seeds_is_explained(seeds: str) -> None:
     result = CliRunner().invoke(faults, ["--seeds", seeds])
     assert result.exit_code == 2 and "FIRST..LAST" in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["a list grows with each version", "half are refused as unknown_version"])
+def test_a_planted_bug_breaks_its_invariant_alone(name: str) -> None:
+    """`bin/bench faults --mutants` tries all of them."""
+    assert [each.invariant for each in MUTANTS[name].search().violations] == [MUTANTS[name].invariant]

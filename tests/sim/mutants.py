@@ -1,0 +1,99 @@
+"""Planted bugs, which check the fault search itself: `bin/bench faults --mutants` fails unless it finds each one."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+from unittest import mock
+
+from msgspec.structs import replace
+
+from p2prl.groups.reward_queue import ScoringLoop
+from p2prl.groups.store import Groups
+from p2prl.groups.table import GroupTable
+from p2prl.groups.verdicts import Verdicts
+from p2prl.peers.loop import PeersLoop
+from p2prl.telemetry.node_log import NodeLog
+from tests.sim.fault_search import LIMIT_S, Result, check
+from tests.sim.scenarios import BadJudge, Cut, Learning, Pace, Scenario
+
+_LEARNING = Learning(groups_per_step=4, longest_wait_s=4.0, max_age=256, max_in_flight=4)
+CALM = Scenario(3, LIMIT_S, 1, pace=Pace(step_s=2.0, generate_s=2.0), learning=_LEARNING, polls_rarely=True)
+FORK = replace(CALM, events=(Cut(20.0, (2,), 60.0),))
+SPLIT = replace(CALM, num_nodes=4, num_learners=1, events=(Cut(15.0, (2, 3), 31.0),))
+OUTAGE = replace(
+    CALM, num_learners=1, learning=replace(_LEARNING, scorers=(0,)), events=(BadJudge(20.0, 60.0, fails_one_in=1),)
+)
+SCENARIOS = {"calm": CALM, "fork": FORK, "split": SPLIT, "outage": OUTAGE}  # each must pass without a planted bug
+
+
+class Mutant(NamedTuple):
+    """`bug` takes the place of a method, and gets that method as its first argument."""
+
+    invariant: str  # that must break
+    scenario: str
+    owner: type
+    method: str
+    bug: Callable[..., Any]
+
+    @contextlib.contextmanager
+    def planted(self) -> Iterator[None]:
+        original = getattr(self.owner, self.method)
+        with mock.patch.object(self.owner, self.method, lambda *args: self.bug(original, *args)):
+            yield
+
+    def search(self) -> Result:
+        with self.planted():
+            return check(SCENARIOS[self.scenario])
+
+
+def _remember_each_move(moved: Callable, groups: Groups, move: object) -> None:
+    vars(groups).setdefault("_leak", []).append(move)
+    moved(groups, move)
+
+
+def _leave_a_task(moved: Callable, groups: Groups, move: object) -> None:
+    asyncio.get_running_loop().create_task(asyncio.sleep(LIMIT_S))
+    moved(groups, move)
+
+
+def _refuse_half(reason: str, after_s: float = 0.0) -> Callable[..., None]:
+    def refuse(admit: Callable, groups: Groups, group: Any, group_id: bytes, signed: bytes) -> None:
+        admit(groups, group, group_id, signed)
+        if group.counter % 2 and asyncio.get_running_loop().time() > after_s:
+            groups.refuse(group_id, reason)
+
+    return refuse
+
+
+async def _give_up_at_once(score: Callable, loop: ScoringLoop, row: Any) -> object:
+    scores = await score(loop, row)
+    if scores and scores.is_unscored:
+        loop._verdicts.refuse(row.maker, row.id, "unscored")
+    return scores
+
+
+def _blame_the_worker(record: Callable, verdicts: Verdicts, worker: str, verdict: Any) -> None:
+    record(verdicts, worker, replace(verdict, admitted=False, reason="wrong_reward"))
+
+
+_FALSE = "no group is given up for a false reason"
+MUTANTS = {
+    "a list grows with each version": Mutant("bounded tables", "calm", Groups, "_head_moved", _remember_each_move),
+    "each version leaves a task": Mutant("bounded tables", "calm", Groups, "_head_moved", _leave_a_task),
+    "half are refused as unknown_version": Mutant(_FALSE, "calm", Groups, "admit", _refuse_half("unknown_version")),
+    "half are refused as weights_gone": Mutant(_FALSE, "calm", Groups, "admit", _refuse_half("weights_gone")),
+    "half are refused as screened_out": Mutant(_FALSE, "calm", Groups, "admit", _refuse_half("screened_out")),
+    "half are too_old after a fork": Mutant(_FALSE, "fork", Groups, "admit", _refuse_half("too_old", after_s=80.0)),
+    "a judge's outage drops groups": Mutant(_FALSE, "outage", ScoringLoop, "_score", _give_up_at_once),
+    "a notice is never cleared": Mutant("true status", "outage", NodeLog, "clear", lambda *_: False),
+    "groups of a lost branch stay trained": Mutant(
+        "no group is lost", "fork", GroupTable, "unmark_trained", lambda *_: None
+    ),
+    "honest workers are blamed": Mutant(
+        "no honest peer is blamed", "calm", Verdicts, "record_verdict", _blame_the_worker
+    ),
+    "lost peers are not searched for": Mutant(
+        "one head", "split", PeersLoop, "search", lambda *_: asyncio.sleep(LIMIT_S)
+    ),
+}
