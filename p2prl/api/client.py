@@ -113,6 +113,19 @@ class Daemon:
             raise no_daemon(self._home) from None
 
 
+def is_starting(home: Home) -> bool:
+    """Whether a node has taken this home. It does so long before it answers, as it may have to download a model."""
+    from filelock import FileLock, Timeout
+
+    if not home.lock.exists():
+        return False
+    try:
+        with FileLock(home.lock, timeout=0):
+            return False
+    except Timeout:
+        return True
+
+
 def no_daemon(home: Home) -> NoDaemon:
     return NoDaemon(f"no node is running in {home.state}. Start one with: {home.command} run")
 

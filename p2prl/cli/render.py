@@ -115,16 +115,17 @@ def status_text(status: Status, now: datetime) -> str:
     refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(work.refused.items()))
     start = f"at step {swarm.start_step}" if swarm.start_step else "at the start"
     since = f" since step {swarm.start_step}" if swarm.start_step else ""
-    rewards = ((training.reward_mean, "in the last step"), (training.reward_first, start),
-               (training.reward_last, "now"), (training.eval_reward, "held-out"),
+    rewards = ((training.reward_first, start),
+               (training.reward_last, "in recent steps"), (training.eval_reward, "held-out"),
                (training.eval_average, "held-out with averaged weights"), (training.eval_base, f"held-out {start}"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
     rewards += tuple((value, f"from {name}") for name, value in training.reward_functions.items())
     # Groups that the learner left out in favour of ones whose rewards vary more.
     screened_out = f"{work.screened_out} screened out, " if work.screened_out else ""
+    carried_over = f", and {work.carried_over} left from before it" if work.carried_over else ""
     too_old = f"{work.too_old} grew too old, " if work.too_old else ""
     rows = {
-        "state": ("idle" if status.state.is_idle else status.state.now) + (f" ({reasons})" if reasons else "")
+        "state": ("waiting" if status.state.is_idle else status.state.now) + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
         "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
                   if policy.version else "not loaded here")
@@ -134,14 +135,15 @@ def status_text(status: Status, now: datetime) -> str:
                     f"{training.buffered} more are waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
         "staleness": staleness_text(training.last),
-        "you gave": f"{_count(work.groups, 'group')}: {work.admitted} accepted, {work.trained} trained on, "
+        "you gave": f"{_count(work.groups, 'group')} since this start{carried_over}: "
+                    f"{work.admitted} accepted, {work.trained} trained on, "
                     + screened_out + f"{work.waiting} not used yet, "
                     + too_old + f"refused: {refused or 'none'}",
         "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
-                     + (f": {percent(work.share)} of the recent training data" if work.share else ""),
+                     + (f": {percent(work.share)} of the last 32 steps' training data" if work.share else ""),
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
-                   f"receiving {size(rates.down_bytes_per_s)}/s; {size(work.sent_bytes)} sent in all"
+                   f"receiving {size(rates.down_bytes_per_s)}/s; {size(work.sent_bytes)} sent since this start"
                    + REACHABILITY_TEXT.get(swarm.reachability, ""),
         "health": _count(len(status.health), "problem") if status.health else "good",
     }  # fmt: skip

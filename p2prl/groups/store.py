@@ -46,6 +46,7 @@ class Counts:
     """Counted since this daemon started."""
 
     groups: int = 0  # made here
+    carried_over: int = 0  # made before this start, and still waiting then
     completions: int = 0
     admitted: int = 0  # our groups that the leader admitted
     too_old: int = 0  # our groups that we gave up before a step used them
@@ -75,6 +76,7 @@ class Groups:
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
         versions.subscribe(self._head_moved)
         self._drop_unreadable()
+        self.counts.carried_over = self.num_own_waiting()
         for row in self._table.own_waiting():
             self._queue.own(row.maker, row.header, context.now())
 

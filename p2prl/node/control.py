@@ -45,6 +45,7 @@ class Control:
         self.logs_source: Logs | None = None
         self.find_samples: Callable[[], SampleReader | None] = lambda: None
         self.child_pids: Callable[[], list[int]] = list
+        self.home_bytes: Callable[[], int] = int
         self.origins: dict[str, str] = {}  # where each setting came from
         self.title = ""  # of the recipe, for people
         self.list_swarms: Callable[[], list[status.SwarmRow]] = list
@@ -91,7 +92,7 @@ class Control:
         best = snapshot.best_on_disk(
             report.versions, self._stores.versions.base.step, find_best(self._context.home.states)
         )
-        return msgspec.structs.replace(report, best=best)
+        return msgspec.structs.replace(report, best=best, home_bytes=self.home_bytes())
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
         return self.logs_source.tail(level, component, since_s, limit) if self.logs_source is not None else []
@@ -148,7 +149,7 @@ class Control:
             status.Check(level=levels[item.level], name=item.code, message=item.message, fix=item.fix)
             for item in snapshot.find_problems(self._stores, self._supervisor)
         ]
-        connected = len(await self._context.transport.peers())
+        connected = len(self._stores.peers.others())
         noun = "peer" if connected == 1 else "peers"
         checks.append(status.Check(name="peers", message=f"connected to {connected} {noun}"))
         return status.DoctorReport(checks=tuple(checks))

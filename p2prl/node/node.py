@@ -36,7 +36,7 @@ from p2prl.models.shape import find_shape
 from p2prl.network.addresses import is_public, tcp_endpoint
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
-from p2prl.node import disk
+from p2prl.node import disk, overuse
 from p2prl.node.base_model import prepare_base
 from p2prl.node.control import Control
 from p2prl.node.inheritance import inherit
@@ -156,6 +156,7 @@ class Node:
         self._sensors = Sensors(stores.context)
         self.control = Control(stores, self.loops.supervisor, self.stop)
         self.control.child_pids = lambda: [child.pid for child in children if child.pid]
+        self.control.home_bytes = lambda: self._storage.account.limited_bytes
         self.control.find_samples = lambda: self.loops.samples
         self._server: Server | None = None
         self.on_started: Callable[[], None] = lambda: None
@@ -271,9 +272,18 @@ class Node:
         self.loops.supervisor.start("status", lambda: self._status.run(self.control))
         self.loops.supervisor.start("disk", self._status.watch_disk)
         if context.recipe.learner.founder:
+            self.loops.supervisor.start("overuse", partial(overuse.watch, context, self._use))
             self.loops.supervisor.start(
                 "page", lambda: keep_page_updated(context, self._status.status, self.control.peers)
             )
+
+    async def _use(self) -> overuse.Use:
+        account = self._storage.account
+        return overuse.Use(
+            daily_traffic=self._sensors.daily_traffic(),
+            memory=(await self.control.usage()).memory_bytes,
+            disk=account.limited_bytes - account.by_kind.get("other_recipes", 0),
+        )
 
     async def _drain(self) -> None:
         """Wait for the current batch to be announced; no new ones are sampled."""
@@ -448,7 +458,7 @@ def make_transport(
 def take_lock(home: Home) -> FileLock:
     lock = FileLock(home.lock)
     try:
-        lock.acquire(timeout=0)
+        lock.acquire(timeout=0.3)  # `is_starting` takes it for a moment
     except Timeout:
         pid = ""
         with contextlib.suppress(OSError, ValueError):

@@ -14,14 +14,15 @@ import msgspec
 from p2prl.config import StorageSection
 from p2prl.core.context import NodeContext
 from p2prl.core.lineage import Lineage
-from p2prl.errors import ConfigError, P2prlError, StoreError
+from p2prl.errors import ConfigError, HubUnreachable, P2prlError, StoreError
 from p2prl.evaluation.curves import recipe_changes
+from p2prl.models.shape import find_shape
 from p2prl.node.credit import Shares
 from p2prl.node.stored_versions import versions_of
 from p2prl.peers.cards import Cards
 from p2prl.peers.invites import Invite, invite_text
 from p2prl.planning.demands import runs_completions
-from p2prl.planning.footprint import Pace, daily_traffic, measured_pace
+from p2prl.planning.footprint import Pace, measured_pace, usual_plan, worker_footprint
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import unique_name
 from p2prl.runtime.paths import Home
@@ -49,15 +50,20 @@ def site_file(home: Home, recipe: Recipe) -> Path:
     return home.state / f"public-page-{recipe.root_id.hex()[:16]}.json"
 
 
-def nodes_of(status: Status, peers: Sequence[PeerRow]) -> list[PeerRow]:
+class Nodes(msgspec.Struct, frozen=True):
+    named: Sequence[PeerRow] = ()
+    num_online: int = 0
+
+
+def nodes_of(status: Status, peers: Sequence[PeerRow]) -> Nodes:
     """Return a node and its named peers. Quarantined peers are left off the page."""
     node = status.node
     role = "resting" if status.state.now == "paused" else node.role
     own = PeerRow(peer_id=node.peer_id, name=node.name, role=role, leader=status.swarm.role == "leader")
-    return [own, *(peer for peer in peers if peer.name and not peer.quarantined)]
+    return Nodes([own, *(peer for peer in peers if peer.name and not peer.quarantined)], status.swarm.num_nodes)
 
 
-def write_page(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) -> Swarm:
+def write_page(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
     """Write index.html and the preview image. Raises ConfigError without a valid swarm card, and StoreError."""
     swarm = _describe(home, recipe, site, nodes)
     files = {PREVIEW: Chart(swarm.steps, swarm.held_out).png()} if swarm.steps and swarm.url else {}
@@ -94,7 +100,7 @@ async def keep_page_updated(
         await asyncio.sleep(WRITE_S)
 
 
-def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) -> Swarm:
+def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
     cards = [each for each in Cards(home.passed_cards).all(time.time()) if each.swarm == recipe.root_id]
     listed = next((each for each in cards if each.founder == recipe.learner.founder), None)
     if listed is None:
@@ -104,7 +110,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) 
     chain = versions.chain  # the signed record (manifest) of each version, oldest first
     rows = versions.curves()
     shares = Shares(reversed(chain))
-    ranked = sorted(((shares.of(node.peer_id) or 0.0, node) for node in nodes), key=lambda each: -each[0])
+    ranked = sorted(((shares.of(node.peer_id) or 0.0, node) for node in nodes.named), key=lambda each: -each[0])
     last = f", the last one on {time_text(chain[-1].published_at)}" if chain else ""
     return Swarm(
         name=recipe.name,
@@ -118,14 +124,9 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) 
         facts={
             "Model": card.model,
             "Steps": f"{versions.head.step:,}{last}",
-            "Nodes": f"{len(nodes):,}" if nodes else "",
+            "Nodes": f"{nodes.num_online:,}" if nodes.num_online else "",
         },
-        costs={
-            "Memory": f"About {card.memory_bytes / 1e9:.1f} GB without a GPU." if card.memory_bytes else "",
-            "Disk": "1.6 GB for p2prl, or 5.5 GB with an NVIDIA GPU; the model; and by default up to "
-            f"{StorageSection().cache / 1e9:.0f} GB of its versions.",
-            "Traffic": _traffic(recipe, measured_pace(chain[-RECENT_VERSIONS:], len(nodes))),
-        },
+        costs=_costs(home, recipe, measured_pace(chain[-RECENT_VERSIONS:], nodes.num_online)),
         runs_completions=runs_completions(recipe),
         members=[
             (node.name, role_name(node.role, node.leader), f"{share:.1%}") for share, node in ranked[:MAX_MEMBERS]
@@ -137,7 +138,15 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Sequence[PeerRow]) 
     )
 
 
-def _traffic(recipe: Recipe, pace: Pace | None) -> str:
-    if pace is None:
-        return "The model once, then the changes of each version. The swarm's pace is not known yet."
-    return f"The model once, then {daily_traffic(recipe, pace)}."
+def _costs(home: Home, recipe: Recipe, pace: Pace | None) -> dict[str, str]:
+    software = "p2prl itself takes 1.6 GB, or 5.5 GB with an NVIDIA GPU."
+    try:
+        plan = usual_plan(recipe, find_shape(recipe.model.source, home.models))
+    except (ConfigError, HubUnreachable):
+        return {"Disk": software, "Memory and traffic": "Your node estimates them before it joins."}
+    footprint = worker_footprint(recipe, plan, pace, StorageSection().cache)
+    return {
+        "Memory": f"Without a GPU, {footprint.memory_text}.",
+        "Disk": f"{software} The model and the node's records take {footprint.disk_text}.",
+        "Traffic": f"The model once, then {footprint.traffic}.",
+    }

@@ -23,7 +23,7 @@ from p2prl.config.limits import Limits, SensorReadings
 from p2prl.core.context import NodeContext
 from p2prl.errors import StoreError
 from p2prl.node import disk
-from p2prl.planning.footprint import DAY_S, overuse
+from p2prl.planning.footprint import DAY_S
 from p2prl.runtime.accelerator import nvidia_smi
 from p2prl.runtime.paths import replace_file
 from p2prl.runtime.wsl import wsl_version
@@ -35,7 +35,6 @@ BUSY_GPU = 0.2  # share that other programs use
 COOL_S = 120.0  # a temperature reading counts for this long, so that the node does not start and stop all the time
 SAVE_S = 60.0
 KEPT_DAYS = 62
-OVERUSE = "more_traffic_than_told"
 THERMOMETERS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "amdgpu")
 
 
@@ -60,7 +59,6 @@ class Sensors:
         self._cpu = measure_cpu()
         self._temperatures: deque[tuple[float, float]] = deque()
         self._bytes_by_day = _read_days(context)
-        self._told_bytes = _read_told(context)
         self._counted_bytes = 0  # of this run, already in `_bytes_by_day`
         self._saved_at = context.now()
 
@@ -70,7 +68,6 @@ class Sensors:
             while True:
                 next_at = context.now() + POLL_S  # nvidia-smi itself watches for a second
                 context.pause.update_readings(await asyncio.to_thread(self.read, context.pause.limits))
-                self.warn_of_overuse()
                 await asyncio.sleep(max(0.0, next_at - context.now()))
         finally:
             self.save()
@@ -150,18 +147,10 @@ class Sensors:
             if day[:7] == today[:7]  # same YYYY-MM
         )
 
-    def warn_of_overuse(self) -> None:
-        """Compare the traffic of today and yesterday with what the owner was told, unless they have set a limit on it."""
-        context = self._context
-        limits = context.pause.limits
-        days = (date.fromtimestamp(context.unix() - ago_s).isoformat() for ago_s in (0, DAY_S))
-        day_bytes = max(self._bytes_by_day.get(day, 0) for day in days)
-        is_watched = self._told_bytes and not (limits.daily_traffic or limits.monthly_traffic)
-        if is_watched and (warning := overuse(day_bytes, self._told_bytes)):
-            fix = f"say how much is fine, like: {context.home.command} limits --daily-traffic 5GB"
-            context.log.notice(OVERUSE, warning, fix)
-        else:
-            context.log.clear(OVERUSE)
+    def daily_traffic(self) -> int:
+        """Return the bytes of today or of yesterday, whichever are more."""
+        days = (date.fromtimestamp(self._context.unix() - ago_s).isoformat() for ago_s in (0, DAY_S))
+        return max(self._bytes_by_day.get(day, 0) for day in days)
 
     def save(self) -> None:
         self._saved_at = self._context.now()
@@ -193,14 +182,6 @@ def others_share(before: CpuTimes, after: CpuTimes) -> float:
     counted = sum(used for pid, used in before.ours.items() if pid not in after.ours)
     ours += max(0.0, after.ended - before.ended - counted)  # such as the programs that a grader runs
     return (after.busy - before.busy - ours) / max(after.whole - before.whole, 1e-3)
-
-
-def _read_told(context: NodeContext) -> int:
-    """Return 0 where the owner was told no figure, as in a swarm among friends."""
-    try:
-        return int(context.home.of(context.recipe.root_id).told_traffic.read_text())
-    except (OSError, ValueError):
-        return 0
 
 
 def _read_days(context: NodeContext) -> dict[str, int]:

@@ -41,6 +41,8 @@ def why_waiting(stores: Stores, code: str) -> str:
     if pause.reason or code not in WHY:
         return WHY.get(code, "")
     instead = _other_activity(stores, code)
+    if stores.leadership.leads and code not in ("finished", "catching_up"):
+        return f"it has enough rollouts for now, so this node {instead}"
     return f"{WHY[code]}, so this node {instead}" if instead else WHY[code]
 
 
@@ -64,7 +66,7 @@ FAILURES = {"rollout": "engine_failed", "train": "learner_failed"}  # loop -> co
 
 
 class Rates(msgspec.Struct, frozen=True):
-    """Means over the last seconds; `started_at` is when the node started, in unix seconds."""
+    """Means over the last minute; `started_at` is when the node started, in unix seconds."""
 
     started_at: float = 0.0
     tokens_per_s: float = 0.0
@@ -97,6 +99,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
             role=stores.context.config.node.role,
             boot_id=stores.peers.boot_id.hex(),
             started_at=rfc3339(rates.started_at),
+            command=context.home.command,
         ),
         swarm=_swarm(stores),
         state=status.StateStatus(
@@ -147,6 +150,7 @@ def _swarm(stores: Stores) -> status.SwarmStatus:
         invite=invite_text(Invite(stores.context.swarm, addresses)) if addresses else "",
         start_step=stores.versions.base.step,
         generation=stores.context.recipe.parent.generation,
+        num_nodes=stores.peers.num_members(),
     )
 
 
@@ -175,6 +179,7 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         sent_bytes=sum(stores.context.transport.traffic().sent.values()),
         share=_shares(stores).of(stores.context.me),
         screened_out=stores.groups.outcomes.num_screened_out,
+        carried_over=stores.groups.counts.carried_over,
         use=_rollout_use(stores),
     )
 
@@ -327,6 +332,7 @@ def _peer_row(stores: Stores, member: Member, shares: Shares, heads: Sequence[tu
         seen_s=stores.context.now() - (member.heard_at if member.heard_at is not None else member.since),
         behind=max(0, newest_step - info.held.step) if info else None,
         share=shares.of(peer),
+        our_share=shares.of(stores.context.me),
     )
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from collections import deque
 
 from p2prl.leadership.store import NONE_IS_ABLE
 from p2prl.node import disk
@@ -13,7 +14,7 @@ from p2prl.planning.machine import MachinePlan
 from p2prl.telemetry.status import Status, encode
 
 STATUS_S = 1.0
-RATE_S = 60  # rounds over which tokens a second are counted
+RATE_S = 60  # rounds over which rates are averaged
 DISCOVERY_S = 60.0  # after the start, before a missing learner is reported
 SCORER_S = 10.0  # the same with reward code, where a forgotten --trust-code is the likelier cause
 
@@ -32,21 +33,15 @@ class StatusLoop:
 
     async def run(self, control: Control) -> None:
         context = self._stores.context
-        previous_bytes = (0, 0)
         alive = frozenset[str]()
-        token_counts = [0]  # tokens by the end of each of the last RATE_S rounds
+        totals = deque[tuple[float, ...]](maxlen=RATE_S + 1)  # time, tokens, bytes sent and bytes received
         while True:
             traffic = context.transport.traffic()
             rollout = self._loops.rollout
-            traffic_bytes = (sum(traffic.sent.values()), sum(traffic.received.values()))
-            token_counts = [*token_counts[-RATE_S:], rollout.num_tokens if rollout is not None else 0]
-            self._rates = Rates(
-                started_at=self._rates.started_at,
-                tokens_per_s=(token_counts[-1] - token_counts[0]) / (STATUS_S * max(1, len(token_counts) - 1)),
-                up_bytes_per_s=(traffic_bytes[0] - previous_bytes[0]) / STATUS_S,
-                down_bytes_per_s=(traffic_bytes[1] - previous_bytes[1]) / STATUS_S,
-            )
-            previous_bytes = traffic_bytes
+            num_tokens = rollout.num_tokens if rollout is not None else 0
+            totals.append((context.now(), num_tokens, sum(traffic.sent.values()), sum(traffic.received.values())))
+            elapsed_s, *amounts = (new - old for new, old in zip(totals[-1], totals[0], strict=True))
+            self._rates = Rates(self._rates.started_at, *(amount / max(STATUS_S, elapsed_s) for amount in amounts))
             snapshot = self.status()
             control.record(snapshot)
             capacity = context.recipe.learner.groups_per_step

@@ -53,12 +53,19 @@ class News(Wire, frozen=True):
     version_s: Annotated[float, Meta(ge=0, le=DAY_S)] = 0.0
     version_bytes: Count = 0
     completion_tokens: Annotated[float, Meta(ge=0, le=2**17)] = 0.0
+    version_groups: Annotated[float, Meta(ge=0, le=2**20)] = 0.0
 
     @property
     def pace(self) -> Pace | None:
         if self.version_s < 1e-3:
             return None
-        return Pace(self.version_s, self.version_bytes, self.completion_tokens, max(1, self.num_nodes))
+        return Pace(
+            self.version_s,
+            self.version_bytes,
+            self.completion_tokens,
+            max(1, self.num_nodes),
+            version_groups=self.version_groups,
+        )
 
 
 class SwarmReply(msgspec.Struct, frozen=True):
@@ -97,6 +104,7 @@ def serve_news(stores: "Stores") -> None:
             version_s=pace.version_s,
             version_bytes=pace.version_bytes,
             completion_tokens=pace.completion_tokens,
+            version_groups=pace.version_groups,
         )
         return codec.encode(news)
 

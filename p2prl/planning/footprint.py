@@ -1,4 +1,4 @@
-"""Estimate a worker's daily traffic and its disk space. Pure.
+"""Estimate a worker's memory, disk space and daily traffic. Pure.
 
 The question before a first join, `p2prl plan` and the public page all use this estimate. It rests on the swarm's recent
 versions where there are any, and on the plan's guess otherwise.
@@ -6,23 +6,32 @@ versions where there are any, and on the plan's guess otherwise.
 
 from collections.abc import Sequence
 from itertools import pairwise
-from statistics import fmean, median
+from statistics import fmean, median, median_low
 from typing import NamedTuple
 
-from p2prl.planning.engine import MIN_PROMPT
-from p2prl.planning.machine import MachinePlan
-from p2prl.planning.resources import MARGIN_BYTES, VERSIONS
+from p2prl.models.shape import Shape
+from p2prl.planning.engine import MIN_PROMPT, Machine
+from p2prl.planning.machine import Hardware, MachinePlan, make_plan
 from p2prl.recipe import Recipe
 from p2prl.records import Manifest
 from p2prl.runtime import codec
 
+HOUR_S = 3600
 DAY_S = 86400
 TOKEN_BYTES = 7  # its id and its log-prob
 COMPLETION_BYTES = 40  # beside its tokens
 GROUP_BYTES = 600  # beside its completions: signature, versions, announcement
 CHATTER_BYTES_PER_S = 500  # each way: leases, pings, verdicts
-OVERUSE_FACTOR = 2
-OVERUSE_SLACK_BYTES = 256 * 10**6
+BREAK_FACTOR = 20  # a gap of so many typical ones between two versions is a break, such as a night without nodes
+USUAL_RAM_BYTES = 16 * 10**9
+KEPT_STATES = 4  # the newest version, two anchors and the best version
+# What the database keeps, rounded from the limits of its tables.
+JOURNAL_BYTES = 5 * 10**6  # SQLite's write-ahead log, and empty tables
+MANIFEST_BYTES = 2000
+MANIFEST_GROUP_BYTES = 80  # for each group of a version, with the row that marks it as trained
+SAMPLE_GROUPS = 4096
+SAMPLE_BYTES = 128 * 2**20
+RECENT_S = 600  # for which all of a worker's groups are kept
 
 
 class Pace(NamedTuple):
@@ -33,6 +42,7 @@ class Pace(NamedTuple):
     completion_tokens: float
     num_nodes: int = 1  # before this one joins
     is_measured: bool = True
+    version_groups: float = 0.0  # trained on or screened out; 0: not known
 
 
 class Traffic(NamedTuple):
@@ -42,30 +52,54 @@ class Traffic(NamedTuple):
     up: int
     pace: Pace
 
+    @property
+    def total(self) -> int:
+        return self.down + self.up
+
     def __str__(self) -> str:
-        amounts = f"about {_gigabytes(self.down)} down and {_gigabytes(self.up)} up a day"
+        amounts = f"about {gigabytes(self.down)} down and {gigabytes(self.up)} up a day"
         every = f"a version every {self.pace.version_s:.{int(self.pace.version_s < 10)}f} s"
         if self.pace.is_measured:
             return f"{amounts}, at the swarm's current pace of {every}"
         return f"{amounts}. This is a guess: the swarm's pace is not known yet, so it assumes {every}"
 
 
-def measured_pace(recent: Sequence[Manifest], num_nodes: int = 1) -> Pace | None:
-    """Return the pace of these versions, the oldest first; None if they are too few to tell.
+class Footprint(NamedTuple):
+    """What a node takes to generate rollouts."""
 
-    It takes the median time between versions, which a night without nodes does not change.
-    """
+    memory_bytes: int
+    is_on_gpu: bool
+    disk_bytes: int  # after its first hour, with the model
+    daily_growth_bytes: int  # of the records that prove its contribution
+    daily_write_bytes: int
+    traffic: Traffic
+
+    @property
+    def memory_text(self) -> str:
+        return f"about {gigabytes(self.memory_bytes)} of {'GPU memory' if self.is_on_gpu else 'RAM'}"
+
+    @property
+    def disk_text(self) -> str:
+        amounts = (
+            f"about {_size(self.disk_bytes)} after an hour, and up to {_size(self.daily_growth_bytes)} more each day"
+        )
+        return amounts if self.traffic.pace.is_measured else f"{amounts} (a guess)"
+
+
+def measured_pace(recent: Sequence[Manifest], num_nodes: int = 1) -> Pace | None:
+    """Return the pace of these versions, the oldest first; None if they are too few to tell."""
     steps = [(older, newer) for older, newer in pairwise(recent) if newer.parent == older.version]
     gaps_s = [gap for older, newer in steps if 1e-3 <= (gap := newer.published_at - older.published_at) <= DAY_S]
     if not gaps_s:
         return None
     lengths = [length for each in recent if 0 < (length := each.metrics.get("completion_length", 0.0)) <= 2**17]
     return Pace(
-        version_s=median(gaps_s),
+        version_s=fmean(gap for gap in gaps_s if gap <= BREAK_FACTOR * median_low(gaps_s)),
         version_bytes=int(median(newer.contents[0].content_bytes for _, newer in steps))
         + len(codec.encode(recent[-1])),
         completion_tokens=fmean(lengths) if lengths else 0.0,
         num_nodes=max(1, num_nodes),
+        version_groups=fmean(len(each.group_ids) + len(each.screened_out) for each in recent),
     )
 
 
@@ -76,40 +110,62 @@ def guessed_pace(plan: MachinePlan) -> Pace:
 def daily_traffic(recipe: Recipe, pace: Pace) -> Traffic:
     """Return the traffic of a worker that makes an equal share of the rollouts, and passes versions on like the others."""
     num_versions = DAY_S / pace.version_s
-    tokens = pace.completion_tokens or recipe.max_completion_tokens
-    completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * tokens
-    group_bytes = GROUP_BYTES + TOKEN_BYTES * MIN_PROMPT / 2 + recipe.sampling.group_size * completion_bytes
-    # Screening takes more groups only where there are enough workers to make them.
-    num_groups = recipe.learner.groups_per_step * min(1.0, recipe.learner.screening / (pace.num_nodes + 1))
     # The leader sends each version at least once, and the other nodes share the remaining copies.
     passed_on = (pace.num_nodes - 1) / (pace.num_nodes + 1)
     chatter = CHATTER_BYTES_PER_S * DAY_S
     return Traffic(
         down=int(num_versions * pace.version_bytes + chatter),
-        up=int(num_versions * (num_groups * group_bytes + passed_on * pace.version_bytes) + chatter),
+        up=int(
+            num_versions * (_own_groups(recipe, pace) * _group_bytes(recipe, pace) + passed_on * pace.version_bytes)
+            + chatter
+        ),
         pace=pace,
     )
 
 
-def worker_disk_bytes(recipe: Recipe, plan: MachinePlan, pace: Pace, cache_bytes: int) -> int:
-    """Return the space for the model, a few whole versions and the deltas of the last `max_age` ones."""
-    kept = VERSIONS * plan.version_bytes + recipe.learner.max_age * pace.version_bytes
-    return MARGIN_BYTES + plan.model_bytes + min(kept, max(cache_bytes, 2 * plan.version_bytes))
-
-
-def daily_write_bytes(plan: MachinePlan, pace: Pace) -> int:
-    """A node writes each version's delta, and its full weights."""
-    return int(DAY_S / pace.version_s * (pace.version_bytes + plan.version_bytes))
-
-
-def overuse(day_bytes: int, told_bytes: int) -> str:
-    """Return a warning if one day's traffic is far above the daily figure that the owner was told, else ""."""
-    if day_bytes <= OVERUSE_FACTOR * told_bytes + OVERUSE_SLACK_BYTES:
-        return ""
-    return (
-        f"this node used {_gigabytes(day_bytes)} of traffic in a day, and you were told about {_gigabytes(told_bytes)}"
+def worker_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache_bytes: int) -> Footprint:
+    """`pace`: the swarm's, if it is known. `cache_bytes`: the owner's `storage.cache`."""
+    pace = pace or guessed_pace(plan)
+    manifest_bytes = MANIFEST_BYTES + MANIFEST_GROUP_BYTES * (pace.version_groups or recipe.learner.groups_per_step)
+    manifests_per_s = manifest_bytes / pace.version_s
+    group_bytes = _group_bytes(recipe, pace)
+    rollouts_per_s = _own_groups(recipe, pace) * group_bytes / pace.version_s
+    sample_bytes = min(HOUR_S * rollouts_per_s, SAMPLE_GROUPS * group_bytes, SAMPLE_BYTES)
+    records = JOURNAL_BYTES + HOUR_S * manifests_per_s + max(sample_bytes, RECENT_S * rollouts_per_s)
+    weights = KEPT_STATES * plan.version_bytes + recipe.learner.max_age * pace.version_bytes
+    return Footprint(
+        memory_bytes=plan.engine_memory.total,
+        is_on_gpu=plan.hardware.machine.device == "cuda",
+        disk_bytes=plan.model_bytes + int(min(weights + records, max(cache_bytes, 2 * plan.version_bytes))),
+        daily_growth_bytes=int(DAY_S * manifests_per_s),
+        daily_write_bytes=int(DAY_S / pace.version_s * (pace.version_bytes + plan.version_bytes)),
+        traffic=daily_traffic(recipe, pace),
     )
 
 
-def _gigabytes(num_bytes: int) -> str:
+def usual_plan(recipe: Recipe, shape: Shape) -> MachinePlan:
+    """Plan for a visitor's computer, which is not known: one without a GPU, and with enough memory for the model."""
+    ram_bytes = max(USUAL_RAM_BYTES, 8 * shape.size)
+    return make_plan(
+        recipe, shape, Hardware(Machine("cpu", ram_bytes, frozenset({"transformers"})), ram_bytes=ram_bytes)
+    )
+
+
+def _own_groups(recipe: Recipe, pace: Pace) -> float:
+    """Return the groups that one more worker makes for each version."""
+    # Screening takes more groups only where there are enough workers to make them.
+    wanted = recipe.learner.groups_per_step * min(1.0, recipe.learner.screening / (pace.num_nodes + 1))
+    return min(wanted, pace.version_groups / pace.num_nodes) if pace.version_groups else wanted
+
+
+def _group_bytes(recipe: Recipe, pace: Pace) -> float:
+    completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (pace.completion_tokens or recipe.max_completion_tokens)
+    return GROUP_BYTES + TOKEN_BYTES * MIN_PROMPT / 2 + recipe.sampling.group_size * completion_bytes
+
+
+def gigabytes(num_bytes: float) -> str:
     return f"{max(0.1, num_bytes / 1e9):,.1f} GB"
+
+
+def _size(num_bytes: int) -> str:
+    return gigabytes(num_bytes) if num_bytes >= 1e9 else f"{max(1.0, num_bytes / 1e6):.0f} MB"

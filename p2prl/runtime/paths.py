@@ -130,9 +130,9 @@ class Home:
         return self.state / "limits.json"
 
     @property
-    def told_traffic(self) -> Path:
-        """The bytes a day that the owner was told to expect when they joined this run."""
-        return self.state / "told-traffic" / self.swarm
+    def told_use(self) -> Path:
+        """The traffic, memory and disk space that the owner was told to expect when they joined this run."""
+        return self.state / "told-use" / self.swarm
 
     @property
     def traffic_file(self) -> Path:

@@ -25,6 +25,7 @@ class NodeStatus(Record, frozen=True, kw_only=True):
     role: str = "full"
     boot_id: str = ""  # random, new at each start
     started_at: str = ""
+    command: str = "p2prl"  # as the owner types it for this node, with its --home
 
 
 class Change(Record, frozen=True, kw_only=True):
@@ -50,6 +51,7 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     invite: str = ""  # empty until the node has an address
     start_step: int = 0  # of the version that this recipe starts from
     generation: int = 0  # how many recipes came before this one
+    num_nodes: int = 0  # online, with this one; an estimate in a swarm too large for each node to know all others
 
 
 class LoopStatus(Record, frozen=True, kw_only=True):
@@ -77,7 +79,9 @@ class PolicyStatus(Record, frozen=True, kw_only=True):
 
 
 class RateStatus(Record, frozen=True, kw_only=True):
-    rollout_tokens_per_s: float = 0.0  # over the last minute
+    """Means over the last minute."""
+
+    rollout_tokens_per_s: float = 0.0
     up_bytes_per_s: float = 0.0
     down_bytes_per_s: float = 0.0
     up_cap_bytes_per_s: float | None = None  # None: no cap
@@ -92,7 +96,7 @@ class LagStatus(Record, frozen=True, kw_only=True):
 
 
 class GivenStatus(Record, frozen=True, kw_only=True):
-    """This node's contribution, counted in rollout groups."""
+    """This node's contribution, counted in rollout groups since its start or the last change of recipe."""
 
     groups: int = 0  # generated
     admitted: int = 0  # by learners
@@ -105,6 +109,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     share: float | None = None  # of the groups that the last steps trained on
     screened_out: int = 0  # left out of a batch in favour of more informative groups
     use: str = ""  # of its work: "used", "unused" (`health` says why) or "pending"; "": it generates nothing now
+    carried_over: int = 0  # generated before this start, and still waiting then
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
@@ -112,7 +117,7 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     next_s: float | None = None  # time that this node has spent on the step in progress
     reward_mean: float | None = None  # of the last step
     reward_first: float | None = None  # of the oldest completions
-    reward_last: float | None = None  # of equally many of the newest completions
+    reward_last: float | None = None  # averaged over the last steps
     eval_reward: float | None = None
     eval_error: float | None = None  # standard error of eval_reward
     eval_version: str = ""
@@ -205,6 +210,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     seen_s: float = 0.0  # since it was last heard from
     behind: int | None = None  # steps by which its version trailed the newest, when it last reported
     share: float | None = None  # of the groups that the last steps trained on
+    our_share: float | None = None  # this node's, of the same steps, so that a table's shares add up
 
 
 class GpuUsage(Record, frozen=True, kw_only=True):
@@ -277,6 +283,7 @@ class WeightsReport(Record, frozen=True, kw_only=True):
     full_bytes: int = 0  # of the base model's weights
     held_bytes: int = 0
     budget_bytes: int = 0
+    home_bytes: int = 0  # of all files that count towards `budget_bytes`
     newest: int = 0  # peers that have our head or a later version
     num_peers: int = 0
     awaited: AwaitedRow | None = None

@@ -26,13 +26,19 @@ def ticks(low: float, high: float, min_gap: float = 0.0) -> list[float]:
 
 
 class Chart:
-    """`training` must not be empty. `marks` are the steps at which the recipe changed."""
+    """`training` must not be empty. `marks` are the steps at which the recipe changed. The axis includes `quoted`."""
 
-    def __init__(self, training: Sequence[Point], held_out: Sequence[Point], marks: Sequence[int] = ()) -> None:
+    def __init__(
+        self,
+        training: Sequence[Point],
+        held_out: Sequence[Point],
+        marks: Sequence[int] = (),
+        quoted: Sequence[float] = (),
+    ) -> None:
         self._lines = {"steps": _downsampled(training), "held-out": _downsampled(held_out)}
         self._marks = marks
         self._last = max(1, training[-1][0], *marks)
-        values = [value for points in self._lines.values() for _, value in points]
+        values = [value for points in self._lines.values() for _, value in points] + [*quoted]
         self._levels = ticks(min(values), max(values))
 
     def _x(self, step: float) -> float:

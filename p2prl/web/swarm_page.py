@@ -1,5 +1,7 @@
-"""The static page of a public swarm: one HTML file without scripts. All text from the founder and peers is escaped."""
+"""The static page of a public swarm: one HTML file. All text from the founder and peers is escaped."""
 
+import base64
+import hashlib
 import html
 import shlex
 from collections.abc import Mapping, Sequence
@@ -14,6 +16,14 @@ from p2prl.telemetry.status import Change
 from p2prl.web.swarm_chart import Chart, Point
 
 PREVIEW = "preview.png"
+# The page's policy allows this script alone, by its hash. Without it, a click selects a command.
+COPY_SCRIPT = """
+for (const command of navigator.clipboard ? document.querySelectorAll('.command') : []) {
+  const button = Object.assign(document.createElement('button'), { textContent: 'Copy' });
+  button.onclick = () => navigator.clipboard.writeText(command.textContent).then(() => { button.textContent = 'Copied'; });
+  command.after(button);
+}
+"""
 
 
 class Swarm(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,6 +52,8 @@ def make_page(swarm: Swarm, now: float) -> str:
     programs = "The model writes programs, and your node runs them in a sandbox. " if swarm.runs_completions else ""
     return Template((folder / "swarm_page.html").read_text("utf-8")).substitute(
         style=(folder / "static" / "style.css").read_text("utf-8"),
+        script=COPY_SCRIPT,
+        script_hash=base64.b64encode(hashlib.sha256(COPY_SCRIPT.encode()).digest()).decode(),
         preview=_preview_tags(swarm),
         name=_text(swarm.name),
         task=_text(swarm.task or swarm.name),
@@ -115,7 +127,7 @@ def _members(members: Sequence[Sequence[str]]) -> str:
         for name, role, share in members
     )
     return (
-        '<section><h2>Nodes</h2><p class="dim">With their share of the recent training data.</p>'
+        '<section><h2>Nodes</h2><p class="dim">With their share of the training data of the last 32 steps.</p>'
         '<div class="scroll"><table><tr><th>Name</th><th>Role</th><th class="num">Share</th></tr>'
         f"{rows}</table></div></section>"
     )
@@ -130,11 +142,12 @@ def _progress(swarm: Swarm) -> str:
     if swarm.first_last:
         start = f"step {start_step:,}" if start_step else "the start"
         headline = '<p class="big"><span>{:.3f} →</span> <strong>{:.3f}</strong></p>'.format(*swarm.first_last)
-        headline += f'<p class="dim">Training reward at {start} and now. Higher is better.</p>'
+        headline += f'<p class="dim">Training reward at {start} and in recent steps. Higher is better.</p>'
     keys = ['<i class="colour0"></i> training reward, by step']
     if swarm.held_out:
         keys.append(f'<i class="colour1"></i> held-out reward, most recently {swarm.held_out[-1][1]:.3f}')
     if marks:
         keys.append('<i class="dashed"></i> recipe changed')
     legend = "".join(f"<span>{key}</span>" for key in keys)
-    return f'{headline}{Chart(swarm.steps, swarm.held_out, marks).html()}<div class="legend">{legend}</div>'
+    chart = Chart(swarm.steps, swarm.held_out, marks, swarm.first_last or ())
+    return f'{headline}{chart.html()}<div class="legend">{legend}</div>'

@@ -4,6 +4,7 @@ It prints one line per check, including the daemon's checks if it is running. Th
 --check 4 if one warns.
 """
 
+import contextlib
 import os
 import platform
 import re
@@ -22,14 +23,14 @@ from p2prl.cli.node.about import PACKAGES, installed_version
 from p2prl.cli.node.run import NUM_FILES
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
-from p2prl.errors import ConfigError, NoDaemon
+from p2prl.errors import ConfigError, NoDaemon, P2prlError
 from p2prl.runtime import wsl
 from p2prl.runtime.accelerator import Report, hinted_vendor, probe, why_gpu_unused
 from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
 from p2prl.runtime.program import install_command
 from p2prl.runtime.text import escape
-from p2prl.telemetry.status import Check, DoctorReport
+from p2prl.telemetry.status import Check, DoctorReport, Status
 
 UNHEALTHY = 4
 FAILED = 6
@@ -194,7 +195,24 @@ def _identity(home: Home) -> Check:
         identity = Identity.load(home.identity)
     except ConfigError as error:
         return Check(level="fail", name="identity", message=str(error))
-    return Check(name="identity", message=f"{identity.peer_id} ({identity.name})")
+    return Check(name="identity", message=_name_in_swarm(home) or f"{identity.peer_id} ({identity.name})")
+
+
+def _name_in_swarm(home: Home) -> str:
+    """Return the id and name that status and peers show. A node has another key in each public swarm."""
+    from p2prl import config
+    from p2prl.node.node import open_identity
+    from p2prl.operations.restart import last_run
+
+    with contextlib.suppress(P2prlError):
+        status = Daemon.find(home).read("/api/v1/status", Status)
+        return f"{status.node.peer_id} ({status.node.name}) in the swarm {status.swarm.recipe}"
+    with contextlib.suppress(P2prlError, OSError):
+        if last := last_run(home):
+            key, _ = open_identity(home, last[0])
+            name = config.load(home.config_file, os.environ)[0].node.name or key.name
+            return f"{key.peer_id} ({name}) in the swarm {last[0].name}"
+    return ""
 
 
 def _config(home: Home, *, running: bool) -> list[Check]:

@@ -72,17 +72,22 @@ def _apply(
     """Send the change to the running node, or save it to disk if none is running. With `body` None, only read."""
     try:
         daemon = daemon_of(ctx)
-        path = f"/api/v1/{path}"
-        return decode(daemon.get(path) if body is None else daemon.post(path, body), LimitsReport)
+        route = f"/api/v1/{path}"
+        return decode(daemon.get(route) if body is None else daemon.post(route, body), LimitsReport)
     except NoDaemon:
         home = home_of(ctx)
-        is_custom_home = bool(home.options)
-        if is_custom_home and not home.state.is_dir():  # a mistyped --home must not seem to pause a node
-            raise
+        folder = home.state.parent
+        is_new = bool(home.options) and not folder.is_dir()
+        if is_new and (path != "limits" or body is None):  # a mistyped --home must not seem to pause a node
+            raise NoDaemon(
+                f"no node is running in {folder}: that folder does not exist. Check the spelling of --home"
+            ) from None
         updated = change(read_limits(home.limits_file))
         if body is not None:
             home.create()
             save_limits(home.limits_file, updated)
+            if is_new:
+                echo(f"Created a new home in {folder}. If you meant an existing node, check --home.", err=True)
             echo("No node is running now. This applies from its next start.", err=True)
         # Without a node there are no sensor readings, so only a manual pause and the working hours count.
         return report(updated, rest=rules.decide(updated, rules.SensorReadings(), clock.time()))

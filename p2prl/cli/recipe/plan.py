@@ -14,12 +14,9 @@ from p2prl.cli.render import echo, format_duration, size, table
 from p2prl.errors import ConfigError
 from p2prl.operations.gpus import Fit, hypothetical_hardware, learns
 from p2prl.planning.footprint import (
-    Traffic,
-    daily_traffic,
-    daily_write_bytes,
-    guessed_pace,
+    Footprint,
     measured_pace,
-    worker_disk_bytes,
+    worker_footprint,
 )
 from p2prl.runtime.program import install_command
 
@@ -70,21 +67,22 @@ def plan(
         machine_plan = plan_node(settings, chosen, shape)
     recent = () if model else versions_of(home, chosen, "").chain[-RECENT_VERSIONS:]
     num_workers = len({worker for manifest in recent for worker in manifest.makers})
-    traffic = daily_traffic(chosen, measured_pace(recent, num_workers - 1) or guessed_pace(machine_plan))
-    disk_bytes = worker_disk_bytes(chosen, machine_plan, traffic.pace, settings.storage.cache)
+    use = worker_footprint(chosen, machine_plan, measured_pace(recent, num_workers - 1), settings.storage.cache)
+    traffic = use.traffic
     if wants_json(ctx, as_json):
         footprint = {
             "version_s": traffic.pace.version_s,
             "pace_is_measured": traffic.pace.is_measured,
             "daily_download_bytes": traffic.down,
             "daily_upload_bytes": traffic.up,
-            "daily_write_bytes": daily_write_bytes(machine_plan, traffic.pace),
-            "worker_disk_bytes": disk_bytes,
+            "daily_write_bytes": use.daily_write_bytes,
+            "worker_disk_bytes": use.disk_bytes,
+            "daily_disk_growth_bytes": use.daily_growth_bytes,
         }
         print_json({"schema": 1, "role": machine_plan.role} | msgspec.to_builtins(machine_plan) | footprint)
     else:
         echo(plan_text(machine_plan))
-        echo(_footprint_text(machine_plan, traffic, disk_bytes))
+        echo(_footprint_text(machine_plan, use))
 
 
 def plan_text(plan: "MachinePlan") -> str:
@@ -129,14 +127,15 @@ def plan_text(plan: "MachinePlan") -> str:
     return "\n".join(lines)
 
 
-def _footprint_text(plan: "MachinePlan", traffic: Traffic, disk_bytes: int) -> str:
+def _footprint_text(plan: "MachinePlan", use: Footprint) -> str:
+    traffic = use.traffic
     lines = [
         f"a new version is a download of about {size(traffic.pace.version_bytes)}, and of {size(plan.version_bytes)} after "
         "a pause",
-        f"the disk needs about {size(disk_bytes)} to generate, and at least "
-        f"{size(max(disk_bytes, plan.disk_bytes))} to train",
+        f"a worker's disk needs {use.disk_text}",
+        f"a learner's disk needs at least {size(max(use.disk_bytes, plan.disk_bytes))}",
         f"a worker's traffic is {traffic}",
-        f"at that pace, its disk writes {size(daily_write_bytes(plan, traffic.pace))} a day",
+        f"at that pace, its disk writes {size(use.daily_write_bytes)} a day",
     ]
     return "\n".join(lines)
 

@@ -3,6 +3,7 @@
 import os
 import select
 import sys
+import time
 
 import click
 
@@ -12,13 +13,14 @@ from p2prl.config.limits import Limits
 from p2prl.core.pause import read_limits, report, save_limits
 from p2prl.errors import ConfigError, HubUnreachable
 from p2prl.models.shape import find_shape
-from p2prl.planning.footprint import Pace, daily_traffic, daily_write_bytes, guessed_pace, worker_disk_bytes
+from p2prl.node.overuse import Told, remember
+from p2prl.planning.footprint import Pace, daily_traffic, guessed_pace, worker_footprint
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.runtime import wsl
 from p2prl.runtime.accelerator import first_gpu
-from p2prl.runtime.paths import Home, replace_file
+from p2prl.runtime.paths import Home
 
 REPLY_S = 120.0  # after which silence counts as no, so that a script started in a terminal doesn't hang
 CHOICES = {  # key -> words, limits
@@ -45,9 +47,10 @@ def announce_resource_use(
         if chosen != current:
             save_limits(home.limits_file, chosen)
             echo(f"The node works {describe_limits(chosen)}.", err=True)
-    if pace is not None:
-        traffic = daily_traffic(recipe, pace)
-        replace_file(home.of(recipe.root_id).told_traffic, str(traffic.down + traffic.up).encode())
+    if plan is not None:
+        remember(home, recipe, Told.of(worker_footprint(recipe, plan, pace, settings.storage.cache), time.time()))
+    elif pace is not None:
+        remember(home, recipe, Told(daily_traffic=daily_traffic(recipe, pace).total))
     echo(f"To change when it works: {home.command} limits --help", err=True)
 
 
@@ -62,13 +65,16 @@ def describe_use(
         rows["memory and disk"] = "not known until the model is here"
     else:
         role = apply_plan(plan, settings).node.role
-        memory = size(plan.engine_memory.total if role in ("full", "rollout") else 0)
-        disk_bytes = worker_disk_bytes(recipe, plan, pace, settings.storage.cache)
-        rows["memory"] = f"about {memory} of {'GPU memory' if gpu.total_bytes else 'RAM'} to generate"
-        rows["disk"] = f"about {size(disk_bytes)}, and {size(daily_write_bytes(plan, pace))} written a day"
+        footprint = worker_footprint(recipe, plan, pace, settings.storage.cache)
+        rows["memory"] = (
+            f"{footprint.memory_text} to generate" if role in ("full", "rollout") else "about 0.2 GB of RAM"
+        )
+        rows["disk"] = f"{footprint.disk_text}; {size(footprint.daily_write_bytes)} are written a day"
         if role in ("full", "learner") and not plan.no_learner:  # `no_learner`: why this machine can't train
-            rows["memory"] += f"; {size(plan.learner_memory.total)} to train, if the founder names this node"
-            rows["disk"] += f"; at least {size(max(disk_bytes, plan.disk_bytes))} to train"
+            rows["if it also trains"] = (
+                f"{size(plan.learner_memory.total)} of memory, and at least "
+                f"{size(max(footprint.disk_bytes, plan.disk_bytes))} of disk space. It trains only if the founder chooses it"
+            )
     model = "the model" if plan is None else f"{size(plan.model_bytes)} for the model"
     rows["traffic"] = "not known yet" if pace is None else f"{model}, then {daily_traffic(recipe, pace)}"
     rows["works"] = describe_limits(current)

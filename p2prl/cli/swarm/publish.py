@@ -15,13 +15,13 @@ from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, find_public_recipe, key_option, recipe_option
 from p2prl.errors import ConfigError, NoDaemon, PeerError
 from p2prl.network.addresses import check, is_public
-from p2prl.node.public_page import WRITE_S, Site, nodes_of, site_file, write_page
+from p2prl.node.public_page import WRITE_S, Nodes, Site, nodes_of, site_file, write_page
 from p2prl.operations.signing import founder_key
 from p2prl.peers.cards import Card, Cards, read_card
 from p2prl.recipe import Recipe, title_of
 from p2prl.runtime import codec
 from p2prl.runtime.paths import Home, replace_file
-from p2prl.telemetry.status import PeerRow, Status, SwarmStatus
+from p2prl.telemetry.status import Status, SwarmStatus
 
 MAX_ADDRESSES = 8
 CHECKOUT = Path(__file__).parents[3]
@@ -103,11 +103,10 @@ def _model(source: str) -> str:
 def _memory(home: Home, recipe: Recipe) -> int:
     """Estimate the memory that generation takes on a CPU; 0 if the model is unknown here."""
     from p2prl.models.shape import find_shape
-    from p2prl.planning.machine import CPU_OVERHEAD
+    from p2prl.planning.footprint import usual_plan
 
     try:
-        # Weights in float32, plus twice the overhead of a process with torch.
-        return 4 * find_shape(recipe.model.source, home.models).size + 2 * CPU_OVERHEAD
+        return usual_plan(recipe, find_shape(recipe.model.source, home.models)).engine_memory.total
     except ConfigError:
         return 0
 
@@ -123,7 +122,7 @@ def _memory(home: Home, recipe: Recipe) -> int:
 def page(ctx: click.Context, folder: Path, source: str | None, keep: bool | None, name: str | None) -> None:
     """Write the swarm's web page into DIR: its progress, how to join, and what that costs and risks.
 
-    It has no scripts, so any host for static files will do.
+    Any host for static files can serve it.
     """
     if source and not REPOSITORY.fullmatch(source):
         raise ConfigError("--source must be like https://HOST/PATH, without a user or token, since the page shows it")
@@ -156,11 +155,11 @@ def _origin() -> str:
     return url if REPOSITORY.fullmatch(url) else ""
 
 
-def _nodes(home: Home, recipe: Recipe) -> list[PeerRow]:
-    """Return this node and its peers, or [] if no node of this swarm runs here."""
+def _nodes(home: Home, recipe: Recipe) -> Nodes:
+    """Return this node and its peers, or none if no node of this swarm runs here."""
     try:
         node = attach(home)
         status = node.status()
-        return nodes_of(status, node.peers()) if status.swarm.id == recipe.swarm_id.hex() else []
+        return nodes_of(status, node.peers()) if status.swarm.id == recipe.swarm_id.hex() else Nodes()
     except NoDaemon:
-        return []
+        return Nodes()

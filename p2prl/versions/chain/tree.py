@@ -10,6 +10,7 @@ one that is known as its parent.
 Memory: about 0.5 kB a version plus 0.12 kB a group. `prune` drops side branches, and `skip` old versions of the chain.
 """
 
+import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
@@ -21,6 +22,7 @@ from p2prl.errors import BadRecord
 from p2prl.records import Manifest, Roster, Version
 
 REWARD_WINDOW = 400  # completions
+REWARD_STEPS = 32
 
 BASE_ID = bytes(32)  # stands for version 0, which has no manifest
 
@@ -398,12 +400,22 @@ def first_last_rewards(
     newest_first: Iterable[TreeNode | Manifest],
     num_completions: int = REWARD_WINDOW,
 ) -> tuple[float, float] | None:
-    """Return the mean rewards at both ends of a chain. In a short chain they are those of its two halves."""
-    oldest = list(islice(_rewards(oldest_first), 2 * num_completions))
+    """Return the mean rewards at both ends of a chain. In a short chain they are those of its two halves.
+
+    In a long one, the newer mean covers at least the last eighth of the steps, up to REWARD_STEPS: else it would jump.
+    """
+    oldest_first = (link for link in oldest_first if link.group_rewards)
+    first = list(islice(oldest_first, 1))
+    oldest = list(islice(_rewards(itertools.chain(first, oldest_first)), 2 * num_completions))
     if not oldest:
         return None
     window = max(1, len(oldest) // 2)
-    return sum(oldest[:window]) / window, sum(islice(_rewards(newest_first, newest=True), window)) / window
+    newest_first = iter(newest_first)
+    recent = list(islice(newest_first, REWARD_STEPS))
+    since_step = recent[0].version.step - min(REWARD_STEPS, (recent[0].version.step - first[0].version.step) // 8)
+    num_newest = max(window, sum(sum(link.group_answers) for link in recent if link.version.step > since_step))
+    newest = islice(_rewards(itertools.chain(recent, newest_first), newest=True), num_newest)
+    return sum(oldest[:window]) / window, sum(newest) / num_newest
 
 
 def _rewards(links: Iterable[TreeNode | Manifest], *, newest: bool = False) -> Iterator[float]:

@@ -95,7 +95,7 @@ async function send(path, body = {}) {
   const reply = await fetch(`/api/v1/${path}`, { method: 'POST', body: JSON.stringify(body) });
   const answer = await reply.json();
   show(reply.ok ? { mistake: {} } : { mistake: { [path]: answer.error.message } });
-  if (reply.ok && path in LEFT) gone = LEFT[path];
+  if (reply.ok && path in LEFT) gone = LEFT[path].replace('p2prl', () => state.status.node.command);
   if (reply.ok) show({ status: await get('status'), limits: await get('limits') });
   return reply.ok;
 }

@@ -13,8 +13,8 @@ const MENUS = {
       ['mon-fri 09:00-17:00', 'Weekdays, 9 to 17'],
     ],
   ],
-  idle: ['Only when unused for', [2, 10, 30].map((minutes) => [`${minutes}m`, `${minutes} minutes`])],
-  temperature: ['Pause above', [70, 80, 90].map((celsius) => [`${celsius}`, `${celsius} °C`])],
+  idle: ['Only when the computer is idle for', [2, 10, 30].map((minutes) => [`${minutes}m`, `${minutes} minutes`])],
+  temperature: ['Pause when hotter than', [70, 80, 90].map((celsius) => [`${celsius}`, `${celsius} °C`])],
   daily_traffic: ['Traffic a day', gigabytes(1, 2, 5, 20)],
   monthly_traffic: ['Traffic a month', gigabytes(20, 50, 200, 500)],
   free_disk: ['Keep free on disk', gigabytes(5, 20, 100)],
@@ -36,7 +36,7 @@ export function limits(state, actions) {
       <h2>Limits</h2>
       <label title=${rows.share.text}>
         <span>
-          Power
+          Share of the time to work
           <b>${power}%</b>
         </span>
         <input type="range" min="10" max="100" step="5" .value=${power} @input=${dragPower} @change=${setPower} />

@@ -8,7 +8,7 @@ import { activity, chart } from './plots.js';
 import { runView } from './training.js';
 import { amount, bar, bytes, count, number, options, percent, plain, refusal, reward, row, sentence } from './words.js';
 
-const COLOURS = { working: 'ok', idle: 'ok', degraded: 'bad' };
+const COLOURS = { working: 'ok', waiting: 'ok', degraded: 'bad' };
 const ROLES = { learner: 'Ready to train the model.', relay: 'Connecting other nodes.' };
 const STATES = {
   starting: 'Loading the model.',
@@ -34,8 +34,9 @@ const PAUSES = [
   ['', 'until I resume'],
 ];
 const SCREENING = 'When there are more than needed, the learner screens out the least informative ones.';
-const LEAVE =
-  'The node stops. To start it again: p2prl run\nAs a service, it comes back with the machine, until: p2prl service remove';
+const leaving = ({ command }) =>
+  `The node stops. To start it again: ${command} run\n` +
+  `If it is a service, it starts again with the machine. To prevent that: ${command} service remove`;
 
 export const overview = (state, actions) => html`
   ${header(state, actions)}${usage(state)}
@@ -55,7 +56,7 @@ function doing({ node, swarm, state }) {
 }
 
 function header({ status, mistake, invite }, { send, show }) {
-  const word = status.state.is_idle ? 'idle' : status.state.now;
+  const word = status.state.is_idle ? 'waiting' : status.state.now;
   const [useColour, useText] = USES[status.given.use] ?? [];
   const pause = (event) => {
     event.preventDefault();
@@ -140,7 +141,7 @@ function usage({ usage: used, status: { rates } }) {
       used ? used.memory_bytes / used.total_memory_bytes : 0,
     ),
     used?.gpus.map(gpu),
-    tile('Generation', number(Math.round(rates.rollout_tokens_per_s)), 'tokens/s'),
+    tile('Generation', number(Math.round(rates.rollout_tokens_per_s)), 'tokens/s in the last minute'),
     tile('Traffic', `↓ ${amount(rates.down_bytes_per_s, 'bytes/s')}`, `↑ ${amount(rates.up_bytes_per_s, 'bytes/s')}`),
   ];
   return html`<div id="usage" class="tiles">${tiles}</div>`;
@@ -157,7 +158,7 @@ function progress(state) {
       <span>${reward(training.reward_first)} →</span>
       <strong>${reward(training.reward_last)}</strong>
     </p>
-    <p class="dim">Training reward at ${startOf(swarm)} and now. Higher is better.</p>
+    <p class="dim">Training reward at ${startOf(swarm)} and in recent steps. Higher is better.</p>
   `;
   const measured =
     `version ${training.eval_version}` +
@@ -165,12 +166,12 @@ function progress(state) {
       ? `, measured by ${training.eval_nodes} nodes, ${reward(training.eval_spread)} apart`
       : '');
   const heldOut = `${reward(training.eval_base)} → ${reward(training.eval_reward)} (${measured})`;
-  const nodes = count(swarm.peers_alive + 1, 'node') + (leader ? `, led by ${leader}` : '');
+  const nodes = count(swarm.num_nodes, 'node') + (leader ? `, led by ${leader}` : '');
   return html`
     <section id="progress">
       <h2>${state.recipe?.title || swarm.recipe}</h2>
       ${training.reward_last === null ? html`<p class="dim">Waiting for this recipe's first step.</p>` : headline}
-      ${chart('Reward', figures, runView(state))}
+      ${chart('Reward', figures, { ...runView(state), hasHeadline: true })}
       <dl>
         ${training.eval_reward === null ? nothing : row('Held-out', heldOut)}
         ${row('Model', state.recipe?.model?.source.replace(/^.*[:/]|(@|==).*$/g, '') ?? '-')}
@@ -210,6 +211,7 @@ function contribution({ status: { given, swarm, training }, credit, recipe }) {
   const trained = ({ groups, of_groups: all }) =>
     groups ? `${count(groups, 'group')}, ${percent(groups / all)} of all` : 'none';
   const outcomes = [
+    [given.carried_over, 'left from before'],
     [given.screened_out, 'screened out'],
     [given.waiting, 'not used yet'],
     [given.too_old, 'grew too old'],
@@ -233,10 +235,10 @@ function contribution({ status: { given, swarm, training }, credit, recipe }) {
     <section id="gave">
       <h2>Your contribution</h2>
       <dl>
-        ${given.share === null ? nothing : row('Share', `${percent(given.share)} of the recent training data`)}
+        ${given.share === null ? nothing : row('Share', `${percent(given.share)} of the last 32 steps' training data`)}
         ${credit ? [row('Used today', trained(credit.today)), row('Used in all', trained(credit.ever))] : nothing}
-        ${row('Since start', [`${count(given.groups, 'group')} generated`, ...outcomes].join(', '))}
-        ${row('Sent', bytes(given.sent_bytes))}
+        ${row('Since this start', [`${count(given.groups, 'group')} generated`, ...outcomes].join(', '))}
+        ${row('Sent', `${bytes(given.sent_bytes)} since this start`)}
       </dl>
       <p class="dim about">
         A group is several rollouts: the model's attempts at one prompt. ${given.screened_out ? SCREENING : nothing}
@@ -246,7 +248,7 @@ function contribution({ status: { given, swarm, training }, credit, recipe }) {
   `;
 }
 
-function otherSwarm({ swarms, mistake }, { send }) {
+function otherSwarm({ swarms, mistake, status }, { send }) {
   const join = (event) => {
     event.preventDefault();
     send('join', { swarm: event.target.elements.swarm.value });
@@ -258,7 +260,7 @@ function otherSwarm({ swarms, mistake }, { send }) {
         <input name="swarm" required list="known" aria-label="Swarm" placeholder="its invite or name" />
         <datalist id="known">${options(swarms.map(({ name, task }) => [name, task]))}</datalist>
         <button>Join it instead</button>
-        <button id="leave" type="button" class="bad" @click=${() => confirm(LEAVE) && send('stop')}>
+        <button id="leave" type="button" class="bad" @click=${() => confirm(leaving(status.node)) && send('stop')}>
           Leave this swarm
         </button>
       </form>

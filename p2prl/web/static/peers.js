@@ -26,7 +26,7 @@ export function nodesOf({ status: { node, swarm, policy, given, state }, peers }
     leader: swarm.role === 'leader',
     version: policy.version,
     behind: policy.version ? policy.behind : null,
-    share: given.share,
+    share: peers[0]?.our_share ?? given.share,
     rtt_s: null,
   };
   return [own, ...peers];
@@ -66,8 +66,8 @@ export function peers(state, { show }) {
     </div>
     <div class="tiles">
       ${tile('Leader', nodes.find((node) => node.leader)?.name || short(state.status.swarm.leader))}
-      ${tile('Nodes online', number(state.status.swarm.peers_alive + 1))}
-      ${tile('Step', number(state.status.training.step))} ${tile('Median latency', seconds(medianLatency(state.peers)))}
+      ${tile('Nodes online', number(state.status.swarm.num_nodes))} ${tile('Step', number(state.status.training.step))}
+      ${tile('Median latency', seconds(medianLatency(state.peers)))}
     </div>
     <section>
       <table id="peers">
@@ -96,8 +96,8 @@ export function peers(state, { show }) {
             `
       }
       <p class="dim about">
-        Share: of the last 32 steps' training data. Staleness: how far a node's version is behind the newest. Peers
-        choose their own names; click one for details.
+        Share is a node's part of the last 32 steps' training data. Staleness is how far a node's version is behind the
+        newest. Peers choose their own names; click one for details.
       </p>
     </section>
     ${learners(state.status.training.learners, nodes)}
@@ -154,8 +154,8 @@ function details(node) {
     ...rows,
     row('Software', node.software || '-'),
     row('Last heard', lastHeard(node)),
-    row('Traffic', `${bytes(node.received_bytes)} received, ${bytes(node.sent_bytes)} sent`),
-    node.groups || node.refused ? row('Checked here', checked) : nothing,
+    row('Traffic since this start', `${bytes(node.received_bytes)} received, ${bytes(node.sent_bytes)} sent`),
+    node.groups || node.refused ? row('Checked since this start', checked) : nothing,
   ];
 }
 

@@ -19,7 +19,7 @@ export const figuresOf = (figures, page) => figures.filter((figure) => figure.pa
 
 /**
  * `view` has `columns` by figure and their `x` values, and may have `isTime`, `smoothing`, `marks` (the steps at which
- * the recipe changed), `zoom` and `onZoom`.
+ * the recipe changed), `zoom`, `onZoom` and `hasHeadline` (the legend then shows values only at the cursor).
  */
 export function chart(title, figures, view) {
   const lines = figures.filter((figure) => hasValues(view.columns[figure.name]));
@@ -227,7 +227,8 @@ class LineChart extends HTMLElement {
 
   /** The unsmoothed values at the cursor, or the newest ones. Evaluations are sparse, so the last one before counts. */
   #showLegend() {
-    const { lines, columns, x, isTime } = this.#spec;
+    const { lines, columns, x, isTime, hasHeadline } = this.#spec;
+    const isQuiet = hasHeadline && (this.#plot?.cursor.idx ?? null) === null;
     const cursor = Math.min(this.#plot?.cursor.idx ?? Infinity, x.length - 1);
     const key = (figure, place) => {
       const values = columns[figure.name];
@@ -244,7 +245,7 @@ class LineChart extends HTMLElement {
         >
           <i class=${swatch}></i>
           ${figure.label}
-          <b>${text}</b>
+          <b>${isQuiet ? '' : text}</b>
         </button>
       `;
     };

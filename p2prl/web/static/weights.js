@@ -19,15 +19,15 @@ export function weights(state, actions) {
       Each training step makes a new version of the model. Nodes pass versions on to each other, mostly as small files
       with the changes since the version before.
     </p>
-    <div class="cards">${disk(report)}</div>
+    <div class="cards">${disk(report, status.node.command)}</div>
     ${fetches(status.fetches)}${activity(state, actions)} ${versions(report)}
   `;
 }
 
-function disk(report) {
+function disk(report, command) {
   const next = report.awaited;
   const best = ([version, value]) =>
-    `${version}, with a held-out reward of ${reward(value)}. To save it: p2prl export DIR --best`;
+    `${version}, with a held-out reward of ${reward(value)}. To save it: ${command} export DIR --best`;
   const awaited = () => [
     `${next.version}: ${next.whole_files} of ${count(next.num_files, 'file')}, ${bytes(next.here_bytes)} of ${bytes(
       next.num_bytes,
@@ -39,11 +39,11 @@ function disk(report) {
     report.best && row('Best version here', best(report.best)),
     next && row('Waiting for', awaited()),
     row('Disk space', [
-      `${bytes(report.held_bytes)}, limit ${bytes(report.budget_bytes)}`,
-      bar(report.held_bytes, report.budget_bytes, 'disk space, share of the limit'),
+      `${bytes(report.home_bytes)}, limit ${bytes(report.budget_bytes)}. The versions below take ${bytes(report.held_bytes)}.`,
+      bar(report.home_bytes, report.budget_bytes, 'disk space, share of the limit'),
     ]),
     row('Model size', bytes(report.full_bytes)),
-    row('To try it', html`<code>p2prl chat</code>`),
+    row('To try it', html`<code>${command} chat</code>`),
   ];
   return html`
     <section>

@@ -7,16 +7,20 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner, Result
+from filelock import FileLock
 
 from p2prl.cli.main import COMMANDS, group
+from p2prl.cli.node.doctor import _name_in_swarm
 from p2prl.cli.options import print_json
 from p2prl.errors import SwarmUnreachable
 from p2prl.node import node as build
 from p2prl.peers import recipe_exchange
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import HealthItem, PeerRow
 from tests.unit.web.nodes import HOSTILE, PEER, Served, served_in_thread, status
 
@@ -163,7 +167,8 @@ def test_version_check_names_a_newer_release_of_peers(
 
 
 @pytest.mark.parametrize("command", ["status", "peers", "logs", "stop", "web", "invite"])
-def test_without_a_node_the_error_says_how_to_start_one(home: Path, command: str) -> None:
+def test_without_a_node_the_error_says_how_to_start_one(home: Path, command: str, monkeypatch) -> None:
+    monkeypatch.setattr("p2prl.cli.swarm.invite.LAUNCH_S", 0.0)
     result = p2prl(home, command)
     assert result.exit_code == 3
     assert result.stderr == f"error: no node is running in {home}/state. Start one with: p2prl --home {home} run\n"
@@ -295,3 +300,22 @@ def test_an_invite_that_leads_nowhere_leaves_no_home_behind(home: Path, monkeypa
     result = p2prl(home, "run", f"p2prl://{'ab' * 32}?peer=/ip4/127.0.0.1/tcp/9/p2p/{PEER}")
     assert result.exit_code == 75, result.output
     assert len(used) == 1 and not used[0].exists() and not home.exists()
+
+
+def test_invite_waits_for_a_node_that_has_taken_its_home(home: Path, node: Served, monkeypatch) -> None:
+    ready = node.node.status
+    node.node.status = status(swarm=type(ready.swarm)())
+    hidden = (home / "state/node.json").rename(home / "later")
+    stages = [lambda: hidden.rename(home / "state/node.json"), lambda: setattr(node.node, "status", ready)]
+    clock = SimpleNamespace(monotonic=iter(range(0, 10**6, 1000)).__next__, sleep=lambda _: stages.pop(0)())
+    monkeypatch.setattr("p2prl.cli.swarm.invite.time", clock)
+    with FileLock(home / "state/lock"):
+        result = p2prl(home, "invite")
+    assert result.stdout.startswith("p2prl://") and result.stderr.count("still starting") == 1
+
+
+def test_doctor_and_status_agree_on_the_name_and_counts_say_their_period(home: Path, node: Served) -> None:
+    node.node.status = status(given=type(node.node.status.given)(carried_over=47, admitted=47))
+    shown = p2prl(home, "status").output
+    assert "0 groups since this start, and 47 left from before it: 47 accepted" in shown
+    assert f"({shown.split()[0]})" in _name_in_swarm(Home.locate(home))

@@ -12,6 +12,7 @@ import pytest
 from p2prl import recipe
 from p2prl.config.limits import Limits
 from p2prl.core.pause import read_limits
+from p2prl.node.overuse import recall
 from p2prl.runtime.paths import Home
 from tests.factories import identity
 
@@ -53,7 +54,7 @@ def test_a_service_is_told_once_and_never_asked(tmp_path: Path) -> None:
     assert all(
         words in said for words in ("processor threads", "of RAM", "written a day", "a guess", "around the clock")
     )
-    assert int(Home.locate(tmp_path).of(recipe.parse(TEXT, "a").swarm_id).told_traffic.read_text()) > 10**8
+    assert recall(Home.locate(tmp_path), recipe.parse(TEXT, "a")).daily_traffic > 10**8
     assert "What it takes" not in join(tmp_path, None)[1]
 
 

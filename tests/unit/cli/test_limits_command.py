@@ -46,3 +46,9 @@ def test_limits_can_be_set_before_the_first_start(tmp_path: Path) -> None:
     assert "22-7" in runner.invoke(group, ["limits"]).output
     said = runner.invoke(group, ["limits", "--hours", "mon,wed,fri 10pm-7am"]).output
     assert "the node works Mon, Wed, Fri from 22:00 to 07:00 of the next day" in said
+
+
+def test_limits_can_be_set_in_a_new_home_and_a_mistyped_one_is_named(home: Path) -> None:
+    assert "does not exist" in p2prl(home, "pause").stderr and not home.exists()
+    assert "new home" in p2prl(home, "limits", "--hours", "22:00-7:00").stderr
+    assert read_limits(Home.locate(home).limits_file).hours == "22:00-7:00"

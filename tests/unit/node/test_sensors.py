@@ -9,7 +9,6 @@ import pytest
 from p2prl.config.limits import Limits
 from p2prl.node.sensors import CpuTimes, Sensors, busy_on_gpu, input_ended_at, measure_cpu, others_share
 from p2prl.node.stores import Stores
-from p2prl.runtime.paths import replace_file
 
 PMON = """# gpu         pid   type     sm    mem    enc    dec    jpg    ofa    command
 # Idx           #    C/G      %      %      %      %      %      %    name
@@ -61,21 +60,7 @@ def test_traffic_is_counted_by_day_and_kept(stores: Stores, monkeypatch: pytest.
     sensors.save()
     traffic.sent["group"], traffic.received["weights"] = 0, 5  # a new run
     again = Sensors(stores.context)
-    assert again.read(Limits()).day_bytes == 1005
-
-
-def test_far_more_traffic_than_the_owner_was_told_is_reported(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
-    context = stores.context
-    replace_file(context.home.of(context.recipe.root_id).told_traffic, b"1000000000")
-    sensors = Sensors(context)
-    traffic = context.transport.traffic()
-    monkeypatch.setattr(context.transport, "traffic", lambda: traffic)
-    for gigabytes, limit, is_reported in ((2, {}, False), (3, {}, True), (3, {"daily_traffic": "5GB"}, False)):
-        traffic.sent["group"] = gigabytes * 10**9
-        context.pause.limit(limit)
-        sensors.read(Limits())
-        sensors.warn_of_overuse()
-        assert ("more_traffic_than_told" in context.log.notices) is is_reported
+    assert again.read(Limits()).day_bytes == again.daily_traffic() == 1005
 
 
 def test_the_processor_time_of_our_own_processes_is_no_use_by_others() -> None:

@@ -251,3 +251,11 @@ def test_a_long_branch_beside_the_head_is_checked_in_time_that_grows_with_its_le
     other = grow(chain, BASE_ID, groups("other", 4))
     assert chain.add(h("again"), manifest(chain, other, groups("long 17", 4)))
     assert len(chain.trained(tip)) == 20_000 and len(chain.trained(other)) == 4
+
+
+def test_in_a_long_run_the_newest_reward_is_the_mean_of_many_steps():
+    chain = VersionTree(BASE)
+    head = BASE_ID
+    for step in range(1, 301):
+        head = grow(chain, head, [h(step)], group_rewards=(float(1 < step < 300),))
+    assert chain.first_last_rewards(head, 8) == (0.0, 31 / 32)

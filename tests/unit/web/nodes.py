@@ -40,6 +40,7 @@ def status(**over: object) -> s.Status:
             leader=PEER,
             role="leader",
             peers_alive=3,
+            num_nodes=4,
             peers_relayed=1,
             reachability="direct",
             addresses=(f"/ip4/127.0.0.1/tcp/7001/p2p/{PEER}",),
@@ -156,7 +157,8 @@ class Node:
             )
         held_bytes = sum(row.held_bytes for row in rows)
         return s.WeightsReport(
-            head="1.42.deadbeef", full_bytes=269_060_520, held_bytes=held_bytes, budget_bytes=10**10, newest=1,
+            head="1.42.deadbeef", full_bytes=269_060_520, held_bytes=held_bytes, home_bytes=held_bytes + 10**6,
+            budget_bytes=10**10, newest=1,
             num_peers=2, versions=tuple(rows),
             awaited=s.AwaitedRow(version="1.44.deadbeef", num_files=3, whole_files=1, num_bytes=4000, here_bytes=3000),
         )  # fmt: skip

@@ -179,10 +179,10 @@ async def test_a_pause_and_limits_are_set_with_the_keyboard(page: Page) -> None:
         await expect(page.locator("#limits")).to_contain_text("the node works", timeout=SLOW_MS)
         assert (node.node.set.hours, node.node.set.battery) == ("22:00-7:00", "rest")
         for label, key in (
-            ("Power", "Home"),
+            ("Share of the time", "Home"),
             ("Pause on battery", "Space"),
             ("Traffic a day", "1"),
-            ("Pause above", "7"),
+            ("Pause when hotter", "7"),
         ):
             async with page.expect_response(lambda reply: reply.request.method == "POST"):
                 await page.get_by_label(label).press(key)
@@ -360,3 +360,15 @@ async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
             sizes.append((found["Nodes"], found["JSEventListeners"], found["JSHeapUsedSize"]))
         (nodes, listeners, heap), last = sizes[1], sizes[-1]
         assert last[0] <= nodes + 20 and last[1] <= listeners + 5 and last[2] <= heap + 2**19, sizes
+
+
+async def test_a_visitor_on_a_phone_sees_whole_commands_and_copies_them(page, tmp_path):
+    invite = "p2prl://" + "ab" * 60
+    (tmp_path / "index.html").write_text(make_page(swarm(invite=invite), STARTED_AT))
+    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    await page.set_viewport_size(PHONE)
+    await page.goto((tmp_path / "index.html").as_uri())
+    assert await page.locator(".command").evaluate("box => box.scrollWidth <= box.clientWidth")
+    await page.get_by_role("button", name="Copy").click()
+    await expect(page.get_by_role("button")).to_have_text("Copied")
+    assert await page.evaluate("navigator.clipboard.readText()") == f"bin/p2prl run {invite}"

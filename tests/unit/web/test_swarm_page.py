@@ -11,7 +11,7 @@ from PIL import Image
 
 from p2prl.telemetry.status import Change
 from p2prl.web.swarm_chart import MAX_POINTS, Chart, ticks
-from p2prl.web.swarm_page import Swarm, make_page
+from p2prl.web.swarm_page import COPY_SCRIPT, Swarm, make_page
 from tests.factories import NOW
 
 HOSTILE = "<img src=x onerror=alert(1)>\x1b[2J\u202e"
@@ -41,7 +41,7 @@ def swarm(**over: Any) -> Swarm:
 def test_words_of_strangers_stay_text_and_nothing_is_loaded() -> None:
     members = [(HOSTILE, HOSTILE, "7")]
     found = Reader(make_page(swarm(task=HOSTILE, founder=HOSTILE, facts={"Model": HOSTILE}, members=members), NOW))
-    assert "img" not in found.tags and "script" not in found.tags
+    assert "img" not in found.tags and found.tags.count("script") == 1 and COPY_SCRIPT in found.text
     assert found.links == ["data:,", "#join"]
     assert found.text.count("<img src=x onerror=alert(1)>\\x1b[2J\\u202e") == 5
 
@@ -83,4 +83,8 @@ def test_the_preview_shows_the_curve():
 
 def test_a_changed_recipe_is_marked():
     page = make_page(swarm(steps=[(1, 0.1), (8, 0.9)], first_last=(0.5, 0.9), changes=[Change(step=4)]), NOW)
-    assert 'class="mark" x1="50.0"' in page and "at step 4 and now" in page
+    assert 'class="mark" x1="50.0"' in page and "at step 4 and in recent steps" in page
+
+
+def test_the_axis_includes_the_headline():
+    assert ">0.7</span>" in make_page(swarm(steps=[(9, 0.76), (99, 0.99)], first_last=(0.713, 0.99)), NOW)
