@@ -12,6 +12,7 @@ It rests on torch's experimental support for backends written in Python.
 import sys
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from multiprocessing import get_context
 from typing import Any
 
@@ -47,6 +48,12 @@ def install() -> None:
     every, copying = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
     every.fallback(compute, "PrivateUse1")  # what has no tensor yet: zeros(device=...)
     copying.impl("copy_", lambda *args: compute(COPIES[1], *args), "PrivateUse1")  # torch.tensor(device=...)
+    for name in (
+        "arange",
+        "arange.start",
+        "arange.start_step",
+    ):  # torch would resize an empty tensor, unseen by its wrapper
+        copying.impl(name, partial(compute, getattr(aten.arange, name.partition(".")[2] or "default")), "PrivateUse1")
     _libraries.extend((every, copying))
 
 

@@ -47,7 +47,8 @@ def may_pack(module: Any) -> bool:
 
 def packed_logits(module: Any, ids: Tensor, positions: Tensor, wanted: Tensor, attention: PackedAttention) -> Tensor:
     """Return the model's output [W, V] at the indices `wanted` [W] of the tokens `ids` [N]."""
-    _install()
+    if not torch.compiler.is_compiling():
+        _install()
     output = module(
         input_ids=ids[None],
         position_ids=positions[None],

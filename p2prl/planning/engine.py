@@ -28,6 +28,8 @@ SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the learne
 KILL_SHARE = 0.2  # an engine that used a smaller share of free memory wasn't killed for lack of memory
 MIN_PROMPT = 32  # tokens that must fit before a completion of full length
 LARGE_FROM = 20_000_000  # parameters; a smaller model gains nothing from bfloat16
+CPU_STEP_FLOPS = 2**35  # of a decoding step; more rows than this allows only make each completion staler
+ROWS = (64, 512)  # bounds of the completions that the transformers engine asks to have in flight
 FALLBACK = "int8"  # where the usual precision is too large
 
 
@@ -225,6 +227,11 @@ def _fit(
         device_share=share,
         num_gpus=num_gpus,
     )
+
+
+def saturating_rows(device: str, num_parameters: int) -> int:
+    """Return the number of concurrent completions beyond which the transformers engine gets no faster."""
+    return max(ROWS[0], min(CPU_STEP_FLOPS // (2 * num_parameters), ROWS[1])) if device == "cpu" else ROWS[1]
 
 
 def after_kill(plan: Plan, wish: Wish) -> int | None:

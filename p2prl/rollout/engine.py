@@ -10,7 +10,7 @@ import math
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
@@ -85,6 +85,33 @@ class Engine(Protocol):
 
         If `between` calls `load`, the KV cache is rebuilt, so that later tokens depend only on the new weights. `token_ids`
         includes the stop token if one was sampled. `logprobs` are those of the distribution actually sampled from.
+        """
+        ...
+
+
+@runtime_checkable
+class BatchingEngine(Protocol):
+    """What an `Engine` also offers if it batches continuously across requests."""
+
+    def max_completions(self, max_new_tokens: int) -> int:
+        """Return how many completions of short prompts are worth having in flight at once."""
+        ...
+
+    def submit(
+        self,
+        id: int,
+        prompts: Sequence[Sequence[int]],
+        num_answers: int,
+        sampling: Sampling,
+        seed: int,
+        numbers: Sequence[Numbers] = (),
+    ) -> None:
+        """Queue a request, whose arguments are those of `Engine.generate`. Raises EngineError."""
+
+    def step(self, between: Between) -> dict[int, Drawn]:
+        """Sample one token of each running completion, and return the requests that have ended, by id.
+
+        When it raises, all requests are given up.
         """
         ...
 

@@ -2,8 +2,9 @@
 
     python -m p2prl.rollout.engine_process FD
 
-Requests are served in order, but a `Load` or `Sleep` is done at once: before the `Generate`s that still wait, and between
-two tokens of the one in flight, so that tokens are sampled under the newest version. After a `Sleep` nothing is done until a
+Requests are begun in order, and a `BatchingEngine` works on several at once. But
+ a `Load` or `Sleep` is done at once: before the `Generate`s that still wait, and between
+two tokens of those in flight, so that tokens are sampled under the newest version. After a `Sleep` nothing is done until a
 `Load`. The process ends at a `Stop` or when the daemon closes the pipe, also in the middle of a completion.
 """
 
@@ -26,7 +27,7 @@ from p2prl.models.load import ModelFiles
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.planning.engine import Plan, decide
 from p2prl.rollout import messages
-from p2prl.rollout.engine import Engine
+from p2prl.rollout.engine import BatchingEngine, Drawn, Engine
 from p2prl.rollout.messages import Generate, Load, Probe, Reply, Request, Setup, Sleep, Stop
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child
@@ -54,7 +55,10 @@ def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], Non
         from p2prl.rollout.probe import Prober  # needs torch, unlike an engine without a model
 
         server.probe = partial(Prober(setup, files, plan.dtype, engine.context).run, engine)
-    ready = messages.Ready(engine.name, engine.vocab_size, context=engine.context, can_probe=server.probe is not None)
+    capacity = engine.max_completions(setup.max_new_tokens) if isinstance(engine, BatchingEngine) else 0
+    ready = messages.Ready(
+        engine.name, engine.vocab_size, capacity, context=engine.context, can_probe=server.probe is not None
+    )
     return ready, server.serve
 
 
@@ -81,7 +85,7 @@ def make_engine(setup: Setup, plan: Plan | None) -> Engine:
 
 
 class Server:
-    """Serves an engine that works on one request at a time."""
+    """Serves an engine that runs in this thread."""
 
     def __init__(
         self,
@@ -96,14 +100,52 @@ class Server:
         self._clock = clock
         self._queue: deque[Request] = deque()
         self._heartbeat_at = 0.0
+        self._started_at: dict[int, float] = {}  # of the requests that a batching engine works on, by id
         self.probe: Callable[[Probe], messages.Probed] | None = None
 
     def serve(self) -> None:
         """Serve requests until PipeClosed."""
+        batching = self.engine if isinstance(self.engine, BatchingEngine) else None
         while True:
-            self._receive(wait=not self._queue)
-            if not self._serve_load_or_sleep():
+            self._receive(wait=not self._queue and not self._started_at)
+            if not self._started_at and self._serve_load_or_sleep():
+                continue
+            if batching and self._queue and isinstance(request := self._queue[0], Generate):
+                self._queue.popleft()
+                self._submit(batching, request)
+            elif batching and self._started_at:  # a probe waits until these requests have ended
+                self._step(batching)
+            else:
                 self._pipe.send(self.handle(self._queue.popleft()))
+
+    def _submit(self, engine: BatchingEngine, request: Generate) -> None:
+        if outdated := self._outdated(request):
+            self._pipe.send(outdated)
+            return
+        try:
+            engine.submit(
+                request.id, request.prompts, request.num_answers, request.sampling, request.seed, request.numbers
+            )
+        except Exception as error:  # noqa: BLE001  # the user needs the reason
+            self._pipe.send(messages.Failed(_reason(error), request.id))
+            return
+        if not self._started_at:
+            self._heartbeat_at = self._clock()
+        self._started_at[request.id] = self._clock()
+
+    def _step(self, engine: BatchingEngine) -> None:
+        between = partial(self._between, next(iter(self._started_at)))
+        try:
+            ended = engine.step(between)
+        except PipeClosed:
+            raise
+        except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
+            reason = _reason(error)
+            while self._started_at:
+                self._pipe.send(messages.Failed(reason, self._started_at.popitem()[0]))
+            return
+        for id, sampled in ended.items():
+            self._pipe.send(self._generated(id, sampled, self._started_at.pop(id)))
 
     def handle(self, request: Request) -> Reply:
         number = getattr(request, "id", -1)
@@ -121,33 +163,38 @@ class Server:
                     return self.probe(request)
                 case _:
                     raise EngineError(f"a {type(request).__name__} is out of place here")
-        except EngineError as error:
-            return messages.Failed(str(error), number)
-        except MemoryError:
-            return messages.Failed(NO_MEMORY, number)
         except PipeClosed:
             raise
         except Exception as error:  # noqa: BLE001  # model code raises errors of every kind, and the user needs the reason
-            traceback.print_exception(error)
-            return messages.Failed(f"{type(error).__name__}: {str(error)[:300]}", number)
+            return messages.Failed(_reason(error), number)
+
+    def _outdated(self, request: Generate) -> messages.Outdated | None:
+        loaded = self.engine.version
+        return None if loaded is None or loaded == request.version else messages.Outdated(request.id, loaded)
 
     def _generate(self, request: Generate) -> Reply:
         engine = self.engine
-        if engine.version is not None and engine.version != request.version:
-            return messages.Outdated(request.id, engine.version)
+        if outdated := self._outdated(request):
+            return outdated
         started = self._heartbeat_at = self._clock()
         extra_args = {"numbers": request.numbers} if request.numbers else {}
         between = partial(self._between, request.id)
         sampled = engine.generate(
             request.prompts, request.num_answers, request.sampling, request.seed, between, **extra_args
         )
-        wall_s = self._clock() - started
+        return self._generated(request.id, sampled, started)
+
+    def _generated(self, id: int, sampled: Drawn, started_at: float) -> Reply:
+        engine = self.engine
+        wall_s = self._clock() - started_at
         if self._plan is not None and engine.batch_tokens < self._plan.batch_tokens:
             self._plan = msgspec.structs.replace(
                 self._plan, batch_tokens=engine.batch_tokens, why="memory ran out with more"
             )
             self._pipe.send(messages.Planned(self._plan))
-        return messages.generated(request.id, sampled, wall_s)
+        if engine.version is not None and engine.version != sampled.versions[0] and not any(sampled.completions):
+            return messages.Outdated(id, engine.version)
+        return messages.generated(id, sampled, wall_s)
 
     def _between(self, request_id: int, may_load: bool) -> None:
         """Between forward passes: send a heartbeat if one is due, and serve any `Load` or `Sleep` that has arrived."""
@@ -185,6 +232,15 @@ class Server:
             else:
                 self._pipe.send(messages.Beat())
         return True
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, EngineError):
+        return str(error)
+    if isinstance(error, MemoryError):
+        return NO_MEMORY
+    traceback.print_exception(error)
+    return f"{type(error).__name__}: {str(error)[:300]}"
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ is new, with a separate quota, until enough of its groups have been trained on; 
 """
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Sequence
 from statistics import fmean
@@ -152,7 +153,9 @@ class RolloutLoop:
             self._generating[task] = num_groups
         elif self._generating:
             self.waiting = ""
-            await self._wait_for_batches_below(len(self._generating))
+            with contextlib.suppress(TimeoutError):  # the quota may open, and further groups can join a running batch
+                async with asyncio.timeout(IDLE_S if self._engine.ready.num_answers else None):
+                    await self._wait_for_batches_below(len(self._generating))
         else:
             is_full = num_waiting >= recipe.learner.max_in_flight
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"

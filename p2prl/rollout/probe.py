@@ -4,6 +4,7 @@ An engine that generates from wrong weights raises no error, and the learner wou
 samples a few completions in its usual way, and `models.reference` scores them.
 """
 
+import gc
 from array import array
 from collections.abc import Sequence
 from pathlib import Path
@@ -43,6 +44,8 @@ class Prober:
             for completion in group:
                 wanted = reference.logprobs(prompt, completion.token_ids).tolist()
                 gaps += [abs(got - want) for got, want in zip(array("f", completion.logprobs), wanted, strict=True)]
+        del reference
+        gc.collect()  # the reference is part of a cycle, and keeps the weights file mapped
         gap = sum(gaps) / len(gaps)
         if not gap <= self._tolerance:
             raise EngineError(f"its log-probs differ from plain transformers by {gap:.2g} in the mean")

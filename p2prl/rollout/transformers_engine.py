@@ -1,6 +1,6 @@
 """Generation with transformers and torch: the engine that runs everywhere.
 
-A request's prompts are batched continuously: the next group starts as soon as enough completions have ended. Shared prefixes
+All requests are batched continuously: the next group starts as soon as enough completions have ended. Shared prefixes
 run once. When the weights change, the KV cache is rebuilt from all tokens so far, so that each further token is sampled from
 the new version alone. transformers' own continuous batching offers neither that nor sampling by given random numbers.
 
@@ -10,7 +10,7 @@ In float32 (the weights are bf16-valued) the log-probs agree with the trainer's,
 always float32. One seed, one request, one torch version and one number of threads give one result.
 """
 
-from collections import deque
+import math
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -23,37 +23,38 @@ from torch import Tensor
 
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.prompt_assignment import Numbers
-from p2prl.models import inverse_cdf
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.load import load_module, prepare
 from p2prl.models.packed_attention import may_pack
 from p2prl.models.stop_strings import StopStrings, load_stop_strings
-from p2prl.planning.engine import Plan
-from p2prl.records import Completion, Sampling, Version
+from p2prl.models.tensor_cores import float32_product, has_tensor_cores
+from p2prl.planning.engine import MIN_PROMPT, Plan, saturating_rows
+from p2prl.records import Sampling, Version
 from p2prl.rollout.decoding.batch import Row, RunningBatch
-from p2prl.rollout.decoding.decoder import Decoder, to_device
+from p2prl.rollout.decoding.decoder import CacheShape, Decoder
 from p2prl.rollout.decoding.padded import PaddedDecoder
+from p2prl.rollout.decoding.requests import PendingGroup, Request, Room, num_joining, pending_groups
 from p2prl.rollout.decoding.sampling import sample
 from p2prl.rollout.decoding.slots import SlotDecoder
+from p2prl.rollout.decoding.step import MIN_LENGTH, CompiledStep, can_compile
 from p2prl.rollout.engine import (
     MAX_VERSIONS,
     Between,
     Drawn,
     Engine,
-    Stamps,
     check_request,
-    make_completion,
     nothing_between,
-    numbers_of_row,
 )
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
+from p2prl.rollout.packed_weights import PackedWeights
 from p2prl.runtime.accelerator import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
 BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)
 FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}  # per prefill pass: a few seconds, so that heartbeats stay regular
 FILL_POSITIONS = 2**13  # tokens per prefill pass, which bounds activation memory
+MAX_LOGITS = 2**26  # of one decoding step, which bounds its rows
 FLOAT32_WEIGHT = "float32_weight"  # the attribute of an output layer that caches its conversion
 
 
@@ -62,10 +63,12 @@ class Shortcuts(NamedTuple):
     pads: bool = True  # prompts of unequal length share a batch
     splits: bool = True  # a long prompt fills the cache in several passes
     caches: bool = True  # else each token takes a pass over the whole text
+    compiles: bool = False  # the decoding step, on a GPU
+    packs: bool = False  # weights into float16, on a CPU
 
 
-CONFIGURATIONS = {  # fastest first, with what each switches off
-    Shortcuts(slots=True): "",
+CONFIGURATIONS = {  # what the probe falls back to, fastest first, with what each switches off
+    Shortcuts(slots=True): "compiling and packed weights are",
     Shortcuts(): "continuous batching is",
     Shortcuts(splits=False): "prefill in several passes is",
     Shortcuts(pads=False): "padding is",
@@ -75,38 +78,24 @@ CONFIGURATIONS = {  # fastest first, with what each switches off
 PROBE_FILL_POSITIONS = 32  # so that the probe's short prompts are split
 
 
-class Request(NamedTuple):
-    """One call of `generate`. `versions` and `completions` (by prompt) fill as it proceeds."""
-
-    prompts: Sequence[Sequence[int]]
-    group_size: int
-    sampling: Sampling
-    uniform: Tensor  # [rows, max_new_tokens]: the random number of each token
-    between: Between  # called between forward passes; with the argument True it may load new weights
-    versions: list[Version]
-    completions: list[list[Completion]]
-
-    def new_rows(self, prompt: int) -> list[Row]:
-        indices = range(prompt * self.group_size, (prompt + 1) * self.group_size)
-        return [Row(index=index, prompt=self.prompts[prompt], stamps=Stamps(self.versions)) for index in indices]
-
-    def is_finished(self, row: Row) -> bool:
-        return row.has_stopped or len(row.tokens) == self.sampling.max_new_tokens
-
-    def max_length(self, prompt: int) -> int:
-        return len(self.prompts[prompt]) + self.sampling.max_new_tokens
-
-
 def open_engine(setup: Setup, plan: Plan) -> Engine:
     """Load the model as planned, with the weights of its source."""
     torch.set_num_threads(setup.threads)
     keep_attention_fused()
     cache = Path(setup.models_cache)
     module = load_module(setup.source, cache, torch.float32 if plan.dtype == "float32" else torch.bfloat16)
-    base = prepare(setup.source, cache, lambda _: None).weights if setup.lora else None
+    files = prepare(setup.source, cache, lambda _: None)
+    base = files.weights if setup.lora else None
     weights = ModuleWeights(module, setup.lora, base, precision=plan.dtype, device=plan.device)
     stops = load_stop_strings(setup.stop, setup.source, cache, setup.stop_ids)
-    return TransformersEngine(weights, setup.stop_ids, setup.pad_id, batch_tokens=plan.batch_tokens, stops=stops)
+    return TransformersEngine(
+        weights,
+        setup.stop_ids,
+        setup.pad_id,
+        batch_tokens=plan.batch_tokens,
+        stops=stops,
+        is_probed=files.folder is not None,
+    )
 
 
 class TransformersEngine(Engine):
@@ -118,7 +107,9 @@ class TransformersEngine(Engine):
         *,
         batch_tokens: int = BATCH_TOKENS,
         stops: StopStrings | None = None,
+        is_probed: bool = False,
     ) -> None:
+        """Only an engine that `is_probed` before its first request compiles its step or packs its weights."""
         self._weights = weights
         self._device = weights.device
         self._module: Any = weights.module.eval().requires_grad_(False)
@@ -128,7 +119,11 @@ class TransformersEngine(Engine):
         self._stop_ids = frozenset(stop_ids)
         self._pad_id = pad_id
         self._stops = stops or StopStrings((), lambda _: "", ())
-        self._batch: RunningBatch | None = None
+        self._batch = RunningBatch()
+        self._requests: list[Request] = []
+        self._waiting: list[PendingGroup] = []
+        self._running: list[PendingGroup] = []
+        self._packed = PackedWeights(self._module)
         flops = FILL_FLOPS.get(self._device.type, 2**40)
         self._fill_positions = min(FILL_POSITIONS, flops // (2 * weights.num_values))  # 2 FLOPs per parameter and token
         self.name = f"transformers {transformers.__version__} torch {torch.__version__} {weights.precision}"
@@ -137,14 +132,24 @@ class TransformersEngine(Engine):
         config = self._module.config.get_text_config()
         self.context = max(0, getattr(config, "max_position_embeddings", None) or 0) or self.context
         self.vocab_size = config.vocab_size
-        self._shortcuts = Shortcuts(slots=may_pack(self._module))
+        self._max_rows = MAX_LOGITS // config.vocab_size
+        slots = may_pack(self._module)
+        self._shortcuts = Shortcuts(
+            slots=slots,
+            compiles=is_probed and slots and can_compile(self._device),
+            packs=is_probed and slots and bool(self._packed.layers),
+        )
+        self._compiled = CompiledStep(self._module) if self._shortcuts.compiles else None
         self._is_probing = False
 
     def configurations(self) -> Iterator[str]:
-        """Switch to each of CONFIGURATIONS from the current one on, until the probe calls `keep_configuration`."""
+        """Offer the current shortcuts and then the slower CONFIGURATIONS, until the probe calls `keep_configuration`."""
         original = self._shortcuts
         self._is_probing = True
-        for shortcuts in list(CONFIGURATIONS)[list(CONFIGURATIONS).index(original) :]:
+        yield ""
+        self._packed.unpack()
+        fallbacks = list(CONFIGURATIONS)
+        for shortcuts in fallbacks[fallbacks.index(original) + 1 :] if original in fallbacks else fallbacks:
             self._shortcuts = shortcuts
             yield CONFIGURATIONS[shortcuts]
         self._shortcuts = original
@@ -166,13 +171,20 @@ class TransformersEngine(Engine):
         except (BadRecord, StoreError) as error:
             raise EngineError(f"can't load {version}: {error}") from error
         self._drop_caches()
+        if self._shortcuts.packs:
+            self._packed.pack()
+        if version != self.version:  # their prompts were chosen for the version before
+            self._waiting = []
         self.version = version
 
     def _drop_caches(self) -> None:
         """Forget what was computed from the weights."""
         vars(self._head).pop(FLOAT32_WEIGHT, None)
-        if self._batch is not None:
-            self._batch.drop_cache()
+        self._batch.drop_cache()
+
+    def max_completions(self, max_new_tokens: int) -> int:
+        num_slots = self._room().num_slots(max_new_tokens + MIN_PROMPT)
+        return max(1, min(num_slots, saturating_rows(self._device.type, self._weights.num_values)))
 
     def generate(
         self,
@@ -183,6 +195,21 @@ class TransformersEngine(Engine):
         between: Between = nothing_between,
         numbers: Sequence[Numbers] = (),
     ) -> Drawn:
+        assert not self._requests, "their results would be lost"
+        self.submit(0, prompts, num_answers, sampling, seed, numbers)
+        while not (ended := self.step(between)):
+            pass
+        return ended[0]
+
+    def submit(
+        self,
+        id: int,
+        prompts: Sequence[Sequence[int]],
+        num_answers: int,
+        sampling: Sampling,
+        seed: int,
+        numbers: Sequence[Numbers] = (),
+    ) -> None:
         version = self.version
         if version is None:
             raise EngineError("no weights are loaded yet; send Load first")
@@ -193,89 +220,92 @@ class TransformersEngine(Engine):
                 f"a prompt of {longest} tokens and a completion of {sampling.max_new_tokens} are over the {self.context} "
                 "that this model was made for; run a recipe with shorter ones"
             )
-        request = Request(
-            prompts=prompts,
-            group_size=num_answers,
-            sampling=sampling,
-            uniform=self._uniform(len(prompts), num_answers, sampling.max_new_tokens, seed, numbers),
-            between=between,
-            versions=[version],
-            completions=[[] for _ in prompts],
-        )
-        waiting = sorted(range(len(prompts)), key=lambda prompt: len(prompts[prompt]))
-        while waiting and self.version == version:
-            chosen, num_groups = self._plan_batch(request, waiting)
-            try:
-                self._run(request, chosen, num_groups)
-            except (RuntimeError, MemoryError, IndexError) as error:
-                self._shrink_cache(error, num_groups, num_answers, request.max_length(chosen[-1]))
-            finally:
-                self._batch = None
-            waiting = [prompt for prompt in waiting if not request.completions[prompt]]
-        return Drawn(request.completions, tuple(request.versions))
+        request = Request(id, len(prompts), sampling, version)
+        self._waiting += pending_groups(request, prompts, num_answers, seed, numbers)
+        self._requests.append(request)
 
-    def _uniform(self, num_prompts: int, group_size: int, length: int, seed: int, numbers: Sequence[Numbers]) -> Tensor:
-        """Return each token's random number [rows, length]: from `numbers`, the streams of verifiable sampling, or `seed`."""
-        num_rows = num_prompts * group_size
-        if not numbers:
-            generator = torch.Generator(self._device).manual_seed(seed)
-            return torch.rand((num_rows, length), generator=generator, device=self._device)
-        data = b"".join(numbers_of_row(numbers, row, group_size).take(length) for row in range(num_rows))
-        return inverse_cdf.uniform(data).view(num_rows, length).to(self._device)
-
-    def _plan_batch(self, request: Request, waiting: list[int]) -> tuple[list[int], int]:
-        """Return which of the waiting prompts, shortest first, share the next cache, and how many it holds at once."""
-        shortest = request.max_length(waiting[0])
-        longest = 2 * shortest if self._shortcuts.pads else shortest  # every slot is as long as the longest
-        similar = [prompt for prompt in waiting if request.max_length(prompt) <= longest]
-        group_tokens = request.group_size * request.max_length(similar[-1])
-        num_groups = max(1, min(len(similar), self.batch_tokens // group_tokens))
-        return similar if self._shortcuts.slots else similar[:num_groups], num_groups
-
-    def _shrink_cache(self, error: Exception, num_groups: int, group_size: int, length: int) -> None:
-        """Halve the cache where memory ran out. Raises EngineError for any other error, and for a single group."""
-        if not is_out_of_memory(error) or num_groups < 2:
-            raise EngineError(
-                f"generating {num_groups} x {group_size} completions failed: {str(error)[:300]}; "
-                "if memory ran out, free some, or run a recipe with a smaller model, group_size or max_new_tokens"
-            ) from error
-        self.batch_tokens = num_groups * group_size * length // 2
-        if self._device.type == "cuda":
-            torch.cuda.empty_cache()
+    def step(self, between: Between) -> dict[int, Drawn]:
+        try:
+            self._advance(between)
+            if self._running or self._waiting:
+                between(all(len(request.versions) < MAX_VERSIONS for request in self._requests))
+        except BaseException:
+            self._batch = RunningBatch()
+            self._requests = []
+            self._waiting = []
+            self._running = []
+            raise
+        unfinished = {group.request for group in (*self._running, *self._waiting)}
+        ended = {request.id: request.result() for request in self._requests if request not in unfinished}
+        self._requests = [request for request in self._requests if request in unfinished]
+        return ended
 
     @torch.inference_mode()
-    def _run(self, request: Request, prompts: list[int], num_groups: int) -> None:
-        """Complete these prompts, `num_groups` at a time. None is started after the weights have changed."""
-        num_slots = num_groups * request.group_size
-        new_decoder = partial(self._new_decoder, num_slots, request.max_length(prompts[-1]))
-        batch = self._batch = RunningBatch(new_decoder, heartbeat=partial(request.between, False))
-        waiting = deque(prompts)
-        started: dict[int, list[Row]] = {}
-        while batch.rows or waiting:
-            joining: list[Row] = []
-            while waiting and len(batch.rows) + len(joining) + request.group_size <= num_slots:
-                prompt = waiting.popleft()
-                started[prompt] = request.new_rows(prompt)
-                joining += started[prompt]
-            self._add_tokens(request, batch.advance(joining), batch.rows)
-            batch.rows = [row for row in batch.rows if not request.is_finished(row)]
-            for prompt in started.keys() - {row.index // request.group_size for row in batch.rows}:
-                request.completions[prompt] = [
-                    make_completion(row.tokens, row.logprobs, row.stamps, row.has_stopped)
-                    for row in started.pop(prompt)
-                ]
-            if batch.rows:
-                request.between(len(request.versions) < MAX_VERSIONS)
-            if self.version != request.versions[0]:
-                waiting.clear()
-            if not self._shortcuts.caches:
-                batch.drop_cache()
+    def _advance(self, between: Between) -> None:
+        batch = self._batch
+        joining = self._admit()
+        if not self._running:
+            return
+        try:
+            self._add_tokens(batch.advance(joining, self._new_decoder, partial(between, False)), batch.rows)
+        except (RuntimeError, MemoryError, IndexError) as error:
+            self._shrink_cache(error)
+            return
+        batch.rows = [row for row in batch.rows if not row.is_finished]
+        for group in [group for group in self._running if all(row.is_finished for row in group.rows)]:
+            group.finish()
+            self._running.remove(group)
+        if not batch.rows:
+            self._batch = RunningBatch()
+        elif not self._shortcuts.caches:
+            batch.drop_cache()
 
-    def _add_tokens(self, request: Request, logits: Tensor, rows: Sequence[Row]) -> None:
+    def _room(self) -> Room:
+        shortcuts = self._shortcuts
+        length_ratio = math.inf if shortcuts.slots else 2 if shortcuts.pads else 1
+        return Room(self.batch_tokens, self._max_rows, MIN_LENGTH if shortcuts.compiles else 1, length_ratio)
+
+    def _admit(self) -> list[Row]:
+        """Start the waiting groups that fit, give the cache a shape that holds them, and return their rows."""
+        batch = self._batch
+        room = self._room()
+        may_join = self._shortcuts.slots or not self._running
+        groups = self._waiting[: num_joining(self._running, len(batch.rows), self._waiting, room)] if may_join else []
+        if not groups:
+            return []
+        del self._waiting[: len(groups)]
+        self._running += groups
+        joining = [row for group in groups for row in group.start()]
+        num_rows = len(batch.rows) + len(joining)
+        length = room.slot_length(max(group.max_length for group in self._running))
+        if num_rows > batch.shape.num_slots or length > batch.shape.max_length:
+            # A new shape needs new CUDA graphs, so a compiled step takes all of its room at once.
+            num_slots = max(num_rows, 2, room.num_slots(length)) if self._shortcuts.compiles else num_rows
+            batch.shape = CacheShape(num_slots, length)
+        return joining
+
+    def _shrink_cache(self, error: Exception) -> None:
+        """Halve the cache where memory ran out, and begin the running groups again.
+
+        Raises EngineError for any other error, and if the cache held only one group.
+        """
+        num_slots, length = self._batch.shape
+        group_size = self._running[0].size
+        if not is_out_of_memory(error) or num_slots <= max(2, group_size):
+            raise EngineError(
+                f"generating {len(self._running)} x {group_size} completions failed: {str(error)[:300]}; "
+                "if memory ran out, free some, or run a recipe with a smaller model, group_size or max_new_tokens"
+            ) from error
+        self.batch_tokens = num_slots * length // 2
+        self._waiting[:0] = [group for group in self._running if group.request.versions[0] == self.version]
+        self._running = []
+        self._batch = RunningBatch()
+
+    def _add_tokens(self, logits: Tensor, rows: Sequence[Row]) -> None:
         assert self.version is not None
-        sampling = request.sampling
-        offsets = to_device([row.index * sampling.max_new_tokens + len(row.tokens) for row in rows], self._device)
-        sampled = sample(logits, [row.slot for row in rows], request.uniform.flatten()[offsets], sampling)
+        uniform = torch.tensor([row.uniform[len(row.tokens)] for row in rows])
+        uniform = uniform.to(self._device, non_blocking=self._device.type == "cuda")
+        sampled = sample(logits, [row.slot for row in rows], uniform, self._running[0].request.sampling)
         for row, (token, logprob) in zip(rows, sampled, strict=True):
             row.tokens.append(token)
             row.logprobs.append(logprob)
@@ -285,9 +315,9 @@ class TransformersEngine(Engine):
     def _new_decoder(self, num_slots: int, max_length: int) -> Decoder:
         budget = PROBE_FILL_POSITIONS if self._is_probing else max(1, self._fill_positions)
         if self._shortcuts.slots:
-            return SlotDecoder(
-                self._module, self._device, num_slots=num_slots, max_length=max_length, prefill_tokens=budget
-            )
+            compiled = self._compiled if self._shortcuts.compiles else None
+            shape = CacheShape(num_slots, max_length)
+            return SlotDecoder(self._module, self._device, shape, prefill_tokens=budget, compiled=compiled)
         return PaddedDecoder(
             self._module,
             self._device,
@@ -299,13 +329,10 @@ class TransformersEngine(Engine):
 
 def float32_logits(head: torch.nn.Linear, hidden: Tensor) -> Tensor:
     """Run an output layer in bf16 with a float32 result, as vLLM does with `head_dtype` and the learner always."""
-    # Without a float32 copy of the weight. torch refuses that for bfloat16 before NVIDIA's compute capability 8.0.
-    if hidden.is_cuda and torch.cuda.is_bf16_supported(including_emulation=False):
-        logits = torch.mm(hidden.flatten(0, -2), head.weight.t(), out_dtype=torch.float32).unflatten(
-            0, hidden.shape[:-1]
-        )
+    if has_tensor_cores(hidden.device.type):  # without a float32 copy of the weight
+        logits = float32_product(hidden.flatten(0, -2), head.weight.t()).unflatten(0, hidden.shape[:-1])
     else:
-        if FLOAT32_WEIGHT not in vars(head):
-            vars(head)[FLOAT32_WEIGHT] = head.weight.float()
-        logits = torch.nn.functional.linear(hidden.float(), vars(head)[FLOAT32_WEIGHT])
+        if not hasattr(head, FLOAT32_WEIGHT):
+            setattr(head, FLOAT32_WEIGHT, head.weight.float())
+        logits = torch.nn.functional.linear(hidden.float(), getattr(head, FLOAT32_WEIGHT))
     return logits if head.bias is None else logits + head.bias

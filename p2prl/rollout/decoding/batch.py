@@ -6,40 +6,45 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from p2prl.rollout.decoding.decoder import Decoder, Heartbeat
+from p2prl.rollout.decoding.decoder import CacheShape, Decoder, Heartbeat
 from p2prl.rollout.engine import Stamps
 
 
 @dataclass
 class Row:
-    """One completion. `index` counts through a request: prompt 0 completion 0, prompt 0 completion 1, ..."""
+    """One completion."""
 
-    index: int
     prompt: Sequence[int]
+    uniform: list[float]  # the random number of each token that it may have
     stamps: Stamps  # which policy version sampled each token
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     has_stopped: bool = False
     slot: int = 0
 
+    @property
+    def is_finished(self) -> bool:
+        return self.has_stopped or len(self.tokens) == len(self.uniform)
+
 
 class RunningBatch:
-    def __init__(self, new_decoder: Callable[[], Decoder], heartbeat: Heartbeat) -> None:
+    def __init__(self) -> None:
         self.rows: list[Row] = []
-        self._new_decoder = new_decoder
-        self._heartbeat = heartbeat
+        self.shape = CacheShape(0, 0)  # which the cache takes when rows join next
         self._decoder: Decoder | None = None
 
     def drop_cache(self) -> None:
         """Free the KV cache. The next `advance` rebuilds it with the weights that are loaded then."""
         self._decoder = None
 
-    def advance(self, joining: Sequence[Row]) -> Tensor:
+    def advance(
+        self, joining: Sequence[Row], new_decoder: Callable[[int, int], Decoder], heartbeat: Heartbeat
+    ) -> Tensor:
         """Feed each row its newest token, take in the `joining` rows, and return the next logits [slots, V]."""
-        if self._decoder is None or not self.rows:
-            self._decoder = self._new_decoder()
+        if self._decoder is None:
+            self._decoder = new_decoder(*self.shape)
             self.rows += joining
-            return self._prefill(self._decoder, self.rows, first_slot=0)
+            return self._prefill(self._decoder, self.rows, heartbeat, first_slot=0)
         # Rows that shared a slot fork when they sample different tokens.
         branches = assign_slots((row.slot, row.tokens[-1]) for row in self.rows)
         slots = {branch: slot for slot, branch in enumerate(branches)}
@@ -49,14 +54,15 @@ class RunningBatch:
         if not joining:
             return logits
         self.rows += joining
-        return torch.cat([logits, self._prefill(self._decoder, joining, first_slot=len(branches))])
+        self._decoder.resize(self.shape)
+        return torch.cat([logits, self._prefill(self._decoder, joining, heartbeat, first_slot=len(branches))])
 
-    def _prefill(self, decoder: Decoder, rows: Sequence[Row], first_slot: int) -> Tensor:
+    def _prefill(self, decoder: Decoder, rows: Sequence[Row], heartbeat: Heartbeat, first_slot: int) -> Tensor:
         texts = [(*row.prompt, *row.tokens) for row in rows]
         slots = {text: slot for slot, text in enumerate(sorted(set(texts)), first_slot)}  # neighbours share prefixes
         for row, text in zip(rows, texts, strict=True):
             row.slot = slots[text]
-        return decoder.prefill(list(slots), self._heartbeat)
+        return decoder.prefill(list(slots), heartbeat)
 
 
 def assign_slots(branches: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:

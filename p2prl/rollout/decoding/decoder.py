@@ -1,7 +1,7 @@
 """What the running batch needs of a model: next-token logits for a changing set of sequences."""
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -9,8 +9,16 @@ from torch import Tensor
 Heartbeat = Callable[[], None]  # called between the forward passes of a long prefill
 
 
+class CacheShape(NamedTuple):
+    num_slots: int
+    max_length: int
+
+
 class Decoder(Protocol):
     """Keeps the KV cache of sequences in slots 0, 1, ..., under one version of the weights."""
+
+    def resize(self, shape: CacheShape) -> None:
+        """Make room for the sequences that are about to join. The shape also holds those that are there."""
 
     def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat) -> Tensor:
         """Put each text in the next free slot, and return the logits [len(texts), V] that follow them."""

@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 from transformers import DynamicCache
 
-from p2prl.rollout.decoding.decoder import Heartbeat, to_device
+from p2prl.rollout.decoding.decoder import Decoder, Heartbeat, to_device
 
 
-class PaddedDecoder:
+class PaddedDecoder(Decoder):
     """A `Decoder` for one batch: it is prefilled once, and no sequence joins later."""
 
     def __init__(self, module: Any, device: torch.device, *, pad_id: int, prefill_tokens: int, caches: bool) -> None:

@@ -10,6 +10,7 @@ from p2prl.records import Sampling
 from p2prl.rollout.decoding.decoder import to_device
 
 CPU_LOGITS = 2**17  # logits per chunk, so that a chunk stays in the CPU's cache
+GPU_LOGITS = 2**24  # bounds the memory of a chunk's intermediate results
 
 
 def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Sampling) -> list[tuple[int, float]]:
@@ -17,7 +18,7 @@ def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Samp
 
     This is the only place where decoding waits for the device.
     """
-    chunk_size = max(1, CPU_LOGITS // logits.shape[1]) if logits.is_cpu else len(slots)
+    chunk_size = max(1, (CPU_LOGITS if logits.is_cpu else GPU_LOGITS) // logits.shape[1])
     results = []
     for chunk_slots, chunk_uniform in zip(
         to_device(slots, logits.device).split(chunk_size), uniform.split(chunk_size), strict=True

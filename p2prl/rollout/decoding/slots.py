@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn.functional import scaled_dot_product_attention
 
 from p2prl.models.packed_attention import (
     AttentionLayer,
@@ -21,7 +20,8 @@ from p2prl.models.packed_attention import (
     common_prefix_length,
     packed_logits,
 )
-from p2prl.rollout.decoding.decoder import Heartbeat, to_device
+from p2prl.rollout.decoding.decoder import CacheShape, Heartbeat, to_device
+from p2prl.rollout.decoding.step import MIN_LENGTH, BucketedSteps, CompiledStep, Layers, bucket, decode_step
 
 CLEARED_COLUMNS = 32  # columns zeroed ahead of use; few, since CPU memory is committed only when written
 MAX_SPAN = 1024  # tokens, which bounds the size of a span's mask
@@ -44,21 +44,40 @@ class SlotDecoder:
     """A `Decoder` that takes new sequences at any time."""
 
     def __init__(
-        self, module: Any, device: torch.device, *, num_slots: int, max_length: int, prefill_tokens: int
+        self,
+        module: Any,
+        device: torch.device,
+        shape: CacheShape,
+        *,
+        prefill_tokens: int,
+        compiled: CompiledStep | None,
     ) -> None:
         self._module = module
         self._device = device
-        self._num_slots = num_slots
-        self._max_length = max_length
+        self._shape = shape
+        self._compiled = compiled
+        self._steps: BucketedSteps | None = None
         self._prefill_tokens = prefill_tokens
         self._lengths: list[int] = []  # of the slots in use
-        self._layers: dict[int, list[Tensor]] = {}  # keys and values [slots, heads, max_length, head_dim]
+        self._layers: Layers = {}
         self._num_cleared = 0
+
+    def resize(self, shape: CacheShape) -> None:
+        if shape == self._shape:
+            return
+        self._shape = shape
+        self._steps = None
+        self._num_cleared = max(self._lengths)
+        used = (slice(len(self._lengths)), slice(None), slice(self._num_cleared))
+        for layer in self._layers.values():  # one tensor at a time, so that the memory never holds two caches
+            for number, old in enumerate(layer):
+                layer[number] = self._allocate(old[:, :, 0])
+                layer[number][used] = old[used]
 
     def prefill(self, texts: Sequence[Sequence[int]], heartbeat: Heartbeat) -> Tensor:
         first_slot = len(self._lengths)
         self._lengths += map(len, texts)
-        self._clear_columns()
+        self._clear_columns(max(self._lengths))
         logits = []
         for spans in _prefill_passes(texts, first_slot, self._prefill_tokens):
             if logits:
@@ -76,34 +95,16 @@ class SlotDecoder:
     def step(self, parents: Sequence[int], tokens: Sequence[int]) -> Tensor:
         """Make slot `s` the sequence of slot `parents[s]` plus `tokens[s]`, and return the next logits [S, V]."""
         self._copy_slots(parents)
-        columns = to_device([self._lengths[parent] for parent in parents], self._device)
-        self._lengths = [self._lengths[parent] + 1 for parent in parents]
-        self._clear_columns()
-        slots = torch.arange(len(parents), device=self._device)
-        shortest = min(self._lengths)
+        columns = [self._lengths[parent] for parent in parents]
+        self._lengths = [column + 1 for column in columns]
         longest = max(self._lengths)
-
-        @cache
-        def bias(start: int, window: int | None, dtype: torch.dtype) -> Tensor:
-            mask = causal_mask(columns, torch.arange(start, longest, device=self._device), window)
-            return as_bias(mask, dtype)[:, None, None]
-
-        def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-            keys, values = self._layers[layer.number]
-            keys[slots, :, columns] = key
-            values[slots, :, columns] = value
-            start = max(0, shortest - layer.window) if layer.window else 0
-            # The query heads of one key head stand in for a sequence of queries, so that the cache is read once.
-            output = scaled_dot_product_attention(
-                query.unflatten(1, (key.shape[1], -1)),
-                keys[: len(parents), :, start:longest],
-                values[: len(parents), :, start:longest],
-                attn_mask=bias(start, layer.window, query.dtype) if shortest < longest else None,
-                scale=layer.scale,
-            )
-            return output.flatten(1, 2)
-
-        return packed_logits(self._module, to_device(tokens, self._device), columns, slots, attention)
+        if self._compiled is None:
+            self._clear_columns(longest)
+            inputs = to_device([tokens, columns], self._device)
+            key_columns = torch.arange(longest, device=self._device)
+            return decode_step(self._module, self._layers, inputs, key_columns, min(self._lengths))
+        self._steps = self._steps or BucketedSteps(self._compiled, self._layers, self._device, self._shape.num_slots)
+        return self._steps(tokens, columns, min(bucket(longest, MIN_LENGTH), self._shape.max_length))
 
     def _attend_spans(
         self, spans: Sequence[Span], layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor
@@ -131,16 +132,19 @@ class SlotDecoder:
 
     def _allocate(self, like: Tensor) -> Tensor:
         _, num_heads, head_dim = like.shape
-        stored = like.new_empty(self._num_slots, num_heads, self._max_length, head_dim)
+        num_slots, max_length = self._shape
+        if self._compiled is not None:  # torch would compile a step apart whose slice is the whole cache
+            return like.new_zeros(num_slots + 1, num_heads, max_length + 1, head_dim)
+        stored = like.new_empty(num_slots, num_heads, max_length, head_dim)
         stored[:, :, : self._num_cleared] = 0
         return stored
 
     def _tensors(self) -> Iterator[Tensor]:
         return (stored for layer in self._layers.values() for stored in layer)
 
-    def _clear_columns(self) -> None:
+    def _clear_columns(self, needed: int) -> None:
         """Zero the columns that attention is about to read: a mask does not hide a NaN in uninitialised memory."""
-        if (needed := max(self._lengths)) > self._num_cleared:
+        if self._compiled is None and needed > self._num_cleared:
             for stored in self._tensors():
                 stored[:, :, self._num_cleared : needed + CLEARED_COLUMNS] = 0
             self._num_cleared = needed + CLEARED_COLUMNS

@@ -65,3 +65,18 @@ def test_a_bfloat16_output_layer_follows_new_weights(tmp_path):
     engine.load(tmp_path / "weights", factories.version(1))
     after = engine.generate([[2, 3]], 2, SAMPLING, 0).completions
     assert before != after == engine_of(changed).generate([[2, 3]], 2, SAMPLING, 0).completions
+
+
+def test_a_later_request_joins_the_batch_and_overtakes_a_longer_one(monkeypatch):
+    monkeypatch.setattr(torch.Tensor, "new_empty", lambda like, *shape: like.new_full(shape, float("nan")))
+    engine = engine_of(model())
+    requests = {0: ([[2, 3]], 30), 1: ([[4] * 60], 1)}  # the second needs a longer cache
+    engine.submit(0, *requests[0], SAMPLING, 0)
+    ended = engine.step(lambda _: None)
+    engine.submit(1, *requests[1], SAMPLING, 0)
+    while len(ended) < 2:
+        ended |= engine.step(lambda _: None)
+    assert list(ended) == [1, 0]
+    for id, request in requests.items():
+        (alone,) = engine.generate(*request, SAMPLING, 0).completions
+        assert [each.token_ids for each in ended[id].completions[0]] == [each.token_ids for each in alone]

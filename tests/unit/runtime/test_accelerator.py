@@ -82,13 +82,12 @@ def test_a_card_gets_a_dtype_that_it_has(monkeypatch: pytest.MonkeyPatch, card, 
 
 def test_an_old_card_is_not_asked_for_a_product_that_it_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
     """int8 computes in bfloat16 on every card, and torch's `out_dtype` needs compute capability 8.0 for that."""
-    from p2prl.rollout.transformers_engine import float32_logits
+    from p2prl.models.tensor_cores import has_tensor_cores
 
-    head = torch.nn.Linear(4, 3, bias=False).bfloat16()
-    hidden = torch.ones(2, 1, 4).bfloat16()
-    monkeypatch.setattr(torch.Tensor, "is_cuda", True, raising=False)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation=True: including_emulation)
-    assert torch.allclose(float32_logits(head, hidden)[0, 0], head.weight.float().sum(1))
+    assert not has_tensor_cores("cuda")
+    monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation=True: True)
+    assert has_tensor_cores("cuda") and not has_tensor_cores("cpu")
 
 
 def test_in_wsl_torch_runs_out_of_memory_instead_of_spilling(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,139 @@
+"""One decoding step over the slots' KV cache, run eagerly or compiled.
+
+An eager step of 28 layers dispatches some 1,600 operations, for which a GPU mostly waits. The compiled step is one graph
+with dynamic sizes. Its rows and lengths are rounded up to a few buckets, and a CUDA device replays one CUDA graph for each.
+"""
+
+import os
+import shutil
+from collections.abc import Callable, Sequence
+from importlib.util import find_spec
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.functional import scaled_dot_product_attention
+
+from p2prl.models.packed_attention import AttentionLayer, as_bias, causal_mask, packed_logits
+from p2prl.rollout.decoding.decoder import to_device
+
+Layers = dict[int, list[Tensor]]  # keys and values [slots, heads, max_length, head_dim], by layer
+MIN_ROWS = 8
+MIN_LENGTH = 64  # all lengths are multiples of it, which aligns the mask as CUDA's attention kernel wants
+
+
+def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor, shortest: int = 0) -> Tensor:
+    """Add one token to each of the first R slots, and return the next logits [R, V].
+
+    `inputs` [2, R] has the tokens and their columns. Attention reads `key_columns`, which count from 0. No sequence is
+    shorter than `shortest`, so a sliding window can leave out the columns that none of them sees.
+    """
+    tokens, columns = inputs.unbind()
+    num_rows = tokens.shape[0]
+    length = key_columns.shape[0]
+    slots = torch.arange(num_rows, device=tokens.device)
+    biases: dict[int | None, Tensor] = {}  # by window
+
+    def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        keys, values = layers[layer.number]
+        keys[slots, :, columns] = key
+        values[slots, :, columns] = value
+        start = max(0, shortest - layer.window) if layer.window else 0
+        if layer.window not in biases:
+            mask = causal_mask(columns, key_columns[start:], layer.window)
+            biases[layer.window] = as_bias(mask, query.dtype)[:, None, None]
+        # The query heads of one key head stand in for a sequence of queries, so that the cache is read once.
+        output = scaled_dot_product_attention(
+            query.unflatten(1, (key.shape[1], -1)),
+            keys[:num_rows, :, start:length],
+            values[:num_rows, :, start:length],
+            attn_mask=biases[layer.window],
+            scale=layer.scale,
+        )
+        return output.flatten(1, 2)
+
+    return packed_logits(module, tokens, columns, slots, attention)
+
+
+def can_compile(device: torch.device) -> bool:
+    """Whether compiling is possible and pays. On a CPU, matrix products take most of a step's time."""
+    compilers = (os.environ.get("CC", "gcc"), "clang")  # Triton builds its launchers with one of them
+    return device.type == "cuda" and find_spec("triton") is not None and any(map(shutil.which, compilers))
+
+
+def bucket(size: int, unit: int) -> int:
+    """Round up to the next of 1, 2, 3, 4, 6, 8, 12, 16, ... units."""
+    step = max(unit, 2 ** max(0, (size - 1).bit_length() - 2))
+    return -(-size // step) * step
+
+
+class CompiledStep:
+    """`decode_step` of one model, compiled at its first call, which the probe makes.
+
+    Compiling takes longer than an engine may stay silent. So a later call that the compiled code does not cover runs eagerly.
+    """
+
+    def __init__(self, module: Any, backend: Any = "inductor") -> None:
+        self._module = module
+        self._function = torch.compile(decode_step, fullgraph=True, backend=backend)
+        self._stance = "default"
+
+    def __call__(self, layers: Layers, inputs: Tensor, key_columns: Tensor) -> Tensor:
+        torch._dynamo.mark_dynamic(inputs, 1)
+        torch._dynamo.maybe_mark_dynamic(key_columns, 0)
+        for layer in layers.values():
+            for stored in layer:
+                torch._dynamo.maybe_mark_dynamic(stored, (0, 2))
+        with torch.compiler.set_stance(self._stance):
+            logits = self._function(self._module, layers, inputs, key_columns)
+        self._stance = "eager_on_recompile"
+        return logits
+
+
+class BucketedSteps:
+    """Runs a compiled step on one allocation of the cache and the weights, whose addresses its CUDA graphs record."""
+
+    def __init__(self, compiled: CompiledStep, layers: Layers, device: torch.device, num_slots: int) -> None:
+        self._compiled = compiled
+        self._layers = layers
+        self._device = device
+        self._num_slots = num_slots
+        self._steps: dict[tuple[int, int], tuple[Tensor, Tensor, Callable[[], None]]] = {}  # by rows and length
+        self._logits: Tensor | None = None  # the output of all buckets
+        self._pool: Any = None  # their memory for activations, which they can share because none keeps anything there
+
+    def __call__(self, tokens: Sequence[int], columns: Sequence[int], length: int) -> Tensor:
+        """Return the logits, which the next call overwrites. Rows that fill up a bucket write to unused slots."""
+        num_rows = min(bucket(len(tokens), MIN_ROWS), self._num_slots)
+        padding = [0] * (num_rows - len(tokens))
+        given = to_device([[*tokens, *padding], [*columns, *padding]], self._device)
+        if known := self._steps.get((num_rows, length)):
+            inputs, _, replay = known
+            inputs.copy_(given)
+            replay()
+        else:
+            key_columns = torch.arange(length, device=self._device)
+            self._steps[num_rows, length] = given, key_columns, self._run_and_record(given, key_columns)
+        assert self._logits is not None
+        return self._logits[: len(tokens)]
+
+    def _run_and_record(self, inputs: Tensor, key_columns: Tensor) -> Callable[[], None]:
+        """Make a step, and return a function that repeats it on whatever these tensors hold then."""
+        compiled = self._compiled
+        layers = self._layers
+        logits = compiled(layers, inputs, key_columns)
+        if self._logits is None:
+            self._logits = logits.new_empty(self._num_slots, logits.shape[1])
+        output = self._logits[: len(logits)].copy_(logits)
+        del logits
+
+        def run() -> None:
+            output.copy_(compiled(layers, inputs, key_columns))
+
+        if self._device.type != "cuda":
+            return run
+        graph = torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph, pool=self._pool):
+            run()
+        self._pool = graph.pool()
+        return graph.replay

@@ -1,0 +1,50 @@
+"""Packed float16 weights give the log-probs of float32, under every version."""
+
+import numpy as np
+import pytest
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel
+
+from p2prl.models.tensors import load_into, write_state
+from p2prl.rollout import packed_weights
+from p2prl.rollout.module_weights import ModuleWeights
+from p2prl.rollout.transformers_engine import TransformersEngine
+from tests import factories
+from tests.unit.rollout.answers import FREE, plain_logprobs
+from tests.unit.rollout.test_changing_weights import random_llama
+
+pytestmark = pytest.mark.skipif("fbgemm" not in torch.backends.quantized.supported_engines, reason="needs an x86 CPU")
+
+
+def random_gpt2(seed):
+    """Its matrices are transposed, have biases, and are tied."""
+    torch.manual_seed(seed)
+    module = GPT2LMHeadModel(GPT2Config(vocab_size=50, n_embd=16, n_layer=2, n_head=2)).eval()
+    for weight in module.parameters():
+        weight.data.normal_(0, 0.3)
+    return module
+
+
+@pytest.mark.parametrize("make", [random_llama, random_gpt2])
+def test_packed_weights_follow_versions_and_can_be_switched_off(monkeypatch, tmp_path, make):
+    monkeypatch.setattr(packed_weights, "MIN_VALUES", 1)
+    engine = TransformersEngine(ModuleWeights(make(0)), (), 0, is_probed=True)
+    for step in (1, 2, 3):
+        plain = make(step)
+        write_state(plain, tmp_path / "weights")
+        load_into(plain, tmp_path / "weights")
+        engine.load(tmp_path / "weights", factories.version(step))
+        if step == 3:
+            next(filter(None, engine.configurations()))
+        with torch.autograd.profiler.profile() as profile:
+            ((completion,),) = engine.generate([[5, 6, 7]], 1, FREE, 0).completions
+        assert any("linear_dynamic_fp16" in event.name for event in profile.function_events) == (step < 3)
+        expected = plain_logprobs(plain, [5, 6, 7], completion, FREE)
+        np.testing.assert_allclose(np.frombuffer(completion.logprobs, "<f4"), expected, atol=1e-4, rtol=0)
+
+
+def test_a_matrix_beyond_float16_stays_plain():
+    layer = torch.nn.Linear(512, 512, bias=False).requires_grad_(False)
+    layer.weight.fill_(2.0**17)
+    packed_weights.PackedWeights(layer).pack()
+    assert (layer(torch.eye(512)) == 2.0**17).all()
