@@ -13,9 +13,11 @@ from torch import Tensor
 
 from p2prl.objectives.batch import Batch
 from p2prl.trainer.collate import Rows
+from p2prl.trainer.micro_batches import MicroBatch, own_micro_batches
 from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.old_weights import swapped_weights
+from p2prl.trainer.packing import SharedPrefix
 
 
 @dataclass(frozen=True)
@@ -24,14 +26,21 @@ class TokenLogprobs:
     entropy: Tensor  # [N, A]
 
 
-def token_logprobs(policy: Policy, rows: Rows, batch: Batch, picked: Tensor) -> TokenLogprobs:
+def run_micro_batch(policy: Policy, rows: Rows, micro_batch: MicroBatch) -> tuple[Batch, TokenLogprobs]:
+    batch = rows.batch.split(micro_batch.picked).to(policy.device)
+    return batch, token_logprobs(policy, rows, batch, micro_batch.picked, micro_batch.prefix)
+
+
+def token_logprobs(
+    policy: Policy, rows: Rows, batch: Batch, picked: Tensor, prefix: SharedPrefix | None = None
+) -> TokenLogprobs:
     """`batch` is the part of `rows.batch` with the rows `picked` (long [N]), on the policy's device."""
     device = policy.device
     ids = rows.ids[picked].to(device)
     row, offset = batch.mask.nonzero(as_tuple=True)
     position = rows.prompt_length[picked].to(device)[row] + offset
     tokens = Tokens(ids[row, position], rows.temperature[picked].to(device)[row], row, len(ids))
-    chosen, entropy = policy.head.logprobs(policy.completion_states(ids, row, position), tokens)
+    chosen, entropy = policy.head.logprobs(policy.completion_states(ids, row, position, prefix), tokens)
     empty = torch.zeros(batch.mask.shape, dtype=torch.float32, device=device)
     return TokenLogprobs(empty.index_put((row, offset), chosen), empty.index_put((row, offset), entropy))
 
@@ -71,8 +80,8 @@ def all_logprobs(policy: Policy, rows: Rows, budget: int) -> Tensor:
 def all_token_logprobs(policy: Policy, rows: Rows, budget: int) -> TokenLogprobs:
     """Return the log-probs and entropies [B, A] of all rows, on the CPU."""
     values = torch.zeros((2, *rows.batch.mask.shape))
-    for picked, is_real in policy.ranks.distribute(policy.micro_batches(rows, budget)):
-        tokens = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked)
-        if is_real:  # a dummy micro-batch only keeps the ranks in step
-            values[:, picked] = torch.stack([tokens.logp, tokens.entropy]).cpu()
+    for micro_batch in own_micro_batches(policy, rows, budget):
+        _, tokens = run_micro_batch(policy, rows, micro_batch)
+        if micro_batch.is_real:
+            values[:, micro_batch.picked] = torch.stack([tokens.logp, tokens.entropy]).cpu()
     return TokenLogprobs(*torch.stack(policy.ranks.all_gather(values)).sum(0))

@@ -11,9 +11,11 @@ the tree in depth-first order: each adds the tokens in which it differs from the
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
+from typing import cast
 
 import torch
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from p2prl.models.packed_attention import (
     AttentionLayer,
@@ -25,6 +27,10 @@ from p2prl.models.packed_attention import (
 )
 
 BLOCK_TOKENS = 128  # short branches share one masked attention call up to this size; its cost is quadratic
+CPU_KEY_BLOCK = 512  # the CPU's causal kernel skips nothing within so many keys
+MAX_KEY_COPIES = (
+    1.5  # for each node; the backward pass makes more copies again, since the memory plan has no room for them
+)
 
 
 def packed_micro_batches(sequences: Sequence[list[int]], budget: int) -> list[list[int]]:
@@ -40,15 +46,54 @@ def packed_micro_batches(sequences: Sequence[list[int]], budget: int) -> list[li
     return batches
 
 
-def packed_states(module: nn.Module, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
+class SharedPrefix:
+    """Tokens that begin all sequences of several micro-batches. They run once, and keep their keys and values."""
+
+    def __init__(self, module: nn.Module, ids: list[int], device: torch.device) -> None:
+        self.length = len(ids)
+        tree = PrefixTree([ids], device)
+        computed: dict[int, Tensor] = {}
+        is_recording = True  # false when a checkpointed layer runs again
+
+        def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+            if is_recording:
+                computed[2 * layer.number] = key
+                computed[2 * layer.number + 1] = value
+            return tree.attend(layer, query, key, value)
+
+        packed_logits(module, tree.ids, tree.positions, tree.ids[:0], attention)
+        is_recording = False
+        # The micro-batches' backward passes end at detached copies, in which their gradients add up.
+        self._pairs = {
+            name: (each, each.detach().requires_grad_(each.requires_grad)) for name, each in computed.items()
+        }
+        computed.clear()  # a checkpoint's graph holds `attention`, and would keep itself alive
+
+    def before(self, layer: AttentionLayer, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
+        """Return a layer's keys and values with those of the prefix in front."""
+        own_key, own_value = (self._pairs[2 * layer.number + half][1] for half in range(2))
+        return torch.cat([own_key, key]), torch.cat([own_value, value])
+
+    def finish(self) -> None:
+        """Run the backward pass of what the micro-batches have sent back, and free everything."""
+        gradients = {computed: copy.grad for computed, copy in self._pairs.values() if copy.grad is not None}
+        self._pairs = {}
+        if gradients:
+            torch.autograd.backward(list(gradients), list(gradients.values()))
+
+
+def packed_states(
+    module: nn.Module, ids: Tensor, rows: Tensor, positions: Tensor, prefix: SharedPrefix | None = None
+) -> Tensor:
     """Return the model's outputs that predict the tokens at (rows[n], positions[n]) of the padded `ids` [B, T]."""
     targets = list(zip(rows.tolist(), positions.tolist(), strict=True))
     lengths = [0] * len(ids)
     for row, position in targets:
         lengths[row] = max(lengths[row], position)
-    tree = PrefixTree([row[:length] for row, length in zip(ids.tolist(), lengths, strict=True)], ids.device)
+    tree = PrefixTree([row[:length] for row, length in zip(ids.tolist(), lengths, strict=True)], ids.device, prefix)
     wanted = torch.tensor([tree.paths[row][position - 1] for row, position in targets], device=ids.device)
-    return packed_logits(module, tree.ids, tree.positions, wanted, tree.attend)
+    first = prefix.length if prefix else 0
+    return packed_logits(module, tree.ids[first:], tree.positions[first:], wanted - first, tree.attend)
 
 
 def _depth_first(sequences: Sequence[list[int]]) -> Iterator[tuple[int, int]]:
@@ -62,18 +107,24 @@ def _depth_first(sequences: Sequence[list[int]]) -> Iterator[tuple[int, int]]:
 class PrefixTree:
     """The distinct tokens of some sequences. `paths[s][p]` is the node at position `p` of sequence `s`.
 
-    Attention runs in blocks of consecutive nodes. A block's keys are its own nodes and the ancestors of its first one.
+    Attention runs in blocks of consecutive nodes. A block's keys are its own nodes and the ancestors of its first one. The
+    nodes of a `prefix` come first, and are in no block.
     """
 
-    def __init__(self, sequences: Sequence[list[int]], device: torch.device) -> None:
+    def __init__(
+        self, sequences: Sequence[list[int]], device: torch.device, prefix: SharedPrefix | None = None
+    ) -> None:
+        self._prefix = prefix
+        first = prefix.length if prefix else 0
         self.paths: list[list[int]] = [[] for _ in sequences]
         self._num_queries: list[int] = []  # of each block
-        ids: list[int] = []
-        positions: list[int] = []
+        ids = sequences[0][:first]
+        positions = list(range(first))
         keys: list[list[int]] = []
         subtree_ends: dict[int, int] = {}  # the first node that is no descendant
-        path: list[int] = []
-        for index, num_shared in _depth_first(sequences):
+        path = list(range(first))
+        for index, num_common in _depth_first(sequences):
+            num_shared = max(first, num_common)
             sequence = sequences[index]
             branch = range(len(ids), len(ids) + len(sequence) - num_shared)
             subtree_ends.update(dict.fromkeys(path[num_shared:], len(ids)))
@@ -97,6 +148,17 @@ class PrefixTree:
     def attend(self, layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         if layer.window not in self._biases:
             self._biases[layer.window] = list(self._block_biases(layer.window, query.dtype))
+        needs_gradient = query.requires_grad or key.requires_grad or value.requires_grad
+        if needs_gradient and len(self._keys) > MAX_KEY_COPIES * len(self.ids):
+            output = checkpoint(
+                self._attend_blocks, layer, query, key, value, use_reentrant=False, preserve_rng_state=False
+            )
+            return cast(Tensor, output)
+        return self._attend_blocks(layer, query, key, value)
+
+    def _attend_blocks(self, layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        if self._prefix is not None:
+            key, value = self._prefix.before(layer, key, value)
         blocks = zip(
             query.split(self._num_queries),
             key.index_select(0, self._keys).split(self._num_keys),
@@ -115,6 +177,7 @@ class PrefixTree:
         """Yield each block's mask. One long branch needs none, which keeps its memory linear in its length."""
         for keys, num_queries in zip(self._keys.split(self._num_keys), self._num_queries, strict=True):
             is_long_branch = num_queries > max(BLOCK_TOKENS, len(keys) // 2)
+            is_long_branch &= not keys.is_cpu or len(keys) > CPU_KEY_BLOCK
             if is_long_branch and (not window or len(keys) <= window):
                 yield None
                 continue

@@ -8,7 +8,7 @@ rate and nothing else. A gradient or a rho that is not finite skips the step, is
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -26,17 +26,24 @@ from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import FreshEss
 from p2prl.trainer.collate import Rows
-from p2prl.trainer.logprobs import TokenLogprobs, interpolate_prox, recompute_prox, token_logprobs, with_base
+from p2prl.trainer.logprobs import (
+    TokenLogprobs,
+    interpolate_prox,
+    recompute_prox,
+    run_micro_batch,
+    token_logprobs,
+    with_base,
+)
 from p2prl.trainer.metrics import PartialGradient, merge, step_metrics, step_size_ess, summary, with_sums
+from p2prl.trainer.micro_batches import MicroBatch, own_micro_batches, runs_prompts_apart, split_by_group
+from p2prl.trainer.model.layers import accumulating_in_place
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.score_step import Pass, scored_step
 from p2prl.trainer.step_size import gradient_factor, remaining_share, sparsity_factor, unsolved_share, warmup_share
-from p2prl.trainer.whole_groups import detached_losses, split_by_group
-
-LossOf = Callable[[Batch, Tensor], Loss]
+from p2prl.trainer.whole_groups import BatchLoss, LossOf, backward_oversized, backward_passes
 
 
 @dataclass(frozen=True)
@@ -67,7 +74,8 @@ def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradi
     try:
         if _skips_equal(objective, recipe):
             partial_grad, rows = _measure_equal(policy, partial_grad, rows, recipe, loss_of)
-        return _with_gradient(policy, partial_grad, rows, recipe, loss_of)
+        with accumulating_in_place(runs_prompts_apart(policy, rows) and not objective.needs_score_norms):
+            return _with_gradient(policy, partial_grad, rows, recipe, loss_of)
     except BatchError as error:  # log-probs that are not finite
         return replace(partial_grad, faults=(str(error),))
 
@@ -77,51 +85,72 @@ def _with_gradient(
 ) -> PartialGradient:
     objective = recipe_objective(recipe)
     budget = recipe.learner.micro_batch_tokens
-    norms = ScoreNorms(policy.module, policy.head, policy.shards) if objective.needs_score_norms else None
-    deferred: list[Pass] = []
-    if norms:
-        batches = rows.group_batches(budget, saturating_tokens_for(policy.module, policy.device.type))
-    elif objective.needs_whole_groups:
-        whole, oversized = split_by_group(policy, rows, budget)
-        batches = [[picked] for picked in whole]
-        losses, deferred = detached_losses(policy, oversized, budget, loss_of)
-        for batch, tokens, loss in losses:
-            partial_grad = with_sums(partial_grad, batch, tokens, loss, objective)
-    else:
-        batches = [[picked] for picked in policy.micro_batches(rows, budget)]
     shares_prompts = policy.shares_prompts
-    policy.shares_prompts = shares_prompts and norms is None
     policy.zero_gradient()
     try:
-        for pieces, is_real in policy.ranks.distribute(batches):
-            picked = torch.cat(pieces)
-            batch = rows.batch.split(picked).to(policy.device)
-            if norms is None:
-                tokens = token_logprobs(policy, rows, batch, picked)
-                with policy.ranks.sharing_errors():
-                    loss = loss_of(replace(batch, entropy=tokens.entropy), tokens.logp)
-                (loss[0] * is_real).backward()
-            else:
-
-                def run(chosen: Tensor, batch: Batch = batch, picked: Tensor = picked) -> TokenLogprobs:
-                    return token_logprobs(policy, rows, batch.split(chosen), picked[chosen])
-
-                tokens, loss, own_deferred = scored_step(
-                    norms, run, batch, [len(piece) for piece in pieces], loss_of, is_real
-                )
-                deferred += chain(
-                    *policy.ranks.all_gather([(picked[chosen], grad_logp) for chosen, grad_logp in own_deferred])
-                )
-            with policy.ranks.sharing_errors():
-                batch_sums = with_sums(PartialGradient(), batch, tokens, loss, objective)
-            partial_grad = merge([partial_grad, *policy.ranks.all_gather(batch_sums if is_real else PartialGradient())])
-        for (picked, grad_logp), is_real in policy.ranks.distribute(deferred):
-            logp = token_logprobs(policy, rows, rows.batch.split(picked).to(policy.device), picked).logp
-            logp.backward(grad_logp.to(policy.device) * is_real)
+        if objective.needs_score_norms:
+            policy.shares_prompts = False
+            partial_grad = _run_with_score_norms(policy, partial_grad, rows, budget, objective, loss_of)
+        elif objective.needs_whole_groups:
+            whole, oversized = split_by_group(policy, rows, budget)
+            micro_batches = (MicroBatch(*each) for each in policy.ranks.distribute(whole))
+            partial_grad = _run(policy, partial_grad, rows, micro_batches, objective, loss_of)
+            for result in backward_oversized(policy, oversized, budget, loss_of):
+                partial_grad = with_sums(partial_grad, *result, objective)
+        else:
+            partial_grad = _run(policy, partial_grad, rows, own_micro_batches(policy, rows, budget), objective, loss_of)
         return replace(partial_grad, gradient=policy.take_gradient())
     finally:
         policy.shares_prompts = shares_prompts
         policy.zero_gradient()
+
+
+def _run(
+    policy: Policy,
+    partial_grad: PartialGradient,
+    rows: Rows,
+    micro_batches: Iterable[MicroBatch],
+    objective: Objective,
+    loss_of: LossOf,
+) -> PartialGradient:
+    """Add the metrics of some micro-batches, and accumulate their gradient if torch computes gradients."""
+    for micro_batch in micro_batches:
+        batch, tokens = run_micro_batch(policy, rows, micro_batch)
+        with policy.ranks.sharing_errors():
+            loss = loss_of(replace(batch, entropy=tokens.entropy), tokens.logp)
+        if torch.is_grad_enabled():
+            (loss[0] * micro_batch.is_real).backward()
+        partial_grad = _with_all_ranks(policy, partial_grad, (batch, tokens, loss), objective, micro_batch.is_real)
+    return partial_grad
+
+
+def _run_with_score_norms(
+    policy: Policy, partial_grad: PartialGradient, rows: Rows, budget: int, objective: Objective, loss_of: LossOf
+) -> PartialGradient:
+    norms = ScoreNorms(policy.module, policy.head, policy.shards)
+    deferred: list[Pass] = []
+    batches = rows.group_batches(budget, saturating_tokens_for(policy.module, policy.device.type))
+    for pieces, is_real in policy.ranks.distribute(batches):
+        picked = torch.cat(pieces)
+        batch = rows.batch.split(picked).to(policy.device)
+
+        def run(chosen: Tensor, batch: Batch = batch, picked: Tensor = picked) -> TokenLogprobs:
+            return token_logprobs(policy, rows, batch.split(chosen), picked[chosen])
+
+        tokens, loss, own_deferred = scored_step(norms, run, batch, [len(piece) for piece in pieces], loss_of, is_real)
+        deferred += chain(*policy.ranks.all_gather([(picked[chosen], grad_logp) for chosen, grad_logp in own_deferred]))
+        partial_grad = _with_all_ranks(policy, partial_grad, (batch, tokens, loss), objective, is_real)
+    backward_passes(policy, rows, deferred)
+    return partial_grad
+
+
+def _with_all_ranks(
+    policy: Policy, partial_grad: PartialGradient, result: BatchLoss, objective: Objective, is_real: bool
+) -> PartialGradient:
+    """Add the metrics of the micro-batch that each rank has just run."""
+    with policy.ranks.sharing_errors():
+        sums = with_sums(PartialGradient(), *result, objective)
+    return merge([partial_grad, *policy.ranks.all_gather(sums if is_real else PartialGradient())])
 
 
 def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, logp: Tensor) -> Loss:
@@ -157,14 +186,8 @@ def _measure_equal(
     """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
     equal = rows.batch.group_spread == 0  # the standard deviation of the group's rewards
     objective = recipe_objective(recipe)
-    micro_batches = policy.micro_batches(rows.only(equal), recipe.learner.micro_batch_tokens)
-    for picked, is_real in policy.ranks.distribute(micro_batches):
-        batch = rows.batch.split(picked).to(policy.device)
-        tokens = token_logprobs(policy, rows, batch, picked)
-        with policy.ranks.sharing_errors():
-            batch_sums = with_sums(PartialGradient(), batch, tokens, loss_of(batch, tokens.logp), objective)
-        partial_grad = merge([partial_grad, *policy.ranks.all_gather(batch_sums if is_real else PartialGradient())])
-    return partial_grad, rows.only(~equal)
+    micro_batches = own_micro_batches(policy, rows.only(equal), recipe.learner.micro_batch_tokens)
+    return _run(policy, partial_grad, rows, micro_batches, objective, loss_of), rows.only(~equal)
 
 
 def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe, rho_on: float) -> Step:

@@ -1,10 +1,10 @@
-"""Micro-batches for an objective in which a completion's gradient depends on the log-probs of its whole group.
+"""The gradient of groups that are too large for a micro-batch, under an objective that needs a whole group's log-probs.
 
-Groups that fit into a micro-batch stay together and cost nothing extra. A larger group first gets its log-probs from a
-forward pass without a graph. The loss's gradient at those log-probs is then sent back through the model piece by piece.
+Such a group first gets its log-probs from forward passes without a graph. The loss's gradient at those log-probs is then
+sent back through the model piece by piece. A single rank keeps the graph of the largest piece, which so runs only once.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 import torch
@@ -13,51 +13,53 @@ from torch import Tensor
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.objective import Loss
 from p2prl.trainer.collate import Rows
-from p2prl.trainer.logprobs import TokenLogprobs, all_token_logprobs
+from p2prl.trainer.logprobs import TokenLogprobs, all_token_logprobs, run_micro_batch
+from p2prl.trainer.micro_batches import MicroBatch, each_group, runs_prompts_apart, split_groups
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.score_step import Pass
 
-
-def split_by_group(policy: Policy, rows: Rows, budget: int) -> tuple[list[Tensor], Rows]:
-    """Return micro-batches of whole groups, and the rows of the groups that are too large for one."""
-    batches: list[Tensor] = []
-    is_oversized = torch.zeros_like(rows.batch.live)
-    in_last_batch = torch.zeros_like(is_oversized)
-    if len(all_at_once := policy.micro_batches(rows, budget)) <= 1:
-        return all_at_once, rows.only(is_oversized)
-    for in_group in _groups(rows):
-        alone = policy.micro_batches(rows.only(in_group), budget)
-        if len(alone) > 1:
-            is_oversized |= in_group
-        elif batches and len(joined := policy.micro_batches(rows.only(in_last_batch | in_group), budget)) == 1:
-            batches[-1] = joined[0]
-            in_last_batch |= in_group
-        else:
-            batches += alone
-            in_last_batch = in_group
-    return batches, rows.only(is_oversized)
+LossOf = Callable[[Batch, Tensor], Loss]
+BatchLoss = tuple[Batch, TokenLogprobs, Loss]
 
 
-def detached_losses(
-    policy: Policy, rows: Rows, budget: int, loss_of: Callable[[Batch, Tensor], Loss]
-) -> tuple[list[tuple[Batch, TokenLogprobs, Loss]], list[Pass]]:
-    """Return each group's loss, and the passes that the caller must run for its gradient. All ranks get the same."""
-    if not rows.batch.live.any():
-        return [], []
-    known = all_token_logprobs(policy, rows, budget)
-    grad_logp = torch.zeros_like(known.logp)
-    losses = []
-    for in_group in _groups(rows):
-        tokens = TokenLogprobs(known.logp[in_group].requires_grad_(), known.entropy[in_group])
-        batch = replace(rows.batch.split(in_group.nonzero().flatten()), entropy=tokens.entropy)
-        loss = loss_of(batch, tokens.logp)
-        grad_logp[in_group] = torch.autograd.grad(loss[0], tokens.logp)[0]
-        losses.append((batch, tokens, loss))
-    return losses, [(picked, grad_logp[picked]) for picked in policy.micro_batches(rows, budget)]
+def backward_oversized(policy: Policy, rows: Rows, budget: int, loss_of: LossOf) -> Iterator[BatchLoss]:
+    """Add the groups' gradients to the policy's, and yield each one's loss. All ranks get the same losses."""
+    if runs_prompts_apart(policy, rows):
+        for pieces in split_groups(policy, rows, budget):
+            yield _backward_group(policy, rows, pieces, loss_of)
+    elif rows.batch.live.any():
+        known = all_token_logprobs(policy, rows, budget)
+        grad_logp = torch.zeros_like(known.logp)
+        for in_group in each_group(rows):
+            tokens = TokenLogprobs(known.logp[in_group].requires_grad_(), known.entropy[in_group])
+            batch = replace(rows.batch.split(in_group.nonzero().flatten()), entropy=tokens.entropy)
+            loss = loss_of(batch, tokens.logp)
+            grad_logp[in_group] = torch.autograd.grad(loss[0], tokens.logp)[0]
+            yield batch, tokens, loss
+        backward_passes(policy, rows, [(picked, grad_logp[picked]) for picked in policy.micro_batches(rows, budget)])
 
 
-def _groups(rows: Rows) -> Iterator[Tensor]:
-    """Yield the live rows of each group, as bool [B]."""
-    live = rows.batch.live
-    for name in rows.batch.group[live].unique():
-        yield live & (rows.batch.group == name)
+def backward_passes(policy: Policy, rows: Rows, passes: Sequence[Pass]) -> None:
+    """Run micro-batches whose gradient at the log-probs is known."""
+    for (picked, grad_logp), is_real in policy.ranks.distribute(passes):
+        _, tokens = run_micro_batch(policy, rows, MicroBatch(picked))
+        tokens.logp.backward(grad_logp.to(policy.device) * is_real)
+
+
+def _backward_group(policy: Policy, rows: Rows, pieces: Sequence[MicroBatch], loss_of: LossOf) -> BatchLoss:
+    def run(piece: MicroBatch) -> TokenLogprobs:
+        return run_micro_batch(policy, rows, piece)[1]
+
+    *others, largest = sorted(pieces, key=lambda piece: int(rows.batch.mask[piece.picked].sum()))
+    with torch.no_grad():
+        known = list(map(run, others))
+    parts = [*known, run(largest)]
+    logp = torch.cat([part.logp.requires_grad_() for part in parts])
+    tokens = TokenLogprobs(logp, torch.cat([part.entropy for part in parts]))
+    picked = torch.cat([piece.picked for piece in (*others, largest)])
+    batch = replace(rows.batch.split(picked).to(policy.device), entropy=tokens.entropy)
+    loss = loss_of(batch, logp)
+    loss[0].backward()
+    for piece, part in zip(others, known, strict=True):
+        run(piece).logp.backward(part.logp.grad)
+    return batch, tokens, loss

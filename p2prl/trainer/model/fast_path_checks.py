@@ -4,6 +4,7 @@ The fast paths are bf16 storage, prefix-tree packing and prompt sharing. A list 
 go stale with the next release of transformers. A probe takes a few passes over a few tokens when the trainer starts.
 """
 
+import gc
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -33,6 +34,7 @@ def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
     if files.folder is None:  # the tiny built-in model, which is known to work
         return module, []
     expected = PlainModel(files).logprobs(_PROMPT, _COMPLETIONS[0])
+    gc.collect()  # the reference is part of a cycle, and keeps the weights file mapped
 
     @torch.no_grad()
     def compare(module: nn.Module) -> str:

@@ -22,6 +22,7 @@ from p2prl.models.lora import is_conv1d
 
 MAX_SCRATCH = 2**21  # elements of the largest reused buffer; larger tensors don't come from the heap
 _skips_weights = False
+_accumulates = False
 
 
 @contextmanager
@@ -33,6 +34,30 @@ def no_weight_grads() -> Iterator[None]:
         yield
     finally:
         _skips_weights = False
+
+
+@contextmanager
+def accumulating_in_place(is_on: bool) -> Iterator[None]:
+    """Within, backward passes add a matrix's gradient straight to its `grad`, unseen by hooks and by `autograd.grad`.
+
+    That spares each micro-batch a new tensor for every matrix, and three of the embeddings' size.
+    """
+    global _accumulates
+    _accumulates = is_on
+    try:
+        yield
+    finally:
+        _accumulates = False
+
+
+def gradient_buffer(weight: Tensor) -> tuple[Tensor, Tensor | None]:
+    """Return the float32 tensor to which a backward pass adds the weight's gradient, and what the pass returns for it."""
+    if _accumulates and weight.grad is not None:
+        return weight.grad, None
+    zeros = torch.zeros_like(weight, dtype=torch.float32)
+    if _accumulates:
+        weight.grad = zeros
+    return zeros, None if _accumulates else zeros
 
 
 def needs_weight_grad(ctx: Any, index: int) -> bool:
@@ -116,6 +141,7 @@ class _Linear(torch.autograd.Function):
     def forward(ctx: Any, value: Tensor, weight: Tensor, bias: Tensor | None, transposed: bool) -> Tensor:
         ctx.save_for_backward(value, weight)
         ctx.transposed = transposed
+        ctx.weight = weight  # a checkpoint returns a detached copy of a saved tensor
         upcast = upcast_weight(weight, value)
         return nn.functional.linear(value, upcast.t() if transposed else upcast, bias)
 
@@ -130,7 +156,11 @@ class _Linear(torch.autograd.Function):
         grad_output = grad_output.flatten(0, -2)
         if needs_weight_grad(ctx, 1):
             value = value.to(grad_output.dtype).flatten(0, -2)
-            grads[1] = (value.t() @ grad_output if ctx.transposed else grad_output.t() @ value).float()
+            factors = (value.t(), grad_output) if ctx.transposed else (grad_output.t(), value)
+            if _accumulates and ctx.weight.grad is not None and value.dtype == torch.float32:
+                ctx.weight.grad.addmm_(*factors)
+            else:
+                grads[1] = torch.mm(*factors).float()
         if ctx.needs_input_grad[2]:
             grads[2] = grad_output.sum(0, dtype=torch.float32)
         return tuple(grads)
@@ -140,7 +170,7 @@ class _Embedding(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, ids: Tensor, weight: Tensor, padding: int | None) -> Tensor:
         ctx.save_for_backward(ids)
-        ctx.shape = weight.shape
+        ctx.weight = weight
         ctx.padding = padding
         return nn.functional.embedding(ids, weight).float()
 
@@ -153,4 +183,6 @@ class _Embedding(torch.autograd.Function):
         ids = ids.flatten()
         if ctx.padding is not None:
             grad_output = grad_output * (ids != ctx.padding)[:, None]
-        return None, grad_output.new_zeros(ctx.shape).index_add_(0, ids, grad_output), None
+        total, returned = gradient_buffer(ctx.weight)
+        total.index_add_(0, ids, grad_output)
+        return None, returned, None

@@ -1,7 +1,8 @@
 """Log-probs from the hidden states before a model's output layer, without the logits of all tokens at once.
 
-Log-probs and entropies are float32 whatever the model computes in, as in the engines. The layer's weight is converted one
-tile at a time. A micro-batch whose logits fit keeps them for the backward pass; a larger one computes them again.
+Log-probs and entropies are float32 whatever the model computes in, as in the engines. Hidden states in bfloat16 are
+multiplied on a GPU's tensor cores. Otherwise the layer's weight is converted to float32, one tile at a time. The logits
+of as many tokens as fit are kept for the backward pass, which computes the others again.
 
 Log-probs are of logits / temperature. A model that post-processes its logits, as with a soft cap, can't be chunked: it runs
 in full, with all logits in memory at once.
@@ -15,8 +16,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2prl.models.tensor_cores import float32_product, has_tensor_cores
 from p2prl.planning.trainer import GPU_TILE, MAX_LOGITS
-from p2prl.trainer.model.layers import needs_weight_grad
+from p2prl.trainer.model.layers import gradient_buffer, needs_weight_grad
 
 CPU_TILE = 2**19  # values that are worked on together, so that they stay in the cache
 
@@ -74,12 +76,11 @@ class LmHead:
     def distributions(self, hidden: Tensor, tokens: Tokens) -> Iterator[tuple[slice, Tensor]]:
         """Yield slices of the tokens, with the log-probs [n, V] that each was sampled by."""
         for chunk in _slices(len(tokens.ids), hidden.shape[1] if self.layer is None else len(self.layer.weight)):
-            states = hidden[chunk].float()
             temperature = tokens.temperature[chunk]
             if self.layer is None:
-                yield chunk, (states / temperature[:, None]).log_softmax(-1)
+                yield chunk, (hidden[chunk].float() / temperature[:, None]).log_softmax(-1)
             else:
-                yield chunk, _all_logits(states, self.layer.weight, temperature).log_softmax(-1)
+                yield chunk, _all_logits(hidden[chunk], self.layer.weight, temperature).log_softmax(-1)
 
 
 @dataclass(frozen=True)
@@ -148,14 +149,14 @@ class _Logprobs(torch.autograd.Function):
         logp, entropy, logsumexp = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
         chunks = _slices(len(ids), len(weight), num_buffers=1)
         saved_logits = None
-        for chunk in chunks:
-            logits = _all_logits(hidden[chunk].float(), weight, temperature[chunk])
+        for chunk in reversed(chunks):
+            logits = _all_logits(hidden[chunk], weight, temperature[chunk])
             for rows in _tiles(logits):
                 all_logp = logits[rows].log_softmax(-1)
                 logsumexp[chunk][rows] = logits[rows].amax(-1) - all_logp.amax(-1)  # logit - log-prob, at any token
                 logp[chunk][rows] = all_logp.gather(1, ids[chunk][rows, None]).squeeze(1)
                 entropy[chunk][rows] = _entropy(all_logp)
-            saved_logits = logits if len(chunks) == 1 else None
+            saved_logits = logits if chunk.start == 0 else None
             del logits
         ctx.save_for_backward(hidden, weight, ids, temperature, logsumexp, saved_logits)
         ctx.mark_non_differentiable(entropy, logsumexp)
@@ -164,36 +165,47 @@ class _Logprobs(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         hidden, weight, ids, temperature, logsumexp, saved_logits = ctx.saved_tensors
-        states = hidden.float()
-        grad_hidden = torch.zeros_like(states) if ctx.needs_input_grad[0] else None
-        grad_weight = torch.zeros_like(weight, dtype=torch.float32) if needs_weight_grad(ctx, 1) else None
+        states = _as_factor(hidden)
+        grad_hidden = torch.zeros_like(states, dtype=torch.float32) if ctx.needs_input_grad[0] else None
+        grad_weight, returned = gradient_buffer(weight) if needs_weight_grad(ctx, 1) else (None, None)
+        num_saved = 0 if saved_logits is None else len(saved_logits)
         for tile in _tiles(weight):
-            weight_fp32 = weight[tile].float()
-            for chunk in _slices(len(ids), len(weight_fp32)):
-                logits = (
-                    _logits(states[chunk], weight_fp32, temperature[chunk])
-                    if saved_logits is None
-                    else saved_logits[chunk, tile].clone()
-                )
+            matrix = weight[tile].to(states.dtype)
+            for chunk in _slices(len(ids), len(matrix)):
+                unsaved = slice(max(chunk.start, num_saved), chunk.stop)
+                logits = torch.cat([saved_logits[chunk, tile], _logits(states[unsaved], matrix, temperature[unsaved])])
                 grad_logits = _logit_gradient_in_place(
                     logits, tile.start, ids[chunk], temperature[chunk], logsumexp[chunk], grad_outputs[0][chunk]
-                )
+                ).to(states.dtype)
                 if grad_hidden is not None:
-                    grad_hidden[chunk].addmm_(grad_logits, weight_fp32)
+                    _add_product(grad_hidden[chunk], grad_logits, matrix)
                 if grad_weight is not None:
-                    grad_weight[tile].addmm_(grad_logits.t(), states[chunk])
-        return None if grad_hidden is None else grad_hidden.to(hidden.dtype), grad_weight, None, None
+                    _add_product(grad_weight[tile], grad_logits.t(), states[chunk])
+        return None if grad_hidden is None else grad_hidden.to(hidden.dtype), returned, None, None
+
+
+def _as_factor(hidden: Tensor) -> Tensor:
+    """Return hidden states in the dtype in which the layer multiplies."""
+    return hidden if has_tensor_cores(hidden.device.type) else hidden.float()
+
+
+def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
+    if left.dtype == total.dtype:
+        total.addmm_(left, right)
+    else:
+        total += float32_product(left, right)
 
 
 def _all_logits(hidden: Tensor, weight: Tensor, temperature: Tensor) -> Tensor:
-    logits = hidden.new_empty(len(hidden), len(weight))
+    states = _as_factor(hidden)
+    logits = states.new_empty(len(states), len(weight), dtype=torch.float32)
     for tile in _tiles(weight):
-        logits[:, tile] = _logits(hidden, weight[tile].float(), temperature)
+        logits[:, tile] = _logits(states, weight[tile].to(states.dtype), temperature)
     return logits
 
 
-def _logits(hidden: Tensor, weight_fp32: Tensor, temperature: Tensor) -> Tensor:
-    return nn.functional.linear(hidden, weight_fp32).div_(temperature[:, None])
+def _logits(hidden: Tensor, matrix: Tensor, temperature: Tensor) -> Tensor:
+    return float32_product(hidden, matrix.t()).div_(temperature[:, None])
 
 
 def _logit_gradient(

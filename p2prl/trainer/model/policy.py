@@ -27,6 +27,7 @@ from p2prl.models.load import ROUNDED, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.packed_attention import may_pack
 from p2prl.models.state import Payload, write_payloads
+from p2prl.models.tensor_cores import has_tensor_cores
 from p2prl.models.tensors import checked_tensors, exact_payload, map_state, payload_of
 from p2prl.planning.trainer import OPTIMISER_BYTES, may_share_prompts
 from p2prl.recipe import Recipe
@@ -39,7 +40,7 @@ from p2prl.trainer.model.fast_path_checks import load_for_training, why_no_packi
 from p2prl.trainer.model.layers import checkpoint_layers
 from p2prl.trainer.model.lm_head import LmHead
 from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate
-from p2prl.trainer.packing import packed_states
+from p2prl.trainer.packing import SharedPrefix, packed_states
 from p2prl.trainer.parallel.fsdp import Shards
 from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, copy_into
 from p2prl.trainer.shared_prompt import distinct_prompts, distinct_rows, run_prompts
@@ -318,13 +319,26 @@ class Policy:
             return rows.packed_micro_batches(budget)
         return rows.micro_batches(budget, self.shares_prompts)
 
-    def completion_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
-        """Return the inputs of `head` that predict the tokens at (rows[n], positions[n]) of ids [B, T]."""
-        autocast = torch.autocast(ids.device.type, torch.bfloat16) if self.compute == "bfloat16" else None
+    @contextlib.contextmanager
+    def computing(self) -> Iterator[None]:
+        """Within, the module computes in the recipe's precision, and returns the inputs of `head`."""
+        autocast = torch.autocast(self.device.type, torch.bfloat16) if self.compute == "bfloat16" else None
         with self.head.cut(), autocast or contextlib.nullcontext():
+            yield
+
+    def completion_states(
+        self, ids: Tensor, rows: Tensor, positions: Tensor, prefix: SharedPrefix | None = None
+    ) -> Tensor:
+        """Return the inputs of `head` that predict the tokens at (rows[n], positions[n]) of ids [B, T]."""
+        with self.computing():
             if self.shares_prompts and self.packs_sequences:
-                return packed_states(self.module, ids, rows, positions)
-            return self._padded_states(ids, rows, positions)
+                states = packed_states(self.module, ids, rows, positions, prefix)
+            else:
+                states = self._padded_states(ids, rows, positions)
+        uses_tensor_cores = (
+            self.compute == "bfloat16" and self.head.layer is not None and has_tensor_cores(ids.device.type)
+        )
+        return states.bfloat16() if uses_tensor_cores else states
 
     def _padded_states(self, ids: Tensor, rows: Tensor, positions: Tensor) -> Tensor:
         """Rows are padded on the right, where causal attention never looks, so no attention mask is needed."""

@@ -39,6 +39,7 @@ def num_distinct(sequences):
 @pytest.mark.parametrize("window", [None, 5])
 def test_values_and_gradients_are_those_of_whole_rows(monkeypatch, seed, block, window):
     monkeypatch.setattr(packing, "BLOCK_TOKENS", block)
+    monkeypatch.setattr(packing, "CPU_KEY_BLOCK", block)
     module = model(window)
     sequences = branching(seed)
     ids = torch.nn.utils.rnn.pad_sequence(list(map(torch.tensor, sequences)), batch_first=True)

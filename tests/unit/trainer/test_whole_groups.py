@@ -6,9 +6,9 @@ import torch
 from p2prl.recipe.presets import HUB_OBJECTIVE
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.trainer.collate import collate
+from p2prl.trainer.micro_batches import split_by_group
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.step import compute_gradient
-from p2prl.trainer.whole_groups import split_by_group
 
 
 @pytest.mark.parametrize("penalties", [{}, {"kl_base": 0.1, "entropy_floor": 0.5}])
