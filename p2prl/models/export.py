@@ -27,7 +27,7 @@ from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.models import architecture, builtin
 from p2prl.models.card import ExportInfo, Training, card
 from p2prl.models.char_tokenizer import write_char_tokenizer
-from p2prl.models.hub import PROCESSOR_FILES, parse_repository
+from p2prl.models.hub import CARD, PROCESSOR_FILES, parse_repository
 from p2prl.models.load import (
     RECEIPT_NAME,
     WEIGHTS_NAME,
@@ -265,12 +265,11 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) ->
 
 def licence_of(source: str) -> str:
     """Return the licence that the base model's own card names; "" when unknown."""
-    kind, target = parse_source(source)
-    if kind == "builtin":
+    if parse_source(source)[0] == "builtin":
         return "apache-2.0"  # this package's
     try:
-        text = (Path(target) / "README.md").read_text("utf-8")[:65536] if kind == "folder" else ""
-    except (OSError, UnicodeDecodeError):
+        text = original_files(source)[CARD].read_text("utf-8-sig")[:65536]
+    except (KeyError, OSError, UnicodeDecodeError):
         return ""
     front = re.match(r"---\n(.*?)\n---", text, re.DOTALL)
     match = re.search(r"^license:\s*['\"]?([A-Za-z0-9.+-]{1,40})['\"]?\s*$", front[1] if front else "", re.MULTILINE)

@@ -32,6 +32,7 @@ SMALL_FILES = (
 MAX_SMALL_BYTES = 64 * 2**20
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"
+CARD = "README.md"  # names the licence, for exports
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json")  # for exports
@@ -146,7 +147,7 @@ def _list_files(repository: Repository, *more: str) -> dict[str, int]:
     with _explained(repository):  # mirrors know the tree of a commit, and not always the commit itself
         tree = list(HfApi().list_repo_tree(repository.name, revision=repository.revision or None))
     sizes = {entry.path: entry.size for entry in tree if isinstance(entry, RepoFile)}
-    small = {name: size for name, size in sizes.items() if name in (*SMALL_FILES, *PROCESSOR_FILES, INDEX, *more)}
+    small = {name: size for name, size in sizes.items() if name in (*SMALL_FILES, *PROCESSOR_FILES, CARD, INDEX, *more)}
     if too_large := [name for name, size in small.items() if size > MAX_SMALL_BYTES]:
         raise ConfigError(f"{too_large[0]} of {repository} has {small[too_large[0]]} bytes; use another model")
     if small.keys().isdisjoint(("config.json", *more)):

@@ -14,7 +14,7 @@ from transformers import Qwen3ForCausalLM
 
 from p2prl.errors import ConfigError, HubUnreachable, PreflightFailed
 from p2prl.models.card import Training
-from p2prl.models.export import Request, export
+from p2prl.models.export import Request, export, licence_of
 from p2prl.models.hub import SMALL_FILES, parse_repository, pin
 from p2prl.models.load import load_module, load_tokenizer, prepare
 from p2prl.models.state import state_hash
@@ -57,6 +57,13 @@ def test_a_model_comes_from_the_hub_once(hub: Hub, tmp_path: Path, tied: bool) -
     assert len(hub.asked) == num_asked
     assert len(hub.downloads(WEIGHTS)) == 1
     assert {path.name for path in (tmp_path / "hf").glob("models--*/snapshots/*/*")} >= {"config.json", WEIGHTS}
+
+
+def test_an_export_knows_the_licence_of_a_hub_model(hub: Hub, tmp_path: Path) -> None:
+    (hub.folder / "README.md").write_bytes(b"---\r\nlicense: mit\r\n---\r\n")
+    files = prepare(SOURCE, tmp_path / "models", silent)
+    assert licence_of(SOURCE) == "mit"
+    assert not (files.folder / "README.md").exists(), "it would change the hash of the model's files"
 
 
 def test_config_and_tokenizer_are_kept_as_they_are_and_code_is_left_behind(hub: Hub, tmp_path: Path) -> None:
