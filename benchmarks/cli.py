@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from benchmarks.fake_gpu import fake_gpu
 from benchmarks.faults import faults
 from benchmarks.late_swarm import late_swarm
 from benchmarks.learners import learners
@@ -44,6 +45,7 @@ class Benchmarks(click.Group):
 @click.group(
     cls=Benchmarks,
     commands=[
+        fake_gpu,
         faults,
         late_swarm,
         learners,

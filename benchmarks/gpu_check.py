@@ -66,23 +66,26 @@ TINY = Shape("tiny", 128, 2, 128, 4, 2, 32, 320)
 Trial = tuple[Shape, Case]
 
 
-def make_model(shape: Shape, folder: Path) -> Path:
-    """Write a model with random weights, whose tokenizer knows the words w0 to w255. No word ends an answer."""
-    from tokenizers import Tokenizer, pre_tokenizers
-    from tokenizers.models import WordLevel
-    from transformers import AutoModelForCausalLM, PreTrainedTokenizerFast, Qwen3Config
-
-    words = Tokenizer(WordLevel({f"w{number}": number for number in range(256)}, unk_token="w2"))
-    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    PreTrainedTokenizerFast(tokenizer_object=words, eos_token="w1", pad_token="w0").save_pretrained(folder)
-    config = Qwen3Config(
+def config_of(shape: Shape) -> Any:
+    return transformers.Qwen3Config(
         vocab_size=shape.vocabulary, hidden_size=shape.hidden, intermediate_size=shape.inner,
         num_hidden_layers=shape.layers, num_attention_heads=shape.heads, num_key_value_heads=shape.kv_heads,
         head_dim=shape.head_dim, max_position_embeddings=4096, tie_word_embeddings=True, pad_token_id=0,
         dtype=torch.bfloat16,
     )  # fmt: skip
+
+
+def make_model(shape: Shape, folder: Path) -> Path:
+    """Write a model with random weights, whose tokenizer knows the words w0 to w255. No word ends an answer."""
+    from tokenizers import Tokenizer, pre_tokenizers
+    from tokenizers.models import WordLevel
+    from transformers import AutoModelForCausalLM, PreTrainedTokenizerFast
+
+    words = Tokenizer(WordLevel({f"w{number}": number for number in range(256)}, unk_token="w2"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    PreTrainedTokenizerFast(tokenizer_object=words, eos_token="w1", pad_token="w0").save_pretrained(folder)
     with torch.device("meta"):
-        module = AutoModelForCausalLM.from_config(config)
+        module = AutoModelForCausalLM.from_config(config_of(shape))
     module.to_empty(device="cpu").tie_weights()
     torch.manual_seed(0)
     device = "cuda" if torch.cuda.is_available() else "cpu"  # one matrix at a time: the model may be too large for it

@@ -115,6 +115,7 @@ class Turn:
             async with watched(used_bytes(), found, "engine_used"):
                 found["start_s"], _ = await timed(self._engine.start(setup, timeout_s=START_S))
                 await self._load(self._files.weights, base)
+                found["probe_s"], _ = await timed(self._probe(base))
                 found["draw_s"], drawn = await timed(self._draw(base, 0))
         found |= {"drawn_tokens_s": drawn.num_tokens / found["draw_s"], "engine_planned": self._engine_bytes()}
         return drawn
@@ -136,6 +137,13 @@ class Turn:
 
     async def _load(self, weights: Path, version: Version) -> None:
         await self._engine.request(lambda number: messages.Load(number, str(weights), version), timeout_s=STEP_S)
+
+    async def _probe(self, base: Version) -> None:
+        """Compare the engine with plain transformers, which also compiles its decoding step."""
+        path = str(self._files.weights)
+        probed = await self._engine.request(lambda number: messages.Probe(number, path, base), timeout_s=START_S)
+        if probed.note:
+            raise Wrong(probed.note)
 
     async def _draw(self, version: Version, seed: int) -> Any:
         given = version, prompts_of(seed), GROUP_SIZE, self._recipe.sampling.record(), seed

@@ -20,8 +20,10 @@ from benchmarks.lockstep import Lockstep
 from benchmarks.report import Figure, benchmark
 from p2prl import engines
 from p2prl import recipe as recipes
+from p2prl.config import NodeConfig
 from p2prl.models.shape import find_shape
-from p2prl.recipe.presets import COMPUTE, DEFAULT_OBJECTIVE
+from p2prl.planning.machine import plan_node
+from p2prl.recipe.presets import COMPUTE, HUB_OBJECTIVE
 from p2prl.runtime.accelerator import cpu_dtypes
 from p2prl.trainer.protocol import ENVIRON
 
@@ -41,6 +43,7 @@ TRL_CONFIGURATIONS = {
 }
 TRIAL_GROUPS = 2  # of the trial that finds TRL's fastest configuration
 TARGETS = {"share_of_bound": 0.5, "times_trl": 3.0, "share_of_vllm": 0.75}
+SHORT_TARGETS = TARGETS | {"share_of_bound": 0.6}
 HOW = {
     "share_of_bound": "the bound's seconds over a version's CPU seconds",
     "times_trl": "CPU seconds of a GRPOTrainer step over those of a version",
@@ -82,7 +85,7 @@ def version(report, cases, versions, trl_python, configurations, alone):
     figures = [
         Figure(name=f"{case}_{key}", value=result[key], unit="", how=HOW[key], target=target, at_least=True)
         for case, result in results.items()
-        for key, target in TARGETS.items()
+        for key, target in (SHORT_TARGETS if case == "short" else TARGETS).items()
         if result.get(key)
     ]
     report.finish(figures, cases=results, matmul_flops=rates, cpu_dtypes=cpu_dtypes(), trl_trials=trials)
@@ -91,7 +94,7 @@ def version(report, cases, versions, trl_python, configurations, alone):
 def recipe_of(case):
     """Return the case with the objective and arithmetic that `recipe new` writes."""
     document = tomlkit.parse(recipes.find("smollm2-chain-sum")[1]).unwrap()
-    document["objective"] = DEFAULT_OBJECTIVE
+    document["objective"] = HUB_OBJECTIVE
     document["learner"]["compute"] = COMPUTE
     for section, values in CASES[case].items():
         document[section] |= values
@@ -149,14 +152,17 @@ async def measure(report, recipe, num_versions):
         peak_bytes = node.peak_bytes()
     lengths = completion_lengths(groups)
     num_tokens = (sum(lengths) + sum(len(group.prompt_ids) for group in groups)) / num_versions
+    shape = find_shape(recipe.model.source, report.home.models)
+    plan = plan_node(NodeConfig.model_validate({"limits": {"threads": 1}}), recipe, shape)
     result = {
+        "planned_s": {"generate": plan.draw_s, "train": plan.learn_s},
         "engine": groups[0].engine,
         "cpu_s": node.cpu_s.total() / num_versions,
         "stages_s": {name: seconds / num_versions for name, seconds in node.cpu_s.items()},
         "distinct_tokens": num_tokens,
         "completion_tokens": {"min": min(lengths), "mean": sum(lengths) / len(lengths), "max": max(lengths)},
         "tokens_per_s": sum(lengths) / node.cpu_s["generate and score"],
-        "bound_flop": 8 * find_shape(recipe.model.source, report.home.models).size * num_tokens,
+        "bound_flop": 8 * shape.size * num_tokens,
         "peak_bytes": peak_bytes,
     }
     return result, [prompt.token_ids for prompt in prompts]
