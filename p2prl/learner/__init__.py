@@ -1,1 +1,1 @@
-"""Training: makes the next version's weights from admitted groups, in a process of its own."""
+"""The daemon's side of training: it picks batches of admitted groups, and has the trainer process make versions of them."""

@@ -13,10 +13,10 @@ import msgspec
 import psutil
 
 from p2prl.config import NodeConfig
-from p2prl.engines import GIB, WIDE, installed
+from p2prl.engines import GIB, TRANSFORMERS, WIDE, installed
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
-from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide
+from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide, saturating_rows
 from p2prl.planning.hardware import CGROUP, free_memory, model_of
 from p2prl.planning.resources import DELTA_SHARE, child_threads, min_free_bytes, torchrun_world_size
 from p2prl.planning.trainer import (
@@ -60,9 +60,13 @@ KNOWN_GPUS = (
     Speed("RTX 4090", 24 * 10**9, 165e12, 1008e9),
     Speed("H100", 80 * 10**9, 989e12, 3350e9),
 )
-THREAD = Speed("a processor's core", 0, 50e9, 10e9)
+THREAD = Speed("a processor's core", 0, 70e9, 10e9)
 LEARN_SHARE = 0.15  # fraction of peak speed that training reaches
 SAMPLING_SHARE = 0.4  # the same for generation
+CPU_SHARE = 0.7  # the same for both on a CPU; this and the next two are measured with SmolLM2-135M
+HOST_S = 0.001  # that Python takes for each layer in a decoding step of transformers, unless the step is compiled
+CPU_OPTIMISER_S = 30e-9  # for each trained parameter, with one thread
+USUAL_LENGTH = 0.7  # of a completion, as a share of its limit
 
 
 class Hardware(msgspec.Struct, frozen=True):
@@ -100,7 +104,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     pass_tokens: int  # micro-batch size
     pass_limit: int  # equals `pass_tokens` if memory limits it, else 0
     resting: MemoryUse  # learner state offloaded to RAM while the engine has the GPU
-    draw_s: float  # to generate one step's completions at full length, on this machine alone
+    draw_s: float  # to generate one step's completions, on this machine alone
     learn_s: float
     turn_s: float  # the part of `learn_s` spent swapping engine and learner on the GPU
     version_bytes: int
@@ -309,18 +313,36 @@ def _num_tokens(recipe: Recipe) -> int:
     return recipe.learner.groups_per_step * recipe.sampling.group_size * (recipe.max_completion_tokens + MIN_PROMPT)
 
 
+def _usual_tokens(recipe: Recipe) -> float:
+    """Return the tokens that a step usually runs. A group's prompt runs once."""
+    completion_tokens = recipe.sampling.group_size * USUAL_LENGTH * recipe.max_completion_tokens
+    return recipe.learner.groups_per_step * (MIN_PROMPT + completion_tokens)
+
+
+def _num_rows(recipe: Recipe, shape: Shape, engine: Plan, num_engines: int) -> float:
+    """Return the mean number of completions in a decoding step."""
+    num_groups = min(recipe.learner.groups_per_step, recipe.learner.max_in_flight)
+    unfinished = USUAL_LENGTH * num_groups * recipe.sampling.group_size / num_engines
+    room = engine.batch_tokens // (recipe.max_completion_tokens + MIN_PROMPT)
+    return max(1, min(unfinished, room, saturating_rows(engine.device, shape.size)))
+
+
 def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) -> float:
     speed = hardware.speed
     num_engines = max(1, hardware.machine.num_gpus // engine.num_gpus)
-    length = recipe.max_completion_tokens + MIN_PROMPT
-    num_completions = recipe.learner.groups_per_step * recipe.sampling.group_size
-    concurrency = max(1, min(num_completions, engine.batch_tokens // length))
-    cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * concurrency * length / 2  # half full on average
+    num_rows = _num_rows(recipe, shape, engine, num_engines)
+    length = MIN_PROMPT + recipe.max_completion_tokens / 2  # on average
+    cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * num_rows * length
     # `WIDE` precisions are the unquantised ones.
     dequantised_bytes = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
     memory_bound_s = (engine.weights_bytes + dequantised_bytes + cache_bytes) / speed.bytes_per_s
-    compute_bound_s = 2 * shape.num_active * concurrency / engine.num_gpus / speed.flops
-    return _num_tokens(recipe) / concurrency * max(memory_bound_s, compute_bound_s) / SAMPLING_SHARE / num_engines
+    compute_bound_s = 2 * shape.num_active * num_rows / engine.num_gpus / speed.flops
+    host_s = HOST_S * shape.num_layers if engine.engine == TRANSFORMERS.name else 0.0
+    if engine.device == "cpu":  # which does one thing after the other
+        step_s = memory_bound_s + compute_bound_s / CPU_SHARE + host_s
+    else:
+        step_s = max(max(memory_bound_s, compute_bound_s) / SAMPLING_SHARE, host_s)
+    return _usual_tokens(recipe) / num_rows * step_s / num_engines
 
 
 def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:
@@ -328,9 +350,14 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
     learner = recipe.learner
     # In forward passes, of 2 FLOPs per parameter and token. Backward costs two, or one with LoRA; checkpointing adds one.
     passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
-    flops = hardware.num_gpus * LEARN_SHARE * hardware.speed.flops
-    training_s = 2 * passes * shape.num_active * _num_tokens(recipe) / flops
+    group_tokens = _usual_tokens(recipe) / learner.groups_per_step
+    if recipe.objective.name == "gepo_regress":  # it needs a whole group's log-probs before the first backward pass
+        passes += max(0.0, 1 - pass_tokens / group_tokens)
+    is_cpu = hardware.machine.device == "cpu"
+    flops = hardware.num_gpus * (CPU_SHARE if is_cpu else LEARN_SHARE) * hardware.speed.flops
+    training_s = 2 * passes * shape.num_active * _usual_tokens(recipe) / flops
+    training_s += is_cpu * CPU_OPTIMISER_S * num_trained(shape, learner) / hardware.threads
     if hardware.num_gpus > 1:  # each round of micro-batches gathers the weights twice and reduces the gradient once
         sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
-        training_s += -(-_num_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
+        training_s += -(-_usual_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
     return training_s + PUBLISH_S * WEIGHT_BYTES * num_trained(shape, learner) / 1e9

@@ -121,9 +121,11 @@ def plan_text(plan: "MachinePlan") -> str:
         )
     lines.append("")
     if plan.draw_s:
-        lines.append(f"generating the rollouts of a version alone takes at most about {format_duration(plan.draw_s)}")
+        lines.append(f"generating the rollouts of a version alone takes about {format_duration(plan.draw_s)}")
     if plan.learn_s:
-        lines.append(f"learning from them takes at most about {format_duration(plan.learn_s)}")
+        lines.append(f"learning from them takes about {format_duration(plan.learn_s)}")
+    if plan.draw_s or plan.learn_s:
+        lines.append("these times assume short prompts, and completions of about two thirds of the token limit")
     return "\n".join(lines)
 
 
