@@ -28,13 +28,13 @@ from p2prl.environments.scorer import Scorer
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.scores import CROSS_CHECK_EVERY
 from p2prl.groups import admission
-from p2prl.groups.audits import AUDIT_ONE_GROUP_IN, AUDIT_ONE_STEP_IN
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.recipe import Recipe, data_folders, find
 from p2prl.records import Group, Version
 from p2prl.runtime import codec
 from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.model.policy import Policy
+from p2prl.trust.audits import AUDIT_ONE_GROUP_IN, AUDIT_ONE_STEP_IN
 from tests import factories
 
 T = TypeVar("T")

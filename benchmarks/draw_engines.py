@@ -29,8 +29,6 @@ import torch
 from benchmarks.draw_rates import OTHER, phrase, step_of, typed
 from benchmarks.sampler import Sampler
 from p2prl.config import NodeConfig, RolloutSection
-from p2prl.groups.audits import LOG_LIMIT, log_likelihood_ratio
-from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe, find
@@ -41,6 +39,8 @@ from p2prl.rollout.messages import Generated
 from p2prl.runtime.paths import Home
 from p2prl.trainer import audits
 from p2prl.trainer.model.policy import Policy
+from p2prl.trust.audits import LOG_LIMIT, log_likelihood_ratio
+from p2prl.trust.logprob_check import LogprobCheck
 
 SEED = 11  # of the maker, and so of its prompts
 PER_CALL = 2  # groups

@@ -22,8 +22,6 @@ import msgspec
 
 from benchmarks.sampler import Sampler
 from benchmarks.staleness_run import TERM, Learner
-from p2prl.groups.audits import LOG_LIMIT, log_likelihood_ratio
-from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.prompt_assignment import NUMBER_BYTES, Numbers
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version
@@ -31,6 +29,8 @@ from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.old_weights import OldWeights
+from p2prl.trust.audits import LOG_LIMIT, log_likelihood_ratio
+from p2prl.trust.logprob_check import LogprobCheck
 
 NUM_GROUPS = 256
 PER_STEP = 32

@@ -28,11 +28,11 @@ from p2prl.node.status import peer_rows
 from p2prl.node.stores import Stores
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.record_exchange import RecordExchange
-from p2prl.peers.store import NEW_GROUPS
 from p2prl.recipe import Recipe, find
 from p2prl.records import Announcement, Group, GroupHeader, Trajectory, Verdict
 from p2prl.runtime import codec
 from p2prl.runtime.paths import replace_file
+from p2prl.trust.store import NEW_GROUPS
 from p2prl.versions.sync.follower import upstream
 from tests import factories
 from tests.stores import database_of, make_stores, status_of
@@ -88,7 +88,7 @@ def fill(stores: Stores) -> None:
     info = stores.peers.describe(version)
     for number in range(NUM):
         for _ in range(2 * NEW_GROUPS * (number >= NUM // 2)):
-            stores.peers.record_verdict(peer(number), Verdict(codec.ZERO_HASH, True, ""))
+            stores.context.trust.record_verdict(peer(number), Verdict(codec.ZERO_HASH, True, ""))
         stores.peers.heard(peer(number))
         stores.peers.record(msgspec.structs.replace(info, peer_id=peer(number)))
     for number in range(NUM // 2):
@@ -150,7 +150,9 @@ def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
             groups.announced(offered.maker, offered.maker, header)
 
     return {
-        "groups to pull": lambda: groups.to_pull(next(limits), peers.is_new, peers.limit_key),
+        "groups to pull": lambda: groups.to_pull(
+            next(limits), stores.context.transport.is_new, stores.context.trust.limit_key
+        ),
         "groups to train on": groups.to_train,
         "our own waiting groups": groups.waiting,
         "digest of the groups": lambda: groups.digest(MAX_PREFIXES),

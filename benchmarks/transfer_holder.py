@@ -38,7 +38,7 @@ def content_in(folder: Path) -> Content:
 def make_transport(folder: Path, name: str) -> MeteredTransport:
     file = folder / f"{name}.key"
     inner = Libp2pTransport(Identity.create(file), file, host="127.0.0.1", prefix=SWARM.hex(), relay=False)
-    return MeteredTransport(inner, SystemClock())
+    return MeteredTransport(inner, SystemClock(), is_new=lambda peer: False)
 
 
 class Spoiled:

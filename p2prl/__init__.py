@@ -6,7 +6,8 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
 
     core/roster.py       Rosters     who may learn, as the swarm's founder says
     core/lineage.py      Lineage     the successor recipes of the run, and which one this home follows
-    peers/store.py       Peers       live nodes, their directory records and reputations
+    peers/store.py       Peers       live nodes and their directory records
+    trust/store.py       Trust       each worker's standing: its reputation, audits and statistical tests
     versions/store.py    Versions    manifests, the head, weights on disk
     leadership/store.py  Leadership  the leader, the standby, this node's votes
     groups/store.py      Groups      the state of every rollout group

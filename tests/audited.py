@@ -3,7 +3,6 @@
 from pathlib import Path
 
 from benchmarks.sampler import Sampler
-from p2prl.groups.audits import Audits
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 from p2prl.step_records import DeltaBase, StepInput
@@ -11,6 +10,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, reply_to
 from p2prl.trainer.version_files import Folders
+from p2prl.trust.audits import Audits
 
 
 def with_dictated_draws(recipe: Recipe) -> Recipe:

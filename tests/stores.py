@@ -46,6 +46,7 @@ def make_stores(
         recipe or find("addition")[0],
         key,
         clock or SystemClock(),
+        database,
         lambda log, pause: network.transport(key.peer_id),
         write=write,
     )

@@ -18,12 +18,14 @@ from p2prl.recipe import Recipe
 from p2prl.records import Wire
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
+from p2prl.runtime.database import Database
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.measures import Measures
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog, Write, write_line
+from p2prl.trust.store import Trust
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,7 @@ class NodeContext:
     config: NodeConfig
     recipe: Recipe
     rosters: Rosters  # which peers may train: the roster is a list signed by the swarm's founder
+    trust: Trust  # each worker's standing, on which the transport's limits depend
     lineage: Lineage  # the recipes that this run has had
     home: Home
     pause: Pause
@@ -98,6 +101,7 @@ def make_context(
     recipe: Recipe,
     identity: Identity,
     clock: Clock,
+    database: Database,
     make_transport: Callable[[NodeLog, Pause], Transport],
     *,
     events: EventBuffer | None = None,
@@ -109,10 +113,19 @@ def make_context(
     log = NodeLog(clock, events or EventBuffer(), write)
     pause = Pause(log, clock, home.limits_file)
     inner = make_transport(log, pause)
-    transport = MeteredTransport(inner, clock, up=config.swarm.up or None, down=config.swarm.down or None, cpu=cpu)
-    transport.on_fault = lambda peer, error: log.blame(error, peer)
     home = home.of(recipe.swarm_id)
     rosters = Rosters(recipe, home.roster, clock)
+    trust = Trust(identity, recipe, clock, log, database, may_learn=rosters.may_learn, network_of=inner.network)
+    transport = MeteredTransport(
+        inner,
+        clock,
+        is_new=lambda peer: trust.standing(peer).is_new,
+        limit_key=trust.limit_key,
+        on_fault=lambda peer, error: log.blame(error, peer),
+        up=config.swarm.up or None,
+        down=config.swarm.down or None,
+        cpu=cpu,
+    )
     return NodeContext(
         identity=identity,
         clock=clock,
@@ -121,6 +134,7 @@ def make_context(
         config=config,
         recipe=recipe,
         rosters=rosters,
+        trust=trust,
         lineage=Lineage(recipe, home),
         home=home,
         pause=pause,

@@ -184,7 +184,12 @@ class Evaluator:
         manifest_id = tree.find(report.version)
         is_on_chain = manifest_id is not None and tree.is_on_chain(self._versions.head_id, manifest_id)
         is_due = bool(self._store.scores.every) and not self._store.scores.is_last(report.version)
-        if is_on_chain and is_due and not self._peers.is_new(peer) and not self._peers.is_quarantined(peer):
+        if (
+            is_on_chain
+            and is_due
+            and not self._context.trust.standing(peer).is_new
+            and not self._context.trust.standing(peer).is_quarantined
+        ):
             self._record(peer, report.version, Score(report.rewards[0], report.error, sets))
         return b""
 

@@ -20,7 +20,6 @@ from p2prl.groups import admission
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
-from p2prl.peers.store import Peers
 from p2prl.records import Group, Verdict, Version
 from p2prl.runtime import codec
 from p2prl.versions.store import Versions
@@ -86,7 +85,6 @@ class AdmissionLoop:
     def __init__(
         self,
         context: NodeContext,
-        peers: Peers,
         versions: Versions,
         groups: Groups,
         verdicts: Verdicts,
@@ -95,7 +93,6 @@ class AdmissionLoop:
         learn: Learn,
     ) -> None:
         self._context = context
-        self._peers = peers
         self._versions = versions
         self._groups = groups
         self._verdicts = verdicts
@@ -132,7 +129,11 @@ class AdmissionLoop:
             return
         self._groups.arrived(signed.id)
         unknown = [version for version in signed.record.versions if self._versions.age_of(version) is None]
-        if unknown and len(self._awaiting_manifests) < MAX_HELD and not self._peers.is_quarantined(signed.signer):
+        if (
+            unknown
+            and len(self._awaiting_manifests) < MAX_HELD
+            and not self._context.trust.standing(signed.signer).is_quarantined
+        ):
             learning = self._fetch_versions_then_queue(ArrivedGroup(signed, data), unknown, (peer, signed.signer))
             self._awaiting_manifests[task := asyncio.create_task(learning, name="a group of unknown versions")] = None
             task.add_done_callback(lambda done: self._awaiting_manifests.pop(done, None))
@@ -162,7 +163,7 @@ class AdmissionLoop:
         for arrived in batch:
             await asyncio.sleep(0)  # examining a large group takes a moment: let other tasks run in between
             signed = arrived.signed
-            if self._peers.is_quarantined(signed.signer):
+            if self._context.trust.standing(signed.signer).is_quarantined:
                 reason = "quarantined"
             else:
                 reason = admission.examine(signed.record, signed.id, signed.signer, self._rules, self._lookups)
@@ -184,7 +185,7 @@ class AdmissionLoop:
                 raise
             self._context.log.warning("groups could not be validated; they will be pulled again", why=str(error)[:200])
             return
-        self._peers.save_reputations()
+        self._context.trust.save_reputations()
 
     def _is_behind(self, group: Group) -> bool:
         """Whether this node has yet to sync to the group's versions, so that it can't judge their staleness."""

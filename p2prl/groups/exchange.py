@@ -288,12 +288,12 @@ class GroupExchange:
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
         self._accept_from(peer, codec.decode(body, Announcement))
-        return QUARANTINED if self._peers.is_quarantined(peer) else b""
+        return QUARANTINED if self._context.trust.standing(peer).is_quarantined else b""
 
     async def _on_delivery(self, peer: str, body: bytes) -> bytes:
         delivery = codec.decode(body, Delivery)
         self._accept_from(peer, delivery.announcement)
-        if self._peers.is_quarantined(peer):
+        if self._context.trust.standing(peer).is_quarantined:
             return QUARANTINED
         if self._leadership.stands_by():
             for header, data in zip(delivery.announcement.headers, delivery.bodies, strict=False):
@@ -307,7 +307,7 @@ class GroupExchange:
 
     def _accept(self, record: Announcement) -> None:
         self._peers.heard(record.maker)
-        if not self._peers.is_quarantined(record.maker):
+        if not self._context.trust.standing(record.maker).is_quarantined:
             if num_known := self._groups.heard(record):
                 self._context.measures.metrics.gossip_duplicates.inc(num_known)
                 self._verdicts.repeat_refusals(record.maker, (header.id for header in record.headers))
@@ -318,7 +318,9 @@ class GroupExchange:
     def _start_pulls(self) -> None:
         if self._leadership.stands_by() and not (self._context.pause.disk_full or self._leadership.is_far_ahead()):
             busy = {pull.peer for pull in self._slow}
-            for pull in self._groups.to_pull(PULL_LIMIT, self._peers.is_new, self._peers.limit_key, busy):
+            for pull in self._groups.to_pull(
+                PULL_LIMIT, lambda peer: self._context.trust.standing(peer).is_new, self._context.trust.limit_key, busy
+            ):
                 self._start(self._pull(pull), f"pull from {pull.peer}")
 
     async def _pull(self, pull: pull_queue.Pull) -> None:
@@ -357,9 +359,9 @@ class GroupExchange:
     def _mark_slow(self, pull: pull_queue.Pull) -> bool:
         """Count a pull among the slow ones, if there is room."""
         if pull not in self._slow:
-            is_new = self._peers.is_new(pull.peer)
-            num_of_owner = [self._peers.limit_key(other.peer) for other in self._slow].count(
-                self._peers.limit_key(pull.peer)
+            is_new = self._context.trust.standing(pull.peer).is_new
+            num_of_owner = [self._context.trust.limit_key(other.peer) for other in self._slow].count(
+                self._context.trust.limit_key(pull.peer)
             )
             has_room = len(self._slow) < MAX_SLOW and num_of_owner < MAX_SLOW_PER_PEER
             if not has_room or (is_new and sum(self._slow.values()) >= MAX_SLOW // NEWCOMER_ONE_IN):

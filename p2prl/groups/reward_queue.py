@@ -125,7 +125,7 @@ class ScoringLoop:
         self._verdicts = verdicts
         self._environment = environment
         self._step = step
-        self._shares = Shares(lambda worker: worker != context.me and verdicts.is_new(worker))
+        self._shares = Shares(lambda worker: context.trust.standing(worker).is_restricted)
         self._breaker = Breaker()
         self._retries: dict[Hash, _Retry] = {}
         self._running: dict[Hash, asyncio.Task] = {}

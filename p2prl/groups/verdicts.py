@@ -12,13 +12,9 @@ from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError
 from p2prl.groups.admission import refusal
-from p2prl.groups.audits import Audits
-from p2prl.groups.counter_check import CounterCheck
-from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
 from p2prl.network.limits import TokenBucket
-from p2prl.peers.store import Peers
 from p2prl.records import Count, Group, Hash, Verdict, Version, Wire
 from p2prl.runtime import codec
 
@@ -39,14 +35,11 @@ class VerdictBatch(Wire, frozen=True):
 
 
 class Verdicts:
-    def __init__(self, context: NodeContext, peers: Peers, leadership: Leadership, groups: Groups) -> None:
+    def __init__(self, context: NodeContext, leadership: Leadership, groups: Groups) -> None:
         self._context = context
-        self._peers = peers
+        self._trust = context.trust
         self._leadership = leadership
         self._groups = groups
-        self.logprobs = LogprobCheck()
-        self.audits = Audits(context.identity.sign(b"p2prl audits 1\0" + context.swarm))
-        self._counters = CounterCheck()
         self._waiting: dict[str, list[Verdict]] = {}  # the longest waiting first
         self._urgent: dict[str, None] = {}  # workers that don't wait for their turn
         self._rate_limit = TokenBucket(CALLS_PER_S, BURST_S)
@@ -56,20 +49,15 @@ class Verdicts:
     async def stop(self) -> None:
         await end_tasks([*self._calls.values()])
 
-    def is_new(self, worker: str) -> bool:
-        """Whether the worker falls under the limits for new workers: it is new, failed an audit, or cherry-picks prompts."""
-        is_suspect = self.audits.is_flagged(worker) or self._counters.is_cherry_picking(worker)
-        return self._peers.is_new(worker) or (self._peers.is_stranger(worker) and is_suspect)
-
     def record_counter(self, worker: str, counter: int, step: int) -> None:
         """Feed a valid group's counter and first version to the test for cherry-picking, and rank its worker."""
-        self._counters.add(worker, counter, step)
-        if not self.is_new(worker):  # keys cost nothing, so new ones must not crowd a tier
+        self._trust.counters.add(worker, counter, step)
+        if not self._trust.standing(worker).is_restricted:  # keys cost nothing, so new ones must not crowd a tier
             self._leadership.group_arrived(worker, step)
 
     def record_verdict(self, worker: str, verdict: Verdict) -> None:
         """Count the verdict for the worker's reputation, and send it to the worker if we lead."""
-        self._peers.record_verdict(worker, verdict)
+        self._trust.record_verdict(worker, verdict)
         if self._leadership.leads and worker != self._context.me:
             batch = self._waiting.setdefault(worker, [])
             if len(batch) < BATCH:
@@ -98,7 +86,7 @@ class Verdicts:
 
     def check_logprobs(self, worker: str, group_id: Hash, log_ratios: Sequence[float]) -> None:
         """Quarantine a worker whose completions contradict the log-probs that it reports, and refuse its pending groups."""
-        if not self.logprobs.is_implausible(worker, log_ratios):
+        if not self._trust.logprobs.is_implausible(worker, log_ratios):
             return
         if worker == self._context.me:
             fix = "restart the node; if it happens again, start it with --engine transformers"
@@ -117,12 +105,12 @@ class Verdicts:
             group_id: group
             for group_id, group in batch.items()
             if group.maker != self._context.me
-            and self.audits.is_due(group.maker, group_id, parent, all(map(is_here, group.versions)))
+            and self._trust.audits.is_due(group.maker, group_id, parent, all(map(is_here, group.versions)))
         }
 
     def audited(self, worker: str, group_id: Hash, evidence: Sequence[float], is_exact: bool) -> None:
         """Act on an audit's per-completion log-likelihood ratios. `is_exact`: it used the group's own policy versions."""
-        reason = self.audits.audited(worker, group_id, evidence, is_exact)
+        reason = self._trust.audits.audited(worker, group_id, evidence, is_exact)
         if reason:
             self.refuse(worker, group_id, reason)
         if reason == "undrawn_maker":
@@ -136,7 +124,7 @@ class Verdicts:
         for row in (*self._groups.to_train(), *self._groups.to_score()):
             if row.maker == worker:
                 self.refuse(worker, row.id, reason)
-        self._peers.save_reputations()
+        self._trust.save_reputations()
 
     def send(self) -> None:
         """Start a call to each worker whose verdicts are due, and that has no call under way."""
@@ -155,7 +143,9 @@ class Verdicts:
         task.add_done_callback(lambda _: self._calls.pop(worker, None))
 
     async def _send(self, worker: str, verdicts: tuple[Verdict, ...]) -> None:
-        batch = VerdictBatch(verdicts, self.is_new(worker), self._leadership.delays.tier_of(worker))
+        batch = VerdictBatch(
+            verdicts, self._trust.standing(worker).is_restricted, self._leadership.delays.tier_of(worker)
+        )
         try:
             await self._context.transport.call(worker, "verdicts", codec.encode(batch))
         except PeerError as error:

@@ -416,7 +416,7 @@ class Leadership:
 
     def _renew(self, term: int, sequence: int, resigns: bool) -> None:
         versions = self._versions
-        self._peers.num_by_leader = 0  # the leader uses its own count of the members
+        self._peers.leader_counted(0)  # the leader uses its own count of the members
         quota, new_quota = self.quota().in_lease()
         lease = Lease(
             term=term,
@@ -470,7 +470,7 @@ class Leadership:
                 self._fresh_at = self._context.now()
             self.members = lease.members
             self._quota = Quota.of(lease)
-            self._peers.num_by_leader = lease.num_nodes
+            self._peers.leader_counted(lease.num_nodes)
         self._versions.heard_of(lease.manifest_id, lease.leader)
 
     def _verified(self, data: bytes) -> Lease:

@@ -24,12 +24,12 @@ from statistics import fmean
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import P2prlError
-from p2prl.groups.audits import MAX_AUDITED_VERSIONS
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Hash, Version
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer.protocol import Audited
+from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.chain import retention
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
@@ -75,7 +75,11 @@ class AuditQueue:
         """Return the batch without the groups that must wait, and the groups to audit now. Call it until there are none."""
         if not self._context.recipe.sampling.is_verifiable:
             return dict(batch), {}
-        if trusted := [_num_tokens(group) for group in batch.values() if not self._verdicts.is_new(group.maker)]:
+        if trusted := [
+            _num_tokens(group)
+            for group in batch.values()
+            if not self._context.trust.standing(group.maker).is_restricted
+        ]:
             self._usual_tokens = fmean(trusted)
         due = self._verdicts.to_audit(batch, self._versions.head_id, self._availability_check(batch))
         due |= {group_id: group for group_id, group in batch.items() if group_id in self._due}
@@ -150,7 +154,7 @@ class AuditQueue:
         return True
 
     def _is_budgeted(self, group: Group) -> bool:
-        return self._verdicts.is_new(group.maker) or len(group.versions) > MAX_AUDITED_VERSIONS
+        return self._context.trust.standing(group.maker).is_restricted or len(group.versions) > MAX_AUDITED_VERSIONS
 
     def _is_expensive(self, group: Group) -> bool:
         return self._is_budgeted(group) and not self._is_cheap(group)

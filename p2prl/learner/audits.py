@@ -4,12 +4,10 @@ An audit re-scores a group to check that it was really sampled from the policy. 
 the founder's signed list of learners, and the standby next in line to lead. Committee members each compute the partial
 gradient of a work unit, a part of the batch.
 
-`DelegatedAudits` lets idle learners audit waiting groups (see `groups/audits.py`), which saves the leader's time.
-`WorkerSuspicion` decides which importance ratios from committee members the leader must recompute.
+`DelegatedAudits` lets idle learners audit waiting groups (see `trust/audits.py`), which saves the leader's time.
 """
 
-import math
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from itertools import islice
 from typing import Annotated
 
@@ -18,18 +16,16 @@ from msgspec import Meta
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError, PeerError
-from p2prl.groups.audits import LOG_SUSPECT_LIMIT, log_likelihood_ratio
-from p2prl.groups.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, updated_statistic
 from p2prl.groups.store import Groups
-from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.network.limits import NEWCOMER_ONE_IN
-from p2prl.records import Hash, PartReceipt, Wire
+from p2prl.records import Hash, Wire
 from p2prl.runtime import codec
-from p2prl.step_records import Ratios, StepInput
+from p2prl.step_records import StepInput
 from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS, Lot
 from p2prl.trainer.protocol import Audited
+from p2prl.trust.audits import log_likelihood_ratio
 from p2prl.versions.store import Versions
 
 ASK = "to_audit"
@@ -53,7 +49,7 @@ class DelegatedAudits:
     """
 
     def __init__(
-        self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups, verdicts: Verdicts,
+        self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups,
         member: CommitteeMember,
         gpu_lock: GpuLock,
     ) -> None:  # fmt: skip
@@ -61,7 +57,6 @@ class DelegatedAudits:
         self._versions = versions
         self._leadership = leadership
         self._groups = groups
-        self._verdicts = verdicts
         self._member = member
         self._gpu_lock = gpu_lock
         self._delegated: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their workers
@@ -104,7 +99,7 @@ class DelegatedAudits:
             if isinstance(reply, Audited) and not reply.missing:
                 findings = Findings(tuple(zip(groups, map(log_likelihood_ratio, reply.evidence), strict=True)))
                 for group_id, log_ratio in findings.bets:  # this node may lead next
-                    self._verdicts.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
+                    self._context.trust.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
                 await context.transport.call(leader, REPORT, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
             if error.code != "unknown_method":
@@ -114,7 +109,7 @@ class DelegatedAudits:
 
     async def _on_ask(self, peer: str, body: bytes) -> bytes:
         context = self._context
-        audits = self._verdicts.audits
+        audits = self._context.trust.audits
         context.rosters.check(peer, "asks for groups to audit")  # raises unless it is a learner
         is_first_at_head = body == self._versions.head_id and self._delegated_head.get(peer) != body
         is_due = is_first_at_head and peer not in audits.barred
@@ -132,66 +127,5 @@ class DelegatedAudits:
         delegated = self._delegated.pop(peer, {})
         for group_id, log_ratio in codec.decode(body, Findings).bets:
             if worker := delegated.pop(group_id, ""):
-                self._verdicts.audits.record_finding(peer, worker, group_id, log_ratio)
+                self._context.trust.audits.record_finding(peer, worker, group_id, log_ratio)
         return b""
-
-
-NUM_PROBATION_GROUPS = 32  # of a suspect worker to recompute; more while the leader's own statistic stays high
-
-
-class WorkerSuspicion:
-    """Ensures that only log importance ratios which the leader computed itself count against a worker. No I/O.
-
-    Ratios that committee members report go through the log-prob test too, but a failure only puts the worker on probation.
-    The leader then recomputes the partial gradient with that group, and those with the worker's next groups.
-
-    A member can't frame a worker, not even with true ratios. It can choose the group that triggers probation, and high
-    ratios of chosen groups would add up. So that group counts only if it is proof by itself, while all later ones count.
-    """
-
-    def __init__(self, me: str, verdicts: Verdicts) -> None:
-        self._me = me
-        self._verdicts = verdicts
-        self._claimed_check = LogprobCheck()
-        self._on_probation: dict[str, int] = {}  # by worker: groups left to recompute
-        self._suspect: set[Hash] = set()  # this step's groups whose reported ratios failed the test
-        self._recomputed: dict[Hash, Sequence[float]] = {}
-
-    def begin(self) -> None:
-        self._suspect = set()
-        self._recomputed = {}
-
-    def must_recompute(self, unit: StepInput, claimed: Ratios) -> bool:
-        """Test the log ratios that a partial gradient reports, and return whether the leader must recompute them."""
-        for group, group_id, ratios in zip(unit.groups, unit.group_ids, claimed, strict=False):
-            if self._claimed_check.is_implausible(group.maker, ratios):
-                self._suspect.add(group_id)
-        return not self._suspect.isdisjoint(unit.group_ids) or any(
-            group.maker in self._on_probation for group in unit.groups
-        )
-
-    def scored(self, unit: StepInput, ratios: Ratios) -> None:
-        self._recomputed.update(zip(unit.group_ids, ratios, strict=True))
-
-    def assess(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
-        """Test the workers of a step that was made. Without receipts, the leader computed all of it."""
-        ours = [receipt.member == self._me for receipt in receipts for _ in range(receipt.num_groups)] or [True] * len(
-            reported
-        )
-        suspects = []
-        for group, group_id, claimed, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
-            worker = group.maker
-            ratios = claimed if is_ours else self._recomputed.get(group_id, ())
-            if is_ours or worker in self._on_probation or updated_statistic(-math.inf, ratios) > LOG_LIMIT:
-                self._verdicts.check_logprobs(worker, group_id, ratios)
-            if worker in self._on_probation:
-                self._on_probation[worker] -= 1
-                if (
-                    self._on_probation[worker] <= 0
-                    and self._verdicts.logprobs.log_statistic(worker) <= LOG_SUSPECT_LIMIT
-                ):
-                    del self._on_probation[worker]
-            if group_id in self._suspect:
-                suspects.append(worker)
-        on_probation = self._on_probation | dict.fromkeys(suspects, NUM_PROBATION_GROUPS)
-        self._on_probation = dict([*on_probation.items()][-MAX_WORKERS:])

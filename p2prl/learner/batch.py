@@ -11,8 +11,8 @@ from p2prl.groups import batch_selection
 from p2prl.groups.screening import Candidate
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
-from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.demand import QuotaController
+from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.screening import Screener, Selection
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group, Hash
@@ -39,12 +39,12 @@ class Waiting(NamedTuple):
 
 class BatchBuilder:
     def __init__(
-        self, context: NodeContext, versions: Versions, groups: Groups, verdicts: Verdicts, demand: QuotaController
+        self, context: NodeContext, versions: Versions, groups: Groups, audits: AuditQueue, demand: QuotaController
     ) -> None:
         self._context = context
         self._versions = versions
         self._groups = groups
-        self._verdicts = verdicts
+        self._audits = audits
         self._demand = demand
         self._rules = batch_selection.rules_of(context.recipe)
         self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
@@ -52,8 +52,6 @@ class BatchBuilder:
         self.last_step_at = -math.inf
         self._num_since_new = 0  # groups in the batches since the last one with a new key's
         self._num_new_turns = 0  # batches that had a new key's group
-        self.may_choose: Callable[[Hash], bool] = lambda group_id: True
-        self.awaits_audit: Callable[[Hash], bool] = lambda group_id: False
         # Groups of new keys that got a turn and still wait, as when their audit had to rebuild old weights first.
         self._had_turn: set[Hash] = set()
         self.screener = Screener(context.recipe.learner)
@@ -61,6 +59,9 @@ class BatchBuilder:
         self._waiting_since: dict[Hash, float] = {}
         self._first_seen: dict[Hash, int] = {}  # by group: the head's step when it was first seen
         self._queue: dict[str, None] = {}  # new workers, by how long they have waited for a step
+
+    def _is_restricted(self, worker: str) -> bool:
+        return self._context.trust.standing(worker).is_restricted
 
     async def choose(self) -> batch_selection.Choice:
         """Choose the groups of the next step, in a thread: thousands may be waiting."""
@@ -99,7 +100,7 @@ class BatchBuilder:
         proven = [entry for entry in counted if not entry.is_new]
         eligible = [entry for entry in proven if entry.maker != self._context.me and not awaits_audit(entry.id)]
         num_wanted = (learner.screening - 1) * learner.groups_per_step * len(eligible) / max(1, len(proven))
-        backlog = sum(num for peer, num in self._groups.backlog().items() if not self._verdicts.is_new(peer))
+        backlog = sum(num for peer, num in self._groups.backlog().items() if not self._is_restricted(peer))
         self._demand.can_screen(max(0.0, num_wanted - backlog))
         ordered = batch_selection.in_order(eligible, self._secret)
         return self.screener.select(
@@ -114,7 +115,7 @@ class BatchBuilder:
             await asyncio.sleep(0)
         for group in batch.values():
             self._queue.pop(group.maker, None)
-        of_new_keys = {group_id for group_id, group in batch.items() if self._verdicts.is_new(group.maker)}
+        of_new_keys = {group_id for group_id, group in batch.items() if self._is_restricted(group.maker)}
         has_new = bool(of_new_keys - self._had_turn)
         self._had_turn = set(self._groups.still_waiting(self._had_turn | of_new_keys))
         self._num_new_turns += has_new
@@ -145,7 +146,7 @@ class BatchBuilder:
 
         None is a new key's: nobody has audited its log-probs, which would set the size of all later steps.
         """
-        trusted = (row for row in self._groups.to_train() if not self._verdicts.is_new(row.maker))
+        trusted = (row for row in self._groups.to_train() if not self._is_restricted(row.maker))
         rows = (row for row in trusted if row.id not in chosen and self._versions.age_of(row.version) == 0)
         wanted = itertools.islice(rows, max(0, RHO_ON_GROUPS - len(chosen)))
         return tuple(self._groups.load([row.id for row in wanted]).values())
@@ -174,11 +175,11 @@ class BatchBuilder:
             row.id: first_ages[row.version] if first_ages[row.version] in valid_ages else self._groups.staleness(row)
             for row in rows
         }
-        rows = [row for row in rows if self.may_choose(row.id) or ages[row.id] not in valid_ages]
+        rows = [row for row in rows if self._audits.may_choose(row.id) or ages[row.id] not in valid_ages]
         workers = list({row.maker for row in rows})
         new = set[str]()
         for start in range(0, len(workers), WORKERS_AT_ONCE):
-            new.update(filter(self._verdicts.is_new, workers[start : start + WORKERS_AT_ONCE]))
+            new.update(filter(self._is_restricted, workers[start : start + WORKERS_AT_ONCE]))
             await asyncio.sleep(0)
         return Waiting(rows, ages, frozenset(new), self._context.now(), self._context.unix())
 
@@ -202,7 +203,7 @@ class BatchBuilder:
         if self._num_new_turns % 2:
             order.sort(key=lambda worker: codec.content_hash(self._secret + f"{head_step} {worker}".encode()))
         positions = {worker: position for position, worker in enumerate(order)}
-        resuming = {group_id for group_id in self._had_turn if not self.awaits_audit(group_id)}
+        resuming = {group_id for group_id in self._had_turn if not self._audits.is_due(group_id)}
         return [
             batch_selection.Entry(
                 id=row.id,

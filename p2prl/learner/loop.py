@@ -130,11 +130,9 @@ class LearnerLoop:
         self._engines = EngineCheck()
         self._archive = Archive(context)
         self._demand = QuotaController(context.recipe.learner, leadership.delays)
-        self._batches = BatchBuilder(context, versions, groups, verdicts, self._demand)
-        self._audits = DelegatedAudits(context, versions, leadership, groups, verdicts, member, gpu_lock)
+        self._audits = DelegatedAudits(context, versions, leadership, groups, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
-        self._batches.may_choose = self.audit_queue.may_choose
-        self._batches.awaits_audit = self.audit_queue.is_due
+        self._batches = BatchBuilder(context, versions, groups, self.audit_queue, self._demand)
         self.last: dict[str, float] = {}  # metrics of our last step
 
     async def run(self) -> None:

@@ -58,6 +58,8 @@ class MeteredTransport:
         inner: Transport,
         clock: Clock,
         *,
+        is_new: Callable[[str], bool],
+        on_fault: Callable[[str, PeerError], None] = lambda peer, error: None,
         up: float | None = None,
         down: float | None = None,
         limit_key: Callable[[str], str] = lambda peer: peer,
@@ -77,12 +79,12 @@ class MeteredTransport:
         self.host = inner.host
         self.is_relayed = inner.is_relayed
         self.dial = inner.dial
-        self.on_fault: Callable[[str, PeerError], None] = lambda peer, error: None
+        self.on_fault = on_fault
         self._up = TokenBucket(up, CAP_BURST_S)
         self._down = TokenBucket(down, CAP_BURST_S)
         # By limit key, so that only one chunk of each peer's uploads waits for the cap at a time.
         self._upload_locks = PerPeerLru(asyncio.Lock)
-        self.is_new: Callable[[str], bool] = lambda peer: False
+        self.is_new = is_new
         self._new_turn = asyncio.Lock()
         self._proven_at = -math.inf  # when we last uploaded to a peer that is not new
         self.answered_at = -math.inf  # when any peer last answered a call

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from p2prl.node import stored_versions
 from p2prl.node.stored_versions import credit_over
-from p2prl.peers.reputation import short_peer_hash
 from p2prl.records import Manifest
 from p2prl.runtime.codec import ZERO_HASH
+from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.credit import (
     RECENT_VERSIONS,
     Credit,

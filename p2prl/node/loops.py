@@ -23,7 +23,6 @@ from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.samples import SampleReader
 from p2prl.groups.verdicts import Verdicts
-from p2prl.learner.audits import WorkerSuspicion
 from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.loop import LearnerLoop
@@ -36,8 +35,10 @@ from p2prl.peers.card_exchange import CardExchange
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.reach import serve_reach, watch_reach
 from p2prl.peers.record_exchange import RecordExchange
+from p2prl.recipe import Recipe
 from p2prl.records import Hello
 from p2prl.rollout.loop import RolloutLoop
+from p2prl.trust.suspicion import WorkerSuspicion
 from p2prl.versions.sync.follower import Follower
 
 PRUNE_S = 60.0
@@ -56,6 +57,8 @@ class Loops:
         probe: Callable[[str], Awaitable[Hello | None]],
         on_fatal: Callable[[P2prlError], None],
         has_gpu: bool = False,
+        *,
+        needs_consent: Callable[[Recipe, Recipe], str],
     ) -> None:
         self._stores = stores
         self._ports = ports
@@ -68,12 +71,11 @@ class Loops:
         self.supervisor = Supervisor(context.clock, context.log)
         records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(context, stores.peers, records, on_fatal)
-        self.follower = Follower(context, stores.peers, versions)  # downloads new versions
-        self.follower.manifests.chain_check.validators = stores.leadership.validators
-        self.follower.committee = lambda: stores.leadership.members
+        leadership = stores.leadership
+        self.follower = Follower(context, stores.peers, versions, leadership.validators, lambda: leadership.members)
         # Tells workers whether their groups were accepted.
-        self.verdicts = Verdicts(context, stores.peers, stores.leadership, stores.groups)
-        self.succession = Succession(stores)  # moves the node to a successor, a changed recipe that continues the run
+        self.verdicts = Verdicts(context, stores.leadership, stores.groups)
+        self.succession = Succession(stores, needs_consent)  # moves the node to a successor recipe
         self.admission: AdmissionLoop | None = None  # validates peers' groups
         self.exchange: GroupExchange | None = None
         self.samples: SampleReader | None = None
@@ -97,7 +99,7 @@ class Loops:
         )
         await context.transport.start()
         self.admission = AdmissionLoop(
-            context, peers, versions, groups, verdicts, ports.environment, rules, self.follower.manifests.learn
+            context, versions, groups, verdicts, ports.environment, rules, self.follower.manifests.learn
         )
         self.exchange = GroupExchange(context, peers, versions, leadership, groups, self.admission, verdicts)
         self.samples = SampleReader(context, peers, leadership, groups, self.exchange, ports.environment)
@@ -164,7 +166,8 @@ class Loops:
         groups = self._stores.groups
         member = CommitteeMember(context, leadership, groups, exchange, self._gpu_lock)
         # `WorkerSuspicion` keeps a committee member from framing a worker.
-        committee = Committee(context, peers, versions, leadership, member, WorkerSuspicion(context.me, self.verdicts))
+        suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs)
+        committee = Committee(context, peers, versions, leadership, member, suspicion)
         standby = Standby(context, versions, leadership, groups, member)
         process = self._ports.learner
         self.learner = LearnerLoop(

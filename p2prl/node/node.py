@@ -150,7 +150,10 @@ class Node:
         self.plan = plan
         ports, children = make_children(stores.context, plan, child_log, self._on_death)
         self._throttle = Throttle(stores.context.pause, children)
-        self.loops = Loops(stores, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu)
+        needs_consent = partial(extra_resources, self._context.config, self._context.home)
+        self.loops = Loops(
+            stores, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu, needs_consent=needs_consent
+        )
         self._status = StatusLoop(stores, self.loops, plan)
         self._storage = StorageKeeper(stores.context, stores.versions)
         self._sensors = Sensors(stores.context)
@@ -163,7 +166,6 @@ class Node:
         self.is_switching = False  # it stops in order to restart with a successor
         self.ports = (0, 0)  # TCP ports of the page and for peers, which the restart keeps
         self.loops.succession.on_switch = self._switch
-        self.loops.succession.needs_consent = partial(extra_resources, self._context.config, self._context.home)
 
     def _switch(self) -> None:
         if not self.stopping.is_set():
@@ -346,7 +348,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
 
         events = EventBuffer(first_id=int(clock.unix() * 1000))
         context = make_context(
-            home, config, recipe, identity, clock, connect, events=events, metrics=metrics, cpu=thread_time
+            home, config, recipe, identity, clock, database, connect, events=events, metrics=metrics, cpu=thread_time
         )
         if unused := why_gpu_unused(probe(), hinted_vendor()):
             context.log.defer_notice("gpu_unused", *unused)
@@ -387,7 +389,9 @@ async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: S
 
 
 def _metered(inner: Transport, config: NodeConfig) -> MeteredTransport:
-    return MeteredTransport(inner, SystemClock(), up=config.swarm.up or None, down=config.swarm.down or None)
+    return MeteredTransport(
+        inner, SystemClock(), is_new=lambda peer: True, up=config.swarm.up or None, down=config.swarm.down or None
+    )
 
 
 async def fetch_data(home: Home, config: NodeConfig, recipe: Recipe) -> None:

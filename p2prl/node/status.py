@@ -308,7 +308,7 @@ def peer_rows(stores: Stores, heads: Sequence[tuple[float, int]] = ()) -> Iterat
 def _peer_row(stores: Stores, member: Member, shares: Shares, heads: Sequence[tuple[float, int]]) -> status.PeerRow:
     info = member.info
     peer = member.peer_id
-    counts = stores.peers.verdicts(peer)
+    counts = stores.context.trust.standing(peer).verdicts
     traffic = stores.context.transport.with_peer(peer)
     num_before = bisect(heads, member.measured_at, key=lambda head: head[0])
     newest_step = heads[num_before - 1][1] if num_before else stores.leadership.newest.step
@@ -324,8 +324,8 @@ def _peer_row(stores: Stores, member: Member, shares: Shares, heads: Sequence[tu
         groups=counts.admitted,
         refused=counts.refused,
         faults=stores.context.log.faults.of(peer),
-        trust=round(stores.peers.score(peer), 3),
-        quarantined=stores.peers.is_quarantined(peer),
+        trust=round(stores.context.trust.standing(peer).score, 3),
+        quarantined=stores.context.trust.standing(peer).is_quarantined,
         sent_bytes=traffic.sent_bytes,
         received_bytes=traffic.received_bytes,
         software=info.software if info else "",

@@ -37,7 +37,7 @@ def open_stores(context: NodeContext, database: Database, base_path: Path, boot_
     groups = Groups(context, database, versions)
     evaluation = EvaluationStore(context, versions)
     # Whenever the newest version changes, credit the workers whose groups it was trained on.
-    versions.subscribe(lambda move: peers.trained(move.workers, move.is_reset))
+    versions.subscribe(lambda move: context.trust.trained(move.workers, move.is_reset))
     if database.notice:
         context.log.defer_notice("store_corrupt", database.notice, "check the disk")
     return Stores(

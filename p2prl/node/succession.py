@@ -87,12 +87,12 @@ def decide(
 class Succession:
     """`needs_consent` returns what a recipe takes beyond the one that the owner agreed to, or ""."""
 
-    def __init__(self, stores: Stores) -> None:
+    def __init__(self, stores: Stores, needs_consent: Callable[[Recipe, Recipe], str]) -> None:
         self._stores = stores
         self._context = stores.context
         self.exchange = LineageExchange(stores.context, stores.peers)
         self.on_switch: Callable[[], None] = lambda: None
-        self.needs_consent: Callable[[Recipe, Recipe], str] = lambda agreed, recipe: ""
+        self.needs_consent = needs_consent
         self.failure: StartFailure | None = None
         self._started_at = stores.context.now()
         self._asked_at = stores.context.now()

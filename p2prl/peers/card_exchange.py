@@ -41,7 +41,7 @@ class CardExchange:
         await asyncio.sleep(FIRST_DELAY_S)
         for round_number in itertools.count():
             # Only peers with a track record are asked: throwaway keys could crowd real swarms out with invented ones.
-            if others := [peer for peer in self._peers.others() if not self._peers.is_new(peer)]:
+            if others := [peer for peer in self._peers.others() if not self._context.trust.standing(peer).is_new]:
                 await self.ask(others[round_number % len(others)])
             is_due = self._context.rosters.may_learn(self._context.me) or round_number % WORKER_READS_EVERY == 0
             if self._context.rosters.founder and is_due:

@@ -93,7 +93,7 @@ class LineageExchange:
 
     async def ask_those_ahead(self) -> None:
         """Ask a few of the peers that named a successor which is unknown here."""
-        peers = sorted(self._ahead, key=self._peers.is_new)[:2]
+        peers = sorted(self._ahead, key=lambda peer: self._context.trust.standing(peer).is_new)[:2]
         self._ahead.clear()
         await self.ask(peers)
 

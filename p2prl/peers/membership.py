@@ -81,7 +81,8 @@ class Membership:
         me: str,
         boot_id: bytes,
         rules: MembershipRules | None = None,
-        is_new: Callable[[str], bool] = lambda peer: False,
+        *,
+        is_new: Callable[[str], bool],
         network_of: Callable[[str], str] = lambda peer: LAN,
         votes: Callable[[str], bool] = lambda peer: True,
     ) -> None:

@@ -1,23 +1,20 @@
-"""The owner of all state about other nodes: liveness, `PeerInfo` records from the DHT directory, and reputations.
+"""The owner of all state about other nodes: liveness, and `PeerInfo` records from the DHT directory.
 
-It persists them in the database tables `addresses`, `standings` (reputations) and `marks` (a key-value table).
+It saves their addresses in the database. How far a peer is trusted belongs to `trust/`.
 """
 
-from collections.abc import Sequence, Set
+from collections.abc import Set
 
 from p2prl import __version__
 from p2prl.core.context import NodeContext
-from p2prl.network.addresses import LAN, to_publish
-from p2prl.peers import reputation
+from p2prl.network.addresses import to_publish
 from p2prl.peers.membership import Member, Membership, RecordOutcome
-from p2prl.peers.reputation import Reputations, Standing, TrainedKeys, VerdictCounts
-from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Verdict, Version
+from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Version
 from p2prl.runtime.accelerator import accelerator_bytes
-from p2prl.runtime.database import Database, swarm_key
+from p2prl.runtime.database import Database
 from p2prl.runtime.releases import Outdated
 
 MAX_ADDRESSES = 256
-NEW_GROUPS = 10  # good rollout groups after which a key counts as proven instead of new
 
 
 def saved_addresses(database: Database, root: bytes) -> list[str]:
@@ -35,17 +32,16 @@ class Peers:
         self.boot_id = boot_id
         votes = context.rosters.may_learn
         network_of = context.transport.network
-        self._members = Membership(context.me, boot_id, is_new=self.is_new, network_of=network_of, votes=votes)
-        context.transport.limit_key = self.limit_key
-        context.transport.is_new = self.is_new
-        self._trained_key = swarm_key("trained_keys", context.recipe.root_id)
-        saved = database.run("SELECT value FROM marks WHERE name = ?", (self._trained_key,))
-        self._trained = TrainedKeys(NEW_GROUPS, saved[0][0] if saved else b"")
-        rows = database.run("SELECT peer, good, bad, at FROM standings")
-        self._reputations = Reputations({peer: Standing(*rest) for peer, *rest in rows})
+        self._members = Membership(
+            context.me,
+            boot_id,
+            is_new=lambda peer: context.trust.standing(peer).is_new,
+            network_of=network_of,
+            votes=votes,
+        )
         self.joined = False
         self.num_listed = 0  # members of the swarm, as estimated from the directory
-        self.num_by_leader = 0  # the same as the leader counts them; 0 while we lead
+        self._num_by_leader = 0  # the same as the leader counts them; 0 while we lead
         self.skew_s = 0.0  # this machine's clock minus the swarm's
         self.reachability = "unknown"  # of this node's port from outside: yes or no
 
@@ -65,7 +61,10 @@ class Peers:
 
     def num_members(self) -> int:
         """Return the size of the swarm, this node included: an estimate where it is large."""
-        return self.num_by_leader or max(len(self.live()), self.num_listed)
+        return self._num_by_leader or max(len(self.live()), self.num_listed)
+
+    def leader_counted(self, num_nodes: int) -> None:
+        self._num_by_leader = num_nodes
 
     def heard(self, peer: str) -> None:
         self._members.heard(peer, self._context.now())
@@ -175,63 +174,3 @@ class Peers:
                 self._database.run_each("INSERT OR REPLACE INTO addresses (address, swarm) VALUES (?, ?)", rows)
                 kept = "SELECT number FROM addresses ORDER BY number DESC LIMIT ?"
                 self._database.run(f"DELETE FROM addresses WHERE number NOT IN ({kept})", (MAX_ADDRESSES,))
-
-    # -- reputation -------------------------------------------------------------------------------------------------
-
-    def record_verdict(self, peer: str, verdict: Verdict) -> None:
-        """Count a verdict of this node on a group of `peer`."""
-        if peer != self._context.me and self._reputations.record_verdict(peer, verdict, self._context.unix()):
-            text = "peer in quarantine: its groups are refused for a few hours"
-            self._context.log.warning(text, peer=peer, why=verdict.reason)
-
-    def is_quarantined(self, peer: str) -> bool:
-        standing = self._reputations.standing(peer)
-        return peer != self._context.me and reputation.quarantined(standing, self._context.unix())
-
-    def is_stranger(self, peer: str) -> bool:
-        """Whether this is an untrusted worker: another node of a public swarm that is not one of its learners."""
-        context = self._context
-        return bool(context.rosters.founder) and peer != context.me and not context.rosters.may_learn(peer)
-
-    def trained(self, workers: Sequence[bytes], anew: bool = False) -> None:
-        """Count the groups of new versions, from the short hash of each one's worker. Raises StoreError.
-
-        `anew`: forget all counts first, after a rollback: the revoked learner may have credited any keys.
-        """
-        if anew:
-            self._trained = TrainedKeys(NEW_GROUPS)
-        if self._context.rosters.founder and (self._trained.add(workers) or anew):
-            self._database.run(
-                "INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._trained_key, self._trained.to_bytes())
-            )
-
-    def is_new(self, peer: str) -> bool:
-        """Whether this is a stranger with few good groups so far, or in quarantine.
-
-        With verifiable sampling, admission earns nothing: it accepts forged completions too, which only re-scoring finds.
-        """
-        if not self.is_stranger(peer):
-            return False
-        context = self._context
-        num_admitted = 0 if context.recipe.sampling.is_verifiable else self._reputations.num_good(peer, context.unix())
-        return max(num_admitted, self._trained.count(peer)) < NEW_GROUPS or self.is_quarantined(peer)
-
-    def limit_key(self, peer: str) -> str:
-        """Return the key of the peer's rate limits. New peers of one IP network share theirs."""
-        network = self._context.transport.network(peer)
-        return network if network not in ("", LAN) and self.is_new(peer) else peer
-
-    def score(self, peer: str) -> float:
-        return reputation.score(self._reputations.standing(peer), self._context.unix())
-
-    def verdicts(self, peer: str) -> VerdictCounts:
-        return self._reputations.counts(peer)
-
-    def save_reputations(self) -> None:
-        """Save the reputations that changed. Raises StoreError."""
-        rows = [
-            (peer, standing.good, standing.bad, standing.at)
-            for peer, standing in self._reputations.take_changed().items()
-        ]
-        if rows:
-            self._database.run_each("INSERT OR REPLACE INTO standings VALUES (?, ?, ?, ?)", rows)

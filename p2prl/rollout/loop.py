@@ -28,7 +28,6 @@ from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.reward_code import RewardControl
 from p2prl.evaluation.statistics import mean_and_error
-from p2prl.groups.audits import MAX_AUDITED_VERSIONS
 from p2prl.groups.batch_selection import num_slots
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
@@ -40,6 +39,7 @@ from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
 from p2prl.runtime.text import quote
+from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.store import Versions
 
 EVAL_COMPLETIONS = 4  # per held-out prompt: their mean has half the sampling noise of one completion

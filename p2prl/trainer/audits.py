@@ -23,7 +23,6 @@ import numpy
 import torch
 from torch import Tensor
 
-from p2prl.groups.audits import log_likelihood_ratio
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models import inverse_cdf
 from p2prl.recipe import Recipe
@@ -33,6 +32,7 @@ from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.old_weights import OldWeights
+from p2prl.trust.audits import log_likelihood_ratio
 
 
 class Limits(NamedTuple):

@@ -16,11 +16,11 @@ from p2prl.evaluation.cross_check import CONCLUSIVE_AFTER
 from p2prl.evaluation.evaluator import ScoreReport
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.prompt_assignment import Numbers
-from p2prl.peers import store
 from p2prl.recipe.sections import EvalSection
 from p2prl.records import Completion, Sampling, Segment, Version
 from p2prl.rollout.engine import Between, Drawn, nothing_between
 from p2prl.runtime import codec
+from p2prl.trust import store
 from tests.attacks.siege import TIME_S, Siege, besieged, trains_on
 from tests.sim.life import Life, Place
 from tests.sim.scripted_engine import END_ID, ScriptedEngine, stamped

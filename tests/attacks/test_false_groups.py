@@ -15,10 +15,10 @@ import pytest
 
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.learner import audits
-from p2prl.peers import store
 from p2prl.records import Completion, Group, Hash, Sampling, Segment, Verdict
 from p2prl.rollout import group_sampler
 from p2prl.rollout.engine import Between, Drawn, nothing_between
+from p2prl.trust import store
 from p2prl.versions.chain.manifest import short_id
 from tests.attacks.siege import Siege, besieged, run, trains_on
 from tests.sim.life import Life, identity_of
@@ -93,7 +93,7 @@ def trained(siege: Siege, number: int) -> set[Hash]:
 
 def shuts_out(siege: Siege, life: Life) -> bool:
     leader = siege.leader()
-    return leader is not None and leader.stores.peers.is_quarantined(life.context.me)
+    return leader is not None and leader.context.trust.standing(life.context.me).is_quarantined
 
 
 @besieged(num_nodes=6, is_dictated=True, engines=dict(zip(CHEATS, (Typed, Picked, Copied), strict=True)))
@@ -106,22 +106,22 @@ async def test_20_to_22_and_26_who_types_picks_or_copies_answers_is_out_within_a
     leader = siege.leader()
     assert leader is not None
     for number in CHEATS:
-        assert leader.stores.peers.verdicts(siege.places[number].peer).refused
+        assert leader.context.trust.standing(siege.places[number].peer).verdicts.refused
     await trains_on(siege)
 
 
 @besieged(num_nodes=4, is_dictated=True)
 async def test_35_only_ten_audited_groups_earn_a_standing_at_all_nodes_and_for_good(siege: Siege) -> None:
     """Typed answers are admitted, as their rewards are right."""
-    peers, honest, cheat = siege.life(0).stores.peers, siege.places[HONEST].peer, identity_of(77, 0).peer_id
+    trust, honest, cheat = siege.life(0).context.trust, siege.places[HONEST].peer, identity_of(77, 0).peer_id
     for number in range(2 * store.NEW_GROUPS):
-        peers.record_verdict(cheat, Verdict(bytes([number]) * 32, True, ""))
-    assert peers.is_new(cheat)
-    await siege.until(lambda: not peers.is_new(honest), 120)
+        trust.record_verdict(cheat, Verdict(bytes([number]) * 32, True, ""))
+    assert trust.standing(cheat).is_new
+    await siege.until(lambda: not trust.standing(honest).is_new, 120)
     assert len(trained(siege, HONEST)) >= store.NEW_GROUPS
-    await siege.until(lambda: not siege.life(3).stores.peers.is_new(honest), 30)
+    await siege.until(lambda: not siege.life(3).context.trust.standing(honest).is_new, 30)
     await siege.kill(siege.life(3))
-    assert not siege.start(3).stores.peers.is_new(honest)
+    assert not siege.start(3).context.trust.standing(honest).is_new
     leader = siege.leader()
     assert leader is not None
     versions = leader.stores.versions
@@ -187,15 +187,15 @@ def test_27_who_forges_rewards_or_prompts_is_out_within_a_few_groups(
 async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: Siege) -> None:
     leader, (honest, cheat) = siege.leader(), (siege.life(2), siege.life(3))
     assert leader is not None
-    peers, verdicts = leader.stores.peers, leader.loops.verdicts
+    trust = leader.context.trust
     for number in range(store.NEW_GROUPS):
         for life in (honest, cheat):
-            peers.record_verdict(life.context.me, Verdict(bytes([number]) * 32, True, ""))
-    assert not verdicts.is_new(cheat.context.me)
+            trust.record_verdict(life.context.me, Verdict(bytes([number]) * 32, True, ""))
+    assert not trust.standing(cheat.context.me).is_restricted
     counters = itertools.count(2**40, 5000)  # about so far apart are those that give one of 5,000 prompts
     cheat.stores.groups.next_counters = lambda num: tuple(itertools.islice(counters, num))
-    await siege.until(lambda: verdicts.is_new(cheat.context.me), 30)
-    assert not verdicts.is_new(honest.context.me)
+    await siege.until(lambda: trust.standing(cheat.context.me).is_restricted, 30)
+    assert not trust.standing(honest.context.me).is_restricted
 
 
 @pytest.mark.parametrize("lie", [None, 1e9, math.nan])

@@ -12,10 +12,11 @@ import pytest
 from p2prl.core.supervisor import end_tasks
 from p2prl.groups.admission import refusal
 from p2prl.leadership.quota import Quota
-from p2prl.peers import record_exchange, store
-from p2prl.peers.reputation import MAX_KEYS, TrainedKeys, short_peer_hash
+from p2prl.peers import record_exchange
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
 from p2prl.runtime import codec
+from p2prl.trust import store
+from p2prl.trust.reputation import MAX_KEYS, TrainedKeys, short_peer_hash
 from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.transfer.upload_policy import UploadPolicy
 from tests.attacks.siege import GROUPS_PER_STEP, Siege, run, trains_on
@@ -51,15 +52,15 @@ def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
 def test_17_a_quarantined_peer_that_returns_with_a_new_key_is_new(memory_path: Path) -> None:
     async def attack() -> None:
         async with Siege(memory_path, num_nodes=3) as siege:
-            peers = siege.life(0).stores.peers
+            trust = siege.life(0).context.trust
             liar = siege.places[2].peer
             for number in range(store.NEW_GROUPS):
-                peers.record_verdict(liar, Verdict(bytes([number]) * 32, True, ""))
-            assert not peers.is_new(liar)
-            peers.record_verdict(liar, refusal(bytes(32), "unlikely_draws"))
-            assert peers.is_quarantined(liar)
+                trust.record_verdict(liar, Verdict(bytes([number]) * 32, True, ""))
+            assert not trust.standing(liar).is_new
+            trust.record_verdict(liar, refusal(bytes(32), "unlikely_draws"))
+            assert trust.standing(liar).is_quarantined
             newcomer = "12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
-            assert peers.is_new(newcomer) and not peers.is_quarantined(newcomer)
+            assert trust.standing(newcomer).is_new and not trust.standing(newcomer).is_quarantined
 
     run(attack)
 
@@ -161,7 +162,7 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
             await asyncio.sleep(20)
             siege.places[3].database.run("DELETE FROM groups")  # those of before the attack prove nothing
             newcomer = siege.start(3)
-            assert siege.life(0).stores.peers.is_new(newcomer.context.me)
+            assert siege.life(0).context.trust.standing(newcomer.context.me).is_new
             taken = await siege.until(lambda: newcomer.stores.groups.counts.admitted, 120)
             own = "SELECT COUNT(*) FROM groups WHERE own = 1 AND trained = 1"
             taken += await siege.until(lambda: siege.places[3].database.run(own)[0][0], 120 - taken)

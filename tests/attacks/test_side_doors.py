@@ -10,11 +10,12 @@ import pytest
 
 from p2prl.errors import PeerError
 from p2prl.learner.committee.exchange import folder_for
-from p2prl.peers import card_exchange, store
+from p2prl.peers import card_exchange
 from p2prl.peers.cards import MAX_CARDS, Cards, read_card
 from p2prl.records import Group, Segment, Version
 from p2prl.runtime import codec
 from p2prl.trainer.parallel.messages import GRADIENT, OPTIMISER, PartRequest
+from p2prl.trust import store
 from p2prl.versions.chain import manifest
 from tests import factories
 from tests.attacks.siege import GROUPS_PER_STEP, TIME_S, Siege, besieged
@@ -61,7 +62,7 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
 async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_roster(siege: Siege) -> None:
     leader, member, friend = siege.leader(), siege.life(2), identity_of(77, 0).peer_id
     assert leader is not None
-    await siege.until(lambda: not leader.stores.peers.is_new(member.context.me), 120)
+    await siege.until(lambda: not leader.context.trust.standing(member.context.me).is_new, 120)
     number, good, tag = siege.lives.index(leader), leader.stores.versions.head_id, manifest.short_peer_hash(friend)
     thief = siege.life(1 - number)
     await siege.until(lambda: siege.are_on(good) == 3, 30)
@@ -69,11 +70,11 @@ async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_rost
         patch.setattr(manifest, "short_peer_hash", lambda maker: tag)
         evil = [siege.publish_alone(thief) for _ in range(3 * store.NEW_GROUPS // GROUPS_PER_STEP)]
     await siege.claim(thief, 2)
-    await siege.until(lambda: not leader.stores.peers.is_new(friend), 30)
+    await siege.until(lambda: not leader.context.trust.standing(friend).is_new, 30)
     siege.sign(number, revoke=[thief.context.me], go_on_from=good)
     await siege.until(lambda: not siege.are_on(evil[0], [leader, member]), 60)
-    assert leader.stores.peers.is_new(friend) and member.stores.peers.is_new(friend)
-    assert not leader.stores.peers.is_new(member.context.me)
+    assert leader.context.trust.standing(friend).is_new and member.context.trust.standing(friend).is_new
+    assert not leader.context.trust.standing(member.context.me).is_new
 
 
 @besieged(num_nodes=2)

@@ -35,7 +35,7 @@ async def main(role: str, folder: str, address: str, holder: str = "") -> None:
     is_relay = role == "relay"
     options = {"port": PORT, "address": f"/ip4/{address}/tcp/{PORT}"} if is_relay else {}
     inner = Libp2pTransport(Identity.create(key), key, prefix="", **options)
-    transport = MeteredTransport(inner, SystemClock())
+    transport = MeteredTransport(inner, SystemClock(), is_new=lambda peer: False)
     content = content_of(VERSION, "anchor", None)
     if role == "holder":
         PieceServer(transport, SystemClock(), lambda name: VERSION, lambda name: content.pieces)

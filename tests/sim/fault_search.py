@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.node import contribution
-from p2prl.peers.reputation import INNOCENT
+from p2prl.trust.reputation import INNOCENT
 from tests.sim.life import Life
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.reasons import false_reasons
@@ -282,9 +282,9 @@ class _Search:
     def _check_peers(self, number: int, life: Life) -> None:
         for place in self._swarm.places:
             charges = {
-                "quarantines": life.stores.peers.is_quarantined(place.peer),
+                "quarantines": life.context.trust.standing(place.peer).is_quarantined,
                 "counts faults of": life.context.log.faults.of(place.peer),
-                "suspects the prompts of": life.loops.verdicts._counters.is_cherry_picking(place.peer),
+                "suspects the prompts of": life.context.trust.counters.is_cherry_picking(place.peer),
             }
             for charge in filter(charges.get, charges):
                 self._broke(

@@ -152,6 +152,7 @@ class Life:
             recipe,
             place.identity,
             place.clock,
+            place.database,
             lambda log, pause: world.network.transport(place.peer, prefix),
             events=EventBuffer(RING_EVENTS),
             write=self._log,
@@ -172,7 +173,9 @@ class Life:
         self.environment = ScriptedEnvironment(pace, has_reward_code=world.recipe.has_reward_code)
         self.environment.bad_judges = world.bad_judges
         ports = Ports(self.engine, self.learner, self.environment)
-        self.loops = Loops(self.stores, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu)
+        self.loops = Loops(
+            self.stores, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu, needs_consent=lambda *_: ""
+        )
         self.fatal: P2prlError | None = None  # with which the daemon would end
         self._starting = asyncio.create_task(
             self._start(), name=f"start node {place.number}", context=context_of(place.peer)

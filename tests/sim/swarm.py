@@ -22,7 +22,6 @@ from p2prl.core.lineage import read_successor
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.rewards import consent
 from p2prl.leadership.make_roster import make_roster
-from p2prl.peers.store import NEW_GROUPS
 from p2prl.recipe import UNSAID, Recipe
 from p2prl.recipe.sections import (
     EnvironmentSection,
@@ -38,6 +37,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import replace_file
+from p2prl.trust.store import NEW_GROUPS
 from p2prl.versions.chain.credit import groups_by_learner
 from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.chain.tree import OrderKey

@@ -99,7 +99,7 @@ class Swarm:
             config=config,
             write=lambda level, event, values: None,
         )
-        return Node(stores, Follower(stores.context, stores.peers, stores.versions))
+        return Node(stores, Follower(stores.context, stores.peers, stores.versions, frozenset, tuple))
 
     def grow(
         self, num: int, anchors: Sequence[int] = (), since: dict[int, int] | None = None, tell: Tell | None = None

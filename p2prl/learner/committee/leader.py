@@ -24,7 +24,6 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, LearnerError, PeerError
 from p2prl.leadership.rank import rank
 from p2prl.leadership.store import Leadership
-from p2prl.learner.audits import WorkerSuspicion
 from p2prl.learner.committee.exchange import download, reported_ratios
 from p2prl.learner.committee.member import CommitteeMember, Compute
 from p2prl.learner.committee.scheduler import WorkScheduler
@@ -47,6 +46,7 @@ from p2prl.trainer.parallel.messages import (
     PartOffer,
 )
 from p2prl.trainer.protocol import gradient_bytes
+from p2prl.trust.suspicion import WorkerSuspicion
 from p2prl.versions.chain.credit import learner_rows, short_peer_hash
 from p2prl.versions.store import Versions
 
@@ -245,8 +245,10 @@ class Committee:
         # The number of parameters is half the bytes of the bf16 weights.
         part_bytes = gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
         ranked = rank(infos, context.swarm, learner.committee * part_bytes / context.recipe.step_tokens)
-        honest = (peer for peer in ranked if not self._peers.is_quarantined(peer))
-        return sorted(honest, key=lambda peer: (not context.rosters.may_learn(peer), self._peers.is_new(peer)))
+        honest = (peer for peer in ranked if not self._context.trust.standing(peer).is_quarantined)
+        return sorted(
+            honest, key=lambda peer: (not context.rosters.may_learn(peer), self._context.trust.standing(peer).is_new)
+        )
 
     async def inherit(self, batch: tuple[Hash, ...], waiting: Callable[[], Collection[Hash]]) -> tuple[Hash, ...]:
         """Return the batch; in a term's first step, with the work units that members have from the last leader.

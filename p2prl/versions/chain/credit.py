@@ -20,12 +20,12 @@ import msgspec
 from msgspec import Meta
 
 from p2prl.errors import BadRecord
-from p2prl.peers.reputation import short_peer_hash
 from p2prl.records import Count, Hash, Manifest, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
 from p2prl.step_records import LearnerRow
 from p2prl.telemetry.status import StepRow, finite
+from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.table import Journal
 
 HEAD = "p2prl-receipt:"  # the prefix of a receipt as text

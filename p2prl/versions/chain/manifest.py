@@ -13,10 +13,10 @@ from collections.abc import Sequence
 import msgspec
 
 from p2prl.errors import BadRecord, PeerError, TooLarge
-from p2prl.peers.reputation import short_peer_hash
 from p2prl.records import MAX_METRICS, Hash, Manifest, PartReceipt, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import REWARD_HIGH, StepReport
+from p2prl.trust.reputation import short_peer_hash
 
 PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
 QUICK_S = 3.0  # versions that follow each other faster than this list short ids

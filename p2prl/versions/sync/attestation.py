@@ -67,10 +67,10 @@ def checkpoint_of(chain: Mapping[int, Hash], step: int, base_step: int = 0) -> C
 
 
 class ChainCheck:
-    def __init__(self, context: NodeContext, versions: Versions) -> None:
+    def __init__(self, context: NodeContext, versions: Versions, validators: Callable[[], Set[str]]) -> None:
         self._context = context
         self._versions = versions
-        self.validators: Callable[[], Set[str]] = frozenset  # the leader and the standby
+        self.validators = validators  # the leader and the standby
         self._signed = versions.table.checkpoints()  # signed checkpoints, by signer
         self._signed_step = 0  # the step of our last checkpoint
         context.transport.serve(METHOD, self._handle)

@@ -14,7 +14,7 @@ plans again. Once the missing deltas are larger than an anchor (the full weights
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from itertools import islice, takewhile
 from statistics import fmean
 
@@ -114,14 +114,21 @@ WITHHELD_S = 2 * REPEAT_S / (1 + NUM_ASKS)
 
 
 class Follower:
-    def __init__(self, context: NodeContext, peers: Peers, versions: Versions) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        peers: Peers,
+        versions: Versions,
+        validators: Callable[[], Set[str]],
+        committee: Callable[[], Sequence[bytes]],
+    ) -> None:
         self._context = context
         self._peers = peers
         self._versions = versions
-        self.manifests = ManifestExchange(context, versions)
+        self.manifests = ManifestExchange(context, versions, validators)
         self.weights = WeightsFetcher(context, versions)
         self.history = History(context, versions)
-        self.committee: Callable[[], Sequence[bytes]] = tuple  # tags of its members, in order of rank
+        self.committee = committee  # tags of its members, in order of rank
         self._turn_at = -math.inf
         self._leader_head = b""  # the last head that the leader named, which orders the tree of `upstream`
         self._polled_head = b""  # the newest head that polling has found since then

@@ -66,14 +66,14 @@ class Branch(NamedTuple):
 
 
 class ManifestExchange:
-    def __init__(self, context: NodeContext, versions: Versions) -> None:
+    def __init__(self, context: NodeContext, versions: Versions, validators: Callable[[], Set[str]]) -> None:
         self._context = context
         self._versions = versions
         self._followed = codec.ZERO_HASH
         self._failed: dict[str, float] = {}  # upstream peers that failed, and until when they are skipped
         self.num_passed_over = 0  # upstream peers given up on; moving to the next one counts as progress
         self._arrived = asyncio.Event()  # set for an instant when manifests were kept
-        self.chain_check = ChainCheck(context, versions)
+        self.chain_check = ChainCheck(context, versions, validators)
         context.transport.serve_stream("manifests", self._serve)
 
     def reliable(self, peers: Set[str]) -> Set[str]:

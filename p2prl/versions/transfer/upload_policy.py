@@ -62,7 +62,7 @@ class Upload(msgspec.Struct, eq=False):
 
 
 class UploadPolicy:
-    def __init__(self, is_new: Callable[[str], bool] = lambda peer: False) -> None:
+    def __init__(self, is_new: Callable[[str], bool]) -> None:
         self._is_new = is_new
         self._uploads = BoundedDict[tuple[Hash, int], dict[str, Upload]](MAX_PIECES)  # the last upload to each peer
         self._running: dict[Upload, None] = {}

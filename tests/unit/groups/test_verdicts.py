@@ -28,7 +28,7 @@ def test_makers_of_admitted_groups_take_turns(tmp_path: Path, monkeypatch: pytes
         stores = make_stores(tmp_path, database, clock=LoopClock())
         monkeypatch.setattr(Leadership, "leads", True)
         monkeypatch.setattr(stores.context.transport, "call", call)
-        verdicts = Verdicts(stores.context, stores.peers, stores.leadership, stores.groups)
+        verdicts = Verdicts(stores.context, stores.leadership, stores.groups)
         for number in range(NUM_MAKERS):
             verdicts.record_verdict(f"maker {number}", admitted)
         verdicts.record_verdict("maker 99", refused)

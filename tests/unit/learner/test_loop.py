@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError
+from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.demand import QuotaController
 from p2prl.learner.batch import RHO_ON_GROUPS, BatchBuilder
 from p2prl.learner.loop import LearnerLoop
@@ -34,14 +35,13 @@ class TwoClocks:
 
 def loop_of(stores: Stores) -> LearnerLoop:
     nothing: Any = None
-    verdicts: Any = SimpleNamespace(is_new=lambda maker: False)
     return LearnerLoop(
         stores.context,
         stores.versions,
         nothing,
         stores.leadership,
         stores.groups,
-        verdicts,
+        Verdicts(stores.context, stores.leadership, stores.groups),
         nothing,
         nothing,
         nothing,
@@ -52,12 +52,12 @@ def loop_of(stores: Stores) -> LearnerLoop:
 
 
 def next_batch_of(stores: Stores) -> BatchBuilder:
-    verdicts: Any = SimpleNamespace(is_new=lambda maker: False)
+    audits: Any = SimpleNamespace(may_choose=lambda group_id: True, is_due=lambda group_id: False)
     return BatchBuilder(
         stores.context,
         stores.versions,
         stores.groups,
-        verdicts,
+        audits,
         QuotaController(stores.context.recipe.learner, stores.leadership.delays),
     )
 
@@ -97,7 +97,7 @@ async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores)
 async def test_every_other_turn_of_new_keys_is_in_order_whatever_its_step(stores: Stores) -> None:
     made(stores, 0, stores.versions.base)
     chooses = next_batch_of(stores)
-    chooses._verdicts.is_new = lambda worker: True
+    chooses._is_restricted = lambda worker: True
     waiting = await chooses.waiting()
     workers = [f"worker {number}" for number in range(8)]
     waiting = waiting._replace(rows=[replace(waiting.rows[0], maker=each) for each in workers], new=frozenset(workers))
@@ -112,9 +112,9 @@ async def test_a_new_keys_group_keeps_its_turn_until_its_audit_is_done(stores: S
     made(stores, 0, stores.versions.base)
     delayed = made(stores, 1, stores.versions.base)
     chooses = next_batch_of(stores)
-    chooses._verdicts.is_new = lambda worker: True
+    chooses._is_restricted = lambda worker: True
     awaiting = {delayed}
-    chooses.awaits_audit = awaiting.__contains__
+    chooses._audits.is_due = awaiting.__contains__
     await chooses.load([delayed])
     other, entry = chooses.candidates(await chooses.waiting())
     assert entry.queued == other.queued
@@ -136,7 +136,7 @@ def test_unaudited_groups_of_new_keys_are_no_fresh_samples(stores: Stores) -> No
     """False log-probs would set the size of all later steps."""
     made(stores, 0, stores.versions.head)
     chooses = next_batch_of(stores)
-    chooses._verdicts.is_new = lambda maker: True
+    chooses._is_restricted = lambda maker: True
     assert chooses.fresh(()) == ()
 
 

@@ -28,7 +28,7 @@ def virtual(program: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
 
 async def swarm(*names: str, **options: Any) -> list[MeteredTransport]:
     network, clock = MemoryNetwork(1, QUICK), LoopClock()
-    nodes = [MeteredTransport(network.transport(name), clock, **options) for name in names]
+    nodes = [MeteredTransport(network.transport(name), clock, is_new=lambda peer: False, **options) for name in names]
     for node in nodes:
         await node.start()
         await node.join(nodes[0].addresses())

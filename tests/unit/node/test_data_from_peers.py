@@ -39,7 +39,7 @@ def recipe_for(swarm: Swarm, digest: str, name: str = "dataset:capitals.jsonl") 
 
 async def join(swarm: Swarm, recipe: Recipe, home: Home) -> list[str]:
     said: list[str] = []
-    guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
+    guest = MeteredTransport(swarm.network.transport("guest"), SystemClock(), is_new=lambda peer: False)
     await download_from_peers(recipe, home, guest, list(swarm.learner.context.transport.addresses()), said.append)
     return said
 

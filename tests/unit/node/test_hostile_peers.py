@@ -9,11 +9,11 @@ import async_solipsism
 import pytest
 
 from p2prl.groups.exchange import PULL_S
-from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.peers.reputation import quarantined
 from p2prl.records import Announcement, GroupHeader, Lease, Verdict, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
+from p2prl.trust.logprob_check import LogprobCheck
+from p2prl.trust.reputation import quarantined
 from p2prl.versions.chain import retention
 from p2prl.versions.sync import manifests
 from tests.sim.life import Life, Place, World, identity_of
@@ -230,9 +230,9 @@ class Suspicious(LogprobCheck):
 def test_who_claims_what_nobody_draws_is_out_for_hours_and_hears_it(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         leader, maker = lives[0].stores, lives[1].stores
-        lives[0].loops.verdicts.logprobs = Suspicious(maker.context.me)
+        lives[0].context.trust.logprobs = Suspicious(maker.context.me)
         await asyncio.sleep(20)
-        assert leader.peers.is_quarantined(maker.context.me)
+        assert leader.context.trust.standing(maker.context.me).is_quarantined
         assert not [row for row in leader.groups.to_train() if row.maker == maker.context.me]
         assert maker.groups.counts.refused["unlikely_draws"] >= 1
         before = leader.versions.head.step
@@ -240,7 +240,7 @@ def test_who_claims_what_nobody_draws_is_out_for_hours_and_hears_it(memory_path:
         assert leader.versions.head.step > before, "the others train on"
         makers = lives[0]._place.database.run("SELECT maker FROM groups WHERE step > ?", (before,))
         assert {maker for (maker,) in makers} == {leader.context.me}
-        standing = leader.peers._reputations.standing(maker.context.me)
+        standing = leader.context.trust._reputations.of(maker.context.me)
         assert not quarantined(standing, leader.context.unix() + 12 * 3600)
 
     beside_an_attacker(memory_path, check)

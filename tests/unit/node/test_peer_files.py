@@ -43,7 +43,7 @@ def recipe_of(swarm: Swarm, digest: bytes, files: bytes) -> Recipe:
 async def take(swarm: Swarm, host: Node, recipe: Recipe, home: Home) -> tuple[bool, list[str]]:
     said: list[str] = []
     home.create()
-    guest = MeteredTransport(swarm.network.transport("guest"), SystemClock())
+    guest = MeteredTransport(swarm.network.transport("guest"), SystemClock(), is_new=lambda peer: False)
     return await download_from_peers(recipe, home, guest, list(host.context.transport.addresses()), said.append), said
 
 

@@ -57,7 +57,7 @@ class Member:
             write=lambda level, event, values: None,
         )
         self.context = self.stores.context
-        self.succession = Succession(self.stores)
+        self.succession = Succession(self.stores, lambda agreed, recipe: "")
         self.has_switched = False
         self.succession.on_switch = lambda: setattr(self, "has_switched", True)
 

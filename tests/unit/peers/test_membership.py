@@ -20,7 +20,7 @@ def info(peer_id: str, sequence: int = 0, boot_id: bytes = BOOT, addresses: tupl
 
 
 def table(**rules) -> Membership:
-    return Membership(ME, BOOT, MembershipRules(**rules))
+    return Membership(ME, BOOT, MembershipRules(**rules), is_new=lambda peer: False)
 
 
 def test_liveness_follows_what_was_heard():
@@ -96,7 +96,7 @@ def test_a_full_table_drops_who_was_never_heard_and_keeps_the_living():
 
 def test_good_addresses_come_from_peers_we_heard_direct_and_recent_first():
     relayed = peer(2)
-    members = Membership(ME, BOOT, network_of=lambda one: "" if one == relayed else "lan")
+    members = Membership(ME, BOOT, network_of=lambda one: "" if one == relayed else "lan", is_new=lambda peer: False)
     for i, addresses in enumerate([("a0", "a1"), ("b0",), ("c0",), ("d0",)]):
         members.record(info(peer(i), addresses=addresses), 0.0)
     for i in (0, 1, 2):
@@ -217,7 +217,7 @@ def test_a_peer_that_was_away_and_gossips_again_is_called_until_it_answers():
 
 
 def test_a_node_that_does_not_vote_believes_longer_that_peers_live():
-    members = Membership(ME, BOOT, votes=lambda peer: False)
+    members = Membership(ME, BOOT, votes=lambda peer: False, is_new=lambda peer: False)
     for number in range(10):
         members.record(info(peer(number)), 0.0)
         members.heard(peer(number), 10.0)

@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from p2prl.groups.audits import MAX_AUDITED_VERSIONS
 from p2prl.node.control import Control
 from p2prl.recipe.presets import MAX_AGE
+from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from tests.sim import scripted_engine, scripted_ports
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.scenarios import Learning, Pace, Scenario

@@ -8,7 +8,6 @@ import torch
 
 from benchmarks.draw_rates import step_of
 from benchmarks.sampler import Sampler
-from p2prl.groups.audits import LOG_LIMIT, log_likelihood_ratio
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe, find
@@ -16,6 +15,7 @@ from p2prl.records import Completion, Group, Segment, Trajectory, Version
 from p2prl.step_records import DeltaBase
 from p2prl.trainer import audits
 from p2prl.trainer.model.policy import Policy
+from p2prl.trust.audits import LOG_LIMIT, log_likelihood_ratio
 from tests import factories
 from tests.audited import answers, verdicts, with_dictated_draws
 

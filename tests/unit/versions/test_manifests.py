@@ -192,7 +192,7 @@ async def test_what_the_recipe_forbids_is_refused_at_its_first_manifest(
     """Not when hundreds of megabytes of it have come."""
     stores = open_node_stores(recipe=recipe_with(learners=(factories.identity(0).peer_id,)))
     branch = stranger(stores, 200)
-    exchange = ManifestExchange(stores.context, stores.versions)
+    exchange = ManifestExchange(stores.context, stores.versions, frozenset)
     giver = Giver(exchange, monkeypatch)
     giver.given = branch[::-1]
     with pytest.raises(BadRecord, match="does not let this peer learn"):
@@ -203,7 +203,7 @@ async def test_what_the_recipe_forbids_is_refused_at_its_first_manifest(
 async def test_a_false_manifest_is_refused_before_the_next_one_comes(
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exchange = ManifestExchange(stores.context, stores.versions)
+    exchange = ManifestExchange(stores.context, stores.versions, frozenset)
     giver = Giver(exchange, monkeypatch)
     giver.given = stranger(stores, 200)[::-1]
     with pytest.raises(BadRecord, match="not requested"):
@@ -219,7 +219,7 @@ async def test_a_false_manifest_is_refused_before_the_next_one_comes(
 
 @pytest.mark.parametrize("num_turns", range(4))
 async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(stores: Stores, num_turns: int) -> None:
-    exchange = ManifestExchange(stores.context, stores.versions)
+    exchange = ManifestExchange(stores.context, stores.versions, frozenset)
     request = codec.encode(ManifestsRequest(bytes([7]) * 32, ()))
     serving = [asyncio.ensure_future(anext(exchange._serve("peer", request))) for _ in range(3)]
     for turns in (5, num_turns):
@@ -235,7 +235,7 @@ async def test_waiting_requests_that_are_cancelled_twice_block_no_fetch(stores: 
 async def test_what_is_followed_stays_until_another_head_is(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newcomer's whole chain lies beside its head, and what else comes meanwhile must not cut it."""
     monkeypatch.setattr(store, "MAX_BESIDE", 10)
-    exchange = ManifestExchange(stores.context, stores.versions)
+    exchange = ManifestExchange(stores.context, stores.versions, frozenset)
     giver = Giver(exchange, monkeypatch)
     followed, other, next_one = (stranger(stores, 100, salt) for salt in ("followed", "other", "next"))
     giver.given = followed[::-1]
@@ -278,7 +278,7 @@ async def served(exchange: ManifestExchange, head: bytes, known: tuple[bytes, ..
 
 
 async def test_a_late_joiner_gets_also_what_is_only_in_the_store(stores: Stores) -> None:
-    exchange = ManifestExchange(stores.context, stores.versions)
+    exchange = ManifestExchange(stores.context, stores.versions, frozenset)
     ids = grow(stores, 120, anchors=range(100, 120, 5))
     stores.versions.head_id = ids[-1]
     stores.versions.prune()
@@ -293,7 +293,7 @@ async def test_a_late_joiner_gets_also_what_is_only_in_the_store(stores: Stores)
 
 
 async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(stores: Stores) -> None:
-    exchange, ids = ManifestExchange(stores.context, stores.versions), grow(stores, 30)
+    exchange, ids = ManifestExchange(stores.context, stores.versions, frozenset), grow(stores, 30)
     for known, answer in ((ids[25], ids[:25:-1]), (ids[3], [])):
         request = ManifestsRequest(ids[-1], (known,), may_skip=True, may_pack=True, within=10)
         items = [decompressed(item) async for item in exchange._serve("peer", codec.encode(request))]
@@ -301,7 +301,7 @@ async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(st
 
 
 async def test_a_manifest_is_sent_without_what_the_one_before_it_said(stores: Stores) -> None:
-    exchange, ids = ManifestExchange(stores.context, stores.versions), grow(stores, 2)
+    exchange, ids = ManifestExchange(stores.context, stores.versions, frozenset), grow(stores, 2)
     requests = (ManifestsRequest(ids[-1], (), may_pack=True, may_refer=may_refer) for may_refer in (False, True))
     alone, together = [[item async for item in exchange._serve("peer", codec.encode(each))] for each in requests]
     assert (
@@ -325,7 +325,7 @@ def test_a_compressed_manifest_has_the_size_limit_of_any_other(data: bytes) -> N
 
 
 async def test_a_branch_forgotten_while_it_is_served_ends_quietly(stores: Stores) -> None:
-    exchange = ManifestExchange(stores.context, stores.versions)
+    exchange = ManifestExchange(stores.context, stores.versions, frozenset)
     ids = grow(stores, 100)
     side = grow(stores, 10, parent=ids[0], salt="side")
     stores.versions.head_id = ids[-1]
@@ -378,7 +378,7 @@ def test_a_manifest_trains_on_no_more_groups_than_the_recipe_says(stores: Stores
 async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_ones(
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    exchange, branch = ManifestExchange(stores.context, stores.versions), stranger(stores, 6)
+    exchange, branch = ManifestExchange(stores.context, stores.versions, frozenset), stranger(stores, 6)
     giver, ids = Giver(exchange, monkeypatch), [*map(codec.signed_id, branch)]
     giver.given = branch[1::-1]
     await exchange.fetch(ids[1], ("giver",))

@@ -24,14 +24,14 @@ def is_served(policy: UploadPolicy, index: int, peer: str, without: tuple[str, .
 
 
 def test_three_peers_get_a_piece_and_the_fourth_is_referred_to_them():
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     assert [give(policy, 0, peer, 0.0) for peer in "abcd"] == [True, True, True, False]
     assert policy.refer(WIDE, X, 0, "d", (), 1.0) == ("a", "b", "c")
     assert give(policy, 1, "d", 1.0), "no peer has another piece yet"
 
 
 def test_more_copies_are_given_when_the_first_peers_are_useless():
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     for peer in "abc":
         give(policy, 0, peer, 0.0)
     assert not is_served(policy, 0, "d", ("a", "b", "c"), 1.0), "they may still be writing it to the disk"
@@ -40,7 +40,7 @@ def test_more_copies_are_given_when_the_first_peers_are_useless():
 
 
 def test_an_upload_that_was_broken_off_is_no_copy():
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     assert give(policy, 0, "a", 0.0) and give(policy, 0, "b", 0.0)
     with policy.upload(X, 0, "c", 0.0):
         assert not is_served(policy, 0, "d", (), 0.5)
@@ -48,7 +48,7 @@ def test_an_upload_that_was_broken_off_is_no_copy():
 
 
 def test_an_upload_that_stalls_delays_nobody():
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     with policy.upload(X, 0, "a", 0.0) as first, policy.upload(X, 0, "b", 0.0):
         for second in range(12):
             first.moved = float(second)
@@ -59,7 +59,7 @@ def test_an_upload_that_stalls_delays_nobody():
 
 
 def test_few_peers_are_served_at_a_time():
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     with policy.upload(X, 0, "a", 0.0), policy.upload(X, 1, "b", 0.0), policy.upload(X, 2, "c", 0.0):
         assert policy.refer(LEARNER, X, 9, "d", (), 0.0) == ()
         assert policy.refer(LEARNER, X, 0, "b", (), 0.0) == ("a",), "this piece is being uploaded"
@@ -68,7 +68,7 @@ def test_few_peers_are_served_at_a_time():
 
 
 def test_a_peer_has_a_limited_number_of_uploads_in_memory():
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     uploads = [policy.upload(bytes([number]) * 32, 0, "a", 0.0) for number in range(HOLDER.uploads_per_peer)]
     for upload in uploads:
         assert policy.refer(HOLDER, X, 0, "a", (), 0.0) is None
@@ -78,7 +78,7 @@ def test_a_peer_has_a_limited_number_of_uploads_in_memory():
 
 
 def test_a_peer_that_takes_a_piece_again_and_again_delays_nobody():
-    policy, now = UploadPolicy(), 0.0
+    policy, now = UploadPolicy(is_new=lambda peer: False), 0.0
     with policy.upload(X, 0, "hog", now):
         assert policy.refer(LEARNER, X, 0, "b", (), now + 1) is not None, "the first time it may be honest"
     for _ in range(3):
@@ -89,7 +89,7 @@ def test_a_peer_that_takes_a_piece_again_and_again_delays_nobody():
 
 def test_a_starving_peer_is_served_after_a_while_whoever_has_the_piece():
     """More peers may have taken it than the starving one can name."""
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     for peer in "abc":
         give(policy, 0, peer, 0.0)
     assert not is_served(policy, 0, "d", ("d",), 1.0)
@@ -100,7 +100,7 @@ def test_a_starving_peer_is_served_after_a_while_whoever_has_the_piece():
 
 @given(st.lists(st.tuples(st.sampled_from("abcdef"), st.integers(0, 2), st.booleans()), max_size=60))
 def test_a_learner_gives_at_most_three_copies_to_peers_that_name_nobody(requests: list):
-    policy, now = UploadPolicy(), 0.0
+    policy, now = UploadPolicy(is_new=lambda peer: False), 0.0
     holders: dict[int, set[str]] = {}
     for peer, index, is_whole in requests:
         now += 1.0
@@ -115,7 +115,7 @@ def test_a_learner_gives_at_most_three_copies_to_peers_that_name_nobody(requests
 
 
 def test_contents_that_take_turns_are_counted_each():
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     given_away = [
         give(policy, 0, f"peer {number}", float(number), bytes([each]) * 32)
         for number in range(20)
@@ -127,7 +127,7 @@ def test_contents_that_take_turns_are_counted_each():
 def test_the_tables_are_bounded(monkeypatch):
     for name in ("MAX_PIECES", "MAX_COPIES", "MAX_REFUSED"):
         monkeypatch.setattr(upload_policy, name, 5)
-    policy = UploadPolicy()
+    policy = UploadPolicy(is_new=lambda peer: False)
     for number in range(100):
         give(policy, 0, f"peer {number}", float(number))
     for number in range(100):

@@ -49,7 +49,7 @@ class Node:
         self.swarm, self.peer = swarm, NAMES[number]
         self.folder = swarm.root / f"node{number}"
         self.inner = swarm.network.transport(self.peer)
-        self.transport = MeteredTransport(self.inner, swarm.clock, **rates)
+        self.transport = MeteredTransport(self.inner, swarm.clock, is_new=lambda peer: False, **rates)
         self.is_learner = False
         self.known: dict[bytes, tuple[bytes, ...]] = {}  # hashes of pieces, by content
         self.found_damaged: list[bytes] = []

@@ -21,9 +21,9 @@ from collections.abc import Sequence
 
 from blake3 import blake3
 
-from p2prl.groups.logprob_check import LogprobCheck
 from p2prl.records import Hash
 from p2prl.runtime.bounded import BoundedDict
+from p2prl.trust.logprob_check import LogprobCheck
 
 NUM_PROBATION_GROUPS = 10  # a worker must pass this many audits to leave probation
 AUDIT_ONE_GROUP_IN = 20  # after probation

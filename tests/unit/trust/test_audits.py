@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.groups import audits
-from p2prl.groups.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT, NUM_PROBATION_GROUPS, Audits, log_likelihood_ratio
+from p2prl.trust import audits
+from p2prl.trust.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT, NUM_PROBATION_GROUPS, Audits, log_likelihood_ratio
 
 MAKER, HONEST, OTHERWISE = "maker", (-1.0,) * 8, 5.0
 PARENT = bytes(32)

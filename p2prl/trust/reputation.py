@@ -33,7 +33,7 @@ PROVEN = frozenset({"unlikely_draws", "undrawn_maker", "breaks_step"})
 PROVEN_SCORE = 0.25
 
 
-class Standing(msgspec.Struct, frozen=True):
+class Reputation(msgspec.Struct, frozen=True):
     """Good and bad verdicts on a peer, decayed as of `at` (unix seconds)."""
 
     good: float = 0.0
@@ -48,9 +48,9 @@ class VerdictCounts(msgspec.Struct):
     refused: int = 0
 
 
-def after_verdict(standing: Standing, admitted: bool, reason: str, now: float) -> Standing:
-    """Return the standing after one more verdict."""
-    good, bad = _decayed(standing, now)
+def after_verdict(reputation: Reputation, admitted: bool, reason: str, now: float) -> Reputation:
+    """Return the reputation after one more verdict."""
+    good, bad = _decayed(reputation, now)
     if admitted:
         good += 1.0
     elif reason in PROVEN:
@@ -58,63 +58,65 @@ def after_verdict(standing: Standing, admitted: bool, reason: str, now: float) -
         bad = max(bad, (PRIOR_GOOD + good) / PROVEN_SCORE - PRIOR_GOOD - PRIOR_BAD - good)
     elif reason not in INNOCENT:
         bad += GRAVE_WEIGHT if reason in GRAVE else 1.0
-    return Standing(good, bad, max(now, standing.at))
+    return Reputation(good, bad, max(now, reputation.at))
 
 
-def score(standing: Standing, now: float) -> float:
-    """Return the expected share of good groups: .8 for an unknown peer."""
-    good, bad = _decayed(standing, now)
+def score(reputation: Reputation, now: float) -> float:
+    """Return the expected share of good groups: 0.8 for an unknown peer."""
+    good, bad = _decayed(reputation, now)
     return (PRIOR_GOOD + good) / (PRIOR_GOOD + PRIOR_BAD + good + bad)
 
 
-def quarantined(standing: Standing, now: float) -> bool:
+def quarantined(reputation: Reputation, now: float) -> bool:
     """Whether to refuse all groups of this peer for now."""
-    return score(standing, now) < QUARANTINE_BELOW
+    return score(reputation, now) < QUARANTINE_BELOW
 
 
 class Reputations:
-    """The standings of all peers."""
+    """The reputations of all peers."""
 
-    def __init__(self, known: Mapping[str, Standing]) -> None:
-        self._standings = dict(known)
+    def __init__(self, known: Mapping[str, Reputation]) -> None:
+        self._reputations = dict(known)
         self._counts: dict[str, VerdictCounts] = {}
         self._changed: set[str] = set()
 
     def record_verdict(self, peer: str, verdict: Verdict, now: float) -> bool:
         """Count a verdict; True when it puts the peer into quarantine."""
-        before = self.standing(peer)
+        before = self.of(peer)
         after = after_verdict(before, verdict.admitted, verdict.reason, now)
-        if peer not in self._standings and len(self._standings) >= MAX_PEERS:
-            weakest = min(self._standings, key=lambda each: (self._standings[each].bad, self._standings[each].good))
-            del self._standings[weakest]
+        if peer not in self._reputations and len(self._reputations) >= MAX_PEERS:
+            weakest = min(
+                self._reputations, key=lambda each: (self._reputations[each].bad, self._reputations[each].good)
+            )
+            del self._reputations[weakest]
             self._counts.pop(weakest, None)
-        self._standings[peer] = after
+        self._reputations[peer] = after
         self._changed.add(peer)
         counts = self._counts.setdefault(peer, VerdictCounts())
         counts.admitted += verdict.admitted
         counts.refused += not verdict.admitted
         return quarantined(after, now) and not quarantined(before, now)
 
-    def standing(self, peer: str) -> Standing:
-        return self._standings.get(peer, Standing())
+    def of(self, peer: str) -> Reputation:
+        return self._reputations.get(peer, Reputation())
 
     def counts(self, peer: str) -> VerdictCounts:
         return self._counts.get(peer, VerdictCounts())
 
     def num_good(self, peer: str, now: float) -> float:
         """Return the number of good groups since this daemon started, or before, when more of these have not decayed."""
-        return max(float(self.counts(peer).admitted), _decayed(self.standing(peer), now)[0])
+        return max(float(self.counts(peer).admitted), _decayed(self.of(peer), now)[0])
 
-    def take_changed(self) -> dict[str, Standing]:
-        """Return the standings that changed since the last call."""
-        changed = {peer: self._standings[peer] for peer in self._changed if peer in self._standings}
+    def take_changed(self) -> dict[str, Reputation]:
+        """Return the reputations that changed since the last call."""
+        changed = {peer: self._reputations[peer] for peer in self._changed if peer in self._reputations}
         self._changed.clear()
         return changed
 
 
-def _decayed(standing: Standing, now: float) -> tuple[float, float]:
-    decay = 0.5 ** (max(0.0, now - standing.at) / HALF_LIFE_S)
-    return standing.good * decay, standing.bad * decay
+def _decayed(reputation: Reputation, now: float) -> tuple[float, float]:
+    decay = 0.5 ** (max(0.0, now - reputation.at) / HALF_LIFE_S)
+    return reputation.good * decay, reputation.bad * decay
 
 
 MAX_KEYS = 8192  # proven ones, and as many others
@@ -130,7 +132,7 @@ class TrainedKeys:
     """Counts the groups of each key that versions were trained on, up to the number that makes a key proven.
 
     Learners audit the first groups of a key before they train on them, and sign the manifests. So every node can count
-    audited groups without an audit of its own, and a key's standing outlives a leader.
+    audited groups without an audit of its own, and a key's reputation outlives a leader.
 
     Invariants: the tables are bounded, and keys with few groups never displace a proven one.
     """

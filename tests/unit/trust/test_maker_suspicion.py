@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from p2prl.groups.logprob_check import LogprobCheck
-from p2prl.learner.audits import NUM_PROBATION_GROUPS, WorkerSuspicion
 from p2prl.records import PartReceipt
+from p2prl.trust.logprob_check import LogprobCheck
+from p2prl.trust.suspicion import NUM_RECOMPUTED_GROUPS, WorkerSuspicion
 
 Ratios = Sequence[float]
 
@@ -22,8 +22,7 @@ def play(num_steps: int, true: Callable[[int], Ratios], tell: Callable[[Ratios],
         if test.is_implausible(maker, ratios):
             blamed.append(number)
 
-    verdicts: Any = SimpleNamespace(logprobs=test, check_logprobs=check_logprobs)
-    suspicion = WorkerSuspicion("leader", verdicts)
+    suspicion = WorkerSuspicion("leader", test, check_logprobs)
     for number in range(num_steps):
         step: Any = SimpleNamespace(groups=(SimpleNamespace(maker="maker"),), group_ids=(number.to_bytes(32),))
         told = tell(ratios := true(number))
@@ -43,7 +42,7 @@ def test_a_cheat_is_blamed_after_at_most_twice_the_groups_that_one_learner_needs
 
 
 def test_one_group_that_is_proof_by_itself_is_enough() -> None:
-    assert play(100, lambda number: [30.0 * (number == 7)] * 8, list) == ([7], 1 + NUM_PROBATION_GROUPS)
+    assert play(100, lambda number: [30.0 * (number == 7)] * 8, list) == ([7], 1 + NUM_RECOMPUTED_GROUPS)
 
 
 def test_an_honest_maker_costs_no_checks_and_no_member_can_frame_it() -> None:
@@ -55,4 +54,4 @@ def test_an_honest_maker_costs_no_checks_and_no_member_can_frame_it() -> None:
     assert play(2000, honest, list) == ([], 0)
     assert play(2000, honest, lambda ratios: [30.0] * 8) == ([], 2000)
     blamed, num_scored = play(20_000, honest, lambda ratios: [30.0] * 8 if sum(ratios) > 3 else ratios)
-    assert not blamed and num_scored > 30 * NUM_PROBATION_GROUPS, "the member chose the luckiest groups"
+    assert not blamed and num_scored > 30 * NUM_RECOMPUTED_GROUPS, "the member chose the luckiest groups"

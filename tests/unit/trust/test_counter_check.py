@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.groups import counter_check
-from p2prl.groups.counter_check import CounterCheck, log_likelihood_ratio
+from p2prl.trust import counter_check
+from p2prl.trust.counter_check import CounterCheck, log_likelihood_ratio
 
 
 def test_a_maker_of_which_few_groups_arrive_and_that_restarts_often_is_believed() -> None:

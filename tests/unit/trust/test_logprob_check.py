@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.groups import logprob_check
-from p2prl.groups.logprob_check import LOG_LIMIT, MARGIN, LogprobCheck, updated_statistic
+from p2prl.trust import logprob_check
+from p2prl.trust.logprob_check import LOG_LIMIT, MARGIN, LogprobCheck, updated_statistic
 
 START = -math.inf
 

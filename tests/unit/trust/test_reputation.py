@@ -4,19 +4,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.groups.admission import REASONS
-from p2prl.peers import reputation
-from p2prl.peers.reputation import (
+from p2prl.records import Verdict
+from p2prl.trust import reputation
+from p2prl.trust.reputation import (
     GRAVE,
     HALF_LIFE_S,
     INNOCENT,
     PROVEN,
+    Reputation,
     Reputations,
-    Standing,
     after_verdict,
     quarantined,
     score,
 )
-from p2prl.records import Verdict
 from tests.factories import NOW, identity
 from tests.unit.conftest import MakeStores
 
@@ -24,8 +24,8 @@ GOOD = Verdict(bytes(32), True, "")
 FORGED = Verdict(bytes(32), False, "wrong_reward")
 
 
-def after(*reasons: str, each_s: float = 1.0) -> tuple[Standing, float]:
-    standing, now = Standing(), 0.0
+def after(*reasons: str, each_s: float = 1.0) -> tuple[Reputation, float]:
+    standing, now = Reputation(), 0.0
     for reason in reasons:
         now += each_s
         standing = after_verdict(standing, not reason, reason, now)
@@ -33,8 +33,8 @@ def after(*reasons: str, each_s: float = 1.0) -> tuple[Standing, float]:
 
 
 def test_a_stranger_is_heard() -> None:
-    assert score(Standing(), 0.0) == 0.8
-    assert not quarantined(Standing(), 0.0)
+    assert score(Reputation(), 0.0) == 0.8
+    assert not quarantined(Reputation(), 0.0)
 
 
 def test_forgers_are_shut_out_soon_and_forgiven_slowly() -> None:
@@ -60,7 +60,7 @@ def test_the_sets_name_real_reasons() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(["", *REASONS]), st.floats(-10, 1e6)), max_size=50))
 def test_a_score_is_always_a_share(verdicts: list[tuple[str, float]]) -> None:
-    standing = Standing()
+    standing = Reputation()
     for reason, now in verdicts:
         standing = after_verdict(standing, not reason, reason, now)
         assert 0.0 < score(standing, now) < 1.0
@@ -75,23 +75,26 @@ def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_stores: MakeSt
     ] and peers.is_quarantined(forger)
     assert not peers.is_quarantined("an unknown peer")
     peers.save_reputations()
-    assert open_node_stores().peers.is_quarantined(forger)
+    assert open_node_stores().context.trust.standing(forger).is_quarantined
 
 
 def test_a_node_never_judges_itself(open_node_stores: MakeStores) -> None:
     stores = open_node_stores()
     for _ in range(5):
-        stores.peers.record_verdict(stores.context.me, FORGED)
-    assert not stores.peers.is_quarantined(stores.context.me) and stores.peers.score(stores.context.me) == 0.8
+        stores.context.trust.record_verdict(stores.context.me, FORGED)
+    assert (
+        not stores.context.trust.standing(stores.context.me).is_quarantined
+        and stores.context.trust.standing(stores.context.me).score == 0.8
+    )
 
 
 def test_being_refused_in_quarantine_does_not_prolong_it() -> None:
     reputations = Reputations({})
     for _ in range(3):
         reputations.record_verdict("forger", FORGED, NOW)
-    before = score(reputations.standing("forger"), NOW + HALF_LIFE_S)
+    before = score(reputations.of("forger"), NOW + HALF_LIFE_S)
     reputations.record_verdict("forger", Verdict(bytes(32), False, "quarantined"), NOW + HALF_LIFE_S)
-    assert score(reputations.standing("forger"), NOW + HALF_LIFE_S) == before
+    assert score(reputations.of("forger"), NOW + HALF_LIFE_S) == before
 
 
 def test_counts_are_for_people() -> None:
@@ -109,5 +112,5 @@ def test_a_crowd_of_new_peers_does_not_push_out_the_one_in_quarantine(monkeypatc
         reputations.record_verdict("forger", FORGED, NOW)
     for number in range(100):
         reputations.record_verdict(f"new {number}", GOOD, NOW)
-    assert quarantined(reputations.standing("forger"), NOW)
+    assert quarantined(reputations.of("forger"), NOW)
     assert len(reputations.take_changed()) <= 8

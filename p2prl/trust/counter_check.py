@@ -16,7 +16,7 @@ Detection refuses no group, and a worker is cleared when its counters are consec
 import math
 from collections import deque
 
-from p2prl.groups.logprob_check import MAX_WORKERS, updated_statistic
+from p2prl.trust.logprob_check import MAX_WORKERS, updated_statistic
 
 MAX_SKIPPED = 32
 CRASH_ONE_IN = 20
