@@ -139,7 +139,7 @@ def peer_calls(stores: Stores) -> dict[str, Callable[[], object]]:
 
 
 def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
-    peers, groups, numbers = stores.peers, stores.groups, itertools.count(NUM)
+    groups, numbers = stores.groups, itertools.count(NUM)
     limits = itertools.count(64, 64)  # so that each call finds room for more
     digest = groups.digest(MAX_PREFIXES)
     offers = [announcement(stores, next(numbers), MAX_OFFERS) for _ in range(ROUNDS)]
@@ -154,7 +154,7 @@ def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
             next(limits), stores.context.transport.is_new, stores.context.trust.limit_key
         ),
         "groups to train on": groups.to_train,
-        "our own waiting groups": groups.waiting,
+        "our own waiting groups": groups.outbox.waiting,
         "digest of the groups": lambda: groups.digest(MAX_PREFIXES),
         "a digest is answered": lambda: list(itertools.islice(groups.missing(digest), MAX_OFFERS)),
         "eight more groups are heard of": lambda: groups.heard(announcement(stores, next(numbers), 8)),

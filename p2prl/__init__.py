@@ -10,7 +10,7 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
     trust/store.py       Trust       each worker's standing: its reputation, audits and statistical tests
     versions/store.py    Versions    manifests, the head, weights on disk
     leadership/store.py  Leadership  the leader, the standby, this node's votes
-    groups/store.py      Groups      the state of every rollout group
+    groups/store.py      Groups      the state of every rollout group; its Outbox follows those made here
 
 `core/context.py` has what all parts share (identity, clock, transport, log, config, recipe). `node/stores.py` creates the
 owners, and `node/loops.py` the loops that use them.
@@ -22,7 +22,7 @@ orchestrates training in the daemon; `trainer/` is the torch process. A home is 
 From a prompt to a new version:
 
     rollout/loop.py           _generate   assigned prompts, completions by the engine, rewards by the environment
-    groups/store.py           made        the group is signed and saved
+    groups/outbox.py          made        the group is signed and saved
     groups/exchange.py        announce    the leader and the standby get its header, and pull its body
     groups/admission_loop.py  run         the learner checks signature, versions and rules, and recomputes the rewards
     groups/store.py           admit       the group is saved for training

@@ -198,10 +198,10 @@ class GroupExchange:
             self._start_pulls()
             self._announce_to_new_validators()
             now = context.now()
-            if now >= self._groups.announce_at:
-                fresh_s = REANNOUNCE_S / 2 if self._groups.announce_at else 0.0
+            if now >= self._groups.outbox.announce_at:
+                fresh_s = REANNOUNCE_S / 2 if self._groups.outbox.announce_at else 0.0
                 self._reannounce_s = min(2 * self._reannounce_s, MAX_REANNOUNCE_S)
-                self._groups.announce_at = now + self._reannounce_s * self._random.uniform(0.75, 1.25)
+                self._groups.outbox.announce_again_at(now + self._reannounce_s * self._random.uniform(0.75, 1.25))
                 self._announce_again(fresh_s)
             if now >= next_digest or self._digests.is_new_leader():
                 next_digest = now + DIGEST_S
@@ -226,7 +226,7 @@ class GroupExchange:
     def announce(self, headers: Sequence[GroupHeader], validators: AbstractSet[str] | None = None) -> None:
         """Announce groups of this node to the peers that validate them, the leader and the standby."""
         self._reannounce_s = REANNOUNCE_S
-        self._groups.announce_at = min(self._groups.announce_at, self._context.now() + REANNOUNCE_S)
+        self._groups.outbox.announce_again_at(min(self._groups.outbox.announce_at, self._context.now() + REANNOUNCE_S))
         self._announce_to(headers, self._validators if validators is None else validators, are_new=validators is None)
 
     def _announce_to(self, headers: Sequence[GroupHeader], validators: AbstractSet[str], are_new: bool = False) -> None:
@@ -266,7 +266,7 @@ class GroupExchange:
                 return None
             raise
         if validator == self._leadership.leader:
-            self._groups.outcomes.quarantined_by = validator if reply == QUARANTINED else ""
+            self._groups.outbox.leader_replied(validator, reply == QUARANTINED)
         return reply
 
     def _announce_to_new_validators(self) -> None:
@@ -274,12 +274,12 @@ class GroupExchange:
         self._validators = self._leadership.validators() - {self._context.me}
         self._pull_only &= self._validators
         if new := self._validators - before:
-            self.announce([row.header for row in self._groups.waiting()], new)
+            self.announce([row.header for row in self._groups.outbox.waiting()], new)
 
     def _announce_again(self, fresh_s: float) -> None:
         """Announce the waiting groups but those of the last `fresh_s` seconds, which were announced when they were made."""
         now = self._context.unix()  # a group from the future means that the clock was set back
-        older = [row.header for row in self._groups.waiting() if not now - fresh_s < row.made_at <= now]
+        older = [row.header for row in self._groups.outbox.waiting() if not now - fresh_s < row.made_at <= now]
         self._announce_to(older, self._validators)
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:

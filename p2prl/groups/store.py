@@ -1,13 +1,13 @@
-"""The state of every rollout group that this node knows: made, announced, pulled, admitted, trained or dropped.
+"""The learner's buffer, with the state of every rollout group here: announced, pulled, admitted, trained or dropped.
 
 This object alone knows that state, in memory (the pull queue) and on disk (the table), and keeps both consistent. A group
-is in at most one manifest of the head's chain. Groups of a branch that lost wait for training again.
+is in at most one manifest of the head's chain. Groups of a branch that lost wait for training again. The worker's
+side, which follows this node's own groups, is `outbox.py`.
 """
 
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from operator import attrgetter
 from statistics import fmean
 from typing import TypeVar
@@ -16,7 +16,8 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.groups import rewards
 from p2prl.groups.difficulty import Difficulty
-from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, SCREENED_OUT, Outcomes
+from p2prl.groups.outbox import Outbox
+from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.groups.pull_queue import IsNew, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
@@ -27,31 +28,16 @@ from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.store import HeadMove, Versions
 
 MAX_WANTED = 1024  # trained groups whose rewards are yet to be fetched
-MAX_REASONS = 64  # different reasons for refusals that the leader may name
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
 STALE_START_S = 120.0  # time to pull a group whose first tokens are too stale, but whose later ones may not be
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
 MIN_BODIES_BYTES = 64 * 2**20  # between these bounds, bodies may take a tenth of storage.cache
 MAX_BODIES_BYTES = 512 * 2**20
 LARGE_BYTES = 2**17  # larger groups are verified in a thread
-LARGE_TOKENS = 2**14  # larger groups are signed in a thread
 LOG_BYTES = 2**21  # checkpoint SQLite's write-ahead log at this size, half of its own threshold
 ROW_BYTES = 2**15  # estimated growth of that log for a group's row, without the body
 MAX_REFUSALS = 4096  # remembered, for workers that missed their verdict
 T = TypeVar("T")
-
-
-@dataclass
-class Counts:
-    """Counted since this daemon started."""
-
-    groups: int = 0  # made here
-    carried_over: int = 0  # made before this start, and still waiting then
-    completions: int = 0
-    admitted: int = 0  # our groups that the leader admitted
-    too_old: int = 0  # our groups that we gave up before a step used them
-    refused: dict[str, int] = field(default_factory=dict)  # our groups that the leader refused, by reason
-    refused_here: dict[str, int] = field(default_factory=dict)  # peers' groups that this node refused, by reason
 
 
 class Groups:
@@ -60,23 +46,19 @@ class Groups:
         self._versions = versions
         self._table = GroupTable(database, context.swarm)
         self._queue = PullQueue()
-        self.counts = Counts()
-        self.outcomes = Outcomes(context.now())
-        self._in_time: set[Hash] = set()  # our waiting groups that reached the leader with half of `max_age` to spare
+        self.refused_here: dict[str, int] = {}  # peers' groups that this node refused since it started, by reason
         self._newest: dict[Hash, Version] = {}  # newest version of each waiting group whose first is too stale
         self._refusals = BoundedDict[Hash, str](MAX_REFUSALS)  # reasons: a group refused at admission has no row
         self._database = database
         self._logged_bytes = 0
         self.period: int | None = None  # after how many indices the prompts repeat; set when the environment starts
-        # Whether this node has the in-flight quota of new workers: a guess until the leader's verdicts arrive.
-        self.is_new_worker = bool(context.rosters.founder) and not context.can_learn
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
-        self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
+        self.outbox = Outbox(context, versions, self._table, self)
         versions.subscribe(self._head_moved)
         self._drop_unreadable()
-        self.counts.carried_over = self.num_own_waiting()
+        self.outbox.count_carried_over()
         for row in self._table.own_waiting():
             self._queue.own(row.maker, row.header, context.now())
 
@@ -109,52 +91,22 @@ class Groups:
         manifest = self._versions.manifest(self._versions.tree.find(version) or b"")
         return None if manifest is None else manifest.difficulty
 
-    # -- groups made here -------------------------------------------------------------------------------------------
+    # -- waiting groups -----------------------------------------------------------------------------------------------
 
-    def next_counters(self, num: int) -> tuple[int, ...]:
-        """Return numbers that no group of this node has had."""
-        return self._table.next_counters(num)
-
-    async def keep(self, group: Group) -> GroupHeader | None:
-        """Like `made`, but sign a large group in a thread."""
-        if sum(len(trajectory.completion.token_ids) for trajectory in group.trajectories) <= LARGE_TOKENS:
-            return self.made(group)
-        await self.make_room()
-        return self.made(group, await asyncio.to_thread(self._context.sign_record, group))
-
-    def made(self, group: Group, signed: bytes = b"") -> GroupHeader | None:
-        """Save a group generated here and return its header; None when it is too large for the swarm."""
-        signed = signed or self._context.sign_record(group)
-        if len(signed) > codec.limit_of(Group):
-            why = f"it has {len(signed)} bytes, over the limit of {codec.limit_of(Group)}"
-            fix = "run a recipe with smaller groups or shorter completions"
-            self._context.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
-            return None
-        header = header_of(group, codec.signed_id(signed), len(signed))
-        self._save(group, header, signed, "own")
-        self.counts.groups += 1
-        self.counts.completions += len(group.trajectories)
-        return header
-
-    def _save(self, group: Group, header: GroupHeader, signed: bytes, state: str) -> None:
+    def add(self, group: Group, group_id: Hash, signed: bytes, state: str) -> GroupHeader:
+        header = header_of(group, group_id, len(signed))
         self._table.save(group, header, signed, state, self._context.unix())
         self._queue.own(group.maker, header, self._context.now())
         self._logged_bytes += ROW_BYTES + len(signed)
         self.ready.set()
         self.arrived_unscored.set()
+        return header
 
     async def make_room(self) -> None:
         """Checkpoint the write-ahead log in a thread when it is half full, so that a later save doesn't block the loop."""
         if self._logged_bytes >= LOG_BYTES:
             self._logged_bytes = 0
             await asyncio.to_thread(self._database.checkpoint)
-
-    def waiting(self) -> list[StoredGroup]:
-        """Return our groups that are in no manifest yet, and drop those that are too old to be trained on."""
-        return self._drop_stale(self._table.own_waiting())
-
-    def num_own_waiting(self) -> int:
-        return len(self._table.own_waiting())
 
     def staleness(self, row: StoredGroup) -> int | None:
         """Return the age by which `max_age` decides on a group; None where its version is no longer known.
@@ -171,7 +123,7 @@ class Groups:
             self._newest[row.id] = max(group.versions, key=attrgetter("step")) if group else row.version
         return self._versions.age_of(self._newest[row.id])
 
-    def _drop_stale(self, rows: Sequence[StoredGroup]) -> list[StoredGroup]:
+    def drop_stale(self, rows: Sequence[StoredGroup]) -> list[StoredGroup]:
         """Drop the groups that are too old to be trained on, and return the others."""
         old = {row.id: None for row in rows if not self._is_fresh_enough(row)}
         self.drop(old, "too_old")
@@ -230,12 +182,12 @@ class Groups:
 
     def admit(self, group: Group, group_id: Hash, signed: bytes) -> None:
         """Keep a group of a peer for training."""
-        self._save(group, header_of(group, group_id, len(signed)), signed, "admitted")
+        self.add(group, group_id, signed, "admitted")
 
     def refuse(self, group_id: Hash, reason: str) -> None:
         """Never train on this group."""
         self.count_refused(reason)
-        self._give_up((group_id,), "refused", reason)
+        self.give_up((group_id,), "refused", reason)
         self._refusals[group_id] = reason
 
     def why_given_up(self, group_id: Hash) -> str:
@@ -248,7 +200,7 @@ class Groups:
 
     def count_refused(self, reason: str) -> None:
         """Count a refusal, also of data that can't be decoded as a group."""
-        self.counts.refused_here[reason] = self.counts.refused_here.get(reason, 0) + 1
+        self.refused_here[reason] = self.refused_here.get(reason, 0) + 1
 
     # -- what peers may ask for -------------------------------------------------------------------------------------
 
@@ -270,7 +222,7 @@ class Groups:
         """Return the waiting groups that have no rewards yet, and drop those that are too old to be trained on."""
         if not self._context.recipe.has_reward_code:
             return []
-        return self._drop_stale([row for row in self._table.to_train() if not row.has_rewards])
+        return self.drop_stale([row for row in self._table.to_train() if not row.has_rewards])
 
     def take_wanted_rewards(self, limit: int) -> list[Hash]:
         """Return groups to ask the leader's rewards for. Those that were trained on are asked for once."""
@@ -347,50 +299,17 @@ class Groups:
         """Give up groups that can no longer be trained on."""
         ids = tuple(group_ids)
         num_own = sum(row.own for row in self._table.unused(ids))
-        self._give_up(ids, "dropped", reason)
-        self.counts.too_old += num_own * (reason == "too_old")
+        self.give_up(ids, "dropped", reason)
+        if reason == "too_old":
+            self.outbox.grew_too_old(num_own)
 
-    def leader_admitted(self, num: int) -> None:
-        """Count groups of ours that the leader took."""
-        self.counts.admitted += num
-        self.outcomes.admitted_at = self._context.now()
-
-    def admitted_at(self, group_id: Hash, newest: Version) -> None:
-        """Record that the leader had our group by version `newest`. If that was early, an expiry is not our fault."""
-        for row in self._table.unused([group_id]):
-            if 2 * (newest.step - row.version.step) <= self._context.recipe.learner.max_age:
-                self._in_time.add(group_id)
-
-    def leader_refused(self, group_id: Hash, reason: str) -> None:
-        """Count a refusal by the leader, and give the group up unless the reason says nothing against it."""
-        refused = self.counts.refused
-        row = self._table.get(group_id)
-        if reason == "duplicate" or (row is not None and row.state == "dropped" and row.reason == reason):
-            return  # the latter was counted when this node dropped it
-        if reason == SCREENED_OUT:  # by a version that this node has not seen
-            self.drop(self.still_waiting([group_id]), reason)
-            return
-        if len(refused) >= MAX_REASONS and reason not in refused:
-            raise BadRecord("too many kinds of refusal")
-        refused[reason] = refused.get(reason, 0) + 1
-        if reason == "quarantined":
-            return
-        if row is not None and row.own and row.state in ("own", "admitted"):
-            self._give_up((group_id,), "dropped", reason[:64])
-
-    def _give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
+    def give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
         if not group_ids:
             return
         own = [row for row in self._table.unused(group_ids) if row.own]
         self._table.set_state(group_ids, state, reason, self._context.unix())
         self._queue.forget(group_ids)
-        for row in own:
-            if reason == SCREENED_OUT:
-                self.outcomes.screened_out(self._context.now(), self._context.unix() - row.made_at)
-            elif reason == "too_old" and (row.id in self._in_time or self._leads):
-                self.outcomes.lost(PASSED_OVER)
-            else:
-                self.outcomes.lost(reason)
+        self.outbox.gave_up(own, reason)
 
     def _screened_out(self, prefixes: Sequence[bytes]) -> None:
         """Drop the groups that new versions list as screened out. They stay dropped if that branch loses."""
@@ -411,15 +330,12 @@ class Groups:
             for row in filter(None, map(self._table.get, returned)):
                 if row.state in ("own", "admitted"):
                     self._queue.own(row.maker, row.header, self._context.now())
-            self.announce_at = 0.0
+            self.outbox.announce_again_at(0.0)
         trained = self._table.full_ids(trained)
         own = [row for row in self._table.unused(trained) if row.own]
         self._table.mark_trained(trained, self._context.unix())
         self._queue.trained(trained)
-        head = self._versions.manifest(self._versions.head_id)
-        self.outcomes.saw_version(head.metrics.get(QUEUE_S, 0.0) if head else 0.0)
-        for row in own:
-            self.outcomes.trained(self._context.now(), self._context.unix() - row.made_at)
+        self.outbox.trained(own)
         if self._context.recipe.has_reward_code:
             self._trained_unscored += (row.id for row in map(self._table.get, trained) if row and not row.has_rewards)
 
@@ -437,8 +353,8 @@ class Groups:
             self._context.now(), KNOWN_S, horizon, 0.0 if recipe.sampling.is_verifiable else STALE_START_S
         )
         if not self._leads:  # the leader drops them as it chooses a batch, and counts them for the quota
-            self._drop_stale([row for row in self._table.to_train() if row.version.step < horizon])
-        self._in_time = set(self.still_waiting(self._in_time))
+            self.drop_stale([row for row in self._table.to_train() if row.version.step < horizon])
+        self.outbox.expire()
         self._newest = {row.id: self._newest[row.id] for row in self._table.unused(self._newest)}
 
     @property

@@ -115,7 +115,7 @@ class Verdicts:
             self.refuse(worker, group_id, reason)
         if reason == "undrawn_maker":
             self._refuse_all(worker, reason)
-        if reason == "weights_gone" and self._groups.counts.refused_here[reason] % WARN_EVERY == 0:
+        if reason == "weights_gone" and self._groups.refused_here[reason] % WARN_EVERY == 0:
             fix = "if this goes on, raise storage.cache: audits need room for three states and the deltas of max_age versions"
             self._context.log.warning("groups are dropped: the weights that sampled them are not here", fix=fix)
 
@@ -155,12 +155,12 @@ class Verdicts:
         batch = codec.decode(body, VerdictBatch)
         if peer != self._leadership.leader:
             return b""  # from a former leader, or from a peer that never led
-        self._groups.is_new_worker = batch.is_new
+        self._groups.outbox.leader_classified(batch.is_new)
         self._leadership.ranked(batch.tier)
         for verdict in batch.verdicts:
             if verdict.admitted:
-                self._groups.leader_admitted(1)
-                self._groups.admitted_at(verdict.group_id, self._leadership.newest)
+                self._groups.outbox.leader_admitted(1)
+                self._groups.outbox.admitted_at(verdict.group_id, self._leadership.newest)
             else:
-                self._groups.leader_refused(verdict.group_id, verdict.reason)
+                self._groups.outbox.leader_refused(verdict.group_id, verdict.reason)
         return b""

@@ -148,10 +148,10 @@ class Contribution:
     def _facts(self) -> Facts:
         stores = self._stores
         now = stores.context.now()
-        outcomes = stores.groups.outcomes
+        outcomes = stores.groups.outbox.outcomes
         if not stores.leadership.is_far_ahead():  # the leader is within `max_age` versions of our head
             self._caught_up_at = now
-        if not stores.groups.num_own_waiting():
+        if not stores.groups.outbox.num_waiting():
             self._idle_at = now
         trained_at = max(outcomes.used_at, self._paused_at)
         return Facts(

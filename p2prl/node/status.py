@@ -167,19 +167,19 @@ def _rates(stores: Stores, rates: Rates) -> status.RateStatus:
 
 def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
     # Screened-out groups count as used: they competed for a batch with groups whose rewards varied more.
-    num_used = stores.groups.outcomes.num_trained + stores.groups.outcomes.num_screened_out
+    num_used = stores.groups.outbox.outcomes.num_trained + stores.groups.outbox.outcomes.num_screened_out
     return status.GivenStatus(
-        groups=stores.groups.counts.groups,
-        admitted=max(stores.groups.counts.admitted, num_used),  # the leader's verdicts come late, or get lost
-        trained=stores.groups.outcomes.num_trained,
-        refused=dict(stores.groups.counts.refused),
-        waiting=stores.groups.num_own_waiting(),
-        too_old=stores.groups.counts.too_old,
+        groups=stores.groups.outbox.counts.groups,
+        admitted=max(stores.groups.outbox.counts.admitted, num_used),  # the leader's verdicts come late, or get lost
+        trained=stores.groups.outbox.outcomes.num_trained,
+        refused=dict(stores.groups.outbox.counts.refused),
+        waiting=stores.groups.outbox.num_waiting(),
+        too_old=stores.groups.outbox.counts.too_old,
         tokens=num_tokens,
         sent_bytes=sum(stores.context.transport.traffic().sent.values()),
         share=_shares(stores).of(stores.context.me),
-        screened_out=stores.groups.outcomes.num_screened_out,
-        carried_over=stores.groups.counts.carried_over,
+        screened_out=stores.groups.outbox.outcomes.num_screened_out,
+        carried_over=stores.groups.outbox.counts.carried_over,
         use=_rollout_use(stores),
     )
 
@@ -196,7 +196,7 @@ def _rollout_use(stores: Stores) -> str:
     # Any notice that our groups are lost or delayed, or that the swarm has no learner.
     if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys():
         return "unused"
-    return "used" if stores.groups.outcomes.num_trained else "pending"
+    return "used" if stores.groups.outbox.outcomes.num_trained else "pending"
 
 
 def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatus:
@@ -224,7 +224,7 @@ def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatu
         reward_functions={name: metrics.get(FUNCTION_REWARD + name) for name in stores.context.recipe.reward.functions},
         num_groups=stores.versions.num_groups,
         buffered=len(stores.groups.to_train()),
-        refused=dict(stores.groups.counts.refused_here),
+        refused=dict(stores.groups.refused_here),
         last=metrics,
         learners=learner_rows(stores.versions.history()),
     )

@@ -136,7 +136,7 @@ class RolloutLoop:
             # A batch started now would use stale weights, and delay the update further.
             await self._wait_for_batches_below(len(self._generating))
             return
-        waiting = [row.has_advantage for row in self._groups.waiting()]
+        waiting = [row.has_advantage for row in self._groups.outbox.waiting()]
         # Counted in batch slots: with `fill_step`, groups without advantages take up less than one.
         num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
         if self._awaits_rank():
@@ -172,18 +172,20 @@ class RolloutLoop:
         """Whether this worker generates single groups, until the leader has seen how fast it is."""
         quota = self._leadership.quota()
         has_surplus = bool(quota.rations) and quota.proven < self._context.recipe.learner.max_quota
-        return has_surplus and self._leadership.tier is None and not self._groups.is_new_worker
+        return has_surplus and self._leadership.tier is None and not self._groups.outbox.is_new_worker
 
     def _num_allowed(self, num_in_flight: int) -> int:
         """Return how many of our groups may be in flight now, for the learner to use them all."""
         is_joining = (
-            self._groups.is_new_worker and not self._leadership.leader and self._context.now() < self._leader_deadline
+            self._groups.outbox.is_new_worker
+            and not self._leadership.leader
+            and self._context.now() < self._leader_deadline
         )
         if is_joining or self._leadership.is_far_ahead() or self._versions.is_finished:
             return 0
         quota = self._leadership.quota()
         max_in_flight = self._context.recipe.learner.max_in_flight
-        allowed = min(quota.new, max_in_flight) if self._groups.is_new_worker else self._proven_quota(quota)
+        allowed = min(quota.new, max_in_flight) if self._groups.outbox.is_new_worker else self._proven_quota(quota)
         return self._in_flight_slots.now(allowed, num_in_flight, self._context.now())
 
     def _proven_quota(self, quota: Quota) -> float:
@@ -194,7 +196,9 @@ class RolloutLoop:
             return allowed / learner.screening
         if allowed == learner.max_quota:
             # Groups are scarce, and a distant worker needs more of them in flight for the same throughput.
-            return allowed * self._groups.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
+            return allowed * self._groups.outbox.outcomes.stretch(
+                self._batch_s if math.isfinite(self._batch_s) else 0.0
+            )
         return allowed
 
     async def _wait_for_batches_below(self, number: int) -> None:
@@ -265,7 +269,7 @@ class RolloutLoop:
         context = self._context
         ready = self._environment.ready
         assert ready is not None
-        counters = self._groups.next_counters(num_groups)
+        counters = self._groups.outbox.next_counters(num_groups)
         group_size = context.recipe.sampling.group_size
         seed = group_sampler.call_seed(context.me, counters[0])
         swarm = context.swarm if context.recipe.sampling.is_verifiable else b""
@@ -320,13 +324,13 @@ class RolloutLoop:
 
     async def _publish(self, groups: Sequence[Group]) -> None:
         await self._groups.make_room()  # in the database's write-ahead log
-        headers = [header for group in groups if (header := await self._groups.keep(group)) is not None]
+        headers = [header for group in groups if (header := await self._groups.outbox.keep(group)) is not None]
         if headers:
             is_scored = not self._context.recipe.has_reward_code
             reward = sum(header.reward_mean for header in headers) / len(headers) if is_scored else None
             self._context.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
             if self._leadership.leads:  # no other peer validates them
-                self._groups.leader_admitted(len(headers))
+                self._groups.outbox.leader_admitted(len(headers))
                 for header in headers:
                     self._leadership.group_arrived(self._context.me, header.version.step)
             self._exchange.announce(headers)

@@ -134,7 +134,7 @@ async def test_37_and_38_a_group_counts_once_and_with_all_its_tokens(siege: Sieg
     judge, cheat, replace = siege.life(0), siege.life(2), msgspec.structs.replace
     assert judge.loops.admission is not None
     kept: list[Group] = []
-    cheat.stores.groups.made = lambda group: kept.append(group) if group.versions[0].step else None
+    cheat.stores.groups.outbox.made = lambda group: kept.append(group) if group.versions[0].step else None
     await siege.until(lambda: len(kept) > 1 and judge.stores.versions.age_of(kept[1].versions[0]) is not None, 60)
     copies = [replace(kept[0], made_at=kept[0].made_at + number) for number in range(3)]
     first, *others = kept[1].trajectories
@@ -143,7 +143,7 @@ async def test_37_and_38_a_group_counts_once_and_with_all_its_tokens(siege: Sieg
     old = replace(kept[1], versions=(*kept[1].versions, judge.stores.versions.base), trajectories=(hidden, *others))
     for group in (*copies, old):
         await judge.loops.admission.take(cheat.context.me, cheat.context.sign_record(group))
-    await siege.until(lambda: judge.stores.groups.counts.refused_here == {"counter_reused": 2, "too_old": 1}, 5)
+    await siege.until(lambda: judge.stores.groups.refused_here == {"counter_reused": 2, "too_old": 1}, 5)
 
 
 def forge_rewards(group: Group) -> Group:
@@ -193,7 +193,7 @@ async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: S
             trust.record_verdict(life.context.me, Verdict(bytes([number]) * 32, True, ""))
     assert not trust.standing(cheat.context.me).is_restricted
     counters = itertools.count(2**40, 5000)  # about so far apart are those that give one of 5,000 prompts
-    cheat.stores.groups.next_counters = lambda num: tuple(itertools.islice(counters, num))
+    cheat.stores.groups.outbox.next_counters = lambda num: tuple(itertools.islice(counters, num))
     await siege.until(lambda: trust.standing(cheat.context.me).is_restricted, 30)
     assert not trust.standing(honest.context.me).is_restricted
 
@@ -218,6 +218,6 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
         of_standby, of_leader = (scored[each] for each in sorted(scored, key=lambda each: each._num_steps))
         done = set(siege.places[0].database.run("SELECT maker, counter FROM groups WHERE trained = 1")) & of_standby
         assert done and bool(done - of_leader) == (lie is None)
-        assert {reason for life in siege.lives for reason in life.stores.groups.counts.refused_here} <= {"too_old"}
+        assert {reason for life in siege.lives for reason in life.stores.groups.refused_here} <= {"too_old"}
 
     attack(memory_path)

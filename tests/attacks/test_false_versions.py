@@ -65,7 +65,7 @@ async def test_15_a_newcomer_that_meets_only_an_old_swarm_says_so(siege: Siege) 
     await asyncio.sleep(30)
     newcomer = siege.start(4)
     await siege.until(lambda: "no_learner" in newcomer.context.log.notices, 40)
-    assert newcomer.stores.groups.counts.groups <= siege.recipe.learner.max_in_flight
+    assert newcomer.stores.groups.outbox.counts.groups <= siege.recipe.learner.max_in_flight
     assert siege.are_on(stale, [newcomer]) and newcomer.stores.versions.head_id == stale
     siege.network.heal()
     await trains_on(siege)

@@ -163,7 +163,7 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
             siege.places[3].database.run("DELETE FROM groups")  # those of before the attack prove nothing
             newcomer = siege.start(3)
             assert siege.life(0).context.trust.standing(newcomer.context.me).is_new
-            taken = await siege.until(lambda: newcomer.stores.groups.counts.admitted, 120)
+            taken = await siege.until(lambda: newcomer.stores.groups.outbox.counts.admitted, 120)
             own = "SELECT COUNT(*) FROM groups WHERE own = 1 AND trained = 1"
             taken += await siege.until(lambda: siege.places[3].database.run(own)[0][0], 120 - taken)
             print(f"trained on after {taken:.1f} s")

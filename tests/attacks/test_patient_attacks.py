@@ -169,9 +169,10 @@ def test_52_junk_of_throwaway_keys_costs_under_a_tenth_of_the_versions(num_versi
         during = await versions_per_s(swarm, for_s)
         await end_tasks([attack])
         print(
-            f"{num_versions} versions a group: {during * pace.step_s:.1%} of the versions; {leader.stores.groups.counts}"
+            f"{num_versions} versions a group: {during * pace.step_s:.1%} of the versions; "
+            f"{leader.stores.groups.refused_here}"
         )
-        assert leader.stores.groups.counts.refused_here.keys() & {"undrawn", "undrawn_maker"}
+        assert leader.stores.groups.refused_here.keys() & {"undrawn", "undrawn_maker"}
         assert during > 0.9 / pace.step_s and not swarm.trained_by()[-1]
         assert "junk_groups" in leader.context.log.notices
 

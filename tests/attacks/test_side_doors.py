@@ -45,14 +45,14 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
         versions, admission = judge.stores.versions, judge.loops.admission
         assert admission is not None
         await siege.until(lambda: versions.head.step > siege.recipe.learner.max_age, 300)
-        cheat.stores.groups.made = lambda group: kept.append(group)
+        cheat.stores.groups.outbox.made = lambda group: kept.append(group)
         await siege.until(lambda: kept and versions.age_of(kept[0].versions[0]) is not None, 60)
         first = replace(versions.base, term=term)
         won = replace(admission._lookups, lottery=lambda *ticket: kept[0].prompt_index)  # as after enough tries
         monkeypatch.setattr(admission, "_lookups", won)
         signed = cheat.context.sign_record(begun_under(first, kept[0]))
         await admission.take(cheat.context.me, signed)
-        await siege.until(lambda: judge.stores.groups.counts.refused_here.get(reason), 2)
+        await siege.until(lambda: judge.stores.groups.refused_here.get(reason), 2)
         assert judge.stores.groups.body(codec.signed_id(signed)) is None
 
     attack(memory_path)

@@ -121,10 +121,10 @@ class Totals:
     sent: tuple[tuple[str, int], ...] = ()
 
     def plus(self, stores: Stores) -> "Totals":
-        counts = stores.groups.counts
+        counts = stores.groups.outbox.counts
         return Totals(
             self.made + counts.groups,
-            added(self.refused, counts.refused_here),
+            added(self.refused, stores.groups.refused_here),
             added(self.sent, stores.context.transport.traffic().sent),
         )
 
@@ -191,7 +191,12 @@ class Life:
         number = self._place.number
         groups = self.stores.groups
         versions = self.stores.versions
-        made, give_up, publish, add_state = groups.made, groups._give_up, versions.publish, versions.files.add_state
+        made, give_up, publish, add_state = (
+            groups.outbox.made,
+            groups.give_up,
+            versions.publish,
+            versions.files.add_state,
+        )
 
         def on_made(group: Group, signed: bytes = b"") -> GroupHeader | None:
             if header := made(group, signed):
@@ -221,8 +226,8 @@ class Life:
                 raise StoreError("can't keep weights: the disk fails")
             add_state(staged, name)
 
-        groups.made = on_made
-        groups._give_up = on_give_up
+        groups.outbox.made = on_made
+        groups.give_up = on_give_up
         versions.publish = on_publish  # pyright: ignore[reportAttributeAccessIssue]
         versions.files.add_state = on_add_state
 

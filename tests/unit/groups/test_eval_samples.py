@@ -33,7 +33,7 @@ def test_every_node_shows_what_the_leader_alone_evaluated(memory_path: Path) -> 
             told = [manifest.metrics for _, manifest in life.stores.versions.history()]
             averaged = {each["eval_step"] for each in told if "eval_average" in each}
             assert {5, 10} <= averaged and 0 not in averaged
-            assert life.stores.groups.counts.refused_here == {}
+            assert life.stores.groups.refused_here == {}
             assert all(life.stores.versions.age_of(row.version) is not None for row in life.stores.groups.to_train())
 
     rule = EvalSection(prompts=4, every=5, nodes=0, average=3)

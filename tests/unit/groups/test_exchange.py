@@ -23,7 +23,7 @@ def three_nodes_that_wait(folder: Path, check: Check) -> None:
     """Three nodes of which each has made its two groups; the learner takes for ever."""
 
     async def waiting(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        assert [len(life.stores.groups.waiting()) for life in lives] == [2, 2, 2]
+        assert [len(life.stores.groups.outbox.waiting()) for life in lives] == [2, 2, 2]
         await check(places, lives, heard)
 
     three_nodes(folder, Pace(step_s=600.0), Learning(groups_per_step=2, max_in_flight=2), waiting)
@@ -35,7 +35,7 @@ async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_databas
     answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
     for counter in range(10):
         group = factories.group(counter=counter, trajectories=(answer,) * 16)
-        header = await groups.keep(group)
+        header = await groups.outbox.keep(group)
         assert header and header.content_bytes > 500_000
     assert (await groups.verify_record(groups.body(header.id) or b"")).record == group
     assert await groups.load_one(header.id) == {header.id: group}
@@ -44,12 +44,12 @@ async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_databas
 
 def test_own_groups_that_grow_too_old_are_counted_once(stores: Stores) -> None:
     groups = stores.groups
-    first, second = (groups.made(factories.group(counter=counter)) for counter in (0, 1))
+    first, second = (groups.outbox.made(factories.group(counter=counter)) for counter in (0, 1))
     assert first is not None and second is not None
-    groups.leader_refused(second.id, "too_old")
+    groups.outbox.leader_refused(second.id, "too_old")
     for _ in range(2):
         groups.drop([first.id, second.id, bytes(32)], "too_old")
-    assert (groups.counts.too_old, groups.counts.refused) == (1, {"too_old": 1})
+    assert (groups.outbox.counts.too_old, groups.outbox.counts.refused) == (1, {"too_old": 1})
 
 
 @pytest.mark.parametrize(
@@ -77,9 +77,9 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
                     life.loops.exchange._delivered.maxlen = 0
         await asyncio.sleep(5)  # a maker finds out once that a judge wants no deliveries
         heard.clear()
-        before = maker.stores.groups.counts.admitted
+        before = maker.stores.groups.outbox.counts.admitted
         await asyncio.sleep(10)
-        assert maker.stores.groups.counts.admitted >= before + 4
+        assert maker.stores.groups.outbox.counts.admitted >= before + 4
         assert bool(heard[maker.context.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
         assert bool(heard[leader.context.me, "group"]) == (hindrance != "none")
 
@@ -112,10 +112,10 @@ def test_a_false_delivery_is_blamed_on_its_sender_and_admits_nothing(memory_path
 
 def test_what_waits_is_announced_again(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        made = [life.stores.groups.counts.groups for life in lives]
+        made = [life.stores.groups.outbox.counts.groups for life in lives]
         heard.clear()
         await asyncio.sleep(130)
-        assert [life.stores.groups.counts.groups for life in lives] == made
+        assert [life.stores.groups.outbox.counts.groups for life in lives] == made
         for place, life in zip(places, lives, strict=True):
             num_judges = len(life.stores.leadership.validators() - {place.peer})
             assert num_judges >= 1
@@ -130,7 +130,7 @@ def test_an_announcement_that_was_lost_is_made_again_soon(memory_path: Path) -> 
         leadership, network = lives[0].stores.leadership, lives[0].world.network
         maker = next(life for life in lives if life.context.me not in leadership.validators())
         network.partition([maker.context.me], [place.peer for place in places if place.peer != maker.context.me])
-        maker.stores.groups.announce_at = 0.0
+        maker.stores.groups.outbox.announce_at = 0.0
         await asyncio.sleep(1)
         network.heal()
         heard.clear()
@@ -145,7 +145,7 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
         leader = lives[0].stores.leadership.leader
         led = next(life for life, place in zip(lives, places, strict=True) if place.peer == leader)
         maker, bystander = (life for life in lives if life is not led)
-        kept, refused = maker.stores.groups.waiting()
+        kept, refused = maker.stores.groups.outbox.waiting()
 
         async def tell(sender: Life, group_id: bytes, reason: str) -> None:
             batch = codec.encode(VerdictBatch((Verdict(group_id, False, reason),)))
@@ -153,12 +153,12 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
 
         await tell(bystander, kept.id, "wrong_reward")
         await tell(led, kept.id, "quarantined")
-        assert [row.id for row in maker.stores.groups.waiting()] == [kept.id, refused.id]
+        assert [row.id for row in maker.stores.groups.outbox.waiting()] == [kept.id, refused.id]
         await tell(led, refused.id, "unknown_version")
-        assert [row.id for row in maker.stores.groups.waiting()] == [kept.id]
-        made = maker.stores.groups.counts.groups
+        assert [row.id for row in maker.stores.groups.outbox.waiting()] == [kept.id]
+        made = maker.stores.groups.outbox.counts.groups
         await asyncio.sleep(5)
-        assert maker.stores.groups.counts.groups == made + 1, "the place that became free was not used"
+        assert maker.stores.groups.outbox.counts.groups == made + 1, "the place that became free was not used"
 
     three_nodes_that_wait(memory_path, check)
 
@@ -166,7 +166,7 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
 def test_a_new_leader_knows_all_that_waits(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life for life in lives if life.stores.leadership.leads)
-        waiting = {row.id for life in lives for row in life.stores.groups.waiting()}
+        waiting = {row.id for life in lives for row in life.stores.groups.outbox.waiting()}
         await leader.kill()
         followers = [life for life in lives if life is not leader]
         await asyncio.sleep(12)
@@ -181,14 +181,14 @@ def test_a_worker_that_missed_a_verdict_gets_it_when_it_announces_the_group_agai
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life.stores for life in lives if life.stores.leadership.leads)
         worker = next(life.stores for life in lives if not life.stores.leadership.leads)
-        refused, screened = (row.id for row in worker.groups.waiting())
+        refused, screened = (row.id for row in worker.groups.outbox.waiting())
         leader.groups.refuse(refused, "weights_gone")
         leader.groups.drop([screened], "screened_out")
-        worker.groups.announce_at = 0.0
+        worker.groups.outbox.announce_at = 0.0
         await asyncio.sleep(3)
         assert worker.groups.still_waiting([refused, screened]) == []
-        worker.groups.leader_refused(refused, "weights_gone")  # the first verdict comes after all
-        assert worker.groups.counts.refused == {"weights_gone": 1}
-        assert worker.groups.outcomes.num_screened_out == 1
+        worker.groups.outbox.leader_refused(refused, "weights_gone")  # the first verdict comes after all
+        assert worker.groups.outbox.counts.refused == {"weights_gone": 1}
+        assert worker.groups.outbox.outcomes.num_screened_out == 1
 
     three_nodes_that_wait(memory_path, check)

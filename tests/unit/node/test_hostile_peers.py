@@ -234,7 +234,7 @@ def test_who_claims_what_nobody_draws_is_out_for_hours_and_hears_it(memory_path:
         await asyncio.sleep(20)
         assert leader.context.trust.standing(maker.context.me).is_quarantined
         assert not [row for row in leader.groups.to_train() if row.maker == maker.context.me]
-        assert maker.groups.counts.refused["unlikely_draws"] >= 1
+        assert maker.groups.outbox.counts.refused["unlikely_draws"] >= 1
         before = leader.versions.head.step
         await asyncio.sleep(20)
         assert leader.versions.head.step > before, "the others train on"

@@ -29,7 +29,7 @@ def test_what_a_gpu_does_not_report_stays_unknown():
 
 def test_the_status_says_whether_the_work_is_used(stores):
     assert status_of(stores, {}).given.use == "pending"
-    stores.groups.outcomes.trained(now=1.0, flight_s=1.0)  # before the leader's verdict has arrived
+    stores.groups.outbox.outcomes.trained(now=1.0, flight_s=1.0)  # before the leader's verdict has arrived
     given = status_of(stores, {}).given
     assert (given.use, given.admitted, given.trained) == ("used", 1, 1)
     stores.context.log.notice("groups_lost", "too old", "")

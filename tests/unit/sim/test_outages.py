@@ -91,7 +91,7 @@ def test_a_standby_that_joins_a_thinned_chain_refuses_no_group(monkeypatch: pyte
         node._hear = lambda *message: swarm.now - began > 6 and hear(*message)
         await asyncio.sleep(14)
         assert swarm.lives[1].stores.versions.head.step > 50
-        assert swarm.lives[1].stores.groups.counts.refused_here == {}
+        assert swarm.lives[1].stores.groups.refused_here == {}
 
     learning = Learning(groups_per_step=2, max_in_flight=4, max_age=8)
     pace = Pace(step_s=0.5, generate_s=0.1)

@@ -23,7 +23,7 @@ def test_training_goes_on_after_the_leader_dies_and_workers_never_score(num_lear
             seen["has_led"] = seen.get("has_led") or life.stores.leadership.leads
             seen["own"] = life.stores.groups.sample("newest", None, places[WORKER].peer, 64)
             seen["head"] = life.stores.versions.manifest(life.stores.versions.head_id)
-            seen["refused"] = life.stores.groups.counts.refused
+            seen["refused"] = life.stores.groups.outbox.counts.refused
 
     learning = Learning(scorers=SCORERS, committee=committee, members="any")
     pace = Pace(lot_group_s=0.1)
