@@ -141,6 +141,8 @@ class ScoringLoop:
                 for group_id in [group_id for group_id, task in self._running.items() if task.done()]:
                     self._running.pop(group_id).result()
                 rows = self._groups.to_score() if self._leadership.leads and not self._context.pause.reason else []
+                if not self._leadership.leads:  # it scores nothing now, so no success would ever clear the notice
+                    self._context.log.clear(NOTICE)
                 self._retries = {row.id: self._retries[row.id] for row in rows if row.id in self._retries}
                 due = [row for row in rows if row.id not in self._running and self._retry(row).at <= now()]
                 if self._breaker.is_down:
