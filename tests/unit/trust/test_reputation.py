@@ -67,14 +67,14 @@ def test_a_score_is_always_a_share(verdicts: list[tuple[str, float]]) -> None:
 
 
 def test_a_forger_is_shut_out_once_also_after_a_restart(open_node_stores: MakeStores, told) -> None:
-    peers, forger = open_node_stores().peers, identity(3).peer_id
+    trust, forger = open_node_stores().context.trust, identity(3).peer_id
     for _ in range(5):
-        peers.record_verdict(forger, FORGED)
+        trust.record_verdict(forger, FORGED)
     assert [event for _, event, _ in told] == [
         "peer in quarantine: its groups are refused for a few hours"
-    ] and peers.is_quarantined(forger)
-    assert not peers.is_quarantined("an unknown peer")
-    peers.save_reputations()
+    ] and trust.standing(forger).is_quarantined
+    assert not trust.standing("an unknown peer").is_quarantined
+    trust.save_reputations()
     assert open_node_stores().context.trust.standing(forger).is_quarantined
 
 
