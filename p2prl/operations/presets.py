@@ -3,8 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
+import tomlkit
+
 from p2prl import recipe as recipes
-from p2prl.operations.document import Settings
+from p2prl.operations.document import Settings, editable_copy, replace_objective, set_needs, set_values
 from p2prl.recipe import Recipe, presets
 
 # The starter recipes. They keep older settings, so that their swarm ids don't change.
@@ -19,6 +21,16 @@ LORA_RATE = 3e-4
 def is_starter(recipe: Recipe) -> bool:
     """Whether the recipe has the settings of a starter, whatever its name and file."""
     return any(recipe.swarm_id == recipes.find(name)[0].swarm_id for name in (FOR_BUILTIN, FOR_HUB, SMALL, LARGE))
+
+
+def demo_recipe() -> str:
+    """Return the text of the built-in model's recipe, with the settings that `recipe new` gives it."""
+    origin, document = editable_copy(recipes.find(FOR_BUILTIN))
+    values = apply_presets(origin, origin.model.source, {}, from_starter=True)
+    replace_objective(document, values.pop("objective"))
+    set_values(document, values)
+    set_needs(document, FOR_BUILTIN)
+    return tomlkit.dumps(document)
 
 
 def _objective_preset(is_tiny: bool, settings: Settings) -> dict[str, Any] | None:

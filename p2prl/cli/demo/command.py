@@ -28,24 +28,32 @@ POLL_S = 0.5
 
 
 @click.command()
-@click.option("--nodes", default=4, show_default=True, type=click.IntRange(1, 32), help="How many nodes.")
+@click.option("--nodes", default=4, show_default=True, type=click.IntRange(1, 32), help="The number of nodes to start.")
 @click.option(
     "--target-reward", default=0.9, show_default=True, type=click.FloatRange(0, 1), help="End at this mean reward."
 )
 @click.option(
-    "--kill-leader-at", type=click.IntRange(1), metavar="VERSION", help="Kill the leader, to see another take over."
+    "--kill-leader-at",
+    type=click.IntRange(1),
+    metavar="VERSION",
+    help="Kill the leader at this version, to see another take over.",
 )
 @click.option(
     "--learners", type=click.IntRange(1, 16), help="How many nodes compute gradients. By default, what the recipe says."
 )
-@click.option("--kill-member-at", type=click.IntRange(1), metavar="VERSION", help="Kill another one of the --learners.")
+@click.option(
+    "--kill-member-at",
+    type=click.IntRange(1),
+    metavar="VERSION",
+    help="Kill a learner other than the leader at this version.",
+)
 @click.option("--seed", type=int, help="Give the nodes the same identities each time.")
-@click.option("--recipe", default="addition", show_default=True, help="What to train: see `p2prl recipe show`.")
+@click.option("--recipe", help="The recipe to train. Default: addition, with the settings that new recipes get.")
 @click.option("--limit", "limit_s", default=600.0, show_default=True, help="Give up after this many seconds.")
 @click.option("--stay", is_flag=True, help="Keep the swarm running after the target, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as one JSON line.")
 def demo(
-    nodes: int, target_reward: float, kill_leader_at: int | None, learners: int | None, seed: int | None, recipe: str,
+    nodes: int, target_reward: float, kill_leader_at: int | None, learners: int | None, seed: int | None, recipe: str | None,
     kill_member_at: int | None, limit_s: float, stay: bool, as_json: bool,
 ) -> None:  # fmt: skip
     """Watch a small swarm learn on this machine.
@@ -54,11 +62,12 @@ def demo(
     end.
     """
     from p2prl import recipe as recipes
+    from p2prl.operations.presets import demo_recipe
 
-    text = recipes.find(recipe)[1]  # raises what each node would raise
+    text = recipes.find(recipe)[1] if recipe else demo_recipe()  # raises what each node would raise
     if learners:
         text = with_committee(text, learners)
-    size = recipes.parse(text, f"{recipe} with --learners").learner.committee
+    size = recipes.parse(text, f"{recipe or 'addition'} with --learners").learner.committee
     if kill_member_at and min(size, nodes) < 2:
         raise click.UsageError("--kill-member-at needs at least two --learners and two --nodes")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit by an exception, so that the nodes are cleaned up

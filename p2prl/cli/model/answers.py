@@ -16,12 +16,14 @@ class Titled(msgspec.Struct, frozen=True):
 
 @click.command()
 @click.option("--best", "order", flag_value="best", help="Show the groups with the highest mean reward first.")
-@click.option("--worst", "order", flag_value="worst", help="Show those with the lowest first.")
+@click.option("--worst", "order", flag_value="worst", help="Show the groups with the lowest mean reward first.")
 @click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="Only completions of version N.")
 @click.option("--beside", type=click.IntRange(min=0), metavar="N", help="Compare with version N on held-out prompts.")
-@click.option("--peer", default="", metavar="PEER", help="Only those of the peer with this prefix of its id or name.")
+@click.option("--peer", default="", metavar="PEER", help="Only groups of the peer whose id or name starts with this.")
 @click.option("--task", default="", metavar="TEXT", help="Only groups with this in the prompt or a completion.")
-@click.option("--count", default=4, show_default=True, type=click.IntRange(1, 64), help="How many prompts.")
+@click.option(
+    "--count", default=4, show_default=True, type=click.IntRange(1, 64), help="The number of prompts to show."
+)
 @json_command
 def answers(
     ctx: click.Context, order: str | None, step: int | None, beside: int | None, peer: str, task: str, count: int,

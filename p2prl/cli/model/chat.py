@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 @click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time.")
 @click.pass_context
 def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
-    """Talk to a version of the model: its step, by default the newest good one. 0 is the model before any training.
+    """Talk to a version of the model, by default the newest. Version 0 is the model before any training.
 
-    The model knows what was said before; an empty line begins anew. Ctrl-D ends the chat.
+    The model sees the conversation so far, and an empty line starts a new one. Ctrl-D ends the chat.
     """
     from p2prl import config as configs
     from p2prl.environments.spec import spec_of

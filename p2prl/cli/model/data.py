@@ -37,7 +37,7 @@ def data() -> None:
     "--parquet", "file", required=True, type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="The file to write.",
 )  # fmt: skip
-@click.option("--recipe", default="", metavar="RECIPE", help="Of another swarm than the last one.")
+@click.option("--recipe", default="", metavar="RECIPE", help="Use this recipe's swarm. Default: the one that ran last.")
 @json_command
 def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
     """Write a row for each completion that this node's learner trained on.

@@ -24,11 +24,20 @@ from p2prl.runtime.text import escape
 @click.option("--reward", metavar="FILE[:F,G]", help="Other reward functions, for --test.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="How to read --test, as in `recipe new`.")
 @click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time.")
-@click.option("--samples", default=1, type=click.IntRange(1, 256), help="Completions a prompt; above 1 gives pass@k.")
+@click.option(
+    "--samples",
+    default=1,
+    type=click.IntRange(1, 256),
+    help="Completions for each prompt. More than 1 also gives pass@k.",
+)
 @click.option("--pass-at", "threshold", default=1.0, show_default=True, help="The reward that counts as a pass.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Only the first N test prompts.")
-@click.option("--max-new-tokens", type=click.IntRange(1, 65536), help="Default: the recipe's.")
-@click.option("--engine", type=click.Choice(engines.names()), help="What generates; default: as config.toml says.")
+@click.option(
+    "--max-new-tokens", type=click.IntRange(1, 65536), help="The longest completion. Default: the recipe's limit."
+)
+@click.option(
+    "--engine", type=click.Choice(engines.names()), help="The engine to use. Default: the one in config.toml."
+)
 @click.option("--seed", default=0, show_default=True, type=click.IntRange(0, 2**53))
 @click.option("--out", type=click.File("w", encoding="utf-8"), help="Write prompts, completions and rewards as JSONL.")
 @trust_option

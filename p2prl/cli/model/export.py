@@ -22,7 +22,7 @@ from p2prl.cli.terminal import Terminal
 @click.option(
     "--best",
     is_flag=True,
-    help="The version with the highest reward on held-out prompts, which nodes that measure it keep.",
+    help="Export the version with the highest reward on held-out prompts.",
 )
 @click.option(
     "--average",
@@ -32,12 +32,14 @@ from p2prl.cli.terminal import Terminal
     metavar="N",
     help="Write the mean weights of the recipe's last N versions on this disk.",
 )
-@click.option("--recipe", "name", default="", metavar="NAME", help="Of this recipe's swarm. Default: the last one run.")
+@click.option(
+    "--recipe", "name", default="", metavar="NAME", help="Use this recipe's swarm. Default: the one that ran last."
+)
 @click.option("--adapter", is_flag=True, help="Only the adapters of a LoRA recipe, for the peft library.")
 @click.option(
     "--push-to-hub", "repository", metavar="OWNER/NAME", help="Upload the folder to the Hugging Face Hub, too."
 )
-@click.option("--private", is_flag=True, help="Only you can see it there, if it is new.")
+@click.option("--private", is_flag=True, help="Make the repository private, if it is new.")
 @json_command
 def export(
     ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
@@ -45,7 +47,7 @@ def export(
 ) -> None:  # fmt: skip
     """Write a version as a Hugging Face folder, ready for AutoModelForCausalLM.from_pretrained.
 
-    DIR must be new or empty. The daemon may run or not.
+    DIR must be new or empty. This works whether or not the node is running.
     """
     from p2prl.operations import export as operation
 

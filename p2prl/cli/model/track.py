@@ -25,8 +25,10 @@ NODE_METRICS = {figure.name for figure in FIGURES if figure.source.startswith("r
 
 @click.command()
 @click.option("--to", "kind", required=True, type=click.Choice(tuple(TRACKERS)), help="Where to show the training.")
-@click.option("--project", default="p2prl", show_default=True, help="Its project there; for TensorBoard, a folder.")
-@click.option("--once", is_flag=True, help="Send what is there, then end.")
+@click.option(
+    "--project", default="p2prl", show_default=True, help="The tracker's project, or a folder for TensorBoard."
+)
+@click.option("--once", is_flag=True, help="Send the steps so far, and then exit.")
 @click.pass_context
 def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
     """Send a running node's training metrics to an experiment tracker.

@@ -47,7 +47,7 @@ recipe.add_command(follow)
 @click.argument("name")
 @json_command
 def show_id(ctx: click.Context, name: str, as_json: bool) -> None:
-    """Print the id of the recipe's swarm. It changes with every value but the name."""
+    """Print the id of the recipe's swarm. Changing any value except the name changes the id."""
     loaded, _ = _find(ctx, name)
     if wants_json(ctx, as_json):
         print_json({"schema": 1, "recipe": loaded.name, "swarm": loaded.swarm_id.hex()})

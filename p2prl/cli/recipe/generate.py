@@ -31,8 +31,12 @@ Show = Callable[["DecodedGroup", int], None]
 
 @click.command()
 @click.argument("recipe")
-@click.option("--count", default=4, show_default=True, type=click.IntRange(1, 1000), help="How many prompts.")
-@click.option("--engine", type=click.Choice(engines.names()), help="What generates; default: as config.toml says.")
+@click.option(
+    "--count", default=4, show_default=True, type=click.IntRange(1, 1000), help="The number of prompts to show."
+)
+@click.option(
+    "--engine", type=click.Choice(engines.names()), help="The engine to use. Default: the one in config.toml."
+)
 @click.option(
     "--seed", default=0, show_default=True, type=click.IntRange(0, 2**53), help="Seed of the prompts and the sampling."
 )
@@ -55,7 +59,7 @@ def generate(
 ) -> None:
     """Sample completions of some of RECIPE's training prompts here, and show their rewards.
 
-    No swarm is joined, nothing is sent or trained on. Exit 1 when no completion got a reward.
+    This joins no swarm and trains nothing. The exit code is 1 if no completion got a reward.
     """
     from p2prl import config as configs
     from p2prl import recipe as recipes

@@ -34,7 +34,9 @@ from p2prl.recipe import Recipe
     metavar="SOURCE",
     help="hf:OWNER/NAME or folder:PATH, also of a PEFT adapter; gguf:PACKAGE==VERSION; or builtin:addition.",
 )
-@click.option("--base-model", metavar="SOURCE", help="The model of that adapter. Default: the one that it names.")
+@click.option(
+    "--base-model", metavar="SOURCE", help="The base model of a PEFT adapter. Default: the one in its config."
+)
 @click.option("--chat-template", metavar="FILE", help="A Jinja chat template, in place of the model's own.")
 @click.option(
     "--template-option",
@@ -53,15 +55,28 @@ from p2prl.recipe import Recipe
     "--test", default="", metavar="DATA", help="The test set, never trained on. Default: the data's own, or a tenth."
 )
 @click.option("--reward", metavar="FILE[:F,G]", help="Reward functions with TRL's signature; F=2,G=0.5 gives weights.")
-@click.option("--reward-files", multiple=True, metavar="PATH", help="A file or folder that they read; members get it.")
+@click.option(
+    "--reward-files",
+    multiple=True,
+    metavar="PATH",
+    help="A file or folder that your code reads. All members receive it.",
+)
 @click.option("--reward-weights", default="", metavar="LIST", help="A weight for each function, like 1,0.5.")
 @click.option(
-    "--reward-model", "reward_models", multiple=True, metavar="OWNER/NAME", help="A Hub model that they load."
+    "--reward-model",
+    "reward_models",
+    multiple=True,
+    metavar="OWNER/NAME",
+    help="A Hub model that the reward functions load.",
 )
 @click.option("--system", metavar="TEXT", help="The system prompt.")
-@click.option("--shots", default=0, type=click.IntRange(0, 32), help="Make so many training rows few-shot examples.")
+@click.option(
+    "--shots", default=0, type=click.IntRange(0, 32), help="Use this many training rows as few-shot examples."
+)
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Set a parameter of the task.")
-@click.option("--cards", "gpus", metavar="LIST", help="Fit it to these computers, like 'RTX 3060, 2x 24GB, cpu'.")
+@click.option(
+    "--cards", "gpus", metavar="LIST", help="Fit the recipe to these computers, like 'RTX 3060, 2x 24GB, cpu'."
+)
 @click.option(
     "--set",
     "overrides",

@@ -29,8 +29,8 @@ SMALL = 3e9  # parameters, up to which 4 bits change nothing in the table
 
 @click.command()
 @click.argument("recipe", required=False)
-@click.option("--gpu-memory", metavar="SIZE", help="Plan for a machine with such a GPU, like 12GB.")
-@click.option("--gpus", default=1, type=click.IntRange(1, 64), help="Plan for so many of them.")
+@click.option("--gpu-memory", metavar="SIZE", help="Plan for a GPU with this much memory, like 12GB.")
+@click.option("--gpus", default=1, type=click.IntRange(1, 64), help="Plan for this number of GPUs.")
 @click.option("--model", metavar="SOURCE", help="Plan for another model than the recipe's, like hf:Qwen/Qwen3-4B.")
 @click.option("--table", "as_table", is_flag=True, help="Compare models and GPUs, for a recipe's settings.")
 @json_command
@@ -40,7 +40,7 @@ def plan(
 ) -> None:  # fmt: skip
     """Show what this machine can do for RECIPE: roles, memory, time, disk and traffic.
 
-    Without RECIPE, for the one that ran last.
+    RECIPE defaults to the recipe that ran last.
     """
     from p2prl import config as configs
     from p2prl.models.shape import find_shape

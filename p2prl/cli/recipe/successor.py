@@ -18,7 +18,9 @@ from p2prl.runtime.releases import is_older
 
 @click.command("continue")
 @click.argument("edited", required=False, metavar="[EDITED.toml]")
-@click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="Start from this one, not the newest.")
+@click.option(
+    "--version", "step", type=click.IntRange(min=0), metavar="N", help="Start from this version instead of the newest."
+)
 @click.option("--best", is_flag=True, help="Start from the version with the highest held-out reward.")
 @click.option("--set", "overrides", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a value of the recipe.")
 @click.option("--env", "environment", default="", metavar="DATA", help="Other prompts, as in `recipe new`.")
@@ -123,7 +125,7 @@ def _consequences(made: Successor) -> str:
 def follow(ctx: click.Context, swarm: str | None, trust_code: bool | None, as_json: bool) -> None:
     """Move this node to a successor of its swarm, or agree to a successor's reward code.
 
-    `p2prl status` says when there is one, and what it changes. Without ID: the newest one.
+    `p2prl status` says when there is one, and what it changes. ID defaults to the newest successor.
     """
     from p2prl.operations.successor import follow_successor
 

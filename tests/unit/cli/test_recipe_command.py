@@ -14,6 +14,7 @@ from p2prl.cli.demo.command import with_committee
 from p2prl.cli.main import group
 from p2prl.cli.recipe.commands import _warnings
 from p2prl.environments.data.rows import data_hash
+from p2prl.operations.presets import demo_recipe
 from p2prl.runtime.paths import Home
 
 pytestmark = pytest.mark.usefixtures("prepare_in_process")
@@ -176,6 +177,10 @@ def test_a_key_of_an_inner_table_can_be_set(tmp_path: Path, origin: str) -> None
     given = ("learner.training=lora", "learner.lora.rank=4", "learner.lora.alpha=2", "environment.params.digits=1")
     made = recipe.load(made_from(tmp_path, origin, *given))
     assert (made.learner.lora.rank, made.learner.lora.alpha, made.environment.params) == (4, 2, {"digits": 1})
+
+
+def test_the_demo_runs_what_a_founder_gets(tmp_path: Path) -> None:
+    assert recipe.parse(demo_recipe(), "the demo").swarm_id == recipe.load(made_from(tmp_path, "addition")).swarm_id
 
 
 def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:

@@ -129,7 +129,9 @@ def test_prompts_are_the_golden_ones_on_the_newest_python(tmp_path: Path) -> Non
     subprocess.run([python, "-m", "venv", tmp_path / "venv"], check=True)
     own = tmp_path / "venv" / "bin" / "python"
     packages = ["reasoning-gym", "msgspec", "blake3"]
-    subprocess.run([own, "-m", "pip", "install", "-q", "-c", "configs/constraints.txt", *packages], check=True)
+    subprocess.run(
+        [own, "-m", "pip", "install", "-q", "--no-compile", "-c", "configs/constraints.txt", *packages], check=True
+    )
     surroundings = os.environ | {"PYTHONHASHSEED": "0", "PYTHONPATH": "."}
     done = subprocess.run([own, "-m", "tests.prompt_hashes"], env=surroundings, capture_output=True, check=True)
     assert json.loads(done.stdout) == json.loads(Path("tests/vectors/prompts.json").read_text())

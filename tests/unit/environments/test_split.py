@@ -3,6 +3,7 @@ from hypothesis import strategies as st
 
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.split import Split
+from p2prl.environments.split import held_out as is_held_out
 
 TRAINING = st.integers(0, HELD_OUT_FROM - 1)
 
@@ -13,7 +14,8 @@ def test_no_text_is_on_both_sides(texts: list[str], index: int) -> None:
     trained = {texts[place] for place in split.training}
     held_out = {texts[place] for place in split.evaluation}
     assert trained | held_out == set(texts)
-    assert not trained & held_out or trained == held_out
+    has_one_side = len(set(map(is_held_out, texts))) == 1
+    assert trained == held_out if has_one_side else not trained & held_out
     assert texts[split.place(index)] in trained
     assert texts[split.place(HELD_OUT_FROM + index)] in held_out
 

@@ -230,3 +230,31 @@ def test_a_stop_ends_it_before_waiting_requests() -> None:
         with theirs, pytest.raises(PipeClosed, match="told to stop"):
             Server(ScriptedEngine(), BlockingPipe(theirs, Request)).serve()
         assert mine.recv(1) == b""
+
+
+def test_the_transformers_engine_serves_requests_together_and_survives_bad_ones(talk) -> None:
+    from tests.unit.rollout.test_continuous_batching import SAMPLING, engine_of, model
+
+    conversation = talk(engine_of(model()))
+
+    def request(number, prompt, size=1, version=factories.BASE):
+        conversation.daemon.send(Generate(number, version, (prompt,), size, SAMPLING, 0))
+
+    def replies(count):
+        received = (reply for reply in iter(conversation.daemon.receive, None) if not isinstance(reply, Beat))
+        return [(reply.id, type(reply)) for _, reply in zip(range(count), received, strict=False)]
+
+    request(1, (2, 3), size=30)
+    request(2, (4,) * 60)
+    request(3, ())
+    request(4, (2,), version=factories.version(1))
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(conversation.server.serve)
+        try:
+            assert replies(4) == [(3, Failed), (4, Outdated), (2, Generated), (1, Generated)]
+            request(5, (99,))  # no such token
+            assert replies(1) == [(5, Failed)]
+            request(6, (2,))
+            assert replies(1) == [(6, Generated)]
+        finally:
+            conversation.daemon.send(Stop())
