@@ -1,13 +1,17 @@
 """A disk that fills up under a running node, and one that was full before it started: a small tmpfs, really full."""
 
+import shutil
 import subprocess
 import sys
 
 import psutil
 import pytest
 
+from p2prl.cli.swarm.join import remember_run, set_up
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
+from tests.unit.cli import homes
+from tests.unit.cli.test_weights import p2prl
 
 pytestmark = pytest.mark.timeout(600)  # ten waits, on two cores that have other work too
 MIB = 2**20
@@ -79,3 +83,28 @@ def test_a_start_on_a_full_disk_is_refused(small_disk, fresh: bool) -> None:
 def _run(*args: str) -> subprocess.CompletedProcess:
     command = [sys.executable, "-m", "p2prl", *args]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_founder", [False, True])
+def test_a_change_of_recipe_that_a_full_disk_stopped_can_be_repeated(small_disk, tmp_path, has_founder) -> None:
+    disk = small_disk(16)
+    home = homes.make_home(disk.path / "home")
+    Identity.create(home.identity)
+    homes.add_versions(home, 5, (5,), deltas=True)
+    if has_founder:
+        assert p2prl(home, "swarm", "create", "addition", "--name", "sums").exit_code == 0
+        setup = set_up(home, "sums", ())
+        remember_run(home, setup.recipe, setup.text)
+    saved = shutil.copytree(disk.path / "home", tmp_path / "saved")
+    words = ("recipe", "continue", "--set", "learner.learning_rate=1e-4", *(() if has_founder else ("--version", "4")))
+    for num_pages in (0, 1, 2, 3, 4, 8, 9, 10, 11, 12, 64):
+        shutil.rmtree(disk.path / "home")
+        shutil.copytree(saved, disk.path / "home")
+        disk.fill(4096 * num_pages)
+        first = p2prl(home, *words)
+        disk.free()
+        if first.exit_code:
+            assert "space" in first.output and "corrupt" not in first.output, num_pages
+            assert p2prl(home, *words).exit_code == 0, num_pages
+        assert set_up(home, "", ()).recipe.parent.generation == 1

@@ -14,6 +14,7 @@ from p2prl.versions.chain.table import Journal, Row
 from p2prl.versions.restore import restore
 from p2prl.versions.sync import follower
 from p2prl.versions.transfer.recent_uploads import RecentUploads
+from tests.sim.fault_search import table_sizes
 from tests.unit.version_nodes import Node, Swarm
 from tests.unit.versions.long_chain import lengthen
 from tests.unit.versions.test_attestation import LENGTH, old_steps
@@ -152,6 +153,22 @@ def test_100_000_versions_take_under_50_mb_and_are_joined_at_once(memory_path: P
         began = asyncio.get_running_loop().time()
         await until_it_follows(newcomer, node)
         print(f"joined in {asyncio.get_running_loop().time() - began:.1f} s, {len(newcomer.versions.tree)} manifests")
+        swarm.close()
+
+    virtual(program)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_tables_in_memory_are_flat_from_10_000_to_20_000_versions(memory_path: Path) -> None:
+    async def program() -> None:
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        node = swarm.learner
+        node.loops = node.follower
+        await lengthen(node, 10_000, num_groups=8)
+        before = table_sizes(node).total()
+        await lengthen(node, 20_000, num_groups=8)
+        assert table_sizes(node).total() < 1.01 * before
         swarm.close()
 
     virtual(program)
