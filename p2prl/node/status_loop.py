@@ -15,6 +15,7 @@ from p2prl.telemetry.status import Status, encode
 
 STATUS_S = 1.0
 RATE_S = 60  # rounds over which rates are averaged
+MIN_RATE_S = 15.0  # so that the first download does not dwarf all later rates in a chart
 DISCOVERY_S = 60.0  # after the start, before a missing learner is reported
 SCORER_S = 10.0  # the same with reward code, where a forgotten --trust-code is the likelier cause
 
@@ -41,7 +42,7 @@ class StatusLoop:
             num_tokens = rollout.num_tokens if rollout is not None else 0
             totals.append((context.now(), num_tokens, sum(traffic.sent.values()), sum(traffic.received.values())))
             elapsed_s, *amounts = (new - old for new, old in zip(totals[-1], totals[0], strict=True))
-            self._rates = Rates(self._rates.started_at, *(amount / max(STATUS_S, elapsed_s) for amount in amounts))
+            self._rates = Rates(self._rates.started_at, *(amount / max(MIN_RATE_S, elapsed_s) for amount in amounts))
             snapshot = self.status()
             control.record(snapshot)
             capacity = context.recipe.learner.groups_per_step

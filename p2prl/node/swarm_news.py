@@ -54,6 +54,7 @@ class News(Wire, frozen=True):
     version_bytes: Count = 0
     completion_tokens: Annotated[float, Meta(ge=0, le=2**17)] = 0.0
     version_groups: Annotated[float, Meta(ge=0, le=2**20)] = 0.0
+    is_early: bool = False
 
     @property
     def pace(self) -> Pace | None:
@@ -65,6 +66,7 @@ class News(Wire, frozen=True):
             self.completion_tokens,
             max(1, self.num_nodes),
             version_groups=self.version_groups,
+            is_early=self.is_early,
         )
 
 
@@ -105,6 +107,7 @@ def serve_news(stores: "Stores") -> None:
             version_bytes=pace.version_bytes,
             completion_tokens=pace.completion_tokens,
             version_groups=pace.version_groups,
+            is_early=pace.is_early,
         )
         return codec.encode(news)
 

@@ -23,6 +23,7 @@ COMPLETION_BYTES = 40  # beside its tokens
 GROUP_BYTES = 600  # beside its completions: signature, versions, announcement
 CHATTER_BYTES_PER_S = 500  # each way: leases, pings, verdicts
 BREAK_FACTOR = 20  # a gap of so many typical ones between two versions is a break, such as a night without nodes
+EARLY_STEPS = 64
 USUAL_RAM_BYTES = 16 * 10**9
 KEPT_STATES = 4  # the newest version, two anchors and the best version
 # What the database keeps, rounded from the limits of its tables.
@@ -43,6 +44,7 @@ class Pace(NamedTuple):
     num_nodes: int = 1  # before this one joins
     is_measured: bool = True
     version_groups: float = 0.0  # trained on or screened out; 0: not known
+    is_early: bool = False  # in a run's first steps, which change two or three times as many weights as later ones
 
 
 class Traffic(NamedTuple):
@@ -59,6 +61,8 @@ class Traffic(NamedTuple):
     def __str__(self) -> str:
         amounts = f"about {gigabytes(self.down)} down and {gigabytes(self.up)} up a day"
         every = f"a version every {self.pace.version_s:.{int(self.pace.version_s < 10)}f} s"
+        if self.pace.is_early:
+            return f"{amounts}, at {every}. This is a guess, and probably too high: the swarm has only just begun"
         if self.pace.is_measured:
             return f"{amounts}, at the swarm's current pace of {every}"
         return f"{amounts}. This is a guess: the swarm's pace is not known yet, so it assumes {every}"
@@ -83,7 +87,8 @@ class Footprint(NamedTuple):
         amounts = (
             f"about {_size(self.disk_bytes)} after an hour, and up to {_size(self.daily_growth_bytes)} more each day"
         )
-        return amounts if self.traffic.pace.is_measured else f"{amounts} (a guess)"
+        pace = self.traffic.pace
+        return amounts if pace.is_measured and not pace.is_early else f"{amounts} (a guess)"
 
 
 def measured_pace(recent: Sequence[Manifest], num_nodes: int = 1) -> Pace | None:
@@ -100,6 +105,7 @@ def measured_pace(recent: Sequence[Manifest], num_nodes: int = 1) -> Pace | None
         completion_tokens=fmean(lengths) if lengths else 0.0,
         num_nodes=max(1, num_nodes),
         version_groups=fmean(len(each.group_ids) + len(each.screened_out) for each in recent),
+        is_early=recent[-1].version.step < EARLY_STEPS,
     )
 
 

@@ -6,8 +6,9 @@ import math
 import msgspec
 import pytest
 
+from p2prl.models.shape import BUILTIN
 from p2prl.node.swarm_news import News
-from p2prl.planning.footprint import Pace, daily_traffic, measured_pace
+from p2prl.planning.footprint import Pace, daily_traffic, measured_pace, usual_plan, worker_footprint
 from p2prl.runtime import codec
 from tests.unit.cli.homes import RECIPE, add_versions, make_home
 from tests.unit.cli.test_weights import p2prl
@@ -22,6 +23,7 @@ def test_plan_takes_the_pace_of_the_versions_here_and_a_night_does_not_lower_it(
     plan = json.loads(p2prl(home, "plan", "addition", "--json").stdout)
     assert (plan["version_s"], plan["pace_is_measured"]) == (2.0, True)
     assert plan["daily_download_bytes"] == pytest.approx(43_200 * chain[0].contents[0].content_bytes, rel=0.01)
+    assert "only just begun" in p2prl(home, "plan", "addition").output
     assert measured_pace(chain[:1]) is measured_pace(chain[::2]) is None
 
 
@@ -34,3 +36,12 @@ def test_uploads_are_rollouts_in_a_small_swarm_and_versions_in_a_large_one():
 def test_a_member_of_an_older_release_reports_no_pace():
     assert codec.decode(msgspec.msgpack.encode([b"", b"", b"", 3]), News).pace is None
     assert codec.decode(codec.encode(News(b"", b"", b"", 3, 2.0, 900, 4.0)), News).pace == Pace(2.0, 900, 4.0, 3)
+
+
+def test_the_estimate_is_within_a_factor_of_two_of_a_measured_worker():
+    """A second node in a real `addition` swarm, with a version of 40 kB every 1.6 s."""
+    pace = Pace(1.6, 40_000, 3.5, version_groups=32.0)
+    use = worker_footprint(RECIPE, usual_plan(RECIPE, BUILTIN), pace, 10**10)
+    for told, measured in ((use.traffic.down, 1.95e9), (use.traffic.up, 0.86e9), (use.memory_bytes, 664e6)):
+        assert measured / 2 < told < 2 * measured
+    assert "guess" not in f"{use.traffic} {use.disk_text}"
