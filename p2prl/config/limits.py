@@ -30,13 +30,13 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 HELP = {  # limit -> what it does, an example
     "hours": ("Work only at these times.", "mon-fri 22:00-07:00, sat-sun"),
-    "idle": ("Work only when this machine was left alone for so long.", "10m"),
+    "idle": ("Work only when nobody has used this machine for this long.", "10m"),
     "battery": ("What to do on battery: rest (pause) or work.", "rest"),
-    "share": ("Work for this share of the time: less power and heat.", "50%"),
-    "temperature": ("Pause while the processor or GPU is over so many °C.", "80"),
-    "daily_traffic": ("Pause for the day after so much traffic.", "2GB"),
-    "monthly_traffic": ("Pause for the month after so much traffic.", "50GB"),
-    "free_disk": ("Pause while less disk space is free.", "20GB"),
+    "share": ("Work for this share of the time, to save power and heat.", "50%"),
+    "temperature": ("Pause while the processor or GPU is hotter than this, in °C.", "80"),
+    "daily_traffic": ("Pause for the day after this much traffic.", "2GB"),
+    "monthly_traffic": ("Pause for the month after this much traffic.", "50GB"),
+    "free_disk": ("Pause while less disk space than this is free.", "20GB"),
 }
 
 

@@ -26,8 +26,8 @@ NOTES = {"identity": "back this up"} | dict.fromkeys(("states", "blobs", "models
 def show_id(ctx: click.Context, recipe: str | None, as_json: bool) -> None:
     """Show this node's peer id and name in the swarm of RECIPE.
 
-    In each swarm with a founder the node has another one, so that nobody sees which swarms it is in. Default: the last
-    recipe that ran.
+    A node has a different id in each public swarm, so that the id does not reveal its other swarms. Without RECIPE,
+    this uses the recipe that ran last.
     """
     from p2prl.node.node import open_identity
     from p2prl.runtime.identity import Identity  # cryptography takes a while to load

@@ -51,7 +51,10 @@ def _options(command: Callable[..., None]) -> Callable[..., None]:
 @_options
 @json_command
 def limits(ctx: click.Context, as_json: bool, **options: str | None) -> None:
-    """Show the node's limits, or set some of them: they apply at once, and after a restart. `off` takes one away."""
+    """Show or set the limits on when the node works.
+
+    A change applies at once, and is kept after a restart. The value `off` removes a limit.
+    """
     changes = {name: text for name, text in options.items() if text is not None}
     state = _apply(ctx, "limits", changes or None, lambda current: rules.changed(current, changes))
     if wants_json(ctx, as_json):

@@ -13,16 +13,16 @@ UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 @click.command()
-@click.option("-f", "--follow", is_flag=True, help="Go on with new lines until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option("--level", type=click.Choice(LEVELS), default="debug", help="Only lines this serious or worse.")
-@click.option("--component", default="", metavar="NAME", help="Only lines from here: node, hivemind, uvicorn ...")
+@click.option("--component", default="", metavar="NAME", help="Only lines of this component, such as hivemind.")
 @click.option("--since", "since_text", default="", metavar="TIME", help="Only newer lines: 30s, 10m, 2h, 1d.")
 @click.option("-n", "--lines", default=100, show_default=True, type=click.IntRange(1, 1000), help="How many lines.")
 @json_command
 def logs(
     ctx: click.Context, follow: bool, level: str, component: str, since_text: str, lines: int, as_json: bool
 ) -> None:
-    """Show the node's newest log lines; -f follows."""
+    """Show the node's newest log lines."""
     query = {"level": level, "component": component, "since_s": seconds_of(since_text), "limit": lines}
     try:
         daemon = daemon_of(ctx)

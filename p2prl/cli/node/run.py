@@ -55,12 +55,14 @@ Exit codes of all commands:
     help="full (default): generate and train; rollout: only generate; learner: only train; relay: neither.",
 )
 @click.option(
-    "--engine", type=click.Choice(engines.names()), help="What generates rollouts. auto (default): the best here."
+    "--engine",
+    type=click.Choice(engines.names()),
+    help="The software that generates rollouts. The default, auto, chooses the best one for this machine.",
 )
 @click.option("--join", multiple=True, metavar="ADDRESS", help="Join through this peer. May be repeated.")
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Change a setting of `p2prl config show`.")
 @click.option(
-    "-y", "--yes", is_flag=True, help="Ask nothing: neither for limits, nor before starting from the base model."
+    "-y", "--yes", is_flag=True, help="Agree without being asked, both to joining and to starting from the base model."
 )
 @trust_option
 @click.option("--parent-pipe", type=int, hidden=True, help="End, and remove the home, when this descriptor closes.")
@@ -70,10 +72,10 @@ def run(
     ctx: click.Context, recipe: str | None, role: str | None, engine: str | None, join: tuple[str, ...],
     overrides: tuple[str, ...], yes: bool, trust_code: bool | None, parent_pipe: int | None, failure_file: Path | None,
 ) -> None:  # fmt: skip
-    """Start a node: join a swarm, or begin one.
+    """Start a node: join a swarm, or start a new one.
 
     RECIPE is an invite (p2prl://...), a swarm of `p2prl swarms` (NAME@FOUNDER), the name of a recipe (`p2prl recipe show`
-    lists them), or a recipe file. Without it, the node goes on with the recipe that it ran last. At its first start, it
+    lists them), or a recipe file. Without it, the node continues the recipe that it ran last. At its first start, it
     shows the public swarms that are online, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
     """
     from p2prl.cli.node.vllm_offer import offer_vllm

@@ -56,13 +56,13 @@ WantedBy=default.target
 
 @click.group()
 def service() -> None:
-    """Start the node with the machine, as you, and again when it fails."""
+    """Run the node as a background service of your user, which starts with the machine."""
 
 
 @service.command()
 @click.pass_context
 def install(ctx: click.Context) -> None:
-    """Start the node now and whenever the machine starts. It goes on with the recipe that it ran last."""
+    """Start the node now and whenever the machine starts. It continues with the recipe that it ran last."""
     home = home_of(ctx)
     if not home.last_recipe.is_file():
         raise ConfigError(f"this node never ran, so it has no swarm yet. Start it once: {home.command} run")
@@ -156,7 +156,7 @@ def manager_of(home: Home) -> "Manager":
         return Launchd(name)
     if shutil.which("systemctl") is None:
         raise ConfigError(
-            "this system has no systemd, so p2prl can't add a service. Start `p2prl run` with the machine"
+            "this system has no systemd, so p2prl can't add a service. Have `p2prl run` started in another way"
         )
     return Systemd(name)
 

@@ -48,7 +48,7 @@ from p2prl.runtime.paths import Home
 
 NUM_VERSIONS = 256  # the newest ones, which `roster --json` lists
 step_option = click.option(
-    "--go-on-from", "step", metavar="STEP", help="Give up all versions after this one: a bad one was published."
+    "--go-on-from", "step", metavar="STEP", help="Discard all versions after this one, and continue training from it."
 )
 out_option = click.option(
     "--out", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write the roster as text."
@@ -57,10 +57,10 @@ out_option = click.option(
 
 @click.group()
 def swarm() -> None:
-    """Found a swarm that strangers can join, and say who may change its model.
+    """Create a public swarm, and choose who may train its model.
 
-    All members generate rollouts. Only the learners that the founder names train the model and lead. The founder's key
-    signs their list, the roster; the swarm needs it only then.
+    All members generate rollouts. Only learners train the model, and you, the founder, choose them. The list of
+    learners is called the roster. Your founder's key signs it, and can stay offline between changes.
     """
 
 
@@ -70,10 +70,12 @@ swarm.add_command(page)
 
 @swarm.command()
 @click.argument("recipe")
-@click.option("--name", help="The swarm's name. Default: the recipe's, and two words.")
+@click.option("--name", help="The swarm's name. Default: the recipe's name with two words added.")
 @click.option("--learner", "learners", multiple=True, metavar="PEER", help="A learner's peer id. Default: this node.")
 @click.option(
-    "--through", metavar="INVITE", help="A peer outside that tries this machine's port. Default: one of a known swarm."
+    "--through",
+    metavar="INVITE",
+    help="A peer outside your network that tests this machine's port. Default: a peer of a known swarm.",
 )
 @days_option
 @key_option
@@ -83,9 +85,9 @@ def create(
     ctx: click.Context, recipe: str, name: str | None, learners: tuple[str, ...], days: int, key: Path | None,
     out: Path | None, through: str | None,
 ) -> None:  # fmt: skip
-    """Found a swarm that trains RECIPE, with this node as its learner.
+    """Create a public swarm that trains RECIPE, with this node as its learner.
 
-    Makes the founder's key, a recipe that names it, and the first roster.
+    This creates your founder's key, a copy of the recipe that names that key, and the first list of learners.
     """
     home = home_of(ctx)
     before, document = editable_copy(recipes.find(recipe, (home.recipes,)))
@@ -115,12 +117,12 @@ def create(
     echo(
         f"Founded {name} (swarm {new_recipe.swarm_id.hex()[:8]}).\n"
         f"  start it:       {home.command} run {name}\n"
-        f"  invite others:  {home.command} invite    (when it runs; they type: p2prl run 'ADDRESS')\n"
+        f"  invite others:  {home.command} invite    (once it runs)\n"
         f"  its recipe:     {shlex.quote(str(path))}\n"
         f"  your key:       {shlex.quote(str(key))}\n"
-        "Back the key up: whoever has it says who may change the model, and nobody can restore it.\n"
+        "Back up this key. Whoever has it controls the swarm, and a lost key can't be replaced.\n"
         f"{describe_learners(new_recipe, rosters)}\n"
-        "Keep one node running at an address that all can reach: strangers find the swarm by it, and members behind two "
+        "Keep one node running at an address that everybody can reach. Newcomers join through it, and members behind "
         f"routers reach each other through it.\n{check_reach(home, outside)}"
     )
 
@@ -128,7 +130,10 @@ def create(
 @swarm.command()
 @click.argument("text", required=False, metavar="[ROSTER]")
 @click.option(
-    "--add", multiple=True, metavar="PEER", help="Name one more learner: what `p2prl id RECIPE` prints there."
+    "--add",
+    multiple=True,
+    metavar="PEER",
+    help="Add a learner, by the id that `p2prl id RECIPE` prints on its machine.",
 )
 @click.option("--renew", is_flag=True, help="Give all learners more time.")
 @days_option
@@ -141,9 +146,9 @@ def roster(
     ctx: click.Context, text: str | None, add: tuple[str, ...], renew: bool, days: int, step: str | None,
     name: str | None, key: Path | None, out: Path | None, as_json: bool,
 ) -> None:  # fmt: skip
-    """Show who may change the model, or change it.
+    """Show or change the roster, the list of nodes that may train the model.
 
-    ROSTER is one that was signed on another machine: its text, or a file that holds it.
+    To use a roster that you signed on another machine, give its text or its file as ROSTER.
     """
     home = home_of(ctx)
     recipe, _ = find_public_recipe(home, name)
@@ -152,7 +157,7 @@ def roster(
         try:
             outcome = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
         except PeerError as error:
-            raise ConfigError(f"this roster is not of the founder of {recipe.name}: {error}") from None
+            raise ConfigError(f"this roster was not signed by the founder of {recipe.name}: {error}") from None
         # A twin is a different roster with the same serial number.
         text = "Took" if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
         echo(f"{text} roster {rosters.number}.", err=True)
@@ -186,9 +191,9 @@ def roster(
 def revoke(
     ctx: click.Context, peers: tuple[str, ...], step: str | None, name: str | None, key: Path | None, out: Path | None
 ) -> None:
-    """Take the right to learn from peers, for example when a key was stolen.
+    """Revoke peers' permission to train, for example when a key was stolen.
 
-    Their versions stay, unless you say --go-on-from: then all nodes return to that version, and train on from there.
+    The versions that they made are kept. With --go-on-from, all nodes return to an earlier version instead.
     """
     home = home_of(ctx)
     recipe, _ = find_public_recipe(home, name)
@@ -197,7 +202,7 @@ def revoke(
     chosen = [peer for peer in listed if peer in peers or friendly_name(peer) in peers]
     if missing := set(peers) - {*chosen, *map(friendly_name, chosen)}:
         known = ", ".join(f"{friendly_name(peer)} ({peer})" for peer in listed)
-        raise ConfigError(f"{sorted(missing)[0]!r} is in no roster. There are: {known}")
+        raise ConfigError(f"{sorted(missing)[0]!r} is not on the roster. Its learners are: {known}")
     start = None if step is None else _manifest_id(home, recipe, step)
     _sign(rosters, founder_key(home, recipe, key), out, revoke=chosen, go_on_from=start)
     echo(describe_learners(recipe, rosters))
@@ -221,9 +226,7 @@ def _sign(rosters: Rosters, founder: Identity, out: Path | None, **changes: Any)
     rosters.take(codec.sign_record(next_roster, founder, rosters.swarm))
     if out is not None:
         _write(rosters, out)
-    echo(
-        f"Signed roster {next_roster.number}. This home's node takes it within seconds and tells the others.", err=True
-    )
+    echo(f"Signed roster {next_roster.number}. While your node runs, it passes the roster on to the others.", err=True)
 
 
 def _write(rosters: Rosters, out: Path) -> None:
@@ -253,7 +256,7 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
 def _check_peers(peers: Sequence[str]) -> None:
     for peer in peers:
         if not is_peer_id(peer):
-            raise ConfigError(f"{peer!r} is no peer id. The learner's owner finds it with: p2prl id RECIPE")
+            raise ConfigError(f"{peer!r} is not a peer id. The learner's owner finds it with: p2prl id RECIPE")
 
 
 def _facts(home: Home, recipe: Recipe, rosters: Rosters) -> dict[str, object]:

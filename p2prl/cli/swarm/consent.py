@@ -102,7 +102,7 @@ def ask(current: Limits) -> Limits:
     lines = [f"  {key}      {words}" for key, (words, _) in choices.items()]
     echo("\n".join(["When may it work?", "  Enter  as above", *lines, "  q      not at all: don't join"]), err=True)
     while True:
-        echo("Your choice, such as h or nt: ", err=True, nl=False)
+        echo("Your choice (letters can be combined, such as nt): ", err=True, nl=False)
         if not select.select([sys.stdin], [], [], REPLY_S)[0]:
             echo(
                 "\nNobody has answered, so this node has not joined. To join without this question, add --yes", err=True

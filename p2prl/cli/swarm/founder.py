@@ -20,7 +20,7 @@ from p2prl.runtime.paths import Home
 
 DAY_S = 86400
 DAYS = 90
-KEY_HELP = "The founder's key. Default: in this node's home. On a USB drive, it can stay offline."
+KEY_HELP = "The file of the founder's key, which may be on a USB drive. Default: the one in this node's home."
 DAYS_HELP = "Days until the learners' permission to train expires (or the swarm card does)."
 key_option = click.option("--key", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help=KEY_HELP)
 days_option = click.option("--days", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help=DAYS_HELP)
@@ -55,30 +55,32 @@ def describe_learners(recipe: Recipe, rosters: Rosters, *, is_guest: bool = Fals
             others = open_committee_clause(recipe)
             return f"Only the {num_learners} learners that the recipe names can change the model{others}."
         text = "This swarm is among friends: every member can change the model."
-        advice = " Before strangers join, found one where only learners of your choice can: p2prl swarm create RECIPE"
+        advice = (
+            " Before strangers join, create a public swarm, in which you choose the learners: p2prl swarm create RECIPE"
+        )
         return text if is_guest else text + advice
     text = f"In this swarm only learners that the founder names can change the model{open_committee_clause(recipe)}."
     if rosters.newest is None:
-        return f"{text} Their list comes from the first peer that answers."
+        return f"{text} This node gets the list of learners when it connects."
     learners = rosters.learners()
     expiry = utc_date(rosters.until())
     if not learners:
         return (
-            f"{text} Nobody is one now, so the model stays as it is.\n"
-            "The founder gives them more time with: p2prl swarm roster --renew"
+            f"{text} There is no learner now, so the model stays as it is.\n"
+            "The founder renews their permission with: p2prl swarm roster --renew"
         )
     if len(learners) > 2:
         return f"{text} There are {len(learners)}, the last one until {expiry}."
     if len(learners) == 2:
         return (
-            f"{text} There are 2, until {expiry}. Each checks the other's versions and warns of bad ones; with a third one, "
-            "two can stop one that publishes them."
+            f"{text} There are 2, until {expiry}. Each checks the other's versions and warns of bad ones. "
+            "With three learners, two can stop one that publishes bad versions."
         )
     text += (
         f" There is one, until {expiry}, with no standby: while that machine is off, nobody trains. "
-        "And nobody cross-checks its versions."
+        "Also, nobody cross-checks its versions."
     )
-    return text if is_guest else f"{text} The founder names another one with: p2prl swarm roster --add PEER"
+    return text if is_guest else f"{text} The founder can add a learner with: p2prl swarm roster --add PEER"
 
 
 def roster_table(rosters: Rosters) -> str:

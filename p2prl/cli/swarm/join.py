@@ -174,8 +174,8 @@ def create_home(home: Home) -> None:
     if not home.identity.exists():
         Identity.create(home.identity)
         echo(
-            f"Your node has a new key, {home.identity}. Nothing to do now: a copy of the file lets another machine go on as "
-            "this node, with the trust that it has earned.",
+            f"Your node has a new key, {home.identity}. If you ever move to another machine, copy this file "
+            "there to keep the node's name and reputation.",
             err=True,
         )
 
@@ -224,8 +224,8 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
         f"  founder:             {unique_name(founder) if founder else 'none, it is a swarm among friends'}\n"
         f"  changes the model:   {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"
         "  other peers see:     this machine's network address, the node's name, the rollouts that it generates\n"
-        f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} (at most "
-        f"{settings.storage.cache / 1e9:.3g} GB)\n"
+        f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} "
+        f"(limited to {settings.storage.cache / 1e9:.3g} GB, besides the original model)\n"
         f"  others can reach it: {reach}"
     )
 
@@ -305,6 +305,6 @@ async def check_learners(transport: Transport, peer: str, target: JoinTarget) ->
     until = max((learner.expires_at for learner in roster.record.learners), default=0)
     if roster.signer == target.founder and until <= time.time():
         raise ConfigError(
-            f"nobody may train the model of this swarm since {utc_date(until)}, when its learners' time ended. Its founder "
+            f"nobody may train the model of this swarm since {utc_date(until)}, when its learners expired. Its founder "
             "can renew it: p2prl swarm roster --renew"
         )

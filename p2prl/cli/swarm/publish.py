@@ -26,13 +26,13 @@ from p2prl.telemetry.status import Status, SwarmStatus
 MAX_ADDRESSES = 8
 CHECKOUT = Path(__file__).parents[3]
 REPOSITORY = re.compile(r"https://[\w.-]+(:\d+)?/[\w./~%+-]+")  # no user, password or query: it is published
-PORT_ADVICE = "Let the node's TCP port in at your router or firewall, and name the address there in swarm.address."
+PORT_ADVICE = "Open the node's TCP port in your router or firewall, and set swarm.address to your public address."
 
 
 @click.command()
 @click.option("--task", help="What the model learns, in a sentence. Default: the recipe's first sentence.")
 @click.option("--page", default="", metavar="URL", help="The swarm's web page.")
-@click.option("--address", "addresses", multiple=True, help="Where a node answers. Default: where this one does.")
+@click.option("--address", "addresses", multiple=True, help="An address to join at. Default: those of this node.")
 @days_option
 @recipe_option
 @key_option
@@ -43,8 +43,8 @@ def card(
 ) -> None:  # fmt: skip
     """Print the swarm's card, a signed listing by which strangers find the swarm.
 
-    Put it on a web page or into a chat. Who has it types `p2prl swarms add CARD`. Your nodes pass it on, too. It shows what
-    the model learns and some addresses, and must be renewed when these change.
+    Put it on a web page or into a chat. Anyone with the card can run `p2prl swarms add CARD`, and your nodes pass it on
+    too. It says what the model learns and where to join, so sign a new card when your address changes.
     """
     home = home_of(ctx)
     recipe, text = find_public_recipe(home, name)
@@ -73,11 +73,11 @@ def card(
         print_json({"schema": 1, "card": listed.text, "name": listed.name, "addresses": record.addresses})
         return
     echo(listed.text)
-    echo(f"Who has this card types: p2prl swarms add CARD, then: p2prl run {listed.name}", err=True)
+    echo(f"Anyone with this card can run: p2prl swarms add CARD, then: p2prl run {listed.name}", err=True)
     if not any(map(is_public, record.addresses)):
-        echo("All its addresses are in your own network, so nobody outside can join by it.", err=True)
+        echo("All its addresses are in your own network, so nobody outside can join with it.", err=True)
     elif status.reachability == "no":
-        echo(f"A peer outside tried these addresses in vain, so strangers can't join by them. {PORT_ADVICE}", err=True)
+        echo(f"A peer outside could not reach these addresses, so strangers can't join. {PORT_ADVICE}", err=True)
     elif status.reachability == "unknown":
         echo("No peer outside has tried these addresses yet. `p2prl status` says when one has.", err=True)
 
@@ -116,7 +116,7 @@ def _memory(home: Home, recipe: Recipe) -> int:
 @click.option(
     "--source", metavar="URL", help="The repository that visitors clone p2prl from. Default: this clone's origin."
 )
-@click.option("--keep/--no-keep", default=None, help="Have this home's node keep the page up to date, or no longer.")
+@click.option("--keep/--no-keep", default=None, help="Whether your node keeps the page up to date.")
 @recipe_option
 @click.pass_context
 def page(ctx: click.Context, folder: Path, source: str | None, keep: bool | None, name: str | None) -> None:
@@ -133,7 +133,7 @@ def page(ctx: click.Context, folder: Path, source: str | None, keep: bool | None
         echo("The node no longer updates the page.")
     site = Site(folder=str(folder.absolute()), source=_origin() if source is None else source)
     written = write_page(home, recipe, site, _nodes(home, recipe))
-    echo(f"Wrote {folder / 'index.html'}. Whoever has its address can type: p2prl swarms add ADDRESS")
+    echo(f"Wrote {folder / 'index.html'}. Anyone with its web address can run: p2prl swarms add ADDRESS")
     if keep:
         replace_file(site_file(home, recipe), msgspec.json.encode(site))
         echo(f"While this home's node runs, it updates the page every {WRITE_S / 60:.0f} minutes.")

@@ -31,7 +31,7 @@ HINT = "Add one with its card, or a page that holds one: {} swarms add CARD"
 def swarms(ctx: click.Context, as_json: bool) -> None:
     """List public swarms, and see which ones are online.
 
-    Each is asked at two addresses. (ok) marks founders whose swarms you joined before.
+    This contacts each swarm at up to two of its addresses. (ok) marks founders whose swarms you joined before.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -51,7 +51,7 @@ def swarms(ctx: click.Context, as_json: bool) -> None:
 @click.argument("source", metavar="CARD")
 @click.pass_context
 def add(ctx: click.Context, source: str) -> None:
-    """Take the card of a swarm: its text, a file, or the address of a web page that holds it."""
+    """Add a swarm to your list. Give its card (its signed listing) as text, as a file, or as a web address."""
     home = home_of(ctx)
     for listed in cards_in(read_source(source), time.time()):
         home.create()
@@ -139,7 +139,7 @@ def state(swarm: SwarmReply) -> str:
     if swarm.why:  # why it gave no valid reply
         return swarm.why
     if not swarm.num_learners:
-        return "nobody may train its model now: the time of its learners is over"
+        return "nobody may train its model now: its learners' permission has expired"
     # `is_led`: a learner has been elected to run the optimiser.
     return "" if swarm.is_led else "nobody trains the model now: its learners are away, or only starting"
 

@@ -62,7 +62,7 @@ def test_learners_are_added_revoked_and_named_by_two_words(tmp_path: Path) -> No
     p2prl(tmp_path, "revoke", "--recipe", "sums", factories.identity(1).name)
     assert ANN not in rosters_of(tmp_path, "sums").learners()
     unknown = p2prl(tmp_path, "revoke", "--recipe", "sums", "stranger", fails=True)
-    assert "'stranger' is in no roster. There are:" in unknown.output
+    assert "'stranger' is not on the roster. Its learners are:" in unknown.output
 
 
 def test_the_key_can_stay_on_another_machine(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_the_key_can_stay_on_another_machine(tmp_path: Path) -> None:
     assert not Home.locate(safe).founder.exists() and not Home.locate(safe).identity.exists()
     (made := Home.locate(node).recipes).mkdir(parents=True)
     (made / "sums.toml").write_text((Home.locate(safe).recipes / "sums.toml").read_text())
-    assert "Their list comes from the first peer" in p2prl(node, "roster", "--recipe", "sums").output
+    assert "gets the list of learners when it connects" in p2prl(node, "roster", "--recipe", "sums").output
     p2prl(node, "roster", "--recipe", "sums", str(text))
     assert rosters_of(node, "sums").learners() == (ANN,)
     no_key = p2prl(node, "roster", "--recipe", "sums", "--renew", fails=True)
@@ -95,7 +95,7 @@ def test_a_roster_of_another_founder_is_refused(tmp_path: Path) -> None:
     p2prl(tmp_path / "a", "create", "addition", "--name", "sums", "--out", str(tmp_path / "text"))
     p2prl(tmp_path / "b", "create", "addition", "--name", "sums")
     refused = p2prl(tmp_path / "b", "roster", "--recipe", "sums", str(tmp_path / "text"), fails=True)
-    assert "this roster is not of the founder of sums" in refused.output
+    assert "this roster was not signed by the founder of sums" in refused.output
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_a_roster_of_another_founder_is_refused(tmp_path: Path) -> None:
     [
         (("roster", "--recipe", "addition"), "addition has no founder, so every member can change the model"),
         (("roster",), "which swarm?"),
-        (("create", "addition", "--learner", "ann"), "'ann' is no peer id"),
+        (("create", "addition", "--learner", "ann"), "'ann' is not a peer id"),
     ],
 )
 def test_mistakes_are_named(tmp_path: Path, args: tuple[str, ...], why: str) -> None:

@@ -204,7 +204,7 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
         )
         await log_in(page, node)
         for text in (
-            "idle",
+            "waiting",
             "Pause",
             "Your work is not being used.",
             "What to do: use a faster line",
