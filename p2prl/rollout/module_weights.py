@@ -16,6 +16,7 @@ from p2prl.models.lora import find_targets, is_adapter_file, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.quantised import QuantisedWeight, quantise_layers
 from p2prl.models.tensors import load_into, map_state
+from p2prl.rollout.packed_weights import PackedWeight, pack_layers
 
 
 class ModuleWeights:
@@ -31,6 +32,7 @@ class ModuleWeights:
         self._targets = find_targets(module, lora.targets) if lora else {}
         self._bases = map_state(base) if base is not None and lora is not None else {}
         self._quantised: dict[str, QuantisedWeight] = {}
+        self._packed: dict[str, PackedWeight] = {}
         if precision and precision not in WIDE:  # WIDE: float32 and bfloat16
             self._quantised = quantise_layers(module, precision)
         weight = next(module.parameters())
@@ -42,6 +44,15 @@ class ModuleWeights:
             self.device = torch.device(device)
             self.move(self.device)
 
+    def pack(self) -> bool:
+        """Hold float32 matrices in packed float16 from now on, and return whether any can be held so."""
+        self._packed = pack_layers(self.module)
+        return bool(self._packed)
+
+    def unpack(self) -> None:
+        while self._packed:
+            self._packed.popitem()[1].unpack()
+
     @torch.inference_mode(False)  # inference tensors made during `generate` couldn't be updated outside it
     def move(self, device: torch.device) -> None:
         self.module.to(device)
@@ -50,13 +61,14 @@ class ModuleWeights:
     def load(self, weights: Path, step: int) -> None:
         """Load a version. If the file doesn't match the model, keep the old weights and raise BadRecord or StoreError."""
         self.move(self.device)
+        converted = self._quantised | self._packed
         if self._lora is None or step == 0:  # version 0 is the base model's full weights, even with LoRA
             if is_adapter_file(weights):
                 raise BadRecord("it is adapters alone, but this recipe's versions are whole weights")
-            load_into(self.module, weights, self._quantised)
+            load_into(self.module, weights, converted)
             return
         pairs = read_pairs(weights, self._targets, self._lora.rank)  # LoRA's A and B, by weight name
         for name, target in self._targets.items():
             base = self._bases[name].to(self.device)
             merged = merge(base, pairs[name], self._lora.scale, target.transposed)
-            (self._quantised.get(name) or target.weight).copy_(merged)
+            converted.get(name, target.weight).copy_(merged)

@@ -5,7 +5,6 @@ float16 holds a bfloat16 weight exactly unless it is tiny or huge, so the engine
 """
 
 from collections import Counter
-from functools import partial
 from typing import Any
 
 import torch
@@ -18,43 +17,56 @@ MAX_TOTAL_VALUES = 4 * 10**9  # packing takes 10 ns a value, and must end within
 _OPERATORS: Any = torch.ops.quantized
 
 
-class PackedWeights:
-    """Switches a module's large linear `layers`, if this machine can pack any, between plain and packed products."""
+class PackedWeight:
+    """The matrix of one linear layer. Unless an embedding shares the layer's parameter, that keeps only its shape."""
 
-    def __init__(self, module: nn.Module) -> None:
-        self._num_users = Counter(weight for _, weight in module.named_parameters(remove_duplicate=False))
-        is_available = (
-            "fbgemm" in torch.backends.quantized.supported_engines
-            and hasattr(_OPERATORS, "linear_prepack_fp16")
-            and sum(map(torch.numel, self._num_users)) <= MAX_TOTAL_VALUES
-        )
-        self.layers: list[Any] = list(filter(_is_packable, module.modules())) if is_available else []
+    def __init__(self, layer: Any, is_shared: bool) -> None:
+        self.shape = layer.weight.shape
+        self._layer = layer
+        self._is_shared = is_shared
+        self._packed: Any = None
+        self.copy_(layer.weight.detach())
 
-    def pack(self) -> None:
-        """Pack the current weights. The parameters stay for loading, in bfloat16 unless an embedding shares them."""
-        for layer in self.layers:
-            _unpack(layer)
-            weight = layer.weight.detach()
-            if max(map(abs, weight.aminmax())) <= torch.finfo(torch.float16).max:
-                packed = _OPERATORS.linear_prepack_fp16(weight.t() if is_conv1d(layer) else weight, layer.bias)
-                layer.forward = partial(_packed_product, packed)
-                layer.weight.data = weight if self._num_users[layer.weight] > 1 else weight.bfloat16()
+    def copy_(self, weight: Tensor) -> None:
+        """Take another matrix. One that float16 can't hold stays plain."""
+        layer = self._layer
+        weight = weight.float()
+        self._set_plain(weight)
+        if max(map(abs, weight.aminmax())) <= torch.finfo(torch.float16).max:
+            self._packed = _OPERATORS.linear_prepack_fp16(weight.t() if is_conv1d(layer) else weight)
+            layer.forward = self._forward
+            if not self._is_shared:  # a model that reads the parameter by itself then fails the probe
+                layer.weight.data = torch.tensor(torch.nan).expand(self.shape)
 
     def unpack(self) -> None:
-        for layer in self.layers:
-            _unpack(layer)
+        weight = self._layer.weight.detach()
+        if self._packed is not None and not self._is_shared:
+            weight = _OPERATORS.linear_unpack_fp16(self._packed)[0].float()
+            weight = weight.t() if is_conv1d(self._layer) else weight
+        self._set_plain(weight.contiguous())
+
+    def _set_plain(self, weight: Tensor) -> None:
+        self._packed = None
+        vars(self._layer).pop("forward", None)
+        self._layer.weight.data = weight
+
+    def _forward(self, input: Tensor) -> Tensor:
+        output = _OPERATORS.linear_dynamic_fp16(input, self._packed)
+        return output if self._layer.bias is None else output.add_(self._layer.bias)
+
+
+def pack_layers(module: nn.Module) -> dict[str, PackedWeight]:
+    """Pack the large matrices of linear layers, and return them by their weight's name; none where this machine can't."""
+    names = {weight: name for name, weight in module.named_parameters()}
+    is_available = "fbgemm" in torch.backends.quantized.supported_engines and hasattr(_OPERATORS, "linear_prepack_fp16")
+    if not is_available or sum(map(torch.numel, names)) > MAX_TOTAL_VALUES:
+        return {}
+    num_users = Counter(weight for _, weight in module.named_parameters(remove_duplicate=False))
+    layers: dict[Any, Any] = {layer.weight: layer for layer in module.modules() if _is_packable(layer)}
+    return {names[weight]: PackedWeight(layer, num_users[weight] > 1) for weight, layer in layers.items()}
 
 
 def _is_packable(layer: Any) -> bool:
     if type(layer) is not nn.Linear and not is_conv1d(layer):
         return False
     return layer.weight.is_cpu and layer.weight.dtype == torch.float32 and layer.weight.numel() >= MIN_VALUES
-
-
-def _unpack(layer: Any) -> None:
-    vars(layer).pop("forward", None)
-    layer.weight.data = layer.weight.data.float()
-
-
-def _packed_product(packed: Any, input: Tensor) -> Tensor:
-    return _OPERATORS.linear_dynamic_fp16(input, packed)

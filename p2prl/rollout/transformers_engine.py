@@ -47,7 +47,6 @@ from p2prl.rollout.engine import (
 )
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
-from p2prl.rollout.packed_weights import PackedWeights
 from p2prl.runtime.accelerator import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
@@ -123,7 +122,6 @@ class TransformersEngine(Engine):
         self._requests: list[Request] = []
         self._waiting: list[PendingGroup] = []
         self._running: list[PendingGroup] = []
-        self._packed = PackedWeights(self._module)
         flops = FILL_FLOPS.get(self._device.type, 2**40)
         self._fill_positions = min(FILL_POSITIONS, flops // (2 * weights.num_values))  # 2 FLOPs per parameter and token
         self.name = f"transformers {transformers.__version__} torch {torch.__version__} {weights.precision}"
@@ -137,7 +135,7 @@ class TransformersEngine(Engine):
         self._shortcuts = Shortcuts(
             slots=slots,
             compiles=is_probed and slots and can_compile(self._device),
-            packs=is_probed and slots and bool(self._packed.layers),
+            packs=is_probed and slots and weights.pack(),
         )
         self._compiled = CompiledStep(self._module) if self._shortcuts.compiles else None
         self._is_probing = False
@@ -147,7 +145,7 @@ class TransformersEngine(Engine):
         original = self._shortcuts
         self._is_probing = True
         yield ""
-        self._packed.unpack()
+        self._weights.unpack()
         fallbacks = list(CONFIGURATIONS)
         for shortcuts in fallbacks[fallbacks.index(original) + 1 :] if original in fallbacks else fallbacks:
             self._shortcuts = shortcuts
@@ -171,8 +169,7 @@ class TransformersEngine(Engine):
         except (BadRecord, StoreError) as error:
             raise EngineError(f"can't load {version}: {error}") from error
         self._drop_caches()
-        if self._shortcuts.packs:
-            self._packed.pack()
+        trim_heap()
         if version != self.version:  # their prompts were chosen for the version before
             self._waiting = []
         self.version = version

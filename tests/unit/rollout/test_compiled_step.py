@@ -41,6 +41,7 @@ def serve(engine, versions, num_requests):
     return [each for _, drawn in sorted(ended.items()) for group in drawn.completions for each in group]
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")  # of a module that inductor imports
 @pytest.mark.parametrize(
     ("config", "precision", "compiler", "num_requests"),
     [

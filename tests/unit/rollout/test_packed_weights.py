@@ -46,5 +46,5 @@ def test_packed_weights_follow_versions_and_can_be_switched_off(monkeypatch, tmp
 def test_a_matrix_beyond_float16_stays_plain():
     layer = torch.nn.Linear(512, 512, bias=False).requires_grad_(False)
     layer.weight.fill_(2.0**17)
-    packed_weights.PackedWeights(layer).pack()
+    packed_weights.pack_layers(layer)
     assert (layer(torch.eye(512)) == 2.0**17).all()
