@@ -20,6 +20,7 @@ from benchmarks.staleness_study import staleness
 from benchmarks.step import step
 from benchmarks.swarm import swarm
 from benchmarks.thinning import thinning
+from benchmarks.tools import tools
 from benchmarks.version import version
 from benchmarks.warm_start import warm_start
 from benchmarks.weights import weights
@@ -61,6 +62,7 @@ class Benchmarks(click.Group):
         step,
         swarm,
         thinning,
+        tools,
         version,
         weights,
         workers,

@@ -20,6 +20,7 @@ WIRE_SCHEMA = WIRE_SCHEMAS[-1]  # a public name of 0.1.0
 PIECE_BYTES = 4 * 2**20
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
+MAX_RECEIPT_BYTES = 2**18
 MAX_STRIKES = 48
 MAX_SCREENED_OUT = 4096  # groups of one version
 MAX_METRICS = 64  # of a manifest that older releases read; swarms with reward code may have twice as many
@@ -193,6 +194,7 @@ class Group(Wire, frozen=True):
     sampling: Sampling
     engine: Name
     made_at: float  # unix seconds, the worker's clock
+    receipt: Annotated[bytes, Meta(max_length=MAX_RECEIPT_BYTES)] = b""  # with tools: the last `HostedRound`, signed
 
     @property
     def has_advantage(self) -> bool:
@@ -214,6 +216,23 @@ class Rewards(Wire, frozen=True):
         tuple[Annotated[tuple[Reward | None, ...], Meta(max_length=MAX_REWARD_FUNCTIONS)], ...], Meta(max_length=256)
     ]
     errors: Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=256)]
+
+
+class HostedRound(Wire, frozen=True):
+    """A host's answer to one round of a group's episodes with tools. Signed by the host; see `groups/episodes`.
+
+    `digest` names the group and all its tokens so far. The first round has the `prompt` and the group's `size`. Later ones
+    have a reply for each episode that was active, where () ends it. The last also has the remaining fields.
+    """
+
+    digest: Hash
+    prompt: Prompt | None = None
+    size: Count = 0
+    replies: Annotated[tuple[Tokens, ...], Meta(max_length=256)] = ()
+    rewards: Rewards | None = None  # with `digest` in place of the group's id, which depends on this record
+    num_calls: Count = 0
+    num_failed_calls: Count = 0
+    prompt_text: Text = ""  # for people to read
 
 
 class GroupHeader(Wire, frozen=True):

@@ -13,10 +13,13 @@ from p2prl.api.process import call, toml_value
 from p2prl.api.reward_source import reward_module
 from p2prl.errors import ConfigError
 from p2prl.operations.new_recipe import RecipeRequest, check_name, new_recipe
+from p2prl.operations.reward_file import split_choice
+from p2prl.operations.tool_files import CodeRequest
 from p2prl.runtime.paths import Home
 
 PathLike = str | os.PathLike[str]
 Data = PathLike | Iterable[Mapping[str, Any]]
+Factory = Callable[[], Any]
 RewardFunction = Callable[..., Any]
 
 
@@ -24,11 +27,13 @@ def make_recipe(
     name: str,
     *,
     model: PathLike,
-    train: Data,
+    train: Data | None = None,
     test: Data | None = None,
     rewards: RewardFunction | Sequence[RewardFunction | str] | PathLike = (),
     reward_weights: Sequence[float] | None = None,
     reward_files: PathLike | Sequence[PathLike] = (),
+    tools: Sequence[Callable[..., Any]] | PathLike = (),
+    environment_factory: Factory | Mapping[str, Factory] | PathLike | None = None,
     system: str | None = None,
     base_model: PathLike | None = None,
     chat_template: PathLike | None = None,
@@ -51,18 +56,23 @@ def make_recipe(
         rewards: what TRL takes as `reward_funcs`, which is written to `name`_rewards.py; or a file, as `rewards.py:f,g`.
             Without any, a built-in grader compares completions with the rows' reference answers.
         reward_files: files and folders that the rewards read. Every member of the swarm gets them.
+        tools: functions that the model may call, as in TRL; or their file, as `tools.py:f,g`.
+        environment_factory: as in TRL; or `game.py:Game`; or an OpenEnv server's URL. It makes `train` optional.
         params: parameters of the data or environment, like {"grader": "number"}.
         settings: other keys of the recipe, like {"learner.learning_rate": 1e-6}.
         trust_code: by default the rewards are tried once here. False skips that, and True also lets this node run them.
     """
     check_name(name)
+    if train is None and environment_factory is None:
+        raise ConfigError("there are no prompts. Pass train, or an environment_factory whose reset writes them")
     target = Path(folder).expanduser().absolute()
     target.mkdir(parents=True, exist_ok=True)
     path = target / f"{name}.toml"
     with tempfile.TemporaryDirectory(dir=target, prefix=f".{name}.") as scratch:
         staged = Path(scratch)
         reward_file = f"{name.replace('-', '_')}_rewards.py"
-        reward, source = _reward_option(rewards, reward_file)
+        code = _code_options(rewards, tools, environment_factory, Path(reward_file))
+        source = code.reward_source
         files = [reward_files] if isinstance(reward_files, str | os.PathLike) else reward_files
         request = RecipeRequest(
             name=name,
@@ -70,11 +80,13 @@ def make_recipe(
             model=_model_source(model),
             base_model=None if base_model is None else _model_source(base_model),
             chat_template=None if chat_template is None else os.fspath(chat_template),
-            environment=_data_file(train, staged / f"{name}.jsonl"),
+            environment=None if train is None else _data_file(train, staged / f"{name}.jsonl"),
             params=toml_value(params or {}),
             test="" if test is None else _data_file(test, staged / "test.jsonl"),
             system=system,
-            reward=reward,
+            reward=code.reward,
+            tools=code.tools,
+            environment_factory=code.environment_factory,
             reward_source=source,
             reward_files=tuple(os.fspath(file) for file in files),
             reward_weights="" if reward_weights is None else ",".join(map(str, reward_weights)),
@@ -99,17 +111,33 @@ def _model_source(model: PathLike) -> str:
     return f"folder:{text}" if is_folder else f"hf:{text}"
 
 
-def _reward_option(
-    rewards: RewardFunction | Sequence[RewardFunction | str] | PathLike, file: str
-) -> tuple[str | None, str | None]:
-    """Return the value of --reward, and the text of `file` if the rewards are objects."""
-    if isinstance(rewards, str | os.PathLike):
-        return os.fspath(rewards), None
-    functions = [rewards] if callable(rewards) else list(rewards)
-    if not functions:
-        return None, None
-    module = reward_module(functions)
-    return f"{file}:{','.join(module.functions)}", module.source
+def _code_options(rewards: Any, tools: Any, factory: Any, file: Path) -> CodeRequest:
+    """Return the options that name this code. Whatever is given as objects becomes the text of `file`."""
+    reward_path, tools_path, factory_path = (
+        os.fspath(each) if isinstance(each, str | os.PathLike) else None for each in (rewards, tools, factory)
+    )
+    module = reward_module(
+        [] if reward_path else _listed(rewards), [] if tools_path else _listed(tools), None if factory_path else factory
+    )
+    is_entry = bool(module.functions or (module.environment and not reward_path))
+    if not is_entry and (module.tools or module.environment):  # they must lie beside the file whose bundle they join
+        entry = split_choice(reward_path or factory_path or "")
+        file = (entry[0].parent if entry else Path()) / file.name.replace("_rewards.py", "_recipe_tools.py")
+        file.write_text(module.source, "utf-8")
+
+    def option(*names: str) -> str | None:
+        return f"{file}:{','.join(names)}" if any(names) else None
+
+    return CodeRequest(
+        reward=reward_path or option(*module.functions),
+        tools=tools_path or option(*module.tools),
+        environment_factory=factory_path or option(module.environment),
+        reward_source=module.source if is_entry else None,
+    )
+
+
+def _listed(functions: Any) -> list[Any]:
+    return [functions] if callable(functions) else list(functions or ())
 
 
 def _data_file(data: Data, file: Path) -> str:

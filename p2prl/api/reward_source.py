@@ -36,16 +36,23 @@ Reward = Callable[..., Any] | str  # a string names a reward model
 class RewardModule(NamedTuple):
     source: str
     functions: tuple[str, ...]
+    tools: tuple[str, ...] = ()
+    environment: str = ""
 
 
-def reward_module(rewards: Sequence[Reward]) -> RewardModule:
-    """Return a module with each reward under the name that TRL logs it by, numbered if it repeats. Raises ConfigError."""
+def reward_module(rewards: Sequence[Reward], tools: Sequence[Any] = (), factory: Any = None) -> RewardModule:
+    """Return a module with each reward under the name that TRL logs it by, numbered if it repeats.
+
+    It also holds the tools and the environment factory, which may share globals with the rewards. Raises ConfigError.
+    """
     module = _Module()
     try:
         names = tuple(module.add_reward(reward) for reward in rewards)
+        tool_names = tuple(map(module.add_tool, tools))
+        environment = "" if factory is None else module.add_factory(factory)
     except RecursionError:
         raise ConfigError(f"the reward functions use objects that contain themselves. {REMEDY}") from None
-    return RewardModule(module.text(), names)
+    return RewardModule(module.text(), names, tool_names, environment)
 
 
 class _Module:
@@ -68,6 +75,17 @@ class _Module:
         if not callable(reward):
             raise ConfigError(f"a {type(reward).__name__} is no reward. Pass functions, or the name of a reward model")
         return self._name_of(reward, _display_name(reward), vars(sys.modules["__main__"]))
+
+    def add_tool(self, tool: Any) -> str:
+        if not callable(tool) or not getattr(tool, "__name__", "").isidentifier():
+            raise ConfigError(f"{tool!r:.80} is no tool. Pass functions that have a name, type hints and a docstring")
+        return self._name_of(tool, tool.__name__, vars(sys.modules["__main__"]))
+
+    def add_factory(self, factory: Any) -> str:
+        if not all(map(callable, factory.values() if isinstance(factory, dict) else [factory])):
+            raise ConfigError("environment_factory takes a class or a function, or a dict of them; not an instance")
+        name = getattr(factory, "__name__", "")
+        return self._name_of(factory, name if name.isidentifier() else "environment", vars(sys.modules["__main__"]))
 
     def _free(self, name: str) -> str:
         numbered = (f"{name}_{number}" for number in itertools.count(2))

@@ -55,12 +55,15 @@ def question(recipe: "Recipe", bundle: "Bundle", folder: Path, settings: "NodeCo
     reach = f"It runs in a process that can't read your files, {network}."
     if lacks := confine.lacks():
         reach = f"This system lacks {lacks}, so it can reach all that you can."
+    what = "tools and rewards" if recipe.has_tools else "rewards"
+    tools = "  Strangers choose which of its tools run here, and with which arguments, and they read the results.\n"
     return (
-        f"The rewards of {recipe.name} come from its founder's Python file {escape(recipe.reward.file)} "
+        f"The {what} of {recipe.name} come from its founder's Python file {escape(recipe.reward.file)} "
         f"(hash {recipe.reward.hash[:16]}).\n"
         f"  its files:  {escape(bundle.listing)}\n"
         f"  read it:  {folder if bundle.is_archive else folder / bundle.entry}\n"
         f"  {reach}\n"
         "  Its input is completions from other members, who may be hostile: if it calls eval(), it runs their code.\n"
+        f"{tools if recipe.has_tools else ''}"
         "  Only learners need it. If you say no, your node still generates rollouts."
     )

@@ -117,6 +117,10 @@ class LearnerSection(Section):
 class RewardSection(Section):
     timeout_s: Annotated[float, Field(gt=0, le=3600)] = 60.0
     """The most seconds that a recipe's reward code may take for one group of completions."""
+    tool_timeout_s: Annotated[float, Field(gt=0, le=600)] = 10.0
+    """The most seconds for one call of a tool. The model then gets an error as its result."""
+    episodes: Annotated[int, Field(ge=1, le=2**16)] = 2048
+    """The most training episodes with tools that this learner hosts at once. Each has its own environment instance."""
     memory: Size = 8_000_000_000
     """The most memory that reward code may take in all its processes, like "8GB"."""
     concurrency: Annotated[int, Field(ge=1, le=256)] = 16

@@ -6,7 +6,8 @@ A loop that raises any exception is restarted with exponential backoff, and the 
 import asyncio
 import traceback
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -21,6 +22,7 @@ RECOVERY_S = 2.0  # how much longer than last time a restarted loop must run to 
 LAG_PERIOD_S = 0.1
 CANCEL_AGAIN_S = 1.0
 LAG_WINDOW = 300  # samples kept: half a minute
+T = TypeVar("T")
 
 
 class LoopHealth(msgspec.Struct):
@@ -87,6 +89,16 @@ class Supervisor:
             # A loop is healthy again only after it has run for longer than it did before its last failure.
             healthy_after_s = min(lasted_s, STEADY_S) + RECOVERY_S
             recovery = asyncio.get_running_loop().call_later(healthy_after_s, setattr, health, "ok", True)
+
+
+async def run_all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run all at once. The first failure cancels the rest, and is raised as it is."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(each) for each in work]
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [task.result() for task in tasks]
 
 
 async def end_tasks(tasks: Iterable[asyncio.Task]) -> None:

@@ -239,7 +239,7 @@ def check(question: CheckQuestion) -> CheckReply:
         problems["it is multi-turn, and the recipe gives it no second turn: set [environment] max_turns"] = None
     if prompts != [timed([], task.prompt, index) for index in indices]:
         problems["a prompt changed when it was asked for again: receivers would refuse its groups"] = None
-    if len(set(prompts)) < NUM_CHECKED // 10:
+    if len(set(prompts)) < NUM_CHECKED // 10 and not question.spec.has_tools:  # a reset may add the task
         problems[f"only {len(set(prompts))} of {NUM_CHECKED} prompts differ: there is little to learn"] = None
     if right and statistics.fmean(right) <= statistics.fmean(wrong):
         problems["right answers earn no more than wrong ones: check grader, columns and extract"] = None

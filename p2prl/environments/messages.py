@@ -81,6 +81,35 @@ class RewardInput(msgspec.Struct, frozen=True):
     completion_ids: tuple[tuple[int, ...], ...]
     step: int = 0
     is_retry: bool = False
+    chats_json: str = "[]"  # each completion as a list of messages, where it has more than its text
+
+
+class Opening(msgspec.Struct, frozen=True):
+    """What an environment's reset adds to the prompt at `index`: its text, and the schemas of its tools."""
+
+    index: int
+    observation: str
+    tools_json: str
+
+    def added_to(self, messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+        *earlier, last = messages
+        return [*earlier, last | {"content": last["content"] + self.observation}]
+
+
+class TurnToRead(msgspec.Struct, frozen=True):
+    token_ids: tuple[int, ...]
+    before: tuple[int, ...]  # the prompt, or the last reply
+    tools_json: str
+
+
+class ReadTurn(msgspec.Struct, frozen=True):
+    message_json: str
+    is_malformed: bool = False  # it has a call that can't be read
+
+
+class ToolResults(msgspec.Struct, frozen=True):
+    messages: tuple[dict[str, str], ...]
+    last: int  # the token that ended the turn with their calls
 
 
 class Preview(msgspec.Struct, frozen=True):
@@ -99,6 +128,10 @@ class Request(msgspec.Struct, frozen=True):
     parts: tuple[tuple[int, ...], ...] = ()  # alternating policy and environment turns, to decode
     to_score: tuple[ScoringItem, ...] = ()  # groups to convert to `RewardInput`s
     preview: tuple[int, int] | None = None  # the model's context, and the most tokens of a completion
+    openings: tuple[Opening, ...] = ()  # answered in `prompts`
+    verbatim: tuple[tuple[int, ...], ...] = ()  # to decode with every special token; answered in `texts`
+    to_read: tuple[TurnToRead, ...] = ()
+    to_encode: tuple[ToolResults, ...] = ()  # answered in `given`
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
@@ -109,6 +142,7 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     texts: tuple[str, ...] = ()
     reward_inputs: tuple[RewardInput, ...] = ()
     preview: Preview | None = None
+    read: tuple[ReadTurn, ...] = ()
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):

@@ -25,6 +25,8 @@ from p2prl.environments.spec import Spec, decode, open_environment
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.load import load_tokenizer
 from p2prl.models.stop_strings import StopStrings
+from p2prl.models.tokenizer import FolderTokenizer
+from p2prl.models.tool_format import ToolFormat
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.runtime.text import escape_output
 
@@ -67,7 +69,19 @@ def _start(
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
     stops = StopStrings(stop, tokenizer.decode, tokenizer.stop_ids) if stop else None
     guard = LimitGuard(Limits())
-    scorer = Scorer(environment, tokenizer, guard, stops, spec.rules, guard.within, prompts=prompt_rules(spec))
+    tool_format = ToolFormat(tokenizer) if isinstance(tokenizer, FolderTokenizer) else None
+    if spec.has_tools and tool_format is None:
+        raise ConfigError("the built-in model can't call tools; name another with --model")
+    scorer = Scorer(
+        environment,
+        tokenizer,
+        guard,
+        stops,
+        spec.rules,
+        guard.within,
+        prompts=prompt_rules(spec),
+        tool_format=tool_format,
+    )
     scorer.prompt(0)  # fails now if the model can't read the environment's prompts
     if spec.rules.max_turns > 1:
         tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
@@ -90,10 +104,11 @@ def handle(scorer: Scorer, request: Request) -> Result | Failed:
         replies = map(scorer.turn, request.turns)
         return Result(
             id=request.id,
-            prompts=tuple(prompts),
+            prompts=(*prompts, *map(scorer.opening_prompt, request.openings)),
             results=tuple(results),
-            given=tuple(replies),
-            texts=scorer.texts(request.parts),
+            given=(*replies, *map(scorer.encode_results, request.to_encode)),
+            read=tuple(map(scorer.read_turn, request.to_read)),
+            texts=(*scorer.texts(request.parts), *map(scorer.verbatim, request.verbatim)),
             reward_inputs=tuple(map(scorer.reward_input, request.to_score)),
             preview=request.preview and scorer.preview(*request.preview),
         )

@@ -25,6 +25,7 @@ SOURCES = {
     "builtin": "p2prl.environments.sources.addition",
     "reasoning_gym": "p2prl.environments.sources.reasoning_gym",
     "dataset": "p2prl.environments.sources.dataset",
+    "empty": "p2prl.environments.sources.empty",
     "verifiers": "p2prl.environments.sources.verifiers",
 }
 MAX_VALUE_CHARACTERS = 200

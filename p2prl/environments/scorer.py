@@ -20,11 +20,22 @@ from p2prl.environments.data.prompt_template import Message, transcript
 from p2prl.environments.display import too_long_text
 from p2prl.environments.graders.revisions import THINK_OPEN
 from p2prl.environments.isolation.limits import Guard, Guarded, RanTooLong, RewardFailed
-from p2prl.environments.messages import Preview, RewardInput, ScoringItem, ScoringResult, TurnItem
+from p2prl.environments.messages import (
+    Opening,
+    Preview,
+    ReadTurn,
+    RewardInput,
+    ScoringItem,
+    ScoringResult,
+    ToolResults,
+    TurnItem,
+    TurnToRead,
+)
 from p2prl.environments.mixture import Mixture, period_of
 from p2prl.environments.protocol import SETS_FROM, Environment
 from p2prl.environments.spec import Spec
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.models.tool_format import ToolFormat
 from p2prl.models.tool_messages import split_tools, uses_tools
 from p2prl.records import Prompt
 
@@ -44,17 +55,22 @@ class TurnMismatch(P2prlError):
 class PromptRules(msgspec.Struct, frozen=True):
     """`preamble`: the recipe's system prompt and few-shot turns. `keeps_special_tokens`: graders see tags like </think>.
 
-    With reward code, another process computes the rewards, and completions of the recipe's own prompts get 0 here.
+    With reward code, another process computes the rewards, and completions of the recipe's own prompts get 0 here. With
+    tools, their prompts and replies are not compared either, since a host has signed them.
     """
 
     preamble: tuple[dict[str, str], ...] = ()
     keeps_special_tokens: bool = False
     has_reward_code: bool = False
+    has_tools: bool = False
 
 
 def prompt_rules(spec: Spec) -> PromptRules:
     return PromptRules(
-        preamble=spec.preamble, keeps_special_tokens=spec.keeps_special_tokens, has_reward_code=spec.has_reward_code
+        preamble=spec.preamble,
+        keeps_special_tokens=spec.keeps_special_tokens,
+        has_reward_code=spec.has_reward_code,
+        has_tools=spec.has_tools,
     )
 
 
@@ -104,6 +120,7 @@ class Scorer:
         within: Within = lambda seconds: nullcontext(),
         clock: Callable[[], float] = time.monotonic,
         prompts: PromptRules = PromptRules(),
+        tool_format: ToolFormat | None = None,
     ) -> None:
         """`stops` is None if the recipe has no stop strings; then all of a completion's text counts."""
         self._environment = Guarded(environment, guard)
@@ -115,6 +132,7 @@ class Scorer:
         self._within = within
         self._clock = clock
         self._prompts = prompts
+        self._tool_format = tool_format
 
     def prompt(self, index: int) -> Prompt:
         """Raises RewardFailed if the environment can't make the prompt, ConfigError if the model can't read it."""
@@ -136,19 +154,54 @@ class Scorer:
         if len(too_long) > 3:
             warnings.append(f"{len(too_long):,} of the first {len(indices):,} prompts are skipped for their length")
         return Preview(
-            prompt=_clean(self._tokenizer.decode_verbatim(self.prompt(0).token_ids)),
+            prompt=self.verbatim(self.prompt(0).token_ids),
             reference=_clean(next(iter(self._environment.references(0)), "")),
             too_long=tuple(warnings),
         )
 
     def reward_input(self, item: ScoringItem) -> RewardInput:
-        messages, _ = split_tools(with_preamble(self._prompts.preamble, self._messages(item.index)))
+        messages, tools = split_tools(with_preamble(self._prompts.preamble, self._messages(item.index)))
         return RewardInput(
             messages=tuple(messages),
             columns_json=json.dumps(self._environment.columns(item.index)),
             completions=tuple(map(self.text, item.completions)),
             completion_ids=item.completions,
+            chats_json=json.dumps(self._with_calls(item, json.dumps(tools))),
         )
+
+    def _with_calls(self, item: ScoringItem, tools_json: str) -> list[list[dict[str, Any]]]:
+        """Return single turns as messages with their `tool_calls`. The content stays whole, for rewards that search it."""
+        if self._tool_format is None or self._prompts.has_tools:
+            return []
+        chats = []
+        for token_ids in item.completions:
+            parsed = json.loads(self.read_turn(TurnToRead(token_ids, item.prompt_ids, tools_json)).message_json)
+            calls = {"tool_calls": parsed["tool_calls"]} if "tool_calls" in parsed else {}
+            chats.append([{"role": "assistant", "content": self.text(token_ids), **calls}])
+        return chats
+
+    def opening_prompt(self, opening: Opening) -> Prompt:
+        assert self._tool_format is not None
+        row_messages = opening.added_to(self._messages(opening.index))
+        messages = with_preamble(self._prompts.preamble, row_messages)
+        token_ids = self._tool_format.encode_prompt(messages, json.loads(opening.tools_json))
+        return Prompt(opening.index, transcript(row_messages), tuple(token_ids))
+
+    def read_turn(self, turn: TurnToRead) -> ReadTurn:
+        tool_format = self._tool_format
+        assert tool_format is not None
+        try:
+            parsed = self._guard(lambda: tool_format.parse(turn.token_ids, turn.before, json.loads(turn.tools_json)))
+        except RewardFailed:  # a turn can be written to make the parser slow
+            return ReadTurn(json.dumps({"role": "assistant", "content": self.text(turn.token_ids)}), is_malformed=True)
+        return ReadTurn(json.dumps(parsed.message), parsed.is_malformed)
+
+    def encode_results(self, results: ToolResults) -> tuple[int, ...]:
+        """Return () for results that are far too long."""
+        assert self._tool_format is not None
+        if sum(len(each["content"]) for each in results.messages) > CHARACTERS_A_TOKEN * self._rules.max_given_tokens:
+            return ()
+        return tuple(self._tool_format.encode_results(results.messages, results.last))
 
     def text(self, token_ids: Sequence[int]) -> str:
         """Return a completion's text as the grader sees it, up to its first stop string."""
@@ -157,11 +210,15 @@ class Scorer:
             return _clean(text if self._stops is None else self._stops.cut(text))
         return _clean(self._tokenizer.decode(token_ids) if self._stops is None else self._stops.text(token_ids))
 
+    def verbatim(self, token_ids: Sequence[int]) -> str:
+        return _clean(self._tokenizer.decode_verbatim(token_ids))
+
     def texts(self, parts: Sequence[Sequence[int]]) -> tuple[str, ...]:
         """Return the texts of a completion's sampled, given, sampled, ... parts. Stop strings end sampled parts only."""
-        return tuple(
-            _clean(self._tokenizer.decode(part)) if number % 2 else self.text(part) for number, part in enumerate(parts)
+        decode = (
+            self._tool_format.results_text if self._tool_format and self._prompts.has_tools else self._tokenizer.decode
         )
+        return tuple(_clean(decode(part)) if number % 2 else self.text(part) for number, part in enumerate(parts))
 
     def turn(self, item: TurnItem) -> tuple[int, ...]:
         """Return the environment's tokens before the next turn; () if the conversation is over."""
@@ -178,8 +235,10 @@ class Scorer:
     def check(self, item: ScoringItem) -> ScoringResult:
         """Check that a group's prompt tokens are those of its index, and score its completions."""
         count = len(item.completions)
+        is_hosted = self._prompts.has_tools and item.index < SETS_FROM
         try:
-            mismatch = "" if self.prompt(item.index).token_ids == item.prompt_ids else "the prompt has other tokens"
+            is_right = is_hosted or self.prompt(item.index).token_ids == item.prompt_ids
+            mismatch = "" if is_right else "the prompt has other tokens"
         except (RewardFailed, ConfigError) as error:
             mismatch = f"no such prompt: {error}"
         # Rewards for another prompt are meaningless, and a peer must not make us spend time on them.
@@ -187,6 +246,8 @@ class Scorer:
             return zero_rewards(count, mismatch, prompt_ok=False)
         if (position := self._bad_finish(item)) >= 0:
             return zero_rewards(count, "not graded: a completion has a wrong finish reason", bad_finish=position)
+        if is_hosted:
+            return zero_rewards(count, "")
         ends_at = self._clock() + group_timeout_s(count)
         with self._within(group_timeout_s(count)):
             result = self._score_item(item)

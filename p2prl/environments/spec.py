@@ -52,6 +52,7 @@ class Spec(msgspec.Struct, frozen=True):
     sets: tuple[Member, ...] = ()  # only to evaluate on
     preamble: tuple[dict[str, str], ...] = ()  # the recipe's system prompt and few-shot turns
     has_reward_code: bool = False
+    has_tools: bool = False
 
     @property
     def keeps_special_tokens(self) -> bool:
@@ -82,7 +83,7 @@ def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Seque
 
 def recipe_spec(recipe: "Recipe", folders: Sequence[Path]) -> Spec:
     spec = spec_of(recipe.environment, folders, recipe.eval.sets)
-    return msgspec.structs.replace(spec, has_reward_code=recipe.has_reward_code)
+    return msgspec.structs.replace(spec, has_reward_code=recipe.has_reward_code, has_tools=recipe.has_tools)
 
 
 def decode(text: str) -> Spec:
@@ -106,7 +107,7 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
     weights = [entry.weight for entry in spec.members]
     sets = [_open_set(member, spec, strict) for member in spec.sets]
     environment = Mixture(opened, weights, sets) if spec.mixed or sets else opened[0]
-    if spec.rules.max_turns > 1 and not is_multi_turn(environment):
+    if spec.rules.max_turns > 1 and not (spec.has_tools or is_multi_turn(environment)):
         raise ConfigError(
             f"{environment.name} is single-turn, but the recipe has max_turns = {spec.rules.max_turns}; take it out"
         )

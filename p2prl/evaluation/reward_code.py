@@ -5,7 +5,6 @@ So when a score falls, the last evaluation's completions are scored again. If th
 nothing about the model.
 """
 
-import asyncio
 import math
 from collections.abc import Sequence
 from statistics import fmean
@@ -13,6 +12,7 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from p2prl.core.ports import EnvironmentPort
+from p2prl.core.supervisor import run_all
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.rewards.totals import GroupScores
 from p2prl.errors import P2prlError
@@ -30,12 +30,7 @@ async def score_all(environment: EnvironmentPort, items: Sequence[ScoringItem]) 
         has_failed = scores.is_unscored and scores.failure
         return await environment.run_reward_code(replace(item, is_retry=True)) if has_failed else scores
 
-    try:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(score(item)) for item in items]
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
-    return [task.result() for task in tasks]
+    return await run_all(map(score, items))
 
 
 class RewardControl:

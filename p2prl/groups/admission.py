@@ -55,6 +55,8 @@ REASONS: dict[str, str] = {
     "counter_reused": "Its worker used this counter for another group before.",
     "wrong_prompt": "Its prompt differs from the one that the environment gives here.",
     "wrong_turns": "The environment replies differently to its turns here.",
+    "bad_receipt": "It lacks a host's signature on exactly these episodes.",
+    "unknown_host": "The host of its episodes is not a learner here. That is no fault of its worker.",
     "too_slow": "Computing its rewards takes longer than the limit for a group.",
     "wrong_reward": "Its rewards differ from those that the environment gives here.",
     "unscored": "The swarm's reward code gave none of its completions a reward. That is no fault of its worker.",
@@ -90,7 +92,8 @@ class AdmissionLookups(msgspec.Struct, frozen=True):
     `age_of(version)`: age in optimiser steps, None for an unknown version. `seen(id)`: whether the group is here already.
     `group_at(worker, counter)`: id of the worker's group with that counter. `lottery(worker, version, counter)`: index of
     the prompt that the worker had to complete. `group_size(version, index)`: the number of completions that this prompt must
-    have, None without the version's difficulty table; left out where all groups have one size.
+    have, None without the version's difficulty table; left out where all groups have one size. In a swarm with
+    tools, `wrong_receipt(group)` replaces the check of the lottery, since the host draws the prompt.
     """
 
     age_of: Callable[[Version], int | None]
@@ -98,6 +101,7 @@ class AdmissionLookups(msgspec.Struct, frozen=True):
     group_at: Callable[[str, int], bytes | None]
     lottery: Callable[[str, Version, int], int]
     group_size: Callable[[Version, int], int | None] | None = None
+    wrong_receipt: Callable[[Group], str] | None = None
 
 
 def rules_of(
@@ -210,6 +214,11 @@ def _wrong_age(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> 
 
 
 def _wrong_prompt_assignment(group: Group, rules: AdmissionRules, known: AdmissionLookups) -> str:
+    if known.wrong_receipt is not None:
+        is_known = known.group_size is None or known.group_size(group.versions[0], 0) is not None
+        return known.wrong_receipt(group) if is_known else "unknown_version"
+    if group.receipt:
+        return "bad_receipt"
     size = known.group_size(group.versions[0], group.prompt_index) if known.group_size else rules.group_size
     if size is None:
         return "unknown_version"

@@ -17,6 +17,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.environments.messages import ScoringResult
 from p2prl.errors import P2prlError, PeerError, StoreError
 from p2prl.groups import admission
+from p2prl.groups.episodes.records import wrong_receipt
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
@@ -104,6 +105,7 @@ class AdmissionLoop:
             group_at=groups.at_counter,
             lottery=self._lottery,
             group_size=self._group_size,
+            wrong_receipt=self._wrong_receipt if context.recipe.has_tools else None,
         )
         self.max_bytes = admission.max_bytes(rules)
         self._unknown = UnknownVersions(context, learn)
@@ -118,6 +120,10 @@ class AdmissionLoop:
         """Return None for a version that may be made up: `age_of` assumes that any very old version was pruned."""
         is_known = self._versions.tree.find(version) is not None and self._groups.knows_difficulty(version)
         return self._groups.difficulty(version).group_size(index) if is_known else None
+
+    def _wrong_receipt(self, group: Group) -> str:
+        context = self._context
+        return wrong_receipt(group, context.swarm, len(context.recipe.reward.functions), context.rosters.may_learn)
 
     async def take(self, peer: str, data: bytes) -> None:
         """Queue a group that `peer` sent; waits while the queue is full."""

@@ -7,7 +7,7 @@ assigned.
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -25,6 +25,7 @@ from p2prl.environments.display import (
     decode_completions,
 )
 from p2prl.errors import P2prlError, PeerError
+from p2prl.groups.episodes.records import receipt_of
 from p2prl.network.transport import MAX_ITEM_BYTES
 from p2prl.records import Group, Name, PeerId, Version, Wire
 from p2prl.runtime import codec
@@ -56,13 +57,19 @@ class Evaluated(Wire, frozen=True):
 
 
 async def keep_evaluated(
-    context: NodeContext, environment: EnvironmentPort, version: Version, groups: Sequence[Group]
+    context: NodeContext,
+    environment: EnvironmentPort,
+    version: Version,
+    groups: Sequence[Group],
+    prompts: Mapping[int, str],
 ) -> None:
-    """Keep the texts of an evaluation's first groups. Raises OSError."""
+    """Keep the texts of an evaluation's first groups. `prompts` has their prompts' texts by index. Raises OSError."""
     first = sorted(groups, key=lambda group: group.prompt_index)[:MAX_PROMPTS]
     # The policy's turns, and the environment's replies between them.
     max_characters = MAX_CHARACTERS // (2 * context.recipe.environment.max_turns - 1)
-    shown = tuple([await shown_group(environment, group, max_characters) for group in first])
+    shown = tuple(
+        [await shown_group(environment, group, max_characters, prompts[group.prompt_index]) for group in first]
+    )
     await asyncio.to_thread(
         write_evaluated, context.home.evaluated, Evaluated(version, context.me, context.name, context.unix(), shown)
     )
@@ -91,16 +98,20 @@ def _steps(folder: Path) -> list[int]:
     return sorted(int(path.name) for path in folder.glob("*") if path.name.isdecimal())
 
 
-async def shown_group(environment: EnvironmentPort, group: Group, max_characters: int) -> DecodedGroup:
+async def shown_group(
+    environment: EnvironmentPort, group: Group, max_characters: int, prompt: str = ""
+) -> DecodedGroup:
     """Return the texts of a group, each cut to `max_characters`, or why there are none."""
     try:
-        (prompt,) = await environment.prompts([group.prompt_index])
+        if group.receipt:
+            prompt = receipt_of(group).prompt_text
+        prompt = prompt or (await environment.prompts([group.prompt_index]))[0].text
         completions = await decode_completions(environment, group.trajectories, group.versions)
     except P2prlError as error:
         return DecodedGroup(group.prompt_index, "", error=str(error))
     return DecodedGroup(
         group.prompt_index,
-        cut_middle(prompt.text, max_characters),
+        cut_middle(prompt, max_characters),
         tuple(_cut(completion, max_characters) for completion in completions),
     )
 

@@ -25,6 +25,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.environments.messages import ScoringItem, scoring_item_of
 from p2prl.environments.rewards.totals import GroupScores, unscored
 from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError
+from p2prl.groups.episodes.records import receipt_of, scores_of
 from p2prl.groups.scoring_schedule import Breaker, Shares, Turn
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
@@ -208,7 +209,12 @@ class ScoringLoop:
         if (group := (await self._groups.load_one(row.id)).get(row.id)) is None:
             return None
         retry = self._retry(row)
-        scores = await self._call(replace(scoring_item_of(group), step=self._step(), is_retry=row.id in self._retries))
+        if group.receipt:  # its host has scored the live environments, which can't be repeated
+            scores = scores_of(receipt_of(group))
+        else:
+            scores = await self._call(
+                replace(scoring_item_of(group), step=self._step(), is_retry=row.id in self._retries)
+            )
         self._report(scores)
         if not self._leadership.leads or not self._groups.still_waiting([row.id]):
             return scores
@@ -216,7 +222,7 @@ class ScoringLoop:
         if not scores.is_unscored:
             record = Rewards(group_id=row.id, totals=scores.totals, values=scores.values, errors=scores.errors)
             self._groups.keep_rewards(record, self._context.sign_record(record))
-        elif scores.failure and num_failures < ATTEMPTS:
+        elif scores.failure and num_failures < ATTEMPTS and not group.receipt:
             self._retries[row.id] = _Retry(self._context.now() + RETRY_S, num_failures, self._breaker.num_successes)
         else:
             self._verdicts.refuse(row.maker, row.id, "unscored", scores.errors[0])

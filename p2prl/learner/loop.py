@@ -24,6 +24,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import P2prlError
 from p2prl.groups import batch_selection, rewards
+from p2prl.groups.episodes.records import episode_metrics
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
@@ -321,7 +322,7 @@ class LearnerLoop:
         if receipts:  # the learner only merged them
             report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
         if reward_range is not None:
-            report.metrics.update(rewards.step_metrics(sample, reward_range))
+            report.metrics.update(rewards.step_metrics(sample, reward_range) | episode_metrics(sample))
             report.metrics[rewards.PROVISIONAL] = float(rewards.is_provisional(range_before, groups))
         elif selection.displaced:
             report.metrics["reward_mean"] = fmean(

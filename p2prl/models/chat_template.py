@@ -39,24 +39,25 @@ class ChatTemplate:
         A last message of the assistant is a begun answer, which is left open for the model to continue.
         """
         if not uses_tools(messages):
-            return self._render(messages)
+            return self.render_native(messages)
         bare, tools = split_tools(messages)
         with contextlib.suppress(TemplateRefused):
-            text = self._render(bare, tools)
+            text = self.render_native(bare, tools)
             if not self._ignores_tools(text, bare, tools):
                 return text
-        return self._render(as_plain_chat(messages))
+        return self.render_native(as_plain_chat(messages))
 
     def _ignores_tools(self, text: str, messages: Sequence[Message], tools: Sequence[Any]) -> bool:
         """Whether the template gives the same text without the offered tools, or without the calls."""
         without_calls = [{key: message[key] for key in message if key != "tool_calls"} for message in messages]
         with contextlib.suppress(TemplateRefused):
-            if tools and self._render(messages) == text:
+            if tools and self.render_native(messages) == text:
                 return True
-            return without_calls != messages and self._render(without_calls, tools) == text
+            return without_calls != messages and self.render_native(without_calls, tools) == text
         return False
 
-    def _render(self, messages: Sequence[Message], tools: Sequence[Any] = ()) -> str:
+    def render_native(self, messages: Sequence[Message], tools: Sequence[Any] = ()) -> str:
+        """Like `render`, but with no fallback for a template that knows no tools."""
         if any(message["role"] == "system" for message in messages) and not self.has_system_role:
             messages = fold_system(messages)
         return self._apply(messages, tools)

@@ -71,6 +71,7 @@ class FolderTokenizer:
         self._keeps_text = variables.pop(EXACT_TEXT, False)
         self._tokenizer.chat_template = variables.pop("chat_template", self._tokenizer.chat_template)
         self.template = ChatTemplate(self._tokenizer, variables) if self._tokenizer.chat_template else None
+        self.response_template: dict[str, Any] | None = getattr(self._tokenizer, "response_template", None)
         self._size = len(self._tokenizer)
         self.stop_ids: tuple[int, ...] = _stop_ids(folder, self._tokenizer)
         self._ends: list[str] = self._tokenizer.convert_ids_to_tokens(list(self.stop_ids))
@@ -82,16 +83,16 @@ class FolderTokenizer:
         if self._keeps_text and not isinstance(text, str) and len(text) == 1 and "tools" in text[0]:
             text = text[0]["content"]  # an exact prompt shows its tools itself
         if self._keeps_text and isinstance(text, str):
-            ids = self._plain(text)
+            ids = self.encode_plain(text)
             has_bos = ids[:1] == [self._tokenizer.bos_token_id]
             return ids if has_bos else self.encode_text(text)
         if self.template is None:
             return self.encode_text(as_text(text))
-        return self._plain(self.template.render(as_messages(text)))
+        return self.encode_plain(self.template.render(as_messages(text)))
 
     def encode_turn(self, text: str, last: int) -> list[int]:
         if self.template is None:
-            return self._plain(f"\n{text}\n")
+            return self.encode_plain(f"\n{text}\n")
         after = _after_completion(self.template, text)
         if last in self.stop_ids:  # the completion has its end token already
             # Look for the template's end token before a placeholder message, since `text` may look like an end token.
@@ -99,7 +100,7 @@ class FolderTokenizer:
             template_end = min((end for end in self._ends if end in separator), key=separator.find, default="")
             if template_end == self._ends[self.stop_ids.index(last)]:  # drop it only if it repeats `last`
                 after = after[separator.find(template_end) + len(template_end) :]
-        return self._plain(after)
+        return self.encode_plain(after)
 
     @property
     def stops_at_end_of_turn(self) -> bool:
@@ -113,7 +114,8 @@ class FolderTokenizer:
         """Encode the start of a document, without the chat template."""
         return list(self._tokenizer(text)["input_ids"])
 
-    def _plain(self, text: str) -> list[int]:
+    def encode_plain(self, text: str) -> list[int]:
+        """Encode exactly this text, without a start token."""
         return list(self._tokenizer(text, add_special_tokens=False)["input_ids"])
 
     def decode(self, ids: Sequence[int]) -> str:

@@ -19,6 +19,8 @@ from p2prl.errors import P2prlError, PreflightFailed
 from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
+from p2prl.groups.episodes.host import EpisodeHost
+from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.samples import SampleReader
@@ -79,6 +81,7 @@ class Loops:
         self.admission: AdmissionLoop | None = None  # validates peers' groups
         self.exchange: GroupExchange | None = None
         self.samples: SampleReader | None = None
+        self.host: EpisodeHost | None = None  # of episodes with tools
         self.rollout: RolloutLoop | None = None
         self.learner: LearnerLoop | None = None
 
@@ -117,6 +120,11 @@ class Loops:
             supervisor.start("rewards", self.exchange.rewards.run)
             scoring = ScoringLoop(context, leadership, groups, verdicts, ports.environment, lambda: versions.head.step)
             supervisor.start("scoring", scoring.run)
+        hosts = None
+        if context.recipe.has_tools:
+            self.host = EpisodeHost(context, groups, ports.environment, lambda: versions.head, self._vocab_size)
+            hosts = Hosts(context, leadership, self.host, self._vocab_size)
+            supervisor.start("episodes", self.host.run)
         if context.offers_to_learn or context.offers_to_help:
             self._start_learner(self.exchange)
         # A node without an engine needs it too, to take the scores of others.
@@ -133,6 +141,7 @@ class Loops:
                 ports.environment,
                 self._threads,
                 self._gpu_lock,
+                hosts,
             )
             supervisor.start("rollout", partial(self._run_unless_paused, self.rollout.run, ports.engine))
         serve_reach(context.transport)

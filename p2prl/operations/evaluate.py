@@ -14,7 +14,7 @@ import msgspec
 from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.core.lineage import current_recipe
-from p2prl.environments.display import DecodedGroup
+from p2prl.environments.display import DecodedGroup, Turn
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import ConfigError
 from p2prl.evaluation import statistics
@@ -221,6 +221,7 @@ def _write(out: TextIO, model: Model, groups: Sequence[DecodedGroup]) -> None:
             row = {"model": model.name, "index": group.index - HELD_OUT_FROM, "prompt": group.prompt}
             row |= {
                 "completion": "".join(turn.text for turn in completion.turns),
+                **({"turns": list(map(_as_message, completion.turns))} if completion.turns[1:] else {}),
                 "reward": completion.reward if completion.is_scored else None,
                 "rewards": completion.rewards,
                 "detail": completion.detail,
@@ -228,3 +229,7 @@ def _write(out: TextIO, model: Model, groups: Sequence[DecodedGroup]) -> None:
             }
             out.write(msgspec.json.encode(row).decode() + "\n")
     out.flush()
+
+
+def _as_message(turn: Turn) -> dict[str, str]:
+    return {"role": "assistant" if turn.drawn else "environment", "content": turn.text}

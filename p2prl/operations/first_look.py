@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from textwrap import indent
 from typing import IO
 
+from msgspec.structs import replace
+
 from p2prl import config
 from p2prl.engines import TRANSFORMERS
 from p2prl.environments.client import EnvironmentClient
@@ -86,11 +88,16 @@ async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bo
         _, preview = await read_preview(environment, recipe, home)
         if not calls_reward:
             return FirstLook(preview)
+        (prompt,) = await environment.prompts([0])
+        if recipe.has_tools:
+            episodes = await environment.open_episodes(index=0, size=1, seed=0, step=0)
+            episodes.close()
+            prompt = episodes.transcript.prompt
+            preview = replace(preview, prompt=await environment.verbatim(prompt.token_ids))
         short = with_sampling(recipe, max_new_tokens=min(MAX_TOKENS, recipe.sampling.max_new_tokens))
         reporter.note(f"Trying the reward functions on completions of up to {short.sampling.max_new_tokens} tokens.")
         engine = engine_child(child_threads(settings), log)
         rollouts = StandaloneRollouts(short, home, settings, engine, environment, lambda text: None)
-        (prompt,) = await environment.prompts([0])
         completions = await _complete(rollouts, prompt.token_ids, recipe.sampling.group_size, reporter)
         return await _score(environment, recipe, preview, ScoringItem(0, prompt.token_ids, completions), reporter)
     finally:

@@ -15,6 +15,7 @@ from tomlkit import TOMLDocument
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
 from p2prl.environments.rewards import consent
+from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.load import ROUNDED
 from p2prl.models.shape import find_shape
@@ -32,13 +33,14 @@ from p2prl.operations.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
 from p2prl.operations.task import Task, make_task, names_data
+from p2prl.operations.tool_files import CodeRequest, read_code
 from p2prl.recipe import Recipe
-from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS
+from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
 from p2prl.runtime.paths import Home
 
 
 @dataclass(frozen=True, kw_only=True)
-class RecipeRequest:
+class RecipeRequest(CodeRequest):
     """The options of `p2prl recipe new`. None keeps what the recipe `origin` has."""
 
     name: str
@@ -53,11 +55,6 @@ class RecipeRequest:
     test: str = ""
     num_shots: int = 0
     system: str | None = None
-    reward: str | None = None
-    reward_weights: str = ""
-    reward_models: tuple[str, ...] = ()
-    reward_files: tuple[str, ...] = ()
-    reward_source: str | None = None  # the text of `reward`, where it is not on disk yet
     trust_code: bool | None = None
     gpus: str | None = None
     settings: Settings = field(default_factory=dict)
@@ -74,6 +71,8 @@ class NewRecipe:
 
 def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRecipe:
     """Write the recipe to `request.path`, which must not exist. Raises ConfigError."""
+    if request.environment is None and request.environment_factory:
+        request = replace(request, environment=empty.NAME)
     _check_request(request)
     label = str(request.path)
     adapter = find_adapter(home, request.model, request.base_model, reporter) if request.model else None
@@ -133,7 +132,7 @@ def _may_call_reward(home: Home, recipe: Recipe, request: RecipeRequest, reporte
     if request.trust_code:
         consent.decide(home, recipe.reward.hash, True)
     answer = consent.stored_consent(home, recipe.reward.hash)
-    if answer or (answer is None and request.reward):
+    if answer or (answer is None and request.has_code):
         return True
     reporter.note("The reward functions were not tried. To let them run, add --trust-code")
     return False
@@ -160,9 +159,9 @@ def _check_request(request: RecipeRequest) -> None:
         raise ConfigError("--base-model belongs to --model ADAPTER. Write both")
     if request.environment is None and request.params:
         raise ConfigError("--param belongs to --env NAME. Write both")
-    if request.environment is None and (request.test or request.reward or request.num_shots):
-        raise ConfigError("--test, --reward and --shots belong to --env DATA. Write both")
-    if (request.reward_weights or request.reward_models or request.reward_files) and not request.reward:
+    if request.environment is None and (request.test or request.has_code or request.num_shots):
+        raise ConfigError("--test, --reward, --tools and --shots belong to --env DATA. Write both")
+    if (request.reward_weights or request.reward_models or request.reward_files) and not request.has_code:
         raise ConfigError("--reward-files, --reward-weights and --reward-model belong to --reward FILE. Write both")
 
 
@@ -177,7 +176,7 @@ def _task(
     name = request.environment
     is_data = isinstance(name, str) and names_data(name)
     reward = None
-    if origin.has_reward_code and not request.reward:
+    if origin.has_reward_code and not request.has_code:
         if name is None or (is_data and "grader" not in request.params):
             reward = _keep_reward(home, document, origin, request, reporter)
         else:
@@ -185,20 +184,26 @@ def _task(
                 f"The task's grader replaces {', '.join(origin.reward.functions)}. To keep them, add --reward FILE"
             )
             del document["reward"]
+    if origin.has_tools and (request.has_code or "reward" not in document):
+        del document["tools"]
+        if not request.has_tools:
+            reporter.warn(f"The tools of {origin.name} are left out. To keep them, add --tools or --environment")
     if not isinstance(name, str):
         return name
-    if request.reward:
-        reward = RewardFile(
-            request.reward, request.reward_weights, request.reward_models, request.reward_files, request.reward_source
-        )
+    tools = {}
+    if request.has_code:
+        reward, tools = read_code(request, request.name, reporter)
     source = recall(home, origin.environment.name) if is_data else None
-    kept = source.chosen_params(origin.environment) if source and not request.reward else {}
+    kept = source.chosen_params(origin.environment) if source and not request.has_code else {}
     if names := sorted(kept.keys() - request.params.keys()):
         reporter.note(f"The data keeps these parameters of {origin.name}: {', '.join(names)}. --param changes them.")
     params = {**kept, **request.params}
     task = make_task(home, name, params, reporter, test=request.test, reward=reward, num_shots=request.num_shots)
-    if reward is not None and request.reward:
-        document["reward"] = reward.section(home, request.path.parent, task.is_chat, reporter)
+    if reward is not None and request.has_code:
+        is_chat = task.is_chat or name == empty.NAME
+        document["reward"] = reward.section(home, request.path.parent, is_chat, reporter)
+    if tools:
+        document["tools"] = tools
     return task
 
 
@@ -247,11 +252,27 @@ def _set_task(
         length = max(origin.sampling.max_new_tokens, min(OWN_DATA_TOKENS, context // 4))
         document.setdefault("sampling", {})["max_new_tokens"] = length
         document.setdefault("eval", {}).update(OWN_DATA_EVAL)
+    if "tools" in document:
+        _set_turns(home, document, origin, request)
     # The learning rate is scaled by the effective sample size and by the share of unsolved groups. Choose the variants
     # of both that also work for a task with long completions, or one that never gives reward 1.
     if origin.objective.step_unsolved:
         for key, value in (("step_size", "segments"), ("solved", "best")):
             document.setdefault("objective", {}).setdefault(key, value)
+
+
+def _set_turns(home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest) -> None:
+    """Give the model's turns up to half of its context, and the tools' results up to a quarter."""
+    source = request.model or origin.model.source
+    if source.startswith("builtin:"):
+        raise ConfigError("the built-in model can't call tools; name another with --model")
+    limits = origin.environment.max_turns, origin.environment.max_given_tokens, origin.sampling.max_new_tokens
+    if not origin.has_tools:
+        context = find_shape(source, home.models).max_positions
+        limits = TOOL_TURNS, min(TOOL_RESULT_TOKENS, context // 4), min(OWN_DATA_TOKENS, context // (2 * TOOL_TURNS))
+        document.setdefault("eval", {}).update(OWN_DATA_EVAL)
+    keys = "environment.max_turns", "environment.max_given_tokens", "sampling.max_new_tokens"
+    set_values(document, dict(zip(keys, limits, strict=True)))
 
 
 def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
@@ -290,6 +311,8 @@ def _title(recipe: Recipe) -> str:
         re.sub(r"^.*:|(-[0-9a-f]{8})?\.\w+$", "", member.name).replace("_", " ")
         for member in recipe.environment.members
     )
+    if recipe.environment.name == empty.NAME:
+        return f"{model} learns to act in the environment {recipe.tools.environment_name}."
     is_data = recipe.environment.name.startswith("dataset:")
     return f'{model} learns from the data set "{tasks}".' if is_data else f"{model} learns {tasks}."
 

@@ -11,6 +11,7 @@ from p2prl.operations.data import store_data
 from p2prl.operations.document import editable_copy
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
+from p2prl.operations.task import kept_keys
 from p2prl.runtime.paths import Home
 
 
@@ -30,13 +31,15 @@ def with_test_set(
     if reward and "grader" in params:
         raise ConfigError("reward functions replace the grader. Leave out --param grader, or --reward")
     recipe, document = editable_copy(recipe_and_text)
+    if recipe.has_tools and (reward or "grader" in params):
+        raise ConfigError("a recipe's tools and rewards form one bundle. For other rewards, write another recipe")
     file = RewardFile(reward) if reward else None
     has_reward = file is not None or (recipe.has_reward_code and "grader" not in params)
     if "extract" in recipe.environment.params and not has_reward:
         params = {"extract": recipe.environment.params["extract"]} | params
     stored = store_data(home, "", params, reporter, data, has_reward=has_reward)
     values = document.unwrap()
-    kept = {key: value for key, value in values["environment"].items() if key in ("system", "examples")}
+    kept = {key: value for key, value in values["environment"].items() if key in kept_keys(recipe)}
     values["environment"] = {"name": stored.name, "params": stored.params, **kept}
     values.pop("eval", None)
     if stored.converted.is_chat:  # messages always need the chat template

@@ -15,7 +15,7 @@ from p2prl.operations.model_checks import cached_model
 from p2prl.operations.prompt_format import set_format, strings_of
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile, renew_reward
-from p2prl.operations.task import make_task, names_data
+from p2prl.operations.task import kept_keys, make_task, names_data
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 
@@ -39,7 +39,8 @@ def renew_reward_code(
     known = outline(stored.files[stored.entry], path.name).names if stored else frozenset[str]()
     added = [name for name in now.functions if name not in known and name not in reward.functions]
     weights = dict(zip(reward.functions, reward.all_weights, strict=True))
-    renewed = {name: weight for name, weight in weights.items() if name in now.names} | dict.fromkeys(added, 1.0)
+    present = now.names | {before.tools.environment_name}
+    renewed = {name: weight for name, weight in weights.items() if name in present} | dict.fromkeys(added, 1.0)
     is_as_before = (reward.hash, reward.functions) == (before.reward.hash, before.reward.functions)
     if stored and is_as_before and renewed and renewed != weights:
         set_values(document, {"reward.functions": list(renewed), "reward.weights": list(renewed.values())})
@@ -61,7 +62,11 @@ def reward_file_of(home: Home, recipe: Recipe, folder: Path | None) -> RewardFil
         path = unpacked[1] / unpacked[0].entry
     else:
         raise ConfigError(f"the reward file {reward.file} of {recipe.name} is not here. Put it beside that recipe")
-    return RewardFile(f"{path}:{','.join(reward.functions)}", files=[path.parent / name for name in reward.files])
+    return RewardFile(
+        f"{path}:{','.join(reward.functions)}",
+        files=[path.parent / name for name in reward.files],
+        tool_names=[recipe.tools.environment_name],
+    )
 
 
 def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: DataSource, reporter: Reporter) -> None:
@@ -96,7 +101,7 @@ def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: D
     task = make_task(
         home, name, params, reporter, test=given.test or source.test, reward=reward, num_shots=source.num_shots
     )
-    kept = {key: value for key, value in document.unwrap()["environment"].items() if key in ("system", "examples")}
+    kept = {key: value for key, value in document.unwrap()["environment"].items() if key in kept_keys(recipe)}
     document["environment"] = {key: value for key, value in task.environment.items() if key != "examples"} | kept
     strings = strings_of(home, document, task)
     model = cached_model(home, recipe.model.source) if strings else None

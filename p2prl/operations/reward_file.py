@@ -4,6 +4,7 @@ import math
 import os
 import re
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ BUILT_IN_ARGUMENTS = (
     "log_extra",
     "log_metric",
     "reference",
+    "environments",
 )
 _MODEL = re.compile(r"(?:hf:)?(\w[\w.-]*/[\w.-]+)(?<!\.py)", re.IGNORECASE)
 
@@ -37,7 +39,8 @@ _MODEL = re.compile(r"(?:hf:)?(\w[\w.-]*/[\w.-]+)(?<!\.py)", re.IGNORECASE)
 class RewardFile:
     """A reward file, and the functions that `choice` selects: FILE, FILE:f,g or FILE:f=2,g=0.5; or a model, hf:OWNER/NAME.
 
-    `files` travel with it. `source` is its text, if that was generated and is not on disk.
+    `files` travel with it. `source` is its text, if that was generated and is not on disk. `tool_names` are the
+    recipe's tools and its environment, whose name may be chosen as a reward.
     """
 
     def __init__(
@@ -47,25 +50,28 @@ class RewardFile:
         models: Sequence[str] = (),
         files: Sequence[str | Path] = (),
         source: str | None = None,
+        tool_names: Collection[str] = (),
     ) -> None:
         if (model := _MODEL.fullmatch(choice)) and not os.path.exists(choice):
             choice = "hub_reward_model.py"
             source = model_file(model[1])
-        parts = re.fullmatch(r"(.*?\.py)(?::(.*))?", choice, re.IGNORECASE)
+        parts = split_choice(choice)
         if parts is None:
             raise ConfigError(
                 f"--reward takes a Python file, like rewards.py or rewards.py:f,g, or hf:MODEL; not {choice!r}"
             )
-        self.path = Path(parts[1]).expanduser()
+        self.path, names = parts
         self._is_generated = source is not None
-        self._is_chosen = bool(parts[2])
+        self._is_chosen = bool(names)
         self._files = [Path(file).expanduser() for file in files]
         self._gathered = gather(self.path, self._files, None if source is None else source.encode())
         self.bundle = self._gathered.bundle
         self.source = self.bundle.files[self.bundle.entry]
         self.hash = source_hash(self.bundle.encode())
-        self.outline = outline(self.source, self.path.name, self._gathered.modules)
-        self.weights = _chosen(self.outline, parts[2] or "", self.path.name)
+        found = outline(self.source, self.path.name, self._gathered.modules)
+        passed_over = tuple(name for name in found.passed_over if name not in tool_names)
+        self.outline = replace(found, names=found.names.union(tool_names), passed_over=passed_over)
+        self.weights = _chosen(self.outline, names, self.path.name)
         self._models = models
         if weights:
             parsed = [_weight(word) for word in re.split(r"[\s,]+", weights.strip())]
@@ -129,10 +135,14 @@ class RewardFile:
                 f"{name} reads the environment variables {', '.join(unlisted)}. It gets them only from learners that list "
                 "them in the setting reward.secrets; a judge also needs reward.network"
             )
-        if "tool_calls" in words_of(self.source):
-            yield f"{name} looks for `tool_calls`, but a completion has its calls only as text, in `content`"
         if words_of(self.source) & {"log_metric", "log_extra"}:
             yield "log_metric and log_extra record nothing here. For a curve, add a function with the weight 0"
+
+
+def split_choice(choice: str) -> tuple[Path, str] | None:
+    """Split FILE.py[:NAMES]. Returns None for anything else."""
+    parts = re.fullmatch(r"(.*?\.py)(?::(.*))?", choice, re.IGNORECASE)
+    return (Path(parts[1]).expanduser(), parts[2] or "") if parts else None
 
 
 def renew_reward(
@@ -143,7 +153,12 @@ def renew_reward(
     if not (folder / reward.file).is_file():
         return
     files = [(folder / reward.file).parent / name for name in reward.files]
-    file = RewardFile(f"{folder / reward.file}:{','.join(reward.functions)}", models=reward.models, files=files)
+    file = RewardFile(
+        f"{folder / reward.file}:{','.join(reward.functions)}",
+        models=reward.models,
+        files=files,
+        tool_names=[recipe.tools.environment_name],
+    )
     section: Any = document["reward"]
     if is_dry:
         section["hash"] = file.hash

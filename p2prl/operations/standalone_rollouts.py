@@ -54,11 +54,14 @@ class StandaloneRollouts:
         self._environment = environment
         self._say = say
         self.engine = EngineClient(engine, home, config, recipe, child_threads(config), self)
-        self._sampler = Sampler(self.engine, environment, recipe, self._on_skip)
+        self._sampler = Sampler(self.engine, environment, recipe, self._on_skip, self._on_lost)
         self._skipped: list[DecodedGroup] = []
 
     def _on_skip(self, prompt: Prompt, why: str) -> None:
         self._skipped.append(DecodedGroup(prompt.index, prompt.text, error=why))
+
+    def _on_lost(self, index: int, why: str) -> None:
+        self._skipped.append(DecodedGroup(index, "", error=why))
 
     def info(self, event: str, **values: object) -> None:
         """Implements `engine_client.Log`, as `warning` does."""

@@ -15,7 +15,7 @@ from p2prl.operations.data_source import DataSource, absolute, file_states, reme
 from p2prl.operations.inspector import ask_inspector
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
-from p2prl.recipe import data_folders
+from p2prl.recipe import Recipe, data_folders
 from p2prl.recipe.values import checked_param
 from p2prl.runtime.paths import Home
 
@@ -45,8 +45,11 @@ def make_task(
     if name.startswith("dataset:") and params.get("revision") != 1:
         file = name.removeprefix("dataset:")
         name = os.path.abspath(file if os.path.exists(file) else find_data(file, data_folders((home.datasets,))))
-    elif name.endswith(".py"):
-        raise ConfigError(f"{name} is Python: name your prompts with --env, and reward functions with --reward {name}")
+    elif name.endswith(".py") or ".py:" in name:
+        raise ConfigError(
+            f"{name} is Python: name your prompts with --env, a class with --environment, and reward functions with "
+            f"--reward {name}"
+        )
     if not _is_data_source(name):
         if test or num_shots:
             raise ConfigError("--test and --shots belong to a data set. Name one with --env FILE")
@@ -74,6 +77,11 @@ def make_task(
     if stored.converted.examples:
         section["examples"] = stored.converted.examples
     return Task(environment=section, reward=reward, is_data=True, is_chat=stored.converted.is_chat)
+
+
+def kept_keys(recipe: Recipe) -> tuple[str, ...]:
+    """Return the keys of [environment] that stay when the recipe gets other data."""
+    return ("system", "examples", *(("max_turns", "max_given_tokens") if recipe.has_tools else ()))
 
 
 def names_data(name: str) -> bool:

@@ -33,6 +33,7 @@ from p2prl.recipe.sections import (
     ParentSection,
     RewardSection,
     SamplingSection,
+    ToolsSection,
     WeightsSection,
 )
 from p2prl.recipe.trl_settings import ADVICE
@@ -87,6 +88,7 @@ class Recipe(Section):
     model: ModelSection
     environment: EnvironmentSection
     reward: RewardSection = RewardSection()
+    tools: ToolsSection = ToolsSection()
     sampling: SamplingSection = SamplingSection()
     objective: ObjectiveSection = ObjectiveSection()
     learner: LearnerSection = LearnerSection()
@@ -119,8 +121,19 @@ class Recipe(Section):
 
     @model_validator(mode="after")
     def _one_turn_for_reward_code(self) -> "Recipe":
-        if self.has_reward_code and self.environment.max_turns > 1:
-            raise ValueError("reward functions score completions of one turn; remove [reward] or environment.max_turns")
+        if self.has_reward_code and self.environment.max_turns > 1 and not self.has_tools:
+            raise ValueError(
+                "without tools, reward functions score completions of one turn; add --tools, or remove "
+                "environment.max_turns"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _tools_can_run(self) -> "Recipe":
+        if self.has_tools and not self.has_reward_code:
+            raise ValueError("[tools] needs the code of [reward]; `p2prl recipe new --tools FILE` writes both")
+        if self.has_tools and self.model.text_prompts == "exact":
+            raise ValueError("tools are shown by the chat template; give prompts that have not been through it")
         return self
 
     @model_validator(mode="after")
@@ -156,6 +169,11 @@ class Recipe(Section):
     def has_reward_code(self) -> bool:
         """Whether rewards come from the recipe's own Python functions, which only learners run."""
         return bool(self.reward.hash)
+
+    @property
+    def has_tools(self) -> bool:
+        """Whether completions are episodes with the recipe's own tools, which learners host."""
+        return bool(self.tools.functions or self.tools.environment)
 
     @property
     def max_sampled_tokens(self) -> int:

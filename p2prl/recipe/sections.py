@@ -28,6 +28,7 @@ MAX_GENERATIONS = 1000
 Name = Annotated[str, Field(max_length=64)]
 HexHash = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
 Identifier = Annotated[str, Field(max_length=64, pattern=r"^[^\W\d]\w*$")]
+CodeName = Annotated[str, Field(max_length=256, pattern=r"^(([^\x00-\x1f\x7f:]+\.py:)?[^\W\d]\w*)?$")]
 PinnedModel = Annotated[str, Field(max_length=256, pattern=r"^[\w.-]+/[\w.-]+@[0-9a-f]{40}$")]
 Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
@@ -111,7 +112,7 @@ class EnvironmentSection(Section):
     same_python: Annotated[str, Field(pattern=r"^(3\.[0-9]{1,2})?$")] = ""
     """The Python that every node must run, like 3.11: for environments whose prompts depend on it."""
     max_turns: Annotated[int, Field(ge=1, le=64)] = 1
-    """The most turns of a completion, for environments that reply. Each has up to `sampling.max_new_tokens`."""
+    """The most turns of a completion, with tools or an environment that replies. Each has up to `sampling.max_new_tokens`."""
     max_given_tokens: Annotated[int, Field(ge=1, le=65536)] = 1024
     """The most tokens of the environment's replies in one conversation."""
 
@@ -166,6 +167,19 @@ class RewardSection(Section):
     @property
     def all_weights(self) -> tuple[float, ...]:
         return self.weights or (1.0,) * len(self.functions)
+
+
+class ToolsSection(Section):
+    """What the model can call. The code is part of the bundle of [reward]. `recipe new --tools` writes this."""
+
+    functions: Annotated[tuple[CodeName, ...], Field(max_length=128)] = ()
+    """TRL's `tools`: each a NAME in `reward.file`, or FILE:NAME with a file of `reward.files`."""
+    environment: CodeName = ""
+    """TRL's `environment_factory`, named likewise. In `reward.functions`, its NAME stands for its `get_reward`."""
+
+    @property
+    def environment_name(self) -> str:
+        return self.environment.rpartition(":")[2]
 
 
 class SamplingSection(Section):

@@ -55,6 +55,11 @@ COUNTERPARTS = (
     Counterpart("num_generations", "sampling.group_size=4"),
     Counterpart("max_completion_length", "sampling.max_new_tokens=48"),
     Counterpart(
+        "max_tool_calling_iterations",
+        "environment.max_turns=5",
+        "It counts the model's turns, so add one. With tools, `sampling.max_new_tokens` limits each turn.",
+    ),
+    Counterpart(
         "max_prompt_length", "", "A prompt is never cut. One that is too long for the model is skipped and named."
     ),
     Counterpart("temperature", "sampling.temperature=0.7"),

@@ -11,28 +11,33 @@ A segment is a run of tokens from one version (`drawn`) or from the environment.
 random number is derived like the prompt, so that a learner can check the completion.
 """
 
+import contextlib
 import itertools
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
 from blake3 import blake3
 
 from p2prl.core.ports import EnvironmentPort
+from p2prl.core.supervisor import run_all
 from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.display import too_long_text, trajectories_of
 from p2prl.environments.messages import ScoringItem, ScoringResult, TurnItem, scoring_item
 from p2prl.environments.protocol import SETS_FROM
 from p2prl.environments.rewards.totals import as_scoring_result
+from p2prl.environments.tools.episodes import Episodes, EpisodesLost, Outcome, SampledTurn
 from p2prl.errors import EngineError
 from p2prl.evaluation.reward_code import score_all
 from p2prl.groups.difficulty import Difficulty
+from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.prompt_assignment import Numbers, prompt_index, sampling_key
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Prompt, Sampling, Segment, Tokens, Version
 from p2prl.rollout.engine import MAX_VERSIONS
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.messages import Outdated, Ready
+from p2prl.rollout.open_episodes import OpenEpisodes
 
 SHORT_BATCH_S = 0.5
 GROUPS_PER_BATCH = 8
@@ -108,6 +113,7 @@ def make_group(
     versions: Sequence[Version],
     result: ScoringResult,
     made_at: float,
+    receipt: bytes = b"",
 ) -> Group:
     """Return the record of a prompt's completions, whose segments index `versions`. Raises EngineError."""
     if not result.prompt_ok or prompt.index != choice.prompt_index:
@@ -124,6 +130,7 @@ def make_group(
         versions=tuple(versions[index] for index in used),
         trajectories=trajectories,
         made_at=made_at,
+        receipt=receipt,
     )
 
 
@@ -150,12 +157,19 @@ class Rollout:
     ) -> None:
         self.prompt = prompt
         self.completion = first
+        self.num_turns = 1
         self._versions = versions
         self._numbers = numbers
 
     @property
     def so_far(self) -> TurnItem:
         return TurnItem(self.prompt.index, self.completion.token_ids, turn_lengths(self.completion.segments))
+
+    @property
+    def last_turn(self) -> SampledTurn:
+        completion = self.completion
+        length = turn_lengths(completion.segments)[-1]
+        return SampledTurn(completion.token_ids[-length:], is_cut=completion.finish_reason != "stop")
 
     @property
     def next_numbers(self) -> tuple[Numbers, ...]:
@@ -172,6 +186,7 @@ class Rollout:
 
     def add_turn(self, turn: Completion, versions: Sequence[Version]) -> None:
         """Append a further turn, whose segments index `versions`."""
+        self.num_turns += 1
         self._versions += [version for version in versions if version not in self._versions]
         indices = [self._versions.index(version) for version in versions]
         segments = tuple(Segment(indices[segment.version], segment.num_tokens) for segment in turn.segments)
@@ -184,6 +199,9 @@ class Rollout:
         self.completion = Completion(before.token_ids + more.token_ids, logprobs, segments, more.finish_reason)
 
 
+Reply = Callable[[Sequence[Rollout]], Awaitable[Sequence[Tokens]]]  # to the last turn of each; () ends a completion
+
+
 class SampledGroup(NamedTuple):
     """A prompt with its completions."""
 
@@ -191,6 +209,15 @@ class SampledGroup(NamedTuple):
     prompt: Prompt
     rollouts: list[Rollout]
     versions: list[Version]
+    episodes: Episodes | None = None  # in a recipe with tools
+
+    @property
+    def outcome(self) -> Outcome | None:
+        return self.episodes.outcome if self.episodes else None
+
+    @property
+    def receipt(self) -> bytes:
+        return self.outcome.receipt if self.outcome else b""
 
     @property
     def completions(self) -> list[Completion]:
@@ -220,61 +247,88 @@ class Sampler:
         environment: EnvironmentPort,
         recipe: Recipe,
         on_skip: Callable[[Prompt, str], None] = lambda prompt, why: None,
+        on_lost: Callable[[int, str], None] = lambda index, why: None,
     ) -> None:
-        """`on_skip` is called with each prompt that is too long for the engine, and an explanation."""
+        """`on_skip` is called with each prompt that is too long for the engine, and an explanation.
+
+        `on_lost` is called likewise with the prompt index of each group whose episodes with tools were lost.
+        """
+        self._on_lost = on_lost
         self._on_skip = on_skip
         self._engine = engine
         self._environment = environment
         self._recipe = recipe
 
     async def sample(
-        self, counters: Sequence[int], choose: Choose, num_completions: int, seed: int
+        self, counters: Sequence[int], choose: Choose, num_completions: int, seed: int, hosts: Hosts | None = None
     ) -> AsyncIterator[Batch]:
         """Complete the prompt of each counter, as `choose` names it for the loaded version.
 
         Prompts that were not begun before another version was loaded are chosen again and come in a further batch, as do
-        groups of another size. Raises P2prlError when the engine or the environment fails.
+        groups of another size. Episodes with tools are played here, or at `hosts`, which then draw the prompts. Raises
+        P2prlError when the engine or the environment fails.
         """
         version = self._engine.version
         seeds = ((seed + number * SEED_STRIDE) % 2**63 for number in itertools.count())  # none comes twice
-        while counters:
-            assert version is not None, "load comes before sample"
-            chosen = choose(version, counters)
-            choices = [choice for choice in chosen if choice.num_completions == chosen[0].num_completions]
-            prompts = await self._environment.prompts([choice.prompt_index for choice in choices])
-            fitting = [(choice, prompt) for choice, prompt in zip(choices, prompts, strict=True) if self._fits(prompt)]
-            if len(fitting) < len(choices):
-                skipped = {choice.counter for choice in choices} - {choice.counter for choice, _ in fitting}
-                counters = [counter for counter in counters if counter not in skipped]
-                continue
-            ids = [prompt.token_ids for prompt in prompts]
-            numbers = [Numbers(choice.key) for choice in choices if choice.key]
-            sampled = await self._engine.generate(
-                version, ids, choices[0].num_completions or num_completions, next(seeds), numbers
-            )
-            if isinstance(sampled, Outdated):
-                version = sampled.version
-                continue
-            groups = list[SampledGroup]()
-            for choice, prompt, completions in zip(choices, prompts, sampled.completions, strict=True):
-                versions = list(sampled.versions)
-                rollouts = [
-                    Rollout(prompt, completion, versions, Numbers(choice.key, number) if choice.key else None)
-                    for number, completion in enumerate(completions)
+        with contextlib.closing(OpenEpisodes(self._environment, hosts, self._on_lost)) as episodes:
+            while counters:
+                assert version is not None, "load comes before sample"
+                chosen = choose(version, counters)
+                if self._recipe.has_tools and chosen[0].prompt_index < SETS_FROM:
+                    indices = {choice.counter: choice.prompt_index for choice in chosen}
+                    counters = await episodes.open(indices, num_completions, version.step)
+                    if not episodes.by_counter:
+                        continue
+                    chosen = [
+                        _as_opened(each, episodes.by_counter[each.counter])
+                        for each in chosen
+                        if each.counter in episodes.by_counter
+                    ]
+                choices = [choice for choice in chosen if choice.num_completions == chosen[0].num_completions]
+                prompts = await self._prompts(choices, episodes)
+                skipped = {
+                    each.counter for each, prompt in zip(choices, prompts, strict=True) if not self._fits(prompt)
+                }
+                if skipped:
+                    counters = [counter for counter in counters if counter not in skipped]
+                    continue
+                ids = [prompt.token_ids for prompt in prompts]
+                numbers = [Numbers(choice.key) for choice in choices if choice.key]
+                size = choices[0].num_completions or num_completions
+                sampled = await self._engine.generate(version, ids, size, next(seeds), numbers)
+                if isinstance(sampled, Outdated):
+                    version = sampled.version
+                    continue
+                groups = [
+                    _begun(choice, prompt, completions, sampled.versions, episodes.by_counter.get(choice.counter))
+                    for choice, prompt, completions in zip(choices, prompts, sampled.completions, strict=True)
+                    if completions
                 ]
-                groups.append(SampledGroup(choice, prompt, rollouts, versions))
-            counters = [group.choice.counter for group in groups if not group.rollouts]
-            counters += [choice.counter for choice in chosen if choice.num_completions != chosen[0].num_completions]
-            version = sampled.versions[-1]
-            wall_s = sampled.wall_s + await self._converse(
-                [rollout for group in groups for rollout in group.rollouts], version, seeds
+                begun = {group.choice.counter for group in groups}
+                counters = [counter for counter in counters if counter not in begun]
+                version = sampled.versions[-1]
+                yield await self._finish(groups, version, seeds, sampled.wall_s)
+
+    async def _prompts(self, choices: Sequence[PromptChoice], episodes: OpenEpisodes) -> Sequence[Prompt]:
+        if episodes.by_counter:
+            return [episodes.by_counter[choice.counter].transcript.prompt for choice in choices]
+        return await self._environment.prompts([choice.prompt_index for choice in choices])
+
+    async def _finish(self, groups: list[SampledGroup], version: Version, seeds: Iterator[int], wall_s: float) -> Batch:
+        """Sample the turns after the first, which took the engine `wall_s`, and check the groups."""
+        if any(group.episodes for group in groups):
+            # Each group goes at its own pace, so the engine samples for the others while one waits for its tools.
+            streams = [itertools.count(next(seeds) // 2) for _ in groups]
+            wall_s += max(
+                await run_all(self._play(group, version, own) for group, own in zip(groups, streams, strict=True))
             )
-            groups = [
-                group for group in groups if 0 < len({segment.version for segment in group.segments}) <= MAX_VERSIONS
-            ]
-            items = tuple(scoring_item(group.prompt, group.completions) for group in groups)
-            results = await self._environment.score_items(items)
-            yield Batch(list(zip(groups, results, strict=True)), wall_s)
+            groups = [group for group in groups if group.outcome]
+        else:
+            rollouts = [rollout for group in groups for rollout in group.rollouts]
+            wall_s += await self._converse(rollouts, self._replies, version, seeds)
+        groups = [group for group in groups if len({segment.version for segment in group.segments}) <= MAX_VERSIONS]
+        items = tuple(scoring_item(group.prompt, group.completions) for group in groups)
+        return Batch(list(zip(groups, await self._environment.score_items(items), strict=True)), wall_s)
 
     def _fits(self, prompt: Prompt) -> bool:
         """Whether the prompt leaves room for the longest completion, with all its turns."""
@@ -305,23 +359,42 @@ class Sampler:
     async def scored(self, batch: Batch) -> Batch:
         """Return the batch with the rewards of the recipe's reward code, if it has any. Raises ConfigError."""
         groups = list(batch.groups)
-        items = self.reward_items(batch)
-        for place, scores in zip(items, await score_all(self._environment, [*items.values()]), strict=True):
+        by_place = {place: group.outcome.scores for place, (group, _) in enumerate(groups) if group.outcome}
+        items = {place: item for place, item in self.reward_items(batch).items() if place not in by_place}
+        by_place.update(zip(items, await score_all(self._environment, [*items.values()]), strict=True))
+        for place, scores in by_place.items():
             groups[place] = groups[place][0], as_scoring_result(scores, self._recipe.reward.functions)
         return batch._replace(groups=groups)
 
-    async def _converse(self, active: Sequence[Rollout], version: Version, seeds: Iterator[int]) -> float:
+    async def _play(self, group: SampledGroup, version: Version, seeds: Iterator[int]) -> float:
+        """Play a group's episodes until they end or are lost; return the engine's seconds."""
+
+        async def replies(active: Sequence[Rollout]) -> Sequence[Tokens]:
+            assert group.episodes is not None
+            try:
+                return await group.episodes.reply([rollout.last_turn for rollout in active])
+            except EpisodesLost as error:
+                self._on_lost(group.prompt.index, str(error))
+                return [()] * len(active)
+
+        return await self._converse(group.rollouts, replies, version, seeds)
+
+    async def _replies(self, active: Sequence[Rollout]) -> Sequence[Tokens]:
+        """Return the replies of an environment that every node runs itself."""
+        max_turns = self._recipe.environment.max_turns
+        due = [each for each in active if not each.last_turn.is_cut and each.num_turns < max_turns]
+        replies = await self._environment.turns([rollout.so_far for rollout in due]) if due else ()
+        by_rollout = dict(zip(due, replies, strict=True))
+        return [by_rollout.get(rollout, ()) for rollout in active]
+
+    async def _converse(self, active: Sequence[Rollout], reply: Reply, version: Version, seeds: Iterator[int]) -> float:
         """Sample further turns as long as the environment replies; return the engine's seconds."""
         wall_s = 0.0
-        for _ in range(1, self._recipe.environment.max_turns):
-            ended = [rollout for rollout in active if rollout.completion.finish_reason == "stop"]
-            if not ended:
-                break
-            replies = await self._environment.turns([rollout.so_far for rollout in ended])
-            for rollout, token_ids in zip(ended, replies, strict=True):
-                if token_ids:
-                    rollout.add_environment_reply(token_ids)
-            active = pending = [rollout for rollout, token_ids in zip(ended, replies, strict=True) if token_ids]
+        while active:
+            answered = [pair for pair in zip(active, await reply(active), strict=True) if pair[1]]
+            for rollout, token_ids in answered:
+                rollout.add_environment_reply(token_ids)
+            active = pending = [rollout for rollout, _ in answered]
             while pending:  # retry those that hadn't started when the weights changed
                 ids = [rollout.prompt.token_ids + rollout.completion.token_ids for rollout in pending]
                 numbers = [stream for rollout in pending for stream in rollout.next_numbers]
@@ -336,3 +409,23 @@ class Sampler:
                 version = sampled.versions[-1]
                 wall_s = wall_s + sampled.wall_s
         return wall_s
+
+
+def _as_opened(choice: PromptChoice, episodes: Episodes) -> PromptChoice:
+    transcript = episodes.transcript
+    return msgspec.structs.replace(choice, prompt_index=transcript.prompt.index, num_completions=len(transcript.parts))
+
+
+def _begun(
+    choice: PromptChoice,
+    prompt: Prompt,
+    turns: Sequence[Completion],
+    versions: Sequence[Version],
+    episodes: Episodes | None,
+) -> SampledGroup:
+    shared = list(versions)
+    rollouts = [
+        Rollout(prompt, turn, shared, Numbers(choice.key, number) if choice.key else None)
+        for number, turn in enumerate(turns)
+    ]
+    return SampledGroup(choice, prompt, rollouts, shared, episodes)

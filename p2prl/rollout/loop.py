@@ -29,6 +29,7 @@ from p2prl.evaluation.results import Score
 from p2prl.evaluation.reward_code import RewardControl
 from p2prl.evaluation.statistics import mean_and_error
 from p2prl.groups.batch_selection import num_slots
+from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.store import Groups
@@ -63,7 +64,9 @@ class RolloutLoop:
         environment: EnvironmentPort,
         threads: int,
         gpu_lock: GpuLock,
+        hosts: Hosts | None = None,
     ) -> None:
+        self._hosts = hosts
         self._context = context
         self._versions = versions
         self._leadership = leadership
@@ -76,7 +79,7 @@ class RolloutLoop:
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._gpu_lock = gpu_lock
         self._engine.sleeps = gpu_lock.shared
-        self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip)
+        self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip, self._on_lost)
         self._skipped = set[int]()  # indices of skipped prompts already logged
         self._num_skipped = 0  # since the last batch
         self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
@@ -278,7 +281,7 @@ class RolloutLoop:
             difficulty = self._groups.difficulty(version)
             return group_sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
-        async for batch in self._sampler.sample(counters, choose, group_size, seed):
+        async for batch in self._sampler.sample(counters, choose, group_size, seed, self._hosts):
             self._num_skipped = 0
             context.log.clear("prompts_too_long")
             self._batch_s = batch.wall_s
@@ -298,6 +301,9 @@ class RolloutLoop:
         self._num_skipped += 1
         if self._num_skipped >= MAX_SKIPPED_IN_A_ROW:
             log.notice("prompts_too_long", f"nearly all prompts are skipped: {why}", fix, "error")
+
+    def _on_lost(self, index: int, why: str) -> None:
+        self._context.log.debug("a group's episodes were lost", why=why)
 
     def _make_groups(self, batch: Batch) -> list[Group]:
         """Return the records; a group that receivers would refuse is left out."""
@@ -319,7 +325,7 @@ class RolloutLoop:
                 context.log.warning("a group was left out", why=result.details[0])
                 continue
             parts = (sampled.choice, sampled.prompt, sampled.completions, sampled.versions)
-            groups.append(group_sampler.make_group(origin, *parts, result, made_at))
+            groups.append(group_sampler.make_group(origin, *parts, result, made_at, sampled.receipt))
         return groups
 
     async def _publish(self, groups: Sequence[Group]) -> None:
@@ -371,7 +377,8 @@ class RolloutLoop:
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
             # Save some completions for `p2prl answers --beside`.
-            await keep_evaluated(self._context, self._environment, head.version, groups)
+            prompts = {group.prompt.index: group.prompt.text for batch in batches for group, _ in batch.groups}
+            await keep_evaluated(self._context, self._environment, head.version, groups, prompts)
             if averaged:
                 await self._evaluate_average(job)
         except (P2prlError, OSError) as error:

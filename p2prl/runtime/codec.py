@@ -32,6 +32,7 @@ MAX_BYTES: dict[type, int] = {  # of a record, signed or plain
     records.Rewards: 2**19,
     records.Successor: 2**19,
     records.Manifest: 1 * 2**20,
+    records.HostedRound: 8 * 2**20,
     records.Group: 8 * 2**20,
 }
 DEFAULT_MAX_BYTES = 64 * 2**10

@@ -13,10 +13,12 @@ import msgspec
 
 from p2prl import config, errors, recipe, records
 from p2prl.cli.main import COMMANDS, group
+from p2prl.environments.tools import episodes
 from p2prl.evaluation import cross_check, evaluator
 from p2prl.groups import exchange, reward_queue, samples, verdicts
 from p2prl.groups import exchange as digests
 from p2prl.groups.admission import REASONS
+from p2prl.groups.episodes import records as rounds
 from p2prl.learner import audits
 from p2prl.node import swarm_news
 from p2prl.peers import cards, lineage_exchange, roster_exchange
@@ -66,6 +68,8 @@ def wire_records() -> list[type[msgspec.Struct]]:
         model_files,
         messages,
         credit,
+        episodes,
+        rounds,
         lot_messages,
         audits,
         cross_check,

@@ -98,6 +98,8 @@ def scenario_of(seed: int) -> Scenario:
         eval_every=16,
         committee=source.choice((1, 1, 3)),
     )
+    if learning.scorers and seed % 2:
+        learning = msgspec.structs.replace(learning, tool_turns=3)
     events = list[Event]()
     at = 20.0 + 2 * step_s
     for _ in range(source.randint(2, 6)):

@@ -35,6 +35,7 @@ from tests.sim.event_loop import context_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import BadJudge, Pace
 from tests.sim.scripted_ports import EngineScript, Gpu, LearnerScript, ScriptedChild, ScriptedEnvironment
+from tests.sim.scripted_tools import ToolEnvironment
 from tests.sim.trace import Fault, GivenUp, Line, Made, Published, Recorder
 
 DRAIN_S = 30.0
@@ -171,6 +172,8 @@ class Life:
         )
         self.learner.is_disk_bad = lambda: place.is_disk_bad
         self.environment = ScriptedEnvironment(pace, has_reward_code=world.recipe.has_reward_code)
+        if recipe.has_tools:
+            self.environment = ToolEnvironment(pace, recipe)
         self.environment.bad_judges = world.bad_judges
         ports = Ports(self.engine, self.learner, self.environment)
         self.loops = Loops(

@@ -171,6 +171,7 @@ class Pace(msgspec.Struct, frozen=True):
     state_bytes: int = 0  # 0: a few deltas' worth
     group_s: float = 0.0  # on top of `generate_s` for each group, one after the other
     publish_s: float = 0.0  # with any, a step takes this, and `step_s` times the share of a full batch that it has
+    tool_s: float = 0.1  # the calls of one round
 
 
 class Learning(msgspec.Struct, frozen=True):
@@ -191,6 +192,7 @@ class Learning(msgspec.Struct, frozen=True):
     members: Literal["roster", "any"] = "roster"
     screening: int = 1
     last_version: int = 0
+    tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
 
 
 class Scenario(msgspec.Struct, frozen=True):

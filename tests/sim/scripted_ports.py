@@ -19,6 +19,7 @@ import msgspec
 from blake3 import blake3
 
 from p2prl.config import RewardSection
+from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnItem, scoring_item_of
 from p2prl.environments.protocol import Environment
 from p2prl.environments.rewards.totals import GroupScores, combine, unscored
@@ -290,7 +291,8 @@ class LearnerScript:
         for place, trajectory in enumerate(group.trajectories):
             numbers = place_of(numbers_of(swarm, group, place))
             drawn = complete(group.prompt_ids, group.sampling, group.versions[0].step, (*numbers, place))
-            evidence.append(-1.0 if drawn.token_ids == trajectory.completion.token_ids else 5.0)
+            first_turn = trajectory.completion.token_ids[: turn_lengths(trajectory.completion.segments)[0]]
+            evidence.append(-1.0 if drawn.token_ids == first_turn else 5.0)
         return tuple(evidence)
 
     def _check_parent(self, step: StepInput) -> None:
@@ -414,6 +416,9 @@ class ScriptedEnvironment:
             return unscored(len(item.completions), 1, "f raised OSError: 503")
         values = [(20 * reward - 5,) for reward in self._grader.check(item).rewards]
         return combine(values, [""] * len(values), [1.0])
+
+    async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Any:
+        raise P2prlError("this recipe has no tools; see `scripted_tools`")
 
     async def stop(self) -> None:
         pass

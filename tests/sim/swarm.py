@@ -30,6 +30,7 @@ from p2prl.recipe.sections import (
     ModelSection,
     RewardSection,
     SamplingSection,
+    ToolsSection,
 )
 from p2prl.recipe.values import SCHEMA
 from p2prl.records import Manifest
@@ -129,7 +130,8 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
         schema=SCHEMA if scenario.num_learners else UNSAID,
         name="simulated",
         model=ModelSection(source="builtin:addition", hash=base_hash.hex()),
-        environment=EnvironmentSection(name="addition"),
+        environment=EnvironmentSection(name="addition", max_turns=numbers.tool_turns or 1),
+        tools=ToolsSection(functions=("tool",) if numbers.tool_turns else ()),
         reward=RewardSection(file="rewards.py", hash="0" * 64, functions=("f",))
         if numbers.scorers
         else RewardSection(),

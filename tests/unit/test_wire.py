@@ -15,6 +15,7 @@ from p2prl.evaluation.cross_check import Opinion
 from p2prl.records import (
     Announcement,
     GroupHeader,
+    HostedRound,
     Lease,
     PeerInfo,
     Rewards,
@@ -45,6 +46,7 @@ def signed() -> dict[str, msgspec.Struct]:
         "Card": factories.card(),
         "ChainCheckpoint": ChainCheckpoint(bytes(range(32)), 64, bytes(32)),
         "Group": factories.group(0, 7),
+        "HostedRound": HostedRound(bytes(range(32)), replies=((5, 6), ()), num_calls=3, prompt_text="2+2?"),
         "Lease": Lease(3, me, 17, version(5), bytes(range(32)), 900, 160),
         "Manifest": factories.manifest(),
         "Opinion": Opinion(me, other, 3, 0.25, bytes(range(32)), 40, 2),

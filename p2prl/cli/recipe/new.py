@@ -69,6 +69,13 @@ from p2prl.recipe import Recipe
     metavar="OWNER/NAME",
     help="A Hub model that the reward functions load.",
 )
+@click.option("--tools", metavar="FILE[:F,G]", help="Functions that the model may call, as TRL's tools=.")
+@click.option(
+    "--environment",
+    "factory",
+    metavar="FILE:CLASS",
+    help="Tools with state, as TRL's environment_factory=; or the URL of an OpenEnv server.",
+)
 @click.option("--system", metavar="TEXT", help="The system prompt.")
 @click.option(
     "--shots", default=0, type=click.IntRange(0, 32), help="Use this many training rows as few-shot examples."
@@ -99,7 +106,7 @@ def new(
     params: tuple[str, ...], gpus: str | None, overrides: tuple[str, ...], tries: bool | None, out: Path | None,
     template_options: tuple[str, ...], test: str, reward: str | None, reward_weights: str,
     reward_models: tuple[str, ...], reward_files: tuple[str, ...], system: str | None, shots: int,
-    base_model: str | None, chat_template: str | None, trust_code: bool | None,
+    base_model: str | None, chat_template: str | None, trust_code: bool | None, tools: str | None, factory: str | None,
 ) -> None:  # fmt: skip
     """Write a new recipe. In a terminal, without options, it asks for all that it needs.
 
@@ -110,7 +117,7 @@ def new(
       p2prl recipe new letters --from smollm2-chain-sum --env letter_counting
     """
     arguments = (name, origin, model, environment, gpus, test, reward, system, *params, *overrides, *template_options)
-    arguments += (base_model, chat_template)
+    arguments += (base_model, chat_template, tools, factory)
     if any("\ud800" <= char <= "\udfff" for word in arguments for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task: Task | None = None
@@ -139,6 +146,8 @@ def new(
         reward_weights=reward_weights,
         reward_models=reward_models,
         reward_files=reward_files,
+        tools=tools,
+        environment_factory=factory,
         trust_code=trust_code,
         gpus=gpus,
         settings=parse_params(overrides),

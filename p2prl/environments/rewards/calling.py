@@ -48,16 +48,18 @@ class RewardFunctions:
         self._setup = setup
         self._is_chat = setup.is_chat
         self._spellings = spellings
-        self._runner = asyncio.Runner()  # one loop for all calls, since clients keep connections in it
+        self.runner = asyncio.Runner()  # one loop for all calls, since clients keep connections in it
         self.ran_out_of_memory = False
 
-    def score(self, group: RewardInput) -> tuple[tuple[tuple[float | None, ...], ...], tuple[str, ...]]:
+    def score(
+        self, group: RewardInput, environments: Sequence[Any] = ()
+    ) -> tuple[tuple[tuple[float | None, ...], ...], tuple[str, ...]]:
         """Return each completion's values by function, and its error or "".
 
         A function that raises is called again for each completion alone, so that the others still get rewards. Code with
         network access gets these calls only at a retry, since they would add to the load of a judge that is failing.
         """
-        arguments = self._arguments(group)
+        arguments = self._arguments(group) | ({"environments": list(environments)} if environments else {})
         count = len(group.completions)
         state = TrainerState(global_step=group.step, max_steps=self._setup.max_steps)
         isolates = count > 1 and (group.is_retry or not self._setup.network)
@@ -82,27 +84,28 @@ class RewardFunctions:
 
     def _call_all(self, calls: Sequence[tuple[str, Arguments]], state: TrainerState) -> list[Values | BaseException]:
         """Call plain functions in turn, outside the event loop since they may run their own; then `async` ones at once."""
-        results = [_attempt(_call, self._functions[name], arguments, state) for name, arguments in calls]
+        results = [attempt(_call, self._functions[name], arguments, state) for name, arguments in calls]
         if any(map(inspect.isawaitable, results)):
-            results = self._runner.run(_await_all(results))
+            results = self.runner.run(await_all(results))
         outcomes = [
-            result if isinstance(result, BaseException) else _attempt(_checked, result, len(arguments["completions"]))
+            result if isinstance(result, BaseException) else attempt(_checked, result, len(arguments["completions"]))
             for result, (_, arguments) in zip(results, calls, strict=True)
         ]
-        self.ran_out_of_memory |= any(isinstance(each, BaseException) and _is_out_of_memory(each) for each in outcomes)
+        self.ran_out_of_memory |= any(isinstance(each, BaseException) and is_out_of_memory(each) for each in outcomes)
         return outcomes
 
-    def _arguments(self, group: RewardInput) -> Arguments:
+    def columns(self, group: RewardInput) -> dict[str, Any]:
         columns = json.loads(group.columns_json)
         folded = {name.casefold(): value for name, value in columns.items()}
-        columns = {word: folded[word.casefold()] for word in self._spellings if word.casefold() in folded} | columns
+        return {word: folded[word.casefold()] for word in self._spellings if word.casefold() in folded} | columns
+
+    def _arguments(self, group: RewardInput) -> Arguments:
+        chats = json.loads(group.chats_json) or [[{"role": "assistant", "content": text}] for text in group.completions]
         prompt = list(group.messages) if self._is_chat else group.messages[-1]["content"]
         count = len(group.completions)
-        return {name: [value] * count for name, value in columns.items()} | {
+        return {name: [value] * count for name, value in self.columns(group).items()} | {
             "prompts": [prompt] * count,
-            "completions": [
-                [{"role": "assistant", "content": text}] if self._is_chat else text for text in group.completions
-            ],
+            "completions": chats if self._is_chat else list(group.completions),
             "completion_ids": [list(ids) for ids in group.completion_ids],
         }
 
@@ -112,13 +115,21 @@ def _ignore(*args: object, **kwargs: object) -> None:
 
 
 def _call(function: Callable[..., Any], arguments: Arguments, state: TrainerState) -> Any:
+    copies = {
+        name: list(items) if name == "environments" else copy.deepcopy(items) for name, items in arguments.items()
+    }
+    offered = {"trainer_state": state, "log_extra": _ignore, "log_metric": _ignore, **copies}
+    return function(**accepted(function, offered))
+
+
+def accepted(function: Callable[..., Any], offered: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of the keyword arguments that the function takes."""
     parameters = inspect.signature(function).parameters
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
-    offered = {"trainer_state": state, "log_extra": _ignore, "log_metric": _ignore, **copy.deepcopy(arguments)}
-    return function(**{key: value for key, value in offered.items() if takes_any or key in parameters})
+    return {key: value for key, value in offered.items() if takes_any or key in parameters}
 
 
-def _attempt(function: Callable[..., Any], *args: object) -> Any:
+def attempt(function: Callable[..., Any], *args: object) -> Any:
     """Return the result, or the exception."""
     try:
         return function(*args)
@@ -126,11 +137,11 @@ def _attempt(function: Callable[..., Any], *args: object) -> Any:
         return error
 
 
-async def _await_all(results: Sequence[Any]) -> list[Any]:
+async def await_all(results: Sequence[Any]) -> list[Any]:
     async def settle(result: Any) -> Any:
         try:
             return await result if inspect.isawaitable(result) else result
-        except BaseException as error:  # noqa: BLE001  # as in `_attempt`
+        except BaseException as error:  # noqa: BLE001  # as in `attempt`
             return error
 
     return await asyncio.gather(*map(settle, results))
@@ -163,22 +174,26 @@ def describe(error: BaseException, setup: Setup) -> str:
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(setup.folder)]
     location = f" at line {frames[-1].lineno} of {os.path.relpath(frames[-1].filename, setup.folder)}" if frames else ""
     text = traceback.format_exception_only(error)[-1].strip().encode("utf-8", "replace").decode()
-    # Every member reads the errors of a group, and an API's error may quote its key.
-    for name in filter(os.environ.get, setup.secrets):
-        text = text.replace(os.environ[name], f"${name}")
-    text = text.replace(setup.folder + os.sep, "").replace(setup.scratch + os.sep, "")
+    text = redact(text, setup)
     advice = _advice(error, text, setup.network)
     return f"{text[: 110 if advice else 160]}{location}{advice}"
 
 
-def _is_out_of_memory(error: BaseException) -> bool:
+def redact(text: str, setup: Setup) -> str:
+    """Remove this machine's secrets and paths from a text that members read: an API's error may quote its key."""
+    for name in filter(os.environ.get, setup.secrets):
+        text = text.replace(os.environ[name], f"${name}")
+    return text.replace(setup.folder + os.sep, "").replace(setup.scratch + os.sep, "")
+
+
+def is_out_of_memory(error: BaseException) -> bool:
     """torch and `threading` raise a RuntimeError."""
     is_reported = isinstance(error, RuntimeError | OSError) and _NO_MEMORY.search(str(error))
     return isinstance(error, MemoryError) or bool(is_reported)
 
 
 def _advice(error: BaseException, text: str, has_network: bool) -> str:
-    if _is_out_of_memory(error):
+    if is_out_of_memory(error):
         return ". Raise the setting reward.memory"
     if re.search(r"(?i:credential|api.?key)|KeyError: '[A-Z]+_[A-Z_]+'", text):
         return ". A judge needs the settings reward.secrets and reward.network"

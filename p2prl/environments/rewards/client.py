@@ -1,10 +1,12 @@
 """The daemon's side of the reward processes. One that hangs, dies or runs out of memory is replaced."""
 
 import asyncio
+import contextlib
 import math
 import os
+from collections.abc import Callable
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 from msgspec.structs import replace
 
@@ -15,7 +17,8 @@ from p2prl.environments.rewards.calling import MAX_ERROR_CHARACTERS, MAX_REWARD
 from p2prl.environments.rewards.models import fetch_models
 from p2prl.environments.rewards.pool import Pool
 from p2prl.environments.rewards.totals import GroupScores, combine, unscored
-from p2prl.errors import ConfigError, HubUnreachable
+from p2prl.environments.scorer import CHARACTERS_A_TOKEN
+from p2prl.errors import ConfigError, HubUnreachable, P2prlError
 from p2prl.recipe import Recipe
 from p2prl.runtime.children import Child, ChildDied, trim_log
 from p2prl.runtime.paths import Home
@@ -58,6 +61,7 @@ class RewardClient:
         self._environ = self._variables()
         self._stderr = stderr
         self._setup: messages.Setup | None = None
+        self._telling = set[asyncio.Task]()
         # Each process would put its own copy of a reward model on the GPU.
         self._pool = Pool(self._spawn, 1 if settings.device == "gpu" else settings.concurrency, settings.memory)
 
@@ -87,6 +91,7 @@ class RewardClient:
 
     async def stop(self) -> None:
         await self._pool.stop()
+        await asyncio.gather(*self._telling)
 
     async def _spawn(self) -> Child:
         if not (self._has_consent or consent.may_score(self._recipe, self._home)):
@@ -136,41 +141,75 @@ class RewardClient:
             network=self._settings.network,
             memory_bytes=self._settings.memory,
             max_steps=self._recipe.learner.last_version,
+            tools=self._recipe.tools.functions,
+            environment=self._recipe.tools.environment,
+            timeout_s=self._settings.timeout_s,
+            tool_timeout_s=self._settings.tool_timeout_s,
+            max_result_characters=CHARACTERS_A_TOKEN * self._recipe.environment.max_given_tokens,
         )
 
     async def score(self, group: RewardInput) -> GroupScores:
         """Return a group's rewards, or why it has none. Raises ConfigError only when no process can start."""
-        scores, is_spent = await self._score_once(group)
+        scores, is_spent = await self.score_once(group)
         if is_spent:  # a function may have caught a MemoryError, so even its rewards can't be trusted
-            scores, _ = await self._score_once(group)
-        if self._stderr is not None:
-            trim_log(self._stderr)
+            scores, _ = await self.score_once(group)
         return scores
 
-    async def _score_once(self, group: RewardInput) -> tuple[GroupScores, bool]:
-        """Return the scores, and whether the process was ended for its memory."""
+    async def score_once(
+        self, group: RewardInput, holder: Child | None = None, key: int | None = None
+    ) -> tuple[GroupScores, bool]:
+        """Return the scores, and whether the process was ended for its memory. `holder` has the episodes `key`."""
         reward = self._recipe.reward
         shape = len(group.completions), len(reward.functions)
-        timeout_s = self._settings.timeout_s
         now = asyncio.get_running_loop().time
         asked_at = now()
-        async with self._pool.lease() as child:
+        async with self._pool.lease(holder) as child:
             queued_s = now() - asked_at
             try:
-                async with asyncio.timeout(timeout_s):
-                    reply = await child.request(lambda number: messages.Score(number, group), timeout_s=timeout_s * 2)
-                if not _is_well_formed(reply, *shape):
-                    raise ChildDied("the reward process sent a malformed reply")
-            except (TimeoutError, ChildDied) as error:
-                await child.stop(0.0)
-                too_slow = (
-                    f"the reward functions took more than {timeout_s:g} s for one group (setting reward.timeout_s)"
+                reply = await self._request(
+                    child, lambda number: messages.Score(number, group, key), "reward functions"
                 )
-                return replace(unscored(*shape, str(error) or too_slow), queued_s=queued_s), False
+                if not isinstance(reply, messages.Scored) or not _is_well_formed(reply, *shape):
+                    raise ChildDied("the reward process sent a malformed reply")
+            except ChildDied as error:
+                await child.stop(0.0)
+                return replace(unscored(*shape, str(error)), queued_s=queued_s), False
             if reply.is_spent:
                 await child.stop(0.0)
         scores = combine(reply.values, reply.errors, reward.all_weights)
         return replace(scores, warning=reply.warning[:MAX_ERROR_CHARACTERS], queued_s=queued_s), reply.is_spent
+
+    async def ask(self, make: Callable[[int], object], holder: Child | None) -> tuple[Child, Any]:
+        """Send a request about episodes to their `holder`, or to any process. Raises ChildDied if that ends it."""
+        async with self._pool.lease(holder) as child:
+            reply = await self._request(child, make, "tools")
+            if reply.is_spent:
+                raise ChildDied("the tools ran out of open files, or of memory (setting reward.memory)")
+        return child, reply
+
+    def tell(self, holder: Child, make: Callable[[int], object]) -> None:
+        """Like `ask`, in the background."""
+
+        async def send() -> None:
+            with contextlib.suppress(P2prlError):
+                await self.ask(make, holder)
+
+        task = asyncio.create_task(send(), name="close episodes")
+        self._telling.add(task)
+        task.add_done_callback(self._telling.discard)
+
+    async def _request(self, child: Child, make: Callable[[int], object], what: str) -> Any:
+        timeout_s = self._settings.timeout_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await child.request(make, timeout_s=timeout_s * 2)
+        except TimeoutError:
+            raise ChildDied(
+                f"the {what} took more than {timeout_s:g} s for one group (setting reward.timeout_s)"
+            ) from None
+        finally:
+            if self._stderr is not None:
+                trim_log(self._stderr)
 
 
 def _is_well_formed(reply: messages.Scored, count: int, num_functions: int) -> bool:

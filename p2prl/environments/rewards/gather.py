@@ -32,15 +32,16 @@ def gather(entry: Path, named: Sequence[Path] = (), source: bytes | None = None)
     entry = Path(os.path.abspath(entry))
     source = read_source(entry) if source is None else source
     import_root = _import_root(entry, source)
-    code = {entry: source}
-    pending = [entry]
+    named = [Path(os.path.abspath(path)) for path in named]
+    code = {path: read_source(path) for path in named if path.suffix == ".py" and path.is_file()} | {entry: source}
+    folders = (entry.parent, import_root, *sorted(path.parent for path in code))
+    pending = list(code)
     while pending:
         file = pending.pop()
-        for path in _imported(file, code[file], (entry.parent, import_root)):
+        for path in _imported(file, code[file], folders):
             if path not in code:
                 code[path] = read_source(path)
                 pending.append(path)
-    named = [Path(os.path.abspath(path)) for path in named]
     data, hidden = _read_named(named)
     root = Path(os.path.commonpath([import_root, *(path.parent for path in (*code, *data))]))
     if len(import_root.relative_to(root).parts) > MAX_LEVELS_UP or (root != import_root and root == root.parent):

@@ -5,7 +5,7 @@ writable, and has links to them: relative paths work as they do beside the origi
 """
 
 import contextlib
-import importlib
+import importlib.util
 import os
 import resource
 import sys
@@ -56,8 +56,31 @@ def import_bundle(setup: Setup) -> ModuleType:
     # By its link, so that the code can write a log beside itself.
     module.__file__ = entry.name if entry.parent == folder else str(entry)
     sys.modules[MAIN_MODULE] = module
+    own = importlib.util.find_spec(entry.stem) if entry.stem.isidentifier() and entry.stem not in sys.modules else None
+    if own and own.origin == str(entry):  # a file of tools may import it, and must get the same globals
+        sys.modules[entry.stem] = module
     exec(compile(entry.read_text("utf-8"), entry, "exec"), vars(module))
     return module
+
+
+def find_in_bundle(name: str, main: ModuleType, setup: Setup) -> Any:
+    """Return what NAME or FILE:NAME means. Raises whatever the founder's code raises."""
+    file, _, attribute = name.rpartition(":")
+    if not file:
+        return getattr(main, attribute)
+    path = Path(os.path.normpath(Path(setup.folder, setup.entry).parent / file))
+    package = path.parent.relative_to(setup.folder).parts  # raises for a file outside the bundle
+    for module in list(sys.modules.values()):  # the rewards may have imported it
+        if getattr(module, "__dict__", {}).get("__file__") == str(path):
+            return getattr(module, attribute)
+    sys.path += [str(path.parent), setup.folder]
+    dotted = ".".join((*package, path.stem))
+    module = ModuleType(f"{dotted}_of_bundle" if dotted in sys.modules else dotted)
+    module.__file__ = str(path)
+    module.__package__ = ".".join(package)
+    sys.modules[module.__name__] = module
+    exec(compile(path.read_text("utf-8"), path, "exec"), vars(module))
+    return getattr(module, attribute)
 
 
 class MissedFiles:

@@ -21,11 +21,40 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     network: bool
     memory_bytes: int
     max_steps: int = 0  # the version at which the run ends; 0 if it has none
+    tools: tuple[str, ...] = ()  # this and the next as in the recipe's [tools]
+    environment: str = ""
+    timeout_s: float = 60.0
+    tool_timeout_s: float = 10.0
+    max_result_characters: int = 0
 
 
 class Score(msgspec.Struct, frozen=True, tag=True):
     id: int
     input: RewardInput
+    key: int | None = None  # of the group's open episodes
+
+
+class Open(msgspec.Struct, frozen=True, tag=True):
+    """Resets an environment for each of a group's `size` episodes, which later requests name by `key`."""
+
+    id: int
+    key: int
+    row: RewardInput
+    size: int
+    seed: int
+
+
+class Call(msgspec.Struct, frozen=True, tag=True):
+    id: int
+    key: int
+    turns: dict[int, str]  # by episode: a message with `tool_calls`, as JSON
+
+
+class Close(msgspec.Struct, frozen=True, tag=True):
+    """Its reply is an empty `Called`."""
+
+    id: int
+    key: int
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):
@@ -45,5 +74,27 @@ class Scored(msgspec.Struct, frozen=True, tag=True):
     is_spent: bool = False  # its memory is used up, so it must be replaced
 
 
-Request = Setup | Score
-Reply = Ready | Scored
+class Opened(msgspec.Struct, frozen=True, tag=True):
+    id: int
+    observation: str = ""
+    tools_json: str = "[]"  # their schemas
+    error: str = ""
+    is_busy: bool = False  # the error may pass when other episodes end
+    is_spent: bool = False
+
+
+class CallResults(msgspec.Struct, frozen=True):
+    messages: tuple[dict[str, str], ...]  # one for each call of a turn
+    num_failed: int = 0
+    is_done: bool = False  # the environment has ended the episode
+
+
+class Called(msgspec.Struct, frozen=True, tag=True):
+    id: int
+    results: dict[int, CallResults] = {}
+    error: str = ""  # why the episodes can't go on
+    is_spent: bool = False
+
+
+Request = Setup | Score | Open | Call | Close
+Reply = Ready | Scored | Opened | Called

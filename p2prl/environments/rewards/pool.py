@@ -1,7 +1,8 @@
 """A pool of confined processes that have imported a founder's bundle.
 
-A process serves one lease at a time, in its main thread. So code need not be thread-safe, `signal.alarm` works, state lasts
-as long as a lease, and a process that hangs is ended without harm to other work.
+A process serves one lease at a time, in its main thread. So code need not be thread-safe, `signal.alarm` works, and a
+process that hangs is ended without harm to other leases. Episodes leave state in a process, and lease that one for each
+round: most of their time goes to sampling, so one process serves many.
 
 The pool grows while callers wait and the machine has room. Quick code therefore keeps one process, code that computes gets
 about one for each core, and code that waits for a judge gets as many as the owner allows.
@@ -10,7 +11,6 @@ about one for each core, and code that waits for a judge gets as many as the own
 import asyncio
 import contextlib
 import os
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import NamedTuple
 
@@ -21,6 +21,11 @@ from p2prl.runtime.children import Child
 
 GROW_AFTER_S = 0.25
 RETRY_GROWTH_S = 60.0  # after a further process failed to start
+
+
+class ProcessGone(P2prlError):
+    def __init__(self) -> None:
+        super().__init__("the reward process that held these episodes has ended")
 
 
 class Usage(NamedTuple):
@@ -46,7 +51,7 @@ class Pool:
         self._memory_bytes = memory_bytes
         self._children: list[Child] = []
         self._idle: list[Child] = []
-        self._waiters = deque[asyncio.Future[Child]]()
+        self._waiters: dict[asyncio.Future[Child], Child | None] = {}  # in order, with the process that each needs
         self._growth: asyncio.Task | None = None
         self._retry_growth_at = 0.0
 
@@ -56,9 +61,12 @@ class Pool:
         return min(self._max_size, len(self._children) + 1)
 
     @contextlib.asynccontextmanager
-    async def lease(self) -> AsyncIterator[Child]:
-        """Give a process for exclusive use. Raises what `spawn` raises, if the pool has no process at all."""
-        child = await self._acquire()
+    async def lease(self, wanted: Child | None = None) -> AsyncIterator[Child]:
+        """Give a process for exclusive use.
+
+        Raises ProcessGone if the `wanted` one has ended, and what `spawn` raises if the pool has no process at all.
+        """
+        child = await self._acquire(wanted)
         try:
             yield child
             if len(self._children) > 1 and sum(map(_resident_bytes, self._children)) > self._memory_bytes:
@@ -76,20 +84,23 @@ class Pool:
         self._fail_waiters(P2prlError("the reward processes were stopped"))
         await asyncio.gather(*(child.stop() for child in self._children))
 
-    async def _acquire(self) -> Child:
-        while self._idle:
-            if (child := self._idle.pop()).alive:
+    async def _acquire(self, wanted: Child | None) -> Child:
+        for child in [child for child in self._idle if wanted in (None, child)]:  # the longest idle first
+            self._idle.remove(child)
+            if child.alive:
                 return child
             self._children.remove(child)
+        if wanted is not None and not wanted.alive:
+            raise ProcessGone
         waiter: asyncio.Future[Child] = asyncio.get_running_loop().create_future()
-        self._waiters.append(waiter)
+        self._waiters[waiter] = wanted
         if self._growth is None or self._growth.done():
             self._growth = asyncio.create_task(self._grow(), name="start reward processes")
         try:
             return await asyncio.shield(waiter)
         except asyncio.CancelledError:
             if not waiter.done():
-                self._waiters.remove(waiter)
+                del self._waiters[waiter]
             elif waiter.exception() is None:
                 self._release(waiter.result())
             raise
@@ -97,8 +108,10 @@ class Pool:
     def _release(self, child: Child) -> None:
         if not child.alive:
             self._children.remove(child)
-        elif self._waiters:
-            self._waiters.popleft().set_result(child)
+            self._fail_waiters(ProcessGone(), child)
+        elif waiter := next((waiter for waiter, wanted in self._waiters.items() if wanted in (None, child)), None):
+            del self._waiters[waiter]
+            waiter.set_result(child)
         else:
             self._idle.append(child)
 
@@ -107,7 +120,7 @@ class Pool:
         while self._waiters:
             if self._children:
                 await asyncio.sleep(GROW_AFTER_S)
-                if not self._waiters or not self._may_grow():
+                if not self._waiters or self._idle or not self._may_grow():
                     continue
             try:
                 child = await self._spawn()
@@ -125,9 +138,10 @@ class Pool:
         num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         return has_room(_usages(self._children), self._memory_bytes, psutil.virtual_memory().available, num_cores)
 
-    def _fail_waiters(self, error: Exception) -> None:
-        while self._waiters:
-            self._waiters.popleft().set_exception(error)
+    def _fail_waiters(self, error: Exception, only_for: Child | None = None) -> None:
+        for waiter in [waiter for waiter, wanted in self._waiters.items() if only_for in (None, wanted)]:
+            del self._waiters[waiter]
+            waiter.set_exception(error)
 
 
 def _resident_bytes(child: Child) -> int:

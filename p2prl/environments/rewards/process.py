@@ -11,13 +11,17 @@ import os
 import signal
 import sys
 from pathlib import Path
+from typing import Any
 
 import psutil
+from msgspec.structs import replace
 
 from p2prl.environments.rewards.calling import RewardFunctions, describe
-from p2prl.environments.rewards.loading import MissedFiles, confine_process, import_bundle
-from p2prl.environments.rewards.messages import Ready, Request, Score, Scored, Setup
+from p2prl.environments.rewards.loading import MissedFiles, confine_process, find_in_bundle, import_bundle
+from p2prl.environments.rewards.messages import Call, Called, Close, Open, Opened, Ready, Request, Score, Scored, Setup
 from p2prl.environments.rewards.source import words_of
+from p2prl.environments.tools.toolbox import Toolbox, environment_reward
+from p2prl.errors import ConfigError
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.runtime.text import escape_output
 
@@ -37,38 +41,68 @@ def main(descriptor: int) -> int:
         assert isinstance(setup, Setup)
         missed = MissedFiles(setup.folder, confine_process(setup))
         try:
-            module = import_bundle(setup)
+            functions, toolbox = _load(setup)
+        except ConfigError as error:
+            pipe.send(Ready(str(error)))
+            return 1
         except BaseException as error:  # noqa: BLE001  # foreign code
             is_transient = setup.network and not isinstance(error, _MISTAKES)
             pipe.send(Ready(f"importing {setup.entry} raised {describe(error, setup)}", is_transient))
             return 1
-        if absent := [name for name in setup.functions if not callable(getattr(module, name, None))]:
-            pipe.send(Ready(f"{setup.entry} has no function {absent[0]}; correct `functions` in the recipe's [reward]"))
-            return 1
-        spellings = {word for path in Path(setup.folder).rglob("*.py") for word in words_of(path.read_bytes())}
-        functions = RewardFunctions({name: getattr(module, name) for name in setup.functions}, setup, spellings)
         pipe.send(Ready())
-        _serve(pipe, functions, missed, setup.memory_bytes)
+        _serve(pipe, functions, toolbox, missed, setup.memory_bytes)
     except PipeClosed:
         pass
     return 0
 
 
-def _serve(pipe: BlockingPipe[Request], functions: RewardFunctions, missed: MissedFiles, memory_bytes: int) -> None:
+def _load(setup: Setup) -> tuple[RewardFunctions, Toolbox]:
+    module = import_bundle(setup)
+    environment_name = setup.environment.rpartition(":")[2]
+    by_name: dict[str, Any] = {
+        name: environment_reward if name == environment_name else getattr(module, name, None)
+        for name in setup.functions
+    }
+    if absent := [name for name, function in by_name.items() if not callable(function)]:
+        raise ConfigError(f"{setup.entry} has no function {absent[0]}; correct `functions` in the recipe's [reward]")
+    spellings = {word for path in Path(setup.folder).rglob("*.py") for word in words_of(path.read_bytes())}
+    functions = RewardFunctions(by_name, setup, spellings)
+    found = [find_in_bundle(name, module, setup) for name in setup.tools]
+    tools = [tool for each in found for tool in (each if isinstance(each, list | tuple) else [each])]
+    factory = find_in_bundle(setup.environment, module, setup) if setup.environment else None
+    return functions, Toolbox(tools, factory, functions, setup)
+
+
+def _serve(
+    pipe: BlockingPipe[Request], functions: RewardFunctions, toolbox: Toolbox, missed: MissedFiles, memory_bytes: int
+) -> None:
     """A leak is reported before it reaches the limit, since many rewards turn a MemoryError into a 0."""
     process = psutil.Process()
     first_bytes = 0
     while True:
-        request = pipe.receive()
-        assert isinstance(request, Score)
-        values, errors = functions.score(request.input)
+        reply = _answer(pipe.receive(), functions, toolbox, missed)
         sys.stderr.flush()
         memory = process.memory_info()
         used_bytes = getattr(memory, "data", memory.rss)  # only Linux has `data`, which its limit counts
         first_bytes = first_bytes or used_bytes
         has_leaked = used_bytes - first_bytes > SPENT_SHARE * (memory_bytes - first_bytes)
-        is_spent = functions.ran_out_of_memory or has_leaked
-        pipe.send(Scored(id=request.id, values=values, errors=errors, warning=missed.take_warning(), is_spent=is_spent))
+        pipe.send(replace(reply, is_spent=functions.ran_out_of_memory or has_leaked))
+
+
+def _answer(
+    request: Request, functions: RewardFunctions, toolbox: Toolbox, missed: MissedFiles
+) -> Scored | Opened | Called:
+    match request:
+        case Open():
+            return toolbox.open(request)
+        case Call():
+            return toolbox.call(request)
+        case Close():
+            toolbox.close(request.key)
+            return Called(request.id)
+    assert isinstance(request, Score)
+    values, errors = functions.score(request.input, () if request.key is None else toolbox.instances(request.key))
+    return Scored(id=request.id, values=values, errors=errors, warning=missed.take_warning())
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from p2prl.errors import ConfigError
 MAX_BYTES = 2**20
 _LOADERS = ("from_pretrained", "pipeline", "SentenceTransformer", "CrossEncoder", "RewardModel")
 _MODEL_NAME = re.compile(r"[A-Za-z0-9][\w.-]*/[\w.-]+")
-_INPUTS = {"completions", "completion_ids"}
+_INPUTS = {"completions", "completion_ids", "environments"}
 _TRL = "trl.rewards"
 # Those of TRL's rewards that read only tokens, and those that need math-verify. All but the first kind expect chats.
 _TRL_ON_TOKENS = re.compile(r"overlong|repetition", re.IGNORECASE)
@@ -218,7 +218,7 @@ def _required(args: ast.arguments) -> tuple[str, ...]:
 
 def _bound_names(tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             yield node.name
         elif isinstance(node, ast.alias):
             yield node.asname or node.name
@@ -271,6 +271,6 @@ def _reads_content(node: ast.AST) -> bool:
         key = next(iter(node.args), None)
     else:
         key = node.slice if isinstance(node, ast.Subscript) else None
-    if not isinstance(key, ast.Constant) or key.value != "content":
+    if not isinstance(key, ast.Constant) or key.value not in ("content", "tool_calls"):
         return False
     return "'message'" not in ast.unparse(node)  # that is a judge's reply

@@ -77,8 +77,17 @@ export const textOf = (answer) =>
     .map((turn) => turn.text)
     .join('\n') || '(nothing)';
 
+const turn = (each) => html`<pre class=${each.drawn ? nothing : 'dim'}>${words(each)}</pre>`;
+
+const labelledTurn = (each, place) => html`
+  <dt>${each.drawn ? `Turn ${place / 2 + 1}` : 'Result'}</dt>
+  <dd>${turn(each)}</dd>
+`;
+
+const transcript = (turns) =>
+  turns.length > 1 ? html`<dl class="episode">${turns.map(labelledTurn)}</dl>` : turns.map(turn);
+
 function group({ version, name, reward_mean: mean, shown }, swarm, title) {
-  const turn = (each) => html`<pre class=${each.drawn ? nothing : 'dim'}>${words(each)}</pre>`;
   const completion = ([answer, times]) => {
     const advantage = answer.reward - mean;
     const colour = Math.abs(advantage) < 1e-6 ? '' : advantage > 0 ? 'ok' : 'bad';
@@ -98,7 +107,7 @@ function group({ version, name, reward_mean: mean, shown }, swarm, title) {
     );
     return html`
       <li>
-        ${turnsOf(answer).map(turn)}
+        ${transcript(turnsOf(answer))}
         <b class=${colour}>Reward ${number(answer.reward)}</b>
         <span class="dim">${facts.filter(Boolean).join(', ')}</span>
         ${link}

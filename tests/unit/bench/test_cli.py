@@ -29,6 +29,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "step",
         "swarm",
         "thinning",
+        "tools",
         "weights",
         "warm-start",
         "workers",

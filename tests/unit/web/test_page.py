@@ -119,6 +119,7 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await expect(page.locator(".group pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
         await expect(page.locator(".group li")).to_have_count(2)
         await expect(page.locator(".group li").last).to_contain_text("expected 4, 1 token, truncated")
+        await expect(page.locator(".episode dt")).to_have_text(["Turn 1", "Result", "Turn 2"])
         await expect(page.locator(".group li sup")).to_have_text(["41", "42"])
         assert await page.locator("pre:has(sup)").text_content() == f"it is 41{HOSTILE}42"
         await page.fill("#ask [name=beside]", "0")

@@ -1,0 +1,64 @@
+"""The daemon's handle on one group's environment instances, which live in one reward process."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+
+from p2prl.environments.messages import RewardInput
+from p2prl.environments.rewards import messages
+from p2prl.environments.rewards.calling import MAX_ERROR_CHARACTERS
+from p2prl.environments.rewards.client import RewardClient
+from p2prl.environments.rewards.pool import ProcessGone
+from p2prl.environments.rewards.totals import GroupScores
+from p2prl.environments.tools.episodes import EpisodesLost, HostBusy, ToolsCrashed
+from p2prl.runtime.children import Child, ChildDied
+
+T = TypeVar("T", messages.Opened, messages.Called)
+
+
+class ToolSession:
+    """Implements `episodes.Tools`. `key` is unique among the client's sessions."""
+
+    def __init__(self, client: RewardClient, key: int) -> None:
+        self._client = client
+        self._key = key
+        self._child: Child | None = None
+
+    async def reset(self, row: RewardInput, size: int, seed: int) -> messages.Opened:
+        opened = await self._ask(partial(messages.Open, key=self._key, row=row, size=size, seed=seed), messages.Opened)
+        if opened.error:
+            raise (HostBusy if opened.is_busy else EpisodesLost)(opened.error[:MAX_ERROR_CHARACTERS])
+        return opened
+
+    async def call(self, turns: dict[int, str]) -> dict[int, messages.CallResults]:
+        called = await self._ask(partial(messages.Call, key=self._key, turns=turns), messages.Called)
+        if called.error or called.results.keys() != turns.keys():
+            raise EpisodesLost(called.error[:MAX_ERROR_CHARACTERS] or "the reward process sent a malformed reply")
+        return called.results
+
+    async def score(self, group: RewardInput) -> GroupScores:
+        try:
+            scores, is_spent = await self._client.score_once(group, self._child, self._key)
+        except ProcessGone as error:
+            raise EpisodesLost(str(error)) from None
+        if is_spent:
+            raise ToolsCrashed("the reward functions ran out of memory (setting reward.memory)")
+        if scores.is_unscored and self._child is not None and not self._child.alive:
+            raise ToolsCrashed(scores.errors[0])
+        return scores
+
+    def close(self) -> None:
+        if self._child is not None:
+            self._client.tell(self._child, partial(messages.Close, key=self._key))
+            self._child = None
+
+    async def _ask(self, make: Callable[[int], object], kind: type[T]) -> T:
+        try:
+            self._child, reply = await self._client.ask(make, self._child)
+        except ProcessGone as error:
+            raise EpisodesLost(str(error)) from None
+        except ChildDied as error:
+            raise ToolsCrashed(str(error)) from None
+        if not isinstance(reply, kind):
+            raise EpisodesLost("the reward process sent a malformed reply")
+        return reply
