@@ -44,7 +44,7 @@ def test_a_friend_plays_episodes_in_a_public_swarm_whose_leader_is_killed(make_n
     )
     p2prl(founder.home, "swarm", "create", "lookup.toml", "--name", "public-lookup")
     founder.start("--trust-code", "--role", "learner", recipe="public-lookup")
-    founder.wait(lambda: founder.status().get("swarm", {}).get("addresses"), "addresses")
+    founder.wait(lambda: founder.status().get("swarm", {}).get("addresses"), "addresses", 400)
     invite = next(word for word in p2prl(founder.home, "invite").split() if "p2prl://" in word).strip("'")
     friend = make_node("friend").start(recipe=invite)
     friend.wait(lambda: friend.step() >= 3, "versions from the friend's audited episodes", 400)

@@ -7,11 +7,18 @@ from pathlib import Path
 
 import pytest
 
+from p2prl import recipe as recipes
 from p2prl.api.recipes import _code_options
+from p2prl.cli.trust import question
+from p2prl.config import NodeConfig
 from p2prl.environments.tools.episodes import EpisodesLost, SampledTurn, ToolsCrashed
 from p2prl.errors import ConfigError
+from p2prl.operations.document import editable_copy, recipe_of
+from p2prl.operations.renewal import renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.tool_files import CodeRequest, read_code
+from p2prl.operations.trust import require_trust
+from p2prl.runtime.paths import Home
 from tests.tools import call, tool_client
 
 pytestmark = pytest.mark.slow
@@ -196,3 +203,33 @@ async def test_a_tool_without_type_hints_is_named(tmp_path):
 def test_wrong_options_say_what_to_do(options, why):
     with pytest.raises(ConfigError, match=why):
         read_code(CodeRequest(**options), "test", Reporter())
+
+
+def test_one_consent_covers_the_tools_and_an_edit_needs_it_again(tmp_path):
+    home = Home.locate(tmp_path / "home")
+    Path("helper.py").write_text("LIMIT = 3")
+    Path("faults.py").write_text(f"import helper{FAULTS}")
+    request = CodeRequest(reward="rewards.py", tools="faults.py", environment_factory="game.py:Counter")
+    file, tools = read_code(request, "test", Reporter())
+    assert sorted(file.bundle.files) == ["faults.py", "game.py", "helper.py", "rewards.py"]
+    _, document = editable_copy(recipes.find("addition"))
+    document.update(reward=file.section(home, tmp_path, True, Reporter()), tools=tools)
+    before = recipe_of(document, "test")
+    assert "Strangers choose" in question(before, file.bundle, tmp_path, NodeConfig())
+
+    Path("test.toml").touch()
+    Path("helper.py").write_text("LIMIT = 4")
+    with pytest.raises(ConfigError, match=r"helper\.py was changed"):
+        require_trust(home, before, "test.toml", True, Reporter())
+    renew_reward_code(home, document, before, tmp_path, Reporter())
+    after = recipe_of(document, "test")
+    assert after.reward.hash != before.reward.hash and after.tools == before.tools
+    assert after.reward.functions == ("messages", "is_counter", "Counter")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_tools_file_gives_the_same_bundle_however_it_was_saved(encoding):
+    request = CodeRequest(reward="rewards.py", tools="faults.py", environment_factory="game.py:Counter")
+    usual = read_code(request, "test", Reporter())[0].hash
+    Path("faults.py").write_text(FAULTS, encoding, newline="\r\n")
+    assert read_code(request, "test", Reporter())[0].hash == usual

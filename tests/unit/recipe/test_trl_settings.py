@@ -17,6 +17,7 @@ from p2prl.recipe.trl_settings import COUNTERPARTS
 def edited(settings, origin="addition"):
     _, document = editable_copy(recipes.find(origin))
     document["reward"] = {"file": "r.py", "hash": "1" * 64, "functions": ["f", "g"]}
+    document["tools"] = {"functions": ["search"]}
     set_values(document, settings)
     return recipe_of(document, "mine")
 
