@@ -6,7 +6,7 @@ from tomlkit import TOMLDocument
 
 from p2prl.environments.mixture import num_held_out_of
 from p2prl.environments.protocol import HELD_OUT_FROM, ChatEnvironment
-from p2prl.environments.spec import open_environment, spec_of
+from p2prl.environments.spec import open_environment, recipe_spec
 from p2prl.errors import ConfigError
 from p2prl.models.chat_template import ChatTemplate, Message
 from p2prl.operations.document import recipe_of, set_values
@@ -28,7 +28,7 @@ NOTES = {
 
 def _read_prompts(home: Home, recipe: Recipe) -> list[Sequence[Message]]:
     """Return prompts from all over a converted data set."""
-    rows = open_environment(spec_of(recipe.environment, data_folders((home.datasets,))))
+    rows = open_environment(recipe_spec(recipe, data_folders((home.datasets,))))
     if not isinstance(rows, ChatEnvironment):
         return []
     sizes = {0: rows.num_prompts or 0, HELD_OUT_FROM: num_held_out_of(rows) or 0}
