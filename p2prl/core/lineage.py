@@ -17,6 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from p2prl import recipe as recipes
 from p2prl.errors import BadRecord, BadSignature, ConfigError, PeerError, TooLarge
 from p2prl.recipe import Recipe
@@ -30,7 +32,10 @@ NOT_SETTINGS = ("schema", "name", "needs", "parent")
 
 
 class VerifiedSuccessor(NamedTuple):
-    """A verified successor. `id` is that of the signed record."""
+    """A verified successor. `id` is that of the signed record.
+
+    `record` lacks the curves, which are large when decoded, and which a node needs of its own recipe alone.
+    """
 
     parent: Recipe
     recipe: Recipe
@@ -42,6 +47,9 @@ class VerifiedSuccessor(NamedTuple):
     @property
     def swarm(self) -> bytes:
         return self.recipe.swarm_id
+
+    def curves(self) -> dict[str, tuple[float | None, ...]]:
+        return codec.verify_record(self.signed, Successor, self.parent.swarm_id).record.curves
 
     @property
     def changes(self) -> list[str]:
@@ -123,8 +131,9 @@ def read_successor(data: bytes, member: Recipe) -> VerifiedSuccessor:
         raise BadRecord("a successor whose section [parent] does not name its parent")
     if why := incompatibility(member, recipe) or incompatibility(member, parent):
         raise BadRecord(f"a successor that can't continue this run: {why}")
+    record = replace(signed.record, curves={})
     return VerifiedSuccessor(
-        parent=parent, recipe=recipe, record=signed.record, signer=signed.signer, id=signed.id, signed=data
+        parent=parent, recipe=recipe, record=record, signer=signed.signer, id=signed.id, signed=data
     )
 
 

@@ -85,7 +85,7 @@ def inherited(lineage: Lineage) -> Rows:
     if link is None:
         return {}
     rows: Rows = {step: {} for step in link.record.steps if step <= link.recipe.start.step}
-    for name, column in link.record.curves.items():
+    for name, column in link.curves().items():
         for step, value in zip(link.record.steps, column, strict=False):
             if step in rows and value is not None and math.isfinite(value) and name != "t":
                 rows[step][name] = value
