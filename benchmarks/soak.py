@@ -36,9 +36,10 @@ def series_of(samples: Sequence[Sample]) -> Series:
 
 def trends(series: Series) -> list[Trend]:
     found = []
+    num_samples = max(map(len, series.values()))
     for (node, process, measure), points in sorted(series.items()):
         values = [value for _, value in points]
-        if len(values) < 4:
+        if len(values) < max(4, num_samples / 10):  # a short-lived helper, caught at random points of its start
             continue
         quarters = [median(values[len(values) * part // 4 : len(values) * (part + 1) // 4]) for part in range(4)]
         if measure == DISK:

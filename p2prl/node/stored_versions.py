@@ -133,8 +133,9 @@ class StoredVersions:
             return 0
         with _reading(self.home.database) as connection:
             signed = connection.execute("SELECT sealed FROM manifests")
-            verified = [_verify_record(data, self.recipe.swarm_id) for (data,) in signed]
-        return sum(isinstance(each, PeerError) and not isinstance(each, WrongSwarm) for each in verified)
+            # A list would form a cycle with the errors' tracebacks, and stay in a daemon's memory for long.
+            verified = (_verify_record(data, self.recipe.swarm_id) for (data,) in signed)
+            return sum(isinstance(each, PeerError) and not isinstance(each, WrongSwarm) for each in verified)
 
     def weights_file(self, version: Version, folder: Path, base: Callable[[], Path]) -> Path:
         """Return a state file in `folder`, where no running node deletes it; made from deltas when it isn't here.

@@ -20,3 +20,9 @@ from benchmarks.soak_run import LIMIT_MB, Sample
 def test_only_lasting_growth_fails(measure, value_at, grows):
     samples = [Sample(minute, "node", "daemon", {measure: value_at(minute)}) for minute in range(60)]
     assert [trend.grows for trend in trends(series_of(samples))] == [grows]
+
+
+def test_a_helper_that_is_seldom_seen_has_no_trend():
+    daemon = [Sample(minute, "node", "daemon", {"threads": 8}) for minute in range(60)]
+    helper = [Sample(minute, "node", "helper", {"threads": minute}) for minute in range(0, 60, 15)]
+    assert [trend.process for trend in trends(series_of(daemon + helper))] == ["daemon"]

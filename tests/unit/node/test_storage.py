@@ -1,5 +1,6 @@
 """One limit for the whole home: what is counted, what is deleted for it, and what never is."""
 
+import gc
 import json
 import os
 import shutil
@@ -150,3 +151,9 @@ def test_twenty_successors_stay_within_the_limit(home, chain):
         start_node(home)
     assert p2prl(home, "weights", "gc").exit_code == 0
     assert on_disk(home.state.parent) <= 5 * STATE
+
+
+def test_reading_other_recipes_records_leaves_no_garbage_in_memory(home, chain):
+    versions = read_versions(home)
+    gc.collect()
+    assert versions.num_unread() == 0 and gc.collect() < len(chain)
