@@ -8,7 +8,6 @@ runs in real time.
 import asyncio
 import contextlib
 import gc
-import math
 import shutil
 import tempfile
 from collections import Counter
@@ -402,7 +401,9 @@ class Swarm:
         def learners() -> list[Life]:
             return [life for life in self.lives.values() if life.context.can_learn and not life.fatal]
 
-        await self.until(learners, math.inf, 1.0)
+        while not await self.until(learners, 60.0, 1.0):
+            if len(self._tasks) == 1:  # no other fault will restart a learner that its disk or clock has stopped
+                self.start(0)
         context, versions = learners()[0].context, learners()[0].stores.versions
         assert context.rosters.newest is not None
         shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
