@@ -165,7 +165,7 @@ NAME = "pass-size"  # the file in which `MicroBatchSize` is saved
 MIN_TOKENS = 64
 PATIENCE = 16  # gradients that must fit before a reduced micro-batch doubles
 MAX_PATIENCE = 4096
-FLOPS = {"cpu": 725 * 10**9, "cuda": 2**46}  # per micro-batch, enough to saturate the device
+FLOPS = {"cpu": 520 * 10**9, "cuda": 2**46}  # per micro-batch, enough to saturate the device
 
 
 def saturating_tokens(device: str, num_parameters: int, needs_norms: bool = False) -> int:

@@ -33,7 +33,7 @@ from p2prl.runtime.paths import Home
 MODULE = "p2prl.rollout.engine_process"
 START_TIMEOUT_S = 600.0  # a large model from a slow disk, GPU kernels that are compiled
 LOAD_TIMEOUT_S = 120.0
-PROBE_TIMEOUT_S = 600.0  # a large model's reference runs on the CPU
+PROBE_TIMEOUT_S = 1800.0  # a large model's reference runs on the CPU, and a GPU's decoding step is compiled
 NUM_PROBES = 2  # versions probed after each start
 SILENCE_TIMEOUT_S = 45.0  # a busy engine sends a heartbeat every few seconds
 

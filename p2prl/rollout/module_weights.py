@@ -71,4 +71,4 @@ class ModuleWeights:
         for name, target in self._targets.items():
             base = self._bases[name].to(self.device)
             merged = merge(base, pairs[name], self._lora.scale, target.transposed)
-            converted.get(name, target.weight).copy_(merged)
+            (converted.get(name) or target.weight).copy_(merged)

@@ -33,6 +33,11 @@ def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor
     length = key_columns.shape[0]
     slots = torch.arange(num_rows, device=tokens.device)
     biases: dict[int | None, Tensor] = {}  # by window
+    if torch.compiler.is_compiling():  # with the same symbolic sizes, all layers share their kernels
+        first, *others = (stored for layer in layers.values() for stored in layer)
+        for stored in others:
+            torch._check(stored.shape[0] == first.shape[0])
+            torch._check(stored.shape[2] == first.shape[2])
 
     def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         keys, values = layers[layer.number]

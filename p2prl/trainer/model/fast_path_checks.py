@@ -69,7 +69,8 @@ def why_no_prompt_sharing(module: nn.Module) -> str:
 
 def _packed_logits(module: nn.Module, ids: Tensor, prefix_len: int) -> Tensor:
     is_completion = torch.arange(ids.shape[1], device=ids.device).expand_as(ids) > prefix_len
-    return packed_states(module, ids, *is_completion.nonzero(as_tuple=True)).unflatten(0, (len(ids), -1))
+    rows, positions = is_completion.nonzero(as_tuple=True)
+    return packed_states(module, ids, rows, positions).unflatten(0, (len(ids), -1))
 
 
 def _logits_after_cached_prompt(module: nn.Module, ids: Tensor, prefix_len: int) -> Tensor:

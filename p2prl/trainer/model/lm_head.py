@@ -168,11 +168,10 @@ class _Logprobs(torch.autograd.Function):
         states = _as_factor(hidden)
         grad_hidden = torch.zeros_like(states, dtype=torch.float32) if ctx.needs_input_grad[0] else None
         grad_weight, returned = gradient_buffer(weight) if needs_weight_grad(ctx, 1) else (None, None)
-        num_saved = 0 if saved_logits is None else len(saved_logits)
         for tile in _tiles(weight):
             matrix = weight[tile].to(states.dtype)
             for chunk in _slices(len(ids), len(matrix)):
-                unsaved = slice(max(chunk.start, num_saved), chunk.stop)
+                unsaved = slice(max(chunk.start, len(saved_logits)), chunk.stop)
                 logits = torch.cat([saved_logits[chunk, tile], _logits(states[unsaved], matrix, temperature[unsaved])])
                 grad_logits = _logit_gradient_in_place(
                     logits, tile.start, ids[chunk], temperature[chunk], logsumexp[chunk], grad_outputs[0][chunk]
