@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 MAX_VALUES = 2**17
@@ -42,10 +42,11 @@ class FakeCuda(TorchDispatchMode):
         given = (args, kwargs or {})
         if operation is torch.ops.prim.device.default:
             return args[0].fake_device
-        with self:  # in inference mode, composite operations arrive whole
-            if (result := operation.decompose(*args, **given[1])) is not NotImplemented:
-                return result
-        tensors = [each for each in tree_leaves(given) if isinstance(each, Tensor)]
+        if torch.is_inference_mode_enabled():  # composite operations then arrive whole
+            with self:
+                if (result := operation.decompose(*args, **given[1])) is not NotImplemented:
+                    return result
+        tensors = [each for each in _flat(args) if isinstance(each, Tensor)]
         fakes = [each for each in tensors if isinstance(each, FakeTensor)]
         if tensors and not fakes and getattr(given[1].get("device"), "type", "cpu") == "cpu":
             return operation(*args, **given[1])
@@ -56,7 +57,7 @@ class FakeCuda(TorchDispatchMode):
             return tree_map_only(Tensor, lambda value: self._fake(value, fakes[0].device), _on_values(operation, given))
         with self.fakes:
             result = operation(*args, **given[1])
-        outputs = [each for each in tree_leaves(result) if isinstance(each, Tensor)]
+        outputs = [each for each in _flat([result]) if isinstance(each, Tensor)]
         is_small = all(each.numel() <= MAX_VALUES for each in outputs)
         if is_small and all(hasattr(each, "known") for each in fakes):
             for output, value in zip(outputs, tree_leaves(_on_values(operation, given)), strict=False):
@@ -88,6 +89,10 @@ class FakeCuda(TorchDispatchMode):
         self.now -= num_bytes
 
 
+def _flat(values: Any) -> list[Any]:
+    return [each for value in values for each in (value if isinstance(value, list | tuple) else [value])]
+
+
 def _value(argument: Any) -> Any:
     if not isinstance(argument, FakeTensor):
         return torch.device("cpu") if isinstance(argument, torch.device) else argument
@@ -106,6 +111,9 @@ def _apply(module: torch.nn.Module, convert: Any) -> torch.nn.Module:
     """Move a module as torch moves real parameters, which keep their identity."""
     for weight in module.parameters():
         moved = convert(weight)
+        if not isinstance(moved, FakeTensor):  # small tensors become real on the CPU
+            with _disable_current_modes():
+                moved = weight.fake_mode.from_tensor(moved)
         weight.data = moved
         weight.fake_device = moved.device
     for layer in module.modules():

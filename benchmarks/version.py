@@ -78,6 +78,7 @@ def version(report, cases, versions, trl_python, configurations, alone):
             running = [name for name, trial in trials.items() if "cpu_s" in trial]
             configurations = sorted(running, key=lambda name: trials[name]["cpu_s"])[:1]
         trl = run_trl(report, trl_python, configurations[0], recipe, prompts, versions) if configurations else {}
+        rates.append(matmul_rate())
         results[case] = result | {"trl": trl, "times_trl": trl["cpu_s"] / result["cpu_s"] if "cpu_s" in trl else None}
     for result in results.values():
         result["bound_s"] = result["bound_flop"] / max(rates)
@@ -102,12 +103,12 @@ def recipe_of(case):
 
 
 def matmul_rate():
-    """Return the best FLOP a CPU second of one of the model's products, over five tries of each native dtype."""
+    """Return the best FLOP a CPU second of one of the model's products, over 20 tries of each native dtype."""
     import torch
 
     torch.set_num_threads(1)
     rates = []
-    for dtype in cpu_dtypes() * 5:
+    for dtype in cpu_dtypes() * 20:
         inputs = torch.randn(1024, 576, dtype=getattr(torch, dtype))
         weight = torch.randn(1536, 576, dtype=inputs.dtype)
         output = inputs @ weight.t()
@@ -175,7 +176,7 @@ async def vllm_speed(report, recipe, num_versions):
 
 
 def run_trl(report, python, configuration, recipe, prompts, num_steps):
-    """Return what `version_trl` measured, or its error. It gets the allocator's settings of our trainer."""
+    """Return what `version_trl` measured, or its error. It gets the allocator's settings of our trainer, and huge pages."""
     plan = {
         "source": recipe.model.source,
         "cache": str(report.home.models),
@@ -193,7 +194,7 @@ def run_trl(report, python, configuration, recipe, prompts, num_steps):
         [python, "-m", "benchmarks.version_trl"],
         input=json.dumps(plan),
         cwd=Path(__file__).parents[1],
-        env=os.environ | ENVIRON | {"OMP_NUM_THREADS": "1", "VLLM_HOST_IP": "127.0.0.1"},
+        env=os.environ | ENVIRON | {"THP_MEM_ALLOC_ENABLE": "1", "OMP_NUM_THREADS": "1", "VLLM_HOST_IP": "127.0.0.1"},
         capture_output=True,
         text=True,
         check=False,
