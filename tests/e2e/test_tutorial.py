@@ -1,0 +1,31 @@
+"""The tutorial's commands work as they stand there."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.architecture.test_readme import ROOT, commands
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_the_tutorial_exports_a_better_model(make_node, tmp_path, monkeypatch):
+    shown = {words[1]: words[1:] for words in commands((ROOT / "docs/tutorial.md").read_text())}
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "configs").symlink_to(ROOT / "configs")
+    (tmp_path / "sums.csv").write_bytes(subprocess.check_output([sys.executable, "configs/examples/sums.py"]))
+    node = make_node("founder")
+
+    def run(name, *options):
+        return subprocess.check_output([sys.executable, "-m", "p2prl", "--home", node.home, *options, *shown[name]])
+
+    run("recipe")
+    node.start(*shown["run"][2:], recipe=shown["run"][1])
+    node.wait(lambda: node.step() == 16, "the last version", 3000)
+    assert b"What is" in run("answers")
+    assert node.end() == 0
+    assert json.loads(run("eval", "--json"))["reward"] > 0.5
+    run("export")
+    assert (tmp_path / "sums-model/model.safetensors").exists()
