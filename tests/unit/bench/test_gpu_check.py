@@ -75,7 +75,7 @@ def test_a_turn_of_one_gpu_for_both(in_threads: None, tmp_path: Path) -> None:
     code = gpu_check.main(["--tiny", "--minutes", "60", "--out", str(tmp_path)])
     found = json.loads((tmp_path / "gpu-check.json").read_text())["found"]
     assumptions = json.loads((tmp_path / "gpu-check.json").read_text())["machine"]["assumptions"]
-    assert code == 0 and list(assumptions.values()) == ["holds"] * 5, (found, assumptions)
+    assert code == 0 and list(assumptions.values()) == ["holds"] * 7, (found, assumptions)
     assert [each["special"] for each in found] == ["", "", SMALL, CROWDED, OPTIONS]
     for each in found:
         assert each["learned_tokens_s"] > 0 and 0.5 < each["ess_ratio"] <= 1.001
