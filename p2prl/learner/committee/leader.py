@@ -206,6 +206,7 @@ class Committee:
 
     def strikes(self) -> tuple[str, ...]:
         """Return `Manifest.strikes`, which passes strikes on to later leaders if there is a founder. Learners come first."""
+        self._sync_strikes()  # old strikes that were published under a new roster would undo its pardon
         rosters = self._context.rosters
         struck = sorted(self._membership.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
         return tuple(struck[:MAX_STRIKES]) if rosters.founder else ()

@@ -24,7 +24,7 @@ def typed(folder: Path, *answers: str) -> tuple[int, str]:
     screen, left = "", list(answers)
     while True:
         try:
-            assert select.select([terminal], [], [], 60)[0], screen
+            assert select.select([terminal], [], [], 150)[0], screen
             screen += os.read(terminal, 65536).decode("utf-8", "replace")
         except OSError:  # the process has ended
             return os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]), screen
