@@ -38,7 +38,9 @@ def address(node) -> str:
 
 def lead_until_death(leader, follower, version: str) -> None:
     """`follower`, of release `version`, learns from `leader` and makes groups for it, then goes on without it."""
-    reached = leader.step()
+    # A follower that restarts has versions of its own, which say nothing about its connection.
+    follower.wait(lambda: term_of(follower) == term_of(leader) > 0, "the term of the other release")
+    reached = max(leader.step(), follower.step())
     follower.wait(lambda: follower.step() > reached + 1, "versions that the other release made")
     assert leader.status()["swarm"]["role"] == "leader"
     leader.wait(lambda: groups_of(leader, version) >= 5, f"groups that release {version} made")
