@@ -15,8 +15,12 @@ from p2prl.records import Hash, Name, Version
 from p2prl.step_records import DeltaBase, StepInput, StepReport
 
 # Of the trainer process: glibc reuses the memory of freed tensors, since page faults would take a third of a step on a CPU.
-# torch's huge pages stay off: their alignment leaves holes in the heap, which cost 0.3 GB with a model of 135M parameters.
-ENVIRON = {"MALLOC_MMAP_THRESHOLD_": str(2**23), "MALLOC_TRIM_THRESHOLD_": str(2**30)}
+# From version 2.35, it also asks for huge pages. torch's own switch for those aligns each tensor, which wastes memory.
+ENVIRON = {
+    "MALLOC_MMAP_THRESHOLD_": str(2**23),
+    "MALLOC_TRIM_THRESHOLD_": str(2**30),
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
+}
 
 
 class Setup(msgspec.Struct, frozen=True, tag=True):
