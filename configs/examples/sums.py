@@ -5,7 +5,9 @@ import re
 
 def correct(completions: list[str], answer: list[str], **kwargs: object) -> list[float]:
     """1 if the last number is the answer."""
-    return [float(re.findall(r"\d+", text)[-1:] == [str(right)]) for text, right in zip(completions, answer, strict=True)]
+    return [
+        float(re.findall(r"\d+", text)[-1:] == [str(right)]) for text, right in zip(completions, answer, strict=True)
+    ]
 
 
 def brief(completions: list[str], **kwargs: object) -> list[float]:

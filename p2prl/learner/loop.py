@@ -444,9 +444,10 @@ class LearnerLoop:
         self._leadership.renew()
         self._committee.published(partial_grads, report.wall_s, waited_s)
 
-    def _log_notes(self, notes: tuple[str, ...]) -> None:
+    def _log_notes(self, notes: tuple[protocol.Note, ...]) -> None:
+        log = self._context.log
         for note in notes:
-            (self._context.log.warning if "corrupt" in note else self._context.log.info)("learner", note=note)
+            (log.warning if note.is_warning else log.info)("learner", note=note.text)
 
     async def _checkpoint_when_due(self) -> None:
         if self._standby.is_checkpoint_due():

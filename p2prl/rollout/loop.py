@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Sequence
-from statistics import fmean
 
 from blake3 import blake3
 
@@ -22,12 +21,8 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
-from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
 from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
-from p2prl.evaluation.results import Score
-from p2prl.evaluation.reward_code import RewardControl
-from p2prl.evaluation.statistics import mean_and_error
 from p2prl.groups.batch_selection import num_slots
 from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.eval_samples import keep_evaluated
@@ -39,12 +34,10 @@ from p2prl.records import Group, Prompt, Version
 from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
-from p2prl.runtime.text import quote
+from p2prl.rollout.held_out import HeldOutScorer
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.store import Versions
 
-EVAL_COMPLETIONS = 4  # per held-out prompt: their mean has half the sampling noise of one completion
-CROSS_CHECK_COMPLETIONS = 1  # per prompt when another learner checks the leader: enough to detect a false score
 IDLE_S = 0.2
 MAX_UNAUDITED_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
 MAX_LOGGED_SKIPS = 100  # distinct skipped prompts that get a warning
@@ -74,12 +67,11 @@ class RolloutLoop:
         self._exchange = exchange
         self._environment = environment
         self._evaluator = evaluator
-        self._private_control = RewardControl(environment, context.log)
-        self._reward_control = RewardControl(self._environment, context.log)
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._gpu_lock = gpu_lock
         self._engine.sleeps = gpu_lock.shared
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip, self._on_lost)
+        self._held_out = HeldOutScorer(context, self._sampler, environment, evaluator)
         self._skipped = set[int]()  # indices of skipped prompts already logged
         self._num_skipped = 0  # since the last batch
         self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
@@ -352,28 +344,19 @@ class RolloutLoop:
     async def _evaluate(self, job: EvaluationJob) -> None:
         log = self._context.log
         (head, is_cross_check, averaged) = job
-        num_completions, num_sets = (
-            (CROSS_CHECK_COMPLETIONS, 0) if is_cross_check else (EVAL_COMPLETIONS, len(self._context.recipe.eval.sets))
-        )
         if head.version != self._engine.version:
             await self._wait_for_batches_below(1)  # no completion goes on with older weights
         try:
             async with self._loading:  # all of it under one version
                 if head.version != self._engine.version:
                     await self._load(head.version)
-                batches = await self._complete_from(HELD_OUT_FROM, num_completions)
-                reward, error = _score(batches)
-                sets = [await self._score_set(set_index) for set_index in range(num_sets)]
-                private = await self._score_private()
-            await self._check_judge(self._reward_control, batches)
+                scored = await self._held_out.score(is_cross_check)
+            await self._held_out.check(scored)
         except P2prlError as error:
             log.warning("evaluation failed", why=str(error)[:200])
             return
-        rewards = [reward for prompt_rewards in _rewards(batches) for reward in prompt_rewards]
-        await self._evaluator.record_score(
-            job, Score(reward, error, tuple(sets)), (min(rewards), max(rewards)), private
-        )
-        log.info("evaluated", version=str(head.version), reward=round(reward, 4), standard_error=round(error, 4))
+        await self._held_out.record(job, scored)
+        batches = scored.batches
         try:
             groups = [group for batch in batches for group in self._make_groups(batch)]
             # Save some completions for `p2prl answers --beside`.
@@ -389,61 +372,5 @@ class RolloutLoop:
         await self._wait_for_batches_below(1)  # no completion goes on with averaged weights
         async with self._evaluator.average(job) as (path, name), self._loading:
             await self._engine.load(path, name)
-            reward, _ = _score(await self._complete_from(HELD_OUT_FROM, EVAL_COMPLETIONS))
+            reward = await self._held_out.mean_reward()
         self._evaluator.averaged(name.step, reward)
-
-    async def _score_private(self) -> Score | None:
-        """Return the score on the prompts that only this node knows, if it checks another learner's versions."""
-        assert self._environment.ready is not None
-        if not (indices := self._evaluator.private_prompts(self._environment.ready.num_prompts)):
-            return None
-        batches = await self._complete(indices, CROSS_CHECK_COMPLETIONS)
-        await self._check_judge(self._private_control, batches)  # an outage may begin after the held-out prompts
-        return Score(*_score(batches))
-
-    async def _check_judge(self, control: RewardControl, batches: Sequence[Batch]) -> None:
-        """Raise P2prlError if failing reward code, and not the model, has lowered the score of these batches."""
-        if items := [item for batch in batches for item in self._sampler.reward_items(batch).values()]:
-            await control.check(items, *_score(batches))
-
-    async def _score_set(self, set_index: int) -> float | None:
-        """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be evaluated."""
-        log = self._context.log
-        code = f"eval_set_{set_index + 1}"
-        try:
-            reward, _ = _score(await self._complete_from(SETS_FROM + set_index * SET_SIZE, EVAL_COMPLETIONS))
-        except P2prlError as error:
-            title = self._context.recipe.eval.sets[set_index].title
-            text = f"this node can't score versions on the evaluation set {quote(title)}: {str(error)[:200]}"
-            log.notice(code, text, "fix it and start the node again; all the rest goes on without it")
-            return None
-        log.clear(code)
-        return reward
-
-    async def _complete_from(self, first: int, num_completions: int) -> list[Batch]:
-        """Return scored completions of the prompts from index `first` on."""
-        return await self._complete(range(first, first + self._context.recipe.eval.prompts), num_completions)
-
-    async def _complete(self, indices: Sequence[int], num_completions: int) -> list[Batch]:
-        def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
-            return [PromptChoice(counter, indices[counter]) for counter in counters]
-
-        seed = group_sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
-        sampled = self._sampler.sample(range(len(indices)), choose, num_completions, seed)
-        return [await self._sampler.scored(batch) async for batch in sampled]
-
-
-def _score(batches: Sequence[Batch]) -> tuple[float, float]:
-    """Return the mean reward and its standard error."""
-    groups = [pair for batch in batches for pair in batch.groups]
-    prompts = [group.prompt.token_ids for group, result in groups if len(result.unscored) < len(result.rewards)]
-    return mean_and_error([fmean(rewards) for rewards in _rewards(batches)], prompts)
-
-
-def _rewards(batches: Sequence[Batch]) -> list[tuple[float, ...]]:
-    """Return the rewards by prompt. Raises P2prlError if no prompt has any."""
-    results = (result for batch in batches for _, result in batch.groups)
-    rewards = [result.rewards for result in results if len(result.unscored) < len(result.rewards)]
-    if not rewards:
-        raise P2prlError("no held-out prompt got a reward")
-    return rewards

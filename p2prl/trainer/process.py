@@ -88,7 +88,7 @@ def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     # Names a layer for which per-completion gradient norms (score norms) have no fast rule.
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
     notes = (f"steps are slow: score norms take one backward pass per completion, since {unknown}",) if unknown else ()
-    return learner, protocol.Ready(policy.version, device, (*policy.notes, *notes))
+    return learner, protocol.Ready(policy.version, device, tuple(map(protocol.Note, (*policy.notes, *notes))))
 
 
 def main(fd: int) -> int:

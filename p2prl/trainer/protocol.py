@@ -104,12 +104,19 @@ class Stop(msgspec.Struct, frozen=True, tag=True):
     """End the process; there is no reply."""
 
 
+class Note(msgspec.Struct, frozen=True):
+    """A line for the daemon's log."""
+
+    text: str
+    is_warning: bool = False
+
+
 class Ready(msgspec.Struct, frozen=True, tag=True):
-    """`version` is the base model's; `notes` are for the log."""
+    """`version` is the base model's."""
 
     version: Version
     device: str
-    notes: tuple[str, ...] = ()
+    notes: tuple[Note, ...] = ()
 
 
 class Followed(msgspec.Struct, frozen=True, tag=True):
@@ -117,13 +124,13 @@ class Followed(msgspec.Struct, frozen=True, tag=True):
 
     id: int
     version: Version
-    notes: tuple[str, ...] = ()
+    notes: tuple[Note, ...] = ()
 
 
 class Trained(msgspec.Struct, frozen=True, tag=True):
     id: int
     report: StepReport
-    notes: tuple[str, ...] = ()
+    notes: tuple[Note, ...] = ()
 
 
 class Audited(msgspec.Struct, frozen=True, tag=True):

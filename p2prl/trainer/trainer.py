@@ -36,7 +36,7 @@ from p2prl.trainer.model.policy import PartialStepError, Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.old_weights import OldWeights
 from p2prl.trainer.parallel import partials
-from p2prl.trainer.protocol import has_later_checkpoint
+from p2prl.trainer.protocol import Note, has_later_checkpoint
 from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 
@@ -107,14 +107,15 @@ class Trainer:
             case _:
                 raise LearnerError(f"the learner can't be asked for {type(request).__name__} now")
 
-    def _follow(self, path: Path, version: Version) -> list[str]:
+    def _follow(self, path: Path, version: Version) -> list[Note]:
         """Load a version and return notes for the log."""
         loaded = self._policy.version
         if loaded == version:
             return []
-        restored, notes = checkpoint.restore_newest(self._policy, self._checkpoints, version)
+        restored, faults = checkpoint.restore_newest(self._policy, self._checkpoints, version)
+        notes = _warnings(faults)
         if restored is not None:
-            notes.append(f"{version}: optimiser taken from the checkpoint")
+            notes.append(Note(f"{version}: optimiser taken from the checkpoint"))
         else:
             is_near = 0 <= version.step - self._replayed_step <= checkpoint.MAX_BEHIND
             self._policy.follow(path, version, keeps_optimiser=is_near)
@@ -125,15 +126,18 @@ class Trainer:
         self._has_followed |= not has_later_checkpoint(self._checkpoints, version)
         return notes
 
-    def _restore_moments(self) -> list[str]:
-        older, notes = checkpoint.restore_moments(self._policy, self._checkpoints)
-        return notes + ([f"{self._policy.version}: optimiser taken from the checkpoint of {older}"] if older else [])
+    def _restore_moments(self) -> list[Note]:
+        older, faults = checkpoint.restore_moments(self._policy, self._checkpoints)
+        notes = _warnings(faults)
+        if older:
+            notes.append(Note(f"{self._policy.version}: optimiser taken from the checkpoint of {older}"))
+        return notes
 
-    def _replay(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[str]:
+    def _replay(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[Note]:
         """Replay the leader's steps, to get its optimiser state. Where rounding differs, the published weights win."""
         policy = self._policy
         recipe = self._recipe
-        notes = checkpoint.restore_newest(policy, self._checkpoints, copied)[1] if copied else []
+        notes = _warnings(checkpoint.restore_newest(policy, self._checkpoints, copied)[1]) if copied else []
         reached = policy.version.step
         try:
             with policy.on_compute_device():
@@ -144,7 +148,7 @@ class Trainer:
                     reached = step.parent.step + 1
                     del partial_grad  # its gradient, before the next one is made
         except (partials.BadPartials, BadGroups, OSError) as error:
-            notes.append(f"the step from {policy.version} can't be repeated: {error}")
+            notes.append(Note(f"the step from {policy.version} can't be repeated: {error}"))
         finally:
             policy.follow(path, version, keeps_optimiser=True)
             policy.optimiser.skip_versions(reached, version.step)
@@ -237,8 +241,8 @@ class Trainer:
             log_ratios=by_group(partial_grad, len(step.groups)),
             fresh_ess=result.fresh_ess,
         )
-        notes = (*restored, result.skipped, self._clip_note(result.metrics, policy.version.step), *stored.notes)
-        return protocol.Trained(number, report, tuple(note for note in notes if note))
+        notes = [Note(text) for text in (result.skipped, self._clip_note(result.metrics, policy.version.step)) if text]
+        return protocol.Trained(number, report, (*restored, *notes, *_warnings(stored.notes)))
 
     def _step(
         self, rows: Rows, step: StepInput, timestamps: list[float]
@@ -362,3 +366,7 @@ def _reply_or_failure(learner: Trainer, request: protocol.Request) -> protocol.R
         ):
             return protocol.UntrainableBatch(number, message)
         return protocol.Failed(number, message)
+
+
+def _warnings(texts: Sequence[str]) -> list[Note]:
+    return [Note(text, is_warning=True) for text in texts]

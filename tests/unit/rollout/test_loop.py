@@ -22,7 +22,8 @@ from p2prl.recipe.sections import MixMember
 from p2prl.records import Group, GroupHeader, Version
 from p2prl.rollout import messages
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
-from p2prl.rollout.loop import EVAL_COMPLETIONS, RolloutLoop
+from p2prl.rollout.held_out import EVAL_COMPLETIONS
+from p2prl.rollout.loop import RolloutLoop
 from p2prl.runtime import codec
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.clock import LoopClock

@@ -175,7 +175,7 @@ def test_three_processes_answer_as_one_does(tmp_path: Path) -> None:
     torch.set_num_threads(1)
     expected = everything(Ranks(), tmp_path / "one")
     size = expected.pop("held")
-    assert expected["failures"][0] is protocol.UntrainableBatch and "not finite" in expected["failures"][1][1][0]
+    assert expected["failures"][0] is protocol.UntrainableBatch and "not finite" in expected["failures"][1][1][0].text
     for found in run_ranks(everything, 3, tmp_path):
         assert found.pop("held") < 0.35 * size
         assert [name for name in expected if found[name] != expected[name]] == []

@@ -310,7 +310,7 @@ def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learne
             checkpoint.save(leader, tmp_path / "copied", 0.0)
     assert not other.optimiser.num_steps, "it takes no memory before"
     trained = reply_to(standby, protocol.Train(4, tools.make_step(other, 2, 4)))
-    assert isinstance(trained, protocol.Trained) and "taken from the checkpoint" in trained.notes[0]
+    assert isinstance(trained, protocol.Trained) and "taken from the checkpoint" in trained.notes[0].text
     assert other.optimiser.num_steps == 3
 
 

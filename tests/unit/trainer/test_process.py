@@ -71,7 +71,7 @@ def test_a_child_trains_writes_versions_follows_and_checkpoints(policy, recipe, 
         assert isinstance(trained, protocol.Trained)
         second = trained.report
         assert [(one.kind, one.base) for one in second.contents] == [("delta", first.version), ("anchor", None)]
-        assert any("no delta from 0.0" in note for note in trained.notes)
+        assert any("no delta from 0.0" in note.text and note.is_warning for note in trained.notes)
         made = path_of(tmp_path / "blobs", second.contents[0].content_hash)
         delta.apply(path, [made], tmp_path / "x", expected=second.version.hash)
         assert second.metrics["delta_bytes"] == second.contents[0].content_bytes
@@ -83,7 +83,7 @@ def test_a_child_trains_writes_versions_follows_and_checkpoints(policy, recipe, 
         assert ask(protocol.Checkpoint(3)) == protocol.Checkpointed(3, second.version)
         elsewhere = Version(2, 1, second.version.hash)
         assert ask(protocol.Follow(4, second.path, elsewhere)) == protocol.Followed(4, elsewhere)
-        assert "checkpoint" in ask(protocol.Follow(5, second.path, second.version)).notes[0]
+        assert "checkpoint" in ask(protocol.Follow(5, second.path, second.version)).notes[0].text
         assert isinstance(ask(protocol.Follow(6, str(tmp_path / "absent"), elsewhere)), protocol.Failed)
         pipe.send(protocol.Stop())
         assert process.wait(60) == 0
@@ -263,7 +263,7 @@ def test_many_clipped_fresh_answers_are_reported_from_time_to_time(policy, recip
     for number in range(2):
         reply = learner.handle(protocol.Train(number, next_step(policy, tools, number)))
         assert isinstance(reply, protocol.Trained) and reply.report.metrics["clip_fraction_fresh"] > 0.25
-        said.append([note for note in reply.notes if "fresh completions were clipped" in note])
+        said.append([note.text for note in reply.notes if "fresh completions were clipped" in note.text])
     assert len(said[0]) == 1 and said[1] == []
 
 

@@ -102,7 +102,7 @@ async def test_two_processes_publish_what_one_does(recipe, tools, tmp_path, trai
                 await ask(protocol.Checkpoint(0))
                 await ask(protocol.Follow(0, found.path, msgspec.structs.replace(found.version, term=9)))
                 followed = await ask(protocol.Follow(0, found.path, found.version))
-                assert "optimiser taken from the checkpoint" in followed.notes[0]
+                assert "optimiser taken from the checkpoint" in followed.notes[0].text
 
         (other,) = psutil.Process(joined.pid if joined else two.pid).children()
         os.kill(other.pid, signal.SIGKILL)
