@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from p2prl.api.failure import read_failure, recorded_failure
 from p2prl.errors import P2prlError
 from p2prl.operations.reporter import Reporter
+from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
 
@@ -86,4 +87,5 @@ def main(folder: Path) -> int:
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     sys.exit(main(Path(sys.argv[1])))

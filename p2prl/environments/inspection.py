@@ -28,6 +28,7 @@ from p2prl.environments.mixture import is_multi_turn
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.spec import Spec, open_environment
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.heap import skip_final_collection
 
 LOAD_LIMITS = Limits(call_s=60.0, memory_bytes=2**36)  # for another package's imports, or a large data file
 NUM_CHECKED = 100  # prompts, a tenth of them held out
@@ -320,5 +321,6 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends it, whatever environment code runs
     sys.exit(main())

@@ -28,6 +28,7 @@ from p2prl.models.stop_strings import StopStrings
 from p2prl.models.tokenizer import FolderTokenizer
 from p2prl.models.tool_format import ToolFormat
 from p2prl.pipes import BlockingPipe, PipeClosed
+from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
 
@@ -63,7 +64,7 @@ def _start(
             "the environment process was started without PYTHONHASHSEED=0: its rewards could differ; set it"
         )
     spec = decode(spec_json)
-    tokenizer = load_tokenizer(source, cache, msgspec.json.decode(options_json))
+    tokenizer = load_tokenizer(source, cache, msgspec.json.decode(options_json), hides_torch=not spec.may_need_torch)
     drop_file_access(spec)
     environment = open_environment(spec)
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
@@ -125,6 +126,7 @@ def serve(scorer: Scorer, pipe: BlockingPipe[Request]) -> None:
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     escape_output()
     descriptor, model_source, cache_folder, *rest = sys.argv[1:]
     raise SystemExit(main(int(descriptor), model_source, Path(cache_folder), *rest))

@@ -55,6 +55,12 @@ class Spec(msgspec.Struct, frozen=True):
     has_tools: bool = False
 
     @property
+    def may_need_torch(self) -> bool:
+        """Whether an environment may be another package's, which could run a model."""
+        names = [member.name for member in (*self.members, *self.sets)]
+        return not all(name == "addition" or name.startswith(("dataset:", "reasoning_gym:")) for name in names)
+
+    @property
     def keeps_special_tokens(self) -> bool:
         """Whether rewards see tags like <answer> and </think> where these are special tokens."""
         # The graders of revision 1, which older recipes keep, never saw them.

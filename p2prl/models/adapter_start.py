@@ -18,6 +18,7 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.models import architecture, hub
 from p2prl.models.hub import ADAPTER_WEIGHTS
 from p2prl.models.load import any_room, parse_source
+from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
 
@@ -122,5 +123,6 @@ def main(adapter: str, base: str, target: str) -> int:
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     escape_output()
     sys.exit(main(*sys.argv[1:]))

@@ -49,6 +49,7 @@ from p2prl.models.state import (
     sync,
     write_payloads,
 )
+from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
 FACTS_NAME = "p2prl.json"
@@ -290,5 +291,6 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     escape_output()
     sys.exit(main())

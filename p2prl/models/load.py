@@ -13,10 +13,11 @@ import json
 import os
 import re
 import shutil
+import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from blake3 import blake3
@@ -195,9 +196,29 @@ def load_module(source: str, cache: Path, dtype: "torch.dtype") -> "torch.nn.Mod
     return _from_folder(files.folder, dtype).eval()
 
 
-def load_tokenizer(source: str, cache: Path, template_options: TemplateOptions | None = None) -> Tokenizer:
+def load_tokenizer(
+    source: str, cache: Path, template_options: TemplateOptions | None = None, *, hides_torch: bool = False
+) -> Tokenizer:
+    """After `hides_torch`, transformers can load no model in this process."""
     files = None if source == "builtin:addition" else prepare(source, cache, lambda _: None)
-    return FolderTokenizer(files.folder, template_options) if files and files.folder else CharTokenizer()
+    if not files or not files.folder:
+        return CharTokenizer()
+    with _without_torch() if hides_torch else nullcontext():
+        return FolderTokenizer(files.folder, template_options)
+
+
+@contextmanager
+def _without_torch() -> Iterator[None]:
+    """Hide torch from transformers, whose tokenizers would import it at a cost of four seconds and 270 MB."""
+    if sys.modules.keys() & {"torch", "transformers"}:
+        yield
+        return
+    os.environ["TRANSFORMERS_NO_ADVISORY_WARNINGS"] = "1"
+    sys.modules["torch"] = cast(Any, None)
+    try:
+        yield
+    finally:
+        del sys.modules["torch"]
 
 
 # -- the cache ------------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from p2prl.models import hub
 from p2prl.models.load import is_pinned_folder, pin_folder, prepare, vocab_size
 from p2prl.node.disk import require_disk_space, space_for_versions
 from p2prl.recipe import Recipe
+from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
 
@@ -63,5 +64,6 @@ def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, o
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     escape_output()
     sys.exit(main(*sys.argv[1:]))

@@ -24,6 +24,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.rollout.engine_client import EngineClient, engine_child
 from p2prl.runtime.children import open_log
+from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape_output
 
@@ -101,5 +102,6 @@ def main(recipe_json: str, cache: str) -> int:
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     escape_output()
     sys.exit(main(*sys.argv[1:]))

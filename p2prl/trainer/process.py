@@ -24,7 +24,7 @@ from p2prl.models.attention import keep_attention_fused
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import forbid_spilling
-from p2prl.runtime.heap import trim_heap
+from p2prl.runtime.heap import skip_final_collection, trim_heap
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
@@ -149,4 +149,5 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
 
 
 if __name__ == "__main__":
+    skip_final_collection()
     raise SystemExit(main(int(sys.argv[1])))

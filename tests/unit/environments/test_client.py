@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 import pytest_asyncio
 
@@ -14,8 +15,10 @@ from p2prl import recipe
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.messages import ScoringItem, ScoringResult
 from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.load import load_tokenizer
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.paths import Home
+from tests import families
 from tests.plugins import install
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -244,3 +247,19 @@ async def test_a_refused_answer_keeps_its_place_when_it_is_judged_alone(
     (judged,) = await client.score_items((ScoringItem(4, ids("4="), (ids("9"), ids("1"), ids("2"))),))
     assert judged.refused and judged.bad_turns == 2 and judged.rewards == (0.0,) * 3
     assert set(judged.details) == {"completion 2: other words"}
+
+
+@pytest.mark.slow
+async def test_a_hub_models_tokenizer_works_without_loading_torch(tmp_path):
+    source = f"folder:{families.write(families.FAMILIES['qwen3_5'], tmp_path / 'model')}"
+    home = Home.locate(tmp_path / "home")
+    tokenizer = load_tokenizer(source, home.models)
+    text = TEXT.replace("builtin:addition", source).partition("[environment]")[0] + '[environment]\nname = "addition"'
+    client = EnvironmentClient(recipe.parse(text, "x"), home)
+    try:
+        assert (await client.start()).tokenizer_hash == tokenizer.hash
+        (prompt,) = await client.prompts([0])
+        assert list(prompt.token_ids) == tokenizer.encode_prompt(prompt.text)
+        assert not any("libtorch" in each.path for each in psutil.Process(client._child.pid).memory_maps())
+    finally:
+        await client.stop()
