@@ -178,7 +178,10 @@ def logprobs(model, prompt, completion):
 
 
 def table():
-    rows = [("family", "`model_type`", "kind", "trainer shares prompts", "packing, continuous batching"), ("---",) * 5]
+    rows = [
+        ("family", "`model_type`", "kind", "prompt runs once per group", "packing, continuous batching"),
+        ("---",) * 5,
+    ]
     words = {True: "yes", False: "no"}
     for name, each in FAMILIES.items():
         rows.append((each.title, f"`{name}`", each.kind, words[each.shares_prompts], words[each.is_packed]))

@@ -116,10 +116,10 @@ def status_text(status: Status, now: datetime) -> str:
     start = f"at step {swarm.start_step}" if swarm.start_step else "at the start"
     since = f" since step {swarm.start_step}" if swarm.start_step else ""
     rewards = ((training.reward_first, start),
-               (training.reward_last, "in recent steps"), (training.eval_reward, "held-out"),
-               (training.eval_average, "held-out with averaged weights"), (training.eval_base, f"held-out {start}"),
+               (training.reward_last, "in recent steps"), (training.eval_base, f"held-out {start}"),
+               (training.eval_reward, "held-out now"), (training.eval_average, "held-out with averaged weights"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
-    rewards += tuple((value, f"from {name}") for name, value in training.reward_functions.items())
+    rewards += tuple((value, f"from {name} in the last step") for name, value in training.reward_functions.items())
     # Groups that the learner left out in favour of ones whose rewards vary more.
     screened_out = f"{work.screened_out} screened out, " if work.screened_out else ""
     carried_over = f", and {work.carried_over} left from before it" if work.carried_over else ""
@@ -132,18 +132,19 @@ def status_text(status: Status, now: datetime) -> str:
                  + f"; the swarm's newest is {swarm.policy_version or '-'}"
                  + (f", a change of {size(delta)}" if (delta := training.last.get("delta_bytes", 0)) > 0 else ""),
         "training": f"{_count(training.step, 'step')}, {_count(training.num_groups, 'group')}{since}; "
-                    f"{training.buffered} more are waiting" + next_step,
+                    f"{_count(training.buffered, 'more group')} waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
         "staleness": staleness_text(training.last),
-        "you gave": f"{_count(work.groups, 'group')} since this start{carried_over}: "
-                    f"{work.admitted} accepted, {work.trained} trained on, "
+        "you gave": f"{_count(work.groups, 'group')} since this start{carried_over} ({work.admitted} accepted so far): "
+                    f"{work.trained} trained on, "
                     + screened_out + f"{work.waiting} not used yet, "
                     + too_old + f"refused: {refused or 'none'}",
         "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
-                     + (f": {percent(work.share)} of the last 32 steps' training data" if work.share else ""),
+                     + (f": you supplied {percent(work.share)} of the data in the last 32 steps" if work.share else ""),
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
-                   f"receiving {size(rates.down_bytes_per_s)}/s; {size(work.sent_bytes)} sent since this start"
+                   f"receiving {size(rates.down_bytes_per_s)}/s over the last minute; "
+                   f"{size(work.sent_bytes)} sent since this start"
                    + REACHABILITY_TEXT.get(swarm.reachability, ""),
         "health": _count(len(status.health), "problem") if status.health else "good",
     }  # fmt: skip

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 trust_option = click.option(
     "--trust-code/--no-trust-code",
     default=None,
-    help="Whether the recipe's reward file may run here. The choice is kept for that very file.",
+    help="Whether the recipe's reward file may run here. You are asked again if the file changes.",
 )
 
 

@@ -58,7 +58,7 @@ class NodeSection(Section):
     name: Annotated[str, Field(max_length=64)] = ""
     """The name that other peers see; empty: two words made from the peer id."""
     role: Literal["full", "rollout", "learner", "relay"] = "full"
-    """full: generates and may train; rollout: only generates; learner: only trains; relay: neither."""
+    """full: generates and may train; rollout: only generates; learner: only trains; relay: only passes on others' traffic."""
     recipe: str = ""
     """The recipe of `p2prl run` without an argument; empty: the one that ran last."""
 
@@ -85,7 +85,7 @@ class SwarmSection(Section):
 
 class LimitsSection(Section):
     threads: Annotated[int, Field(ge=0, le=1024)] = 0
-    """CPU threads for engine and trainer each; 0: share the cores between them."""
+    """The number of CPU threads that generate, and also the number that train. With 0, the two share all cores."""
 
 
 class RolloutSection(Section):
@@ -93,7 +93,7 @@ class RolloutSection(Section):
     """auto: vllm on an NVIDIA GPU where it is installed and fits, else transformers."""
     dtype: Literal["auto", "float32", "bfloat16", "int8", "nf4"] = "auto"
     """auto: bfloat16 where the hardware has it, else float32; int8 where that does not fit. nf4: 4 bits, for recipes that
-    admit it."""
+    allow it."""
     adapters: Literal["merged", "name"] = "merged"
     """How vLLM loads LoRA versions. merged: into its weights, as the trainer has them; name: as adapters, faster."""
     memory: Size = 0

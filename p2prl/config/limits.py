@@ -78,7 +78,7 @@ def decide(limits: Limits, facts: SensorReadings, now: float, zone: tzinfo | Non
     idle_s = parse_duration(limits.idle)
     if idle_s and facts.unused_s is not None and facts.unused_s < idle_s:
         return PauseReason(
-            "in_use", f"{facts.used_by}; this node goes on when the machine was left alone for {limits.idle}"
+            "in_use", f"{facts.used_by}; the node resumes once the machine has been idle for {limits.idle}"
         )
     if limits.temperature and facts.celsius is not None and facts.celsius > float(limits.temperature):
         return PauseReason(
@@ -86,10 +86,14 @@ def decide(limits: Limits, facts: SensorReadings, now: float, zone: tzinfo | Non
         )
     if limits.monthly_traffic and facts.month_bytes >= parse_bytes(limits.monthly_traffic):
         return PauseReason(
-            "traffic", f"it sent and received {limits.monthly_traffic} this month", _month_end(now, zone)
+            "traffic",
+            f"it has reached your traffic limit of {limits.monthly_traffic} this month",
+            _month_end(now, zone),
         )
     if limits.daily_traffic and facts.day_bytes >= parse_bytes(limits.daily_traffic):
-        return PauseReason("traffic", f"it sent and received {limits.daily_traffic} today", _day_end(now, zone))
+        return PauseReason(
+            "traffic", f"it has reached your traffic limit of {limits.daily_traffic} today", _day_end(now, zone)
+        )
     free_bytes = facts.free_disk_bytes
     if limits.free_disk and free_bytes is not None and free_bytes < parse_bytes(limits.free_disk):
         return PauseReason("disk", f"less than {limits.free_disk} of disk space is free")
@@ -146,7 +150,7 @@ def check(limits: Limits) -> None:
     if parse_duration(limits.idle) > 86400:
         raise ConfigError(f"idle = {limits.idle} is over a day: this node would hardly ever work. Try 10m")
     if limits.battery not in ("rest", "work"):
-        raise ConfigError(f"battery is rest or work, not {limits.battery!r}")
+        raise ConfigError(f"battery is rest or work, not {limits.battery!r}. With rest, the node pauses on battery")
     if limits.temperature and not re.fullmatch("[4-9][0-9]|10[0-9]", limits.temperature):
         raise ConfigError(f"temperature is a whole number from 40 to 109, such as 80, not {limits.temperature!r}")
     parse_share(limits.share)

@@ -26,8 +26,7 @@ WHY = {  # status text by reason code; a pause caused by the limits has its own,
     "disk_full": "the disk is full",
     "waiting_for_learner": "enough rollouts are queued for the learner",
     "resting_until_more_groups_are_needed": "the learner takes no more rollouts from this machine for now",
-    "others_are_fresher": "faster machines supply enough rollouts for now, so this one contributes a small share; "
-    "it is asked for more when they are not enough",
+    "others_are_fresher": "faster machines supply enough rollouts for now, so this one works only now and then",
     "catching_up": "its model is too old for the learner until it has downloaded newer versions",
     "finished": "the run has reached its last version",
     "evaluating": "the learner has enough rollouts for now",
@@ -126,7 +125,7 @@ class Pause:
             self._paused_since = self._clock.monotonic()
             self._log.info("the node is paused", why=self.current.why)
         else:
-            self._log.info("the node works again")
+            self._log.info("the node has resumed")
         changed = self._changed
         self._changed = asyncio.Event()
         changed.set()

@@ -93,6 +93,7 @@ class Suspects:
 
 
 STEP_TIMEOUT_S = 900.0
+PROGRESS_S = 60.0  # between two lines of progress in the log
 POLL_S = 0.1
 MIN_S = 1e-3
 
@@ -114,6 +115,7 @@ class LearnerLoop:
         gpu_lock: GpuLock,
     ) -> None:
         self._context = context
+        self._progress_due_at = 0.0
         self._versions = versions
         self._weights = weights
         self._leadership = leadership
@@ -230,6 +232,7 @@ class LearnerLoop:
                     return
                 is_published = await self._step(passed, selection)
             if is_published:
+                self._log_progress()
                 await self._checkpoint_when_due()
             self._batches.last_step_at = self._context.now()
             return
@@ -443,6 +446,14 @@ class LearnerLoop:
         self._loaded_id = self._versions.head_id
         self._leadership.renew()
         self._committee.published(partial_grads, report.wall_s, waited_s)
+
+    def _log_progress(self) -> None:
+        context = self._context
+        if self._versions.is_finished:
+            context.log.info("the run has reached its last version", step=self._versions.head.step)
+        elif context.now() >= self._progress_due_at:
+            self._progress_due_at = context.now() + PROGRESS_S
+            context.log.info("trained a new version", step=self._versions.head.step)
 
     def _log_notes(self, notes: tuple[protocol.Note, ...]) -> None:
         log = self._context.log

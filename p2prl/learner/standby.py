@@ -215,7 +215,8 @@ class Standby:
     # -- the leader -------------------------------------------------------------------------------------------------
 
     def is_checkpoint_due(self) -> bool:
-        return self._is_requested or self._versions.head.step % self._context.recipe.learner.checkpoint_every == 0
+        is_regular = self._versions.head.step % self._context.recipe.learner.checkpoint_every == 0
+        return is_regular or self._is_requested or self._versions.is_finished
 
     def saved(self, version: Version) -> None:
         self._saved = version

@@ -231,12 +231,13 @@ def _check_edit(home: Home, parent: Recipe, draft: Recipe, *, is_unchanged: bool
 def _check_schedule(recipe: Recipe, step: int) -> None:
     if recipe.learner.is_finished(step):
         raise ConfigError(
-            f"steps count on from {step}, and training ends at learner.last_version = {recipe.learner.last_version}. "
-            "Raise that, or set it to 0"
+            f"the run would continue from version {step}, but training ends at "
+            f"learner.last_version = {recipe.learner.last_version}. Raise that, or set it to 0"
         )
     if 0 < recipe.learner.versions <= step:
         raise ConfigError(
-            f"steps count on from {step}, and the learning rate is 0 from learner.versions = {recipe.learner.versions} on. "
+            f"the run would continue from version {step}, but the learning rate is 0 from "
+            f"learner.versions = {recipe.learner.versions} on. "
             "Raise that, or set it to 0"
         )
 

@@ -71,7 +71,7 @@ NUM_SEARCHED = 4  # remembered addresses in each, beside the bootstraps
 LIST_EVERY = 5  # rounds between two listings of the connections, which grow with the swarm
 HELLO = "p2prl/hello"
 PING = "ping"  # a tenth of a hello's bytes
-CHECK = "check that a node runs there, that the address is right, and the firewalls between"
+CHECK = "check that a node runs there, that the address is right, and that no firewall blocks it"
 NEWCOMER_S = 60.0  # a wrong clock stops a node only this soon after its start
 MAX_GREETED = 64
 MAX_NEW_GREETED = 32  # in one round
@@ -181,7 +181,7 @@ class PeersLoop:
         first = self.reports[0]
         others = f", nor at {len(self.reports) - 1} more addresses" if len(self.reports) > 1 else ""
         text = f"no peer answers at {first.address} ({first.error}){others}"
-        self._context.log.notice("no_peers", text, f"p2prl keeps dialling; {CHECK}")
+        self._context.log.notice("no_peers", text, f"p2prl keeps trying; {CHECK}")
 
     def _set_joined(self) -> None:
         self._peers.joined = True

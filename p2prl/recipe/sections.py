@@ -249,7 +249,7 @@ class ObjectiveSection(Section):
     """The objective checks its options itself, before a node runs and in its learner."""
 
     name: Name = "gepo_vcpo"
-    """A built-in objective, or one of an installed package."""
+    """A built-in objective, or one of an installed package. For a real model, `recipe new` writes gepo_regress."""
     clip: Annotated[float | None, BeforeValidator(lambda value: None if value == "none" else value)] = 0.2
     """The clip range of importance weights, or "none". Objectives without this option ignore it."""
     baseline: Literal["mean", "min_variance"] = "mean"
@@ -341,7 +341,7 @@ class LearnerSection(Section):
     """full: all weights. lora: low-rank updates of some layers; a version is then these updates alone."""
     lora: LoraSection = LoraSection()
     micro_batch_tokens: Annotated[int, Field(ge=64)] = 8192
-    """The most tokens in one forward pass, padding included."""
+    """The most tokens in one forward pass, padding included. A node's `learner.pass_tokens` can lower it."""
     gradient_checkpointing: bool = False
     """Compute layers again in the backward pass instead of storing activations: a third slower, far less memory."""
     committee: Annotated[int, Field(ge=1, le=16)] = 1

@@ -16,7 +16,9 @@ class Counterpart(NamedTuple):
 
 COUNTERPARTS = (
     Counterpart(
-        "learning_rate", "learner.learning_rate=5e-6", "Each step scales it down for stale data and solved groups."
+        "learning_rate",
+        "learner.learning_rate=5e-6",
+        "Each step scales it down for stale data, and for groups that are all correct.",
     ),
     Counterpart("max_steps", "learner.last_version=500", "Each step makes one version."),
     Counterpart(
@@ -77,21 +79,23 @@ COUNTERPARTS = (
         "stale rollouts of a swarm.",
     ),
     Counterpart(
-        "epsilon", "objective.clip=0.1", "Set it together with the objective, since the default clips differently."
+        "epsilon", "objective.clip=0.1", "Also set `objective.name`, since the default objective has no such clip."
     ),
     Counterpart("epsilon_high", "objective.options.clip_high=0.28", "It is an option of `dapo`, `cispo` and `gspo`."),
     Counterpart(
         "scale_rewards", "", "The objective decides it: `grpo` and `dapo` scale by group, and `dr_grpo` does not."
     ),
-    Counterpart("beta", "objective.kl_base=0.04", "The reference model is version 0."),
+    Counterpart(
+        "beta",
+        "objective.kl_base=0.04",
+        "The reference model is version 0. The default objective's option `beta` is unrelated.",
+    ),
     Counterpart(
         "sync_ref_model", "", "The reference model stays version 0, since that is the one that every learner keeps."
     ),
     Counterpart("mask_truncated_completions", "objective.mask_truncated=true"),
     Counterpart("reward_weights", "reward.weights=[1,0.5]"),
-    Counterpart(
-        "eval_steps eval_strategy", "eval.every=50", "`eval.prompts` is the number of prompts, and 0 turns it off."
-    ),
+    Counterpart("eval_steps eval_strategy", "eval.every=50", "`eval.prompts=0` turns evaluation off."),
     Counterpart(
         "seed data_seed", "", "A step depends on which rollouts arrive in time, so no seed could repeat a run."
     ),

@@ -33,7 +33,7 @@ def replace_file(path: Path, data: bytes) -> None:
 
 @dataclass(frozen=True)
 class Home:
-    """A node's folders. `cache` is always safe to delete; `state` holds the identity and needs a backup."""
+    """A node's folders. `cache` holds what peers can send again; `state` holds the identity and needs a backup."""
 
     config: Path
     state: Path

@@ -15,6 +15,7 @@ import threading
 import time
 import traceback
 from collections import deque
+from contextlib import suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import TextIO
@@ -257,6 +258,17 @@ def _open(path: Path) -> RotatingFileHandler:
     handler = RotatingFileHandler(path, maxBytes=FILE_BYTES, backupCount=NUM_FILES, encoding="utf-8")
     handler.handleError = lambda record: None  # a full disk loses lines, never the node
     return handler
+
+
+def read_log(path: Path) -> list[LogLine]:
+    """Return the lines of a log file, except damaged ones, such as the last one after a crash."""
+    lines = []
+    for text in path.read_bytes().splitlines():
+        with suppress(msgspec.MsgspecError, ValueError):
+            values = msgspec.json.decode(text, type=dict)
+            own = {key: values.pop(key, "") for key in ("t", "level", "loop", "event", "exc")}
+            lines.append(msgspec.convert(own | {"component": own["loop"], "values": values}, LogLine))
+    return [line for line in lines if line.level in LEVELS]
 
 
 def _json(line: LogLine) -> str:

@@ -22,7 +22,7 @@ def test_10_learners_change_with_the_roster_and_the_swarm_goes_on_from_its_versi
     host, guest = make_node("host"), make_node("guest")
     recipe = tmp_path / "patient.toml"  # keeps version 2, however many versions come while the commands start
     recipe.write_text(find("addition")[1].replace("max_age = 16", "max_age = 256"))
-    assert "no standby" in p2prl(host.home, "swarm", "create", str(recipe), "--name", "sums")
+    assert "nobody trains" in p2prl(host.home, "swarm", "create", str(recipe), "--name", "sums")
     host.start(recipe="sums")
     host.wait(lambda: host.step() >= 1, "first version")
     guest.start(recipe=json.loads(p2prl(host.home, "--json", "invite"))["invite"])

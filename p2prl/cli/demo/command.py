@@ -39,7 +39,7 @@ POLL_S = 0.5
     help="Kill the leader at this version, to see another take over.",
 )
 @click.option(
-    "--learners", type=click.IntRange(1, 16), help="How many nodes compute gradients. By default, what the recipe says."
+    "--learners", type=click.IntRange(1, 16), help="How many nodes train the model. By default, what the recipe says."
 )
 @click.option(
     "--kill-member-at",
@@ -73,6 +73,8 @@ def demo(
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # exit by an exception, so that the nodes are cleaned up
     with closing(open_view()) as view, closing(DemoNodes(nodes, text, seed)) as swarm:
         view.say(f"Starting {nodes} nodes; the first one needs some seconds.")
+        task = "its task" if recipe else "to add numbers"
+        view.say(f"The model learns {task}, until its mean score (the reward) reaches {target_reward}.")
         failover = Failover(swarm, kill_leader_at)
         death = MemberDeath(swarm, kill_member_at, failover)
         snapshots = watch(swarm, failover, death, view, target_reward)

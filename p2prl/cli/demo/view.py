@@ -69,11 +69,13 @@ class Lines:
         if snapshot.elapsed_s < self._next_s:
             return
         if self._next_s == 0.0:
-            self.say("For each node: its version of the model and the rollout groups it generated; * leads.")
+            self.say(
+                "For each node, v is its version of the model and g counts its groups of attempts. The node with * leads."
+            )
         self._next_s = snapshot.elapsed_s + LINES_EVERY_S
         if snapshot.page != self._page:  # a login code works once, for a minute
             self._page = snapshot.page
-            self.say(f"The swarm's page: {snapshot.page}")
+            self.say(f"Watch it in a browser: {snapshot.page}")
         parts = [
             "no reply yet"
             if status == SILENT

@@ -31,7 +31,8 @@ def answers(
 ) -> None:  # fmt: skip
     """Read completions that the model was trained on, with their rewards, the newest first.
 
-    Learners keep up to 64 groups of each version, for as long as there is room. Your node shows its own and the leader's.
+    Learners keep up to 64 groups of each version, for as long as there is room. This command shows the groups that
+    are stored on your node or on the leader, so your node must be running.
 
     --beside 0 shows the model's completions before the training and now, prompt by prompt.
     """
@@ -44,7 +45,7 @@ def answers(
         print_json({"schema": 1} | msgspec.to_builtins(reply))
         return
     if title := daemon_of(ctx).read("/api/v1/recipe", Titled).title:
-        echo(f"This swarm learns: {title}", err=True)
+        echo(f"Task: {title}", err=True)
     if reply.groups:
         from p2prl.cli.recipe.generate import printer
 

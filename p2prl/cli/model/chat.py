@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("step", required=False, type=click.IntRange(min=0), metavar="[VERSION]")
-@click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time.")
+@click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness.")
 @click.pass_context
 def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
     """Talk to a version of the model, by default the newest. Version 0 is the model before any training.

@@ -18,12 +18,12 @@ from p2prl.runtime.text import escape
 @click.command("eval")
 @click.argument("recipe")
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
-@click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="A version of the swarm in this home.")
+@click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="A version that this node has stored.")
 @click.option("--against", metavar="MODEL", help="Compare with base, a version's number, or an exported folder.")
 @click.option("--test", metavar="DATA", help="Another test set than the recipe's: a file, a folder or hf:OWNER/NAME.")
 @click.option("--reward", metavar="FILE[:F,G]", help="Other reward functions, for --test.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="How to read --test, as in `recipe new`.")
-@click.option("--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time.")
+@click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness.")
 @click.option(
     "--samples",
     default=1,
@@ -48,7 +48,9 @@ def evaluate(
     seed: int, out: TextIO | None, trust_code: bool | None, test: str | None, reward: str | None,
     params: tuple[str, ...],
 ) -> None:  # fmt: skip
-    """Score a model on RECIPE's whole test set: the base model, unless --weights or --version names another.
+    """Score a model on RECIPE's whole test set.
+
+    --weights or --version chooses the model. Without them, this scores the base model, or with --against the newest version.
 
     No swarm is joined. With --against, both models get the same prompts, and the difference has its paired error.
     `--against base` alone compares the newest version with the base model.

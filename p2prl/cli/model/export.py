@@ -17,7 +17,7 @@ from p2prl.cli.terminal import Terminal
     "step",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Step of the version; default: the newest good one.",
+    help="The version's number. Default: the newest one that no learner disputes.",
 )
 @click.option(
     "--best",

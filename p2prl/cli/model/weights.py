@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from p2prl.versions.disk_report import DiskReport, VersionFiles
     from p2prl.versions.weight_files import WeightStore
 
+NUM_SHOWN = 5  # versions in the overview
 CORRUPT = ".corrupt"  # suffix of a file that was set aside
 FOUND_CORRUPT = 1  # exit code
 
@@ -42,7 +43,7 @@ FOUND_CORRUPT = 1  # exit code
 def weights(ctx: click.Context, as_json: bool) -> None:
     """Show what takes up the node's disk space, and verify or delete versions of the model."""
     if ctx.invoked_subcommand is None:
-        _list(ctx, as_json)
+        _list(ctx, as_json, NUM_SHOWN)
 
 
 @weights.command("list")
@@ -52,7 +53,7 @@ def list_(ctx: click.Context, as_json: bool) -> None:
     _list(ctx, as_json)
 
 
-def _list(ctx: click.Context, as_json: bool) -> None:
+def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> None:
     from p2prl.node.storage.account import measure_home
 
     versions = _versions(ctx)
@@ -100,21 +101,26 @@ def _list(ctx: click.Context, as_json: bool) -> None:
         echo(f"best trained version {best.version}, reward {best.reward:.3f}; to save it: p2prl export DIR --best")
         if warning := worse_than_start(versions, best.reward):
             echo(f"! {warning}")
-    for stored in retained:
+    shown = retained[:num_shown]
+    for stored in shown:
         score = (
             f", reward {scores[stored.version.step]:.3f} on held-out prompts" if stored.version.step in scores else ""
         )
-        state = [f"state {size(stored.state_bytes)}"] if stored.state_bytes else []
+        state = [f"full copy {size(stored.state_bytes)}"] if stored.state_bytes else []
         deltas = [part for part in stored.parts if part.is_held and part.kind == "delta"]
-        files = ", ".join([*state, *(f"delta from {part.base_step} {size(part.num_bytes)}" for part in deltas)])
+        files = ", ".join([*state, *(f"change since {part.base_step} ({size(part.num_bytes)})" for part in deltas)])
         echo(f"{stored.version.step:>8}  {stored.version!s:<20} {files}: {stored.kept}{score}")
+    if num_hidden := len(retained) - len(shown):
+        echo(f"{'...':>8}  and {num_hidden} more; to see all, run: {versions.home.command} weights list")
     if versions.base.step:
         echo(
             f"{versions.base.step:>8}  {versions.base!s:<20} where this recipe starts, in {versions.home.start.parent}"
         )
-    echo(f"{0:>8}  {versions.version(0)!s:<20} the base model, in {versions.home.models}")
+    is_built_in = versions.recipe.model.source.startswith("builtin:")
+    place = "which comes with p2prl" if is_built_in else f"in {versions.home.models}"
+    echo(f"{0:>8}  {versions.version(0)!s:<20} the base model, {place}")
     for files, what in (
-        (usage.ahead, "of versions that this node does not follow yet"),
+        (usage.ahead, "of versions that are newer than the one this node uses"),
         (usage.others, f"of no version known here; to delete them, run: {versions.home.command} weights gc"),
     ):
         if files.num_files:
@@ -202,8 +208,9 @@ def verify(ctx: click.Context, as_json: bool) -> None:
 @click.option("--forget", metavar="SWARM", help="Also delete all weights of this other recipe, even its last and best.")
 @json_command
 def gc(ctx: click.Context, dry_run: bool, unread: bool, forget: str | None, as_json: bool) -> None:
-    """Delete old versions that neither this node nor its peers need, and files that `verify` set aside.
+    """Delete unneeded versions and damaged files.
 
+    A version is unneeded if neither this node nor its peers use it. Damaged files are those that `verify` has found.
     If the node's files exceed storage.cache, older versions of other recipes and old logs are deleted too.
     """
     from p2prl.node.storage.leftovers import to_collect

@@ -17,7 +17,14 @@ from p2prl.telemetry.status import PeerRow
 
 PACKAGES = ("torch", "transformers", "hivemind")
 # Shown beside paths. The folder "states" has full weights, and "blobs" has weight deltas.
-NOTES = {"identity": "back this up"} | dict.fromkeys(("states", "blobs", "models", "scratch"), "safe to delete")
+NOTES = {
+    "identity": "back this up",
+    "founder": "if you have created a public swarm, back this up",
+    "states": "versions of the model; export yours before you delete them",
+    "blobs": "changes between versions",
+    "models": "untrained models; those from the Hub can be downloaded again",
+    "scratch": "safe to delete",
+}
 
 
 @click.command("id")
@@ -51,6 +58,9 @@ def paths(ctx: click.Context, as_json: bool) -> None:
     names = (
         "config_file",
         "identity",
+        "founder",
+        "state",
+        "datasets",
         "token",
         "node_file",
         "database",

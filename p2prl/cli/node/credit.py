@@ -40,8 +40,8 @@ from p2prl.versions.chain.table import Journal
 def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | None, as_json: bool) -> None:
     """Show how many of your rollout groups the model learned from, today and ever, and your share of the swarm's work.
 
-    Learners sign who generated the rollouts of each version. So any member of the swarm can check a receipt. Nodes forget old
-    versions that they had no part in, so the receipt of a long run needs its --proof.
+    Each version of the model has a signed list of its contributors, so any member of the swarm can check a receipt. Nodes
+    forget old versions, however. After a long run, add --proof FILE and send that file too.
 
     Versions made by p2prl 0.1.0 name no workers, so they are not counted for anybody.
     """

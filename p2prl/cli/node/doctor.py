@@ -183,7 +183,10 @@ def _confinement() -> Check:
     if lacks := confine.lacks():
         text = f"the network process and environments run with all your rights, since this system lacks {lacks}"
         return Check(name="confinement", message=text, fix="SECURITY.md says what that means")
-    return Check(name="confinement", message="the network process and environments can't read your files")
+    return Check(
+        name="confinement",
+        message="the parts that handle connections and score tasks can't read your files; see SECURITY.md",
+    )
 
 
 def _identity(home: Home) -> Check:

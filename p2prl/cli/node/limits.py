@@ -22,7 +22,7 @@ from p2prl.telemetry.status import LimitsReport
 @click.argument("time", nargs=-1)
 @json_command
 def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
-    """Pause the node: it generates no rollouts, trains nothing and downloads no versions, and its memory is free.
+    """Pause the node: it generates no rollouts, trains nothing and downloads no versions. The model's memory is freed.
 
     TIME is a duration such as 2h, or `until 22:00`. Without it, the pause lasts until `p2prl resume`. A leader hands over
     to another node first.
@@ -37,7 +37,7 @@ def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
 def resume(ctx: click.Context, as_json: bool) -> None:
     """End the pause. The limits of `p2prl limits` still apply."""
     state = _apply(ctx, "resume", {}, rules.resumed)
-    _show(ctx, state, as_json, "Your pause is over, but a limit still pauses the node: {}.", "The node works again.")
+    _show(ctx, state, as_json, "Your pause is over, but a limit still pauses the node: {}.", "The pause is over.")
 
 
 def _options(command: Callable[..., None]) -> Callable[..., None]:

@@ -52,7 +52,7 @@ Exit codes of all commands:
 @click.option(
     "--role",
     type=click.Choice(ROLES),
-    help="full (default): generate and train; rollout: only generate; learner: only train; relay: neither.",
+    help="full (default): generate and train; rollout: only generate; learner: only train; relay: only pass on traffic.",
 )
 @click.option(
     "--engine",
@@ -62,7 +62,10 @@ Exit codes of all commands:
 @click.option("--join", multiple=True, metavar="ADDRESS", help="Join through this peer. May be repeated.")
 @click.option("--set", "overrides", multiple=True, metavar="KEY=VALUE", help="Change a setting of `p2prl config show`.")
 @click.option(
-    "-y", "--yes", is_flag=True, help="Agree without being asked, both to joining and to starting from the base model."
+    "-y",
+    "--yes",
+    is_flag=True,
+    help="Don't ask before joining a swarm, or before starting a changed recipe from the untrained model.",
 )
 @trust_option
 @click.option("--parent-pipe", type=int, hidden=True, help="End, and remove the home, when this descriptor closes.")
@@ -74,8 +77,10 @@ def run(
 ) -> None:  # fmt: skip
     """Start a node: join a swarm, or start a new one.
 
-    RECIPE is an invite (p2prl://...), a swarm of `p2prl swarms` (NAME@FOUNDER), the name of a recipe (`p2prl recipe show`
-    lists them), or a recipe file. Without it, the node continues the recipe that it ran last. At its first start, it
+    As RECIPE, give an invite (p2prl://...), a swarm that `p2prl swarms` lists (NAME@FOUNDER), a recipe that
+    `p2prl recipe show` lists, or a recipe file.
+
+    Without it, the node continues the recipe that it ran last. At its first start, it
     shows the public swarms that are online, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
     """
     from p2prl.cli.node.vllm_offer import offer_vllm

@@ -67,7 +67,7 @@ def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool)
     STALENESS is how many steps a peer's version is behind, and SHARE its part of the last 32 steps' training data.
 
     ACCEPTED and REFUSED count the groups that this node has checked since it started. TRUST falls with each refused group,
-    and a peer with too little trust is ignored for some hours. FAULTS are errors that an honest peer doesn't make.
+    and a peer with too little trust is ignored for some hours. FAULTS counts signs of cheating, such as false rewards.
     """
     rows = attach(home_of(ctx)).peers()
     if peer:

@@ -81,18 +81,20 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
 
 
 @recipe.command()
-@click.argument("name")
+@click.argument("name", required=False)
 @json_command
-def check(ctx: click.Context, name: str, as_json: bool) -> None:
+def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
     """Check that this machine can run a recipe.
 
-    Tries its tasks and its objective, and compares the engine's and the trainer's log-probs with those of plain
-    transformers. Exits with code 2 when the recipe must be corrected.
+    Without NAME, this checks the recipe that your node ran last. It tries the tasks and the training method, and tests
+    whether this machine calculates the model's results correctly. Exits with code 2 when the recipe must be corrected.
     """
     from p2prl.node.base_model import prepare_base
 
-    loaded, _ = _find(ctx, name)
     home = home_of(ctx)
+    if not name and not home.last_recipe.is_file():
+        raise click.UsageError("No recipe has run here yet. Give the name or the file of one.")
+    loaded, _ = _find(ctx, name or str(home.last_recipe))
     check_source(loaded.model.source)
     model = asyncio.run(prepare_base(loaded, home, learns=True))
     checked = check_environment(home, loaded)

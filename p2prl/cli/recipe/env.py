@@ -88,8 +88,8 @@ def show(
     for note in reply.notes:
         echo(f"! {escape(note)}")
     for prompt in (*reply.prompts, reply.held_out):
-        kind = "" if prompt in reply.prompts else " (held out)"
-        echo(f"\n--- {prompt.index}{kind}\n{prompt.prompt}")
+        title = prompt.index if prompt in reply.prompts else "a test prompt (held out)"
+        echo(f"\n--- {title}\n{prompt.prompt}")
         for turn, answer in enumerate(prompt.answers):
             reward_text = f", reward {prompt.reward}" if turn == len(prompt.answers) - 1 else ""
             echo(f"--- reference answer{reward_text}\n{answer}")
@@ -159,7 +159,7 @@ def _show_recipe(ctx: click.Context, name: str, trust_code: bool | None, as_json
 def check_text(reply: "CheckReply") -> str:
     reference_text = "none is known" if reply.reference < 0 else f"{reply.reference:.3f} on average"
     reference_text += f", in up to {reply.num_turns} turns" if reply.num_turns > 1 else ""
-    counts = "  ".join(f"{name} {number}" for name, number in sorted(reply.members.items()))
+    counts = "  ".join(f"{number} from {name}" for name, number in sorted(reply.members.items()))
     rows = [
         ("environment", f"{reply.name}  {reply.version}"),
         ("sampled", counts),
@@ -174,7 +174,9 @@ def check_text(reply: "CheckReply") -> str:
         ),
     ]
     if reply.has_reward_code:
-        rows[3:] = [("rewards", "come from the recipe's reward file; `p2prl generate RECIPE` runs it")]
+        rows[3:] = [
+            ("rewards", "come from the recipe's reward file, which was not checked; `p2prl generate RECIPE` runs it")
+        ]
     lines = [f"{name:<14} {escape(text)}" for name, text in rows]
     return "\n".join(
         [*lines, *(f"! {escape(problem)}" for problem in reply.problems)] if reply.problems else [*lines, "ok"]

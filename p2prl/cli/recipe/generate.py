@@ -41,9 +41,7 @@ Show = Callable[["DecodedGroup", int], None]
     "--seed", default=0, show_default=True, type=click.IntRange(0, 2**53), help="Seed of the prompts and the sampling."
 )
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
-@click.option(
-    "--greedy", "is_greedy", is_flag=True, help="Take the likeliest token each time: one completion per prompt."
-)
+@click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness: one completion per prompt.")
 @trust_option
 @json_command
 def generate(

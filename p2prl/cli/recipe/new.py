@@ -27,7 +27,7 @@ from p2prl.recipe import Recipe
     "--from",
     "origin",
     metavar="RECIPE",
-    help=f"Start from this one. Default: {FOR_BUILTIN}, and {FOR_HUB} for a model of the hub.",
+    help=f"Start from this one. Default: {FOR_HUB} for a model from the Hub, otherwise {FOR_BUILTIN}.",
 )
 @click.option(
     "--model",
@@ -54,7 +54,11 @@ from p2prl.recipe import Recipe
 @click.option(
     "--test", default="", metavar="DATA", help="The test set, never trained on. Default: the data's own, or a tenth."
 )
-@click.option("--reward", metavar="FILE[:F,G]", help="Reward functions with TRL's signature; F=2,G=0.5 gives weights.")
+@click.option(
+    "--reward",
+    metavar="FILE[:F,G]",
+    help="Reward functions with TRL's signature, or a reward model as hf:OWNER/NAME. F=2,G=0.5 gives weights.",
+)
 @click.option(
     "--reward-files",
     multiple=True,
@@ -89,7 +93,7 @@ from p2prl.recipe import Recipe
     "overrides",
     multiple=True,
     metavar="SECTION.KEY=VALUE",
-    help="Set any other value. objective.options are added; {} removes all.",
+    help="Set any other value. Values for objective.options are merged, and objective.options={} clears them.",
 )
 @click.option(
     "--try/--no-try", "tries", default=None, help=f"Try the model on {NUM_TASKS} prompts, and tune the recipe to it."
@@ -98,7 +102,8 @@ from p2prl.recipe import Recipe
 @click.option(
     "--trust-code/--no-trust-code",
     default=None,
-    help="Agree to run the reward code from now on, or don't even try it. Default: the code of --reward is tried once.",
+    help="By default, the code of --reward is tried once. --trust-code also lets it run later, and "
+    "--no-trust-code never runs it.",
 )
 @click.pass_context
 def new(

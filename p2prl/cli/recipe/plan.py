@@ -121,7 +121,7 @@ def plan_text(plan: "MachinePlan") -> str:
         )
     lines.append("")
     if plan.draw_s:
-        lines.append(f"generating the rollouts of a version alone takes about {format_duration(plan.draw_s)}")
+        lines.append(f"without help, generating the rollouts of one version takes about {format_duration(plan.draw_s)}")
     if plan.learn_s:
         lines.append(f"learning from them takes about {format_duration(plan.learn_s)}")
     if plan.draw_s or plan.learn_s:
@@ -144,10 +144,8 @@ def _footprint_text(plan: "MachinePlan", use: Footprint) -> str:
 
 def short_text(plan: "MachinePlan") -> str:
     """Return the plan in a line, for `p2prl run`."""
-    engine = plan.no_engine or (
-        f"generates with {plan.engine.engine}, {plan.engine.batch_tokens:,} tokens at once ({size(plan.engine_memory.total)})"
-    )
-    learner = f"can learn ({size(plan.learner_memory.total)})"
+    engine = plan.no_engine or (f"generates with {plan.engine.engine} in {size(plan.engine_memory.total)} of memory")
+    learner = f"can learn, which takes {size(plan.learner_memory.total)}"
     if plan.no_learner:
         learner = f"too small to learn ({plan.no_learner}); to try it all the same: --role full"
     return f"plan: {engine}; {learner}"

@@ -110,7 +110,7 @@ def _consequences(made: Successor) -> str:
         optimiser = f"starts anew, since {made.optimiser_change} changed"
     else:
         optimiser = f"starts anew: this home has no checkpoint at or shortly before version {made.step}"
-    members = "follow by themselves" if made.members_follow else "are shown the command that follows"
+    members = "follow by themselves" if made.members_follow else "must agree with `p2prl recipe follow`"
     return (
         f"weights:    those of version {made.step}, bit for bit ({made.state_hash[:8]})\n"
         f"optimiser:  {optimiser}\n"

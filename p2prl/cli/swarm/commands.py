@@ -43,7 +43,7 @@ from p2prl.recipe.presets import MAX_AGE
 from p2prl.records import Roster
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
-from p2prl.runtime.identity import Identity, friendly_name, is_peer_id
+from p2prl.runtime.identity import Identity, friendly_name, is_peer_id, unique_name
 from p2prl.runtime.paths import Home
 
 NUM_VERSIONS = 256  # the newest ones, which `roster --json` lists
@@ -51,7 +51,10 @@ step_option = click.option(
     "--go-on-from", "step", metavar="STEP", help="Discard all versions after this one, and continue training from it."
 )
 out_option = click.option(
-    "--out", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write the roster as text."
+    "--out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write the signed list of learners to this file.",
 )
 
 
@@ -119,8 +122,9 @@ def create(
         f"  start it:       {home.command} run {name}\n"
         f"  invite others:  {home.command} invite    (once it runs)\n"
         f"  its recipe:     {shlex.quote(str(path))}\n"
+        f"  your name:      {unique_name(founder.peer_id)}    (members see it before they join)\n"
         f"  your key:       {shlex.quote(str(key))}\n"
-        "Back up this key. Whoever has it controls the swarm, and a lost key can't be replaced.\n"
+        "Back up that key file. Whoever has it controls the swarm, and a lost key can't be replaced.\n"
         f"{describe_learners(new_recipe, rosters)}\n"
         "Keep one node running at an address that everybody can reach. Newcomers join through it, and members behind "
         f"routers reach each other through it.\n{check_reach(home, outside)}"

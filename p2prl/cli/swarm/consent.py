@@ -66,10 +66,9 @@ def describe_use(
     else:
         role = apply_plan(plan, settings).node.role
         footprint = worker_footprint(recipe, plan, pace, settings.storage.cache)
-        rows["memory"] = (
-            f"{footprint.memory_text} to generate" if role in ("full", "rollout") else "about 0.2 GB of RAM"
-        )
-        rows["disk"] = f"{footprint.disk_text}; {size(footprint.daily_write_bytes)} are written a day"
+        rows["memory"] = footprint.memory_text if role in ("full", "rollout") else "about 0.2 GB of RAM"
+        rows["disk"] = footprint.disk_text
+        rows["wear on an SSD"] = f"{size(footprint.daily_write_bytes)} written a day, most of it deleted again"
         if role in ("full", "learner") and not plan.no_learner:  # `no_learner`: why this machine can't train
             rows["if it also trains"] = (
                 f"{size(plan.learner_memory.total)} of memory, and at least "
@@ -78,7 +77,9 @@ def describe_use(
     model = "the model" if plan is None else f"{size(plan.model_bytes)} for the model"
     rows["traffic"] = "not known yet" if pace is None else f"{model}, then {daily_traffic(recipe, pace)}"
     rows["works"] = describe_limits(current)
-    return "What it takes of this machine:\n" + "\n".join(f"  {name + ':':<20} {text}" for name, text in rows.items())
+    return "What it will use on this machine:\n" + "\n".join(
+        f"  {name + ':':<20} {text}" for name, text in rows.items()
+    )
 
 
 def describe_limits(current: Limits) -> str:

@@ -21,7 +21,7 @@ from p2prl.runtime.paths import Home
 DAY_S = 86400
 DAYS = 90
 KEY_HELP = "The file of the founder's key, which may be on a USB drive. Default: the one in this node's home."
-DAYS_HELP = "Days until the learners' permission to train expires (or the swarm card does)."
+DAYS_HELP = "How many days your signature stays valid."
 key_option = click.option("--key", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help=KEY_HELP)
 days_option = click.option("--days", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help=DAYS_HELP)
 recipe_option = click.option("--recipe", "name", metavar="NAME", help="The swarm's recipe. Default: the last one run.")
@@ -34,8 +34,8 @@ def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
     recipe, text = current_recipe(home, *recipes.find(name or str(home.last_recipe), (home.recipes,)))
     if not recipe.learner.founder:
         raise ConfigError(
-            f"{recipe.name} has no founder, so every member can change the model. To found a swarm: p2prl swarm create "
-            f"{recipe.name}"
+            f"{recipe.name} has no founder, so every member can change the model. To create a public swarm: "
+            f"p2prl swarm create {recipe.name}"
         )
     return recipe, text
 
@@ -77,7 +77,7 @@ def describe_learners(recipe: Recipe, rosters: Rosters, *, is_guest: bool = Fals
             "With three learners, two can stop one that publishes bad versions."
         )
     text += (
-        f" There is one, until {expiry}, with no standby: while that machine is off, nobody trains. "
+        f" There is one learner, whose permission ends on {expiry}. While that machine is off, nobody trains. "
         "Also, nobody cross-checks its versions."
     )
     return text if is_guest else f"{text} The founder can add a learner with: p2prl swarm roster --add PEER"

@@ -16,7 +16,7 @@ POLL_S = 0.3
 REACH = {
     "yes": "It works from everywhere: others can reach your node from outside.",
     "no": "From outside your network, others reach your node only through other nodes that can be reached.",
-    "unknown": "Whether it works from outside your network is not known yet: `p2prl status` will say it.",
+    "unknown": "Whether it works from outside your network is not known yet: `p2prl status` will tell you.",
 }
 
 
@@ -33,7 +33,7 @@ def invite(ctx: click.Context, as_json: bool) -> None:
     if wants_json(ctx, as_json):
         print_json({"schema": 1, "invite": text, "swarm": swarm.id, "recipe": swarm.recipe})
     else:
-        echo("Send this line to your friends. They install p2prl, and then run: p2prl run 'LINE'", err=True)
+        echo("Send the line below to your friends. They install p2prl, and then run: p2prl run 'LINE'", err=True)
         echo(text)
         echo(REACH.get(swarm.reachability, REACH["unknown"]), err=True)
 

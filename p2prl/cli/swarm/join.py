@@ -222,7 +222,7 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
     return (
         f"Joining the swarm {recipe.name}.\n"
         f"  founder:             {unique_name(founder) if founder else 'none, it is a swarm among friends'}\n"
-        f"  changes the model:   {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"
+        f"  who may train it:    {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"
         "  other peers see:     this machine's network address, the node's name, the rollouts that it generates\n"
         f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} "
         f"(limited to {settings.storage.cache / 1e9:.3g} GB, besides the original model)\n"

@@ -174,16 +174,17 @@ def test_without_a_node_the_error_says_how_to_start_one(home: Path, command: str
     assert result.stderr == f"error: no node is running in {home}/state. Start one with: p2prl --home {home} run\n"
 
 
-def test_logs_without_a_node_names_the_old_log_file(home: Path) -> None:
+def test_logs_without_a_node_shows_the_old_log_file(home: Path) -> None:
     file = home / "state/logs/p2prl.jsonl"
     file.parent.mkdir(parents=True)
-    file.write_text("{}\n")
+    file.write_text('{}\n{"level": "error", "loop": "node", "event": "crashed", "code": 9}\n{"level": "err')
     gone = subprocess.Popen([sys.executable, "-c", ""])
     gone.wait()
     for left in ("", json.dumps({"pid": gone.pid, "url": "http://127.0.0.1:1"})):  # it stopped; it crashed
         (home / "state/node.json").write_text(left)
         result = p2prl(home, "logs")
         assert result.exit_code == 3
+        assert result.stdout.split() == ["error", "node", "crashed", "code=9"]
         assert result.stderr.endswith(f"p2prl --home {home} run. The log of the last one: {file}\n")
 
 

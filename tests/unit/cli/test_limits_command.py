@@ -19,7 +19,7 @@ def test_the_running_node_is_told(home: Path, node: Served) -> None:
     assert "The node is paused: your pause lasts until" in p2prl(home, "pause", "2h").output
     assert p2prl(home, "limits", "--battery", "work", "--idle", "10m").exit_code == 0
     assert (node.node.set.battery, node.node.set.idle) == ("work", "10m") and node.node.set.paused_until
-    assert p2prl(home, "resume").output == "The node works again.\n"
+    assert p2prl(home, "resume").output == "The pause is over.\n"
     assert "your pause lasts until you resume it" in json.loads(p2prl(home, "pause", "--json").output)["rests"]
     wrong = p2prl(home, "pause", "until", "later")
     assert wrong.exit_code == 2 and "'later' is no time of day" in wrong.stderr

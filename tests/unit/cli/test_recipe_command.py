@@ -49,7 +49,11 @@ def test_show_prints_every_key_as_a_recipe_with_the_same_id(tmp_path: Path) -> N
 
 
 def test_check_prints_the_id_and_what_was_tried(tmp_path: Path) -> None:
-    result = p2prl(tmp_path, "check", "addition")
+    assert "No recipe has run" in p2prl(tmp_path, "check").output
+    home = Home.locate(tmp_path)
+    home.create()
+    home.last_recipe.write_text(recipe.find("addition")[1])
+    result = p2prl(tmp_path, "check")
     assert result.exit_code == 0, result.output
     assert recipe.find("addition")[0].swarm_id.hex() in result.output
     assert "right answers  1.000" in result.output

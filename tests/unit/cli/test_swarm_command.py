@@ -41,7 +41,7 @@ def test_one_command_founds_a_swarm_that_this_node_may_lead(tmp_path: Path) -> N
     shown = json.loads(CliRunner().invoke(group, ["--home", str(tmp_path), "--json", "id", "sums"]).stdout)
     assert rosters.learners() == (shown["peer_id"],) != (Identity.load(home.identity).peer_id,)
     assert rosters.founder == Identity.load(home.founder).peer_id
-    assert "run sums\n" in said and "invite" in said and "no standby" in said and "cross-checks" in said
+    assert "run sums\n" in said and "invite" in said and "nobody trains" in said and "cross-checks" in said
     again = p2prl(tmp_path, "create", "addition", "--name", "sums", fails=True)
     assert "there is a recipe 'sums' already" in again.output
 

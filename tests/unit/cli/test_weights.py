@@ -64,6 +64,13 @@ def test_list_shows_versions_and_why_they_are_kept(home: Home, chain: list[Manif
     assert "schema" in p2prl(home, "--json", "weights").stdout
 
 
+def test_the_overview_shows_only_the_newest_versions(home):
+    oldest = str(add_versions(home, 7, tuple(range(1, 8)))[0].version)
+    overview = p2prl(home, "weights").output
+    assert "and 2 more" in overview and oldest not in overview
+    assert oldest in p2prl(home, "weights", "list").output
+
+
 def test_list_works_beside_a_daemon_and_changes_nothing(home: Home, chain: list[Manifest]) -> None:
     staged = home.states / f".state0.{os.getpid()}.staged"
     staged.touch()

@@ -57,7 +57,7 @@ async def test_a_dead_address_is_told_once_with_what_to_check(open_node_stores: 
     assert level == "warning" and not stores.peers.joined
     assert event == f"no peer answers at {DEAD} (no answer from this address), nor at 2 more addresses"
     assert values["fix"] == (
-        "p2prl keeps dialling; check that a node runs there, that the address is right, and the firewalls between"
+        "p2prl keeps trying; check that a node runs there, that the address is right, and that no firewall blocks it"
     )
     assert stores.context.log.notices["no_peers"].message == event
 
