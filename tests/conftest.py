@@ -89,6 +89,22 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items):
+    """Put the slow tests first in each worker's share, so that no core idles at the end while one of them finishes."""
+    result = yield
+    num_workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    slow = [item for item in items if item.get_closest_marker("slow")]
+    quick = [item for item in items if not item.get_closest_marker("slow")]
+    items[:] = [
+        item
+        for worker in range(num_workers)
+        for kind in (slow, quick)
+        for item in kind[len(kind) * worker // num_workers : len(kind) * (worker + 1) // num_workers]
+    ]
+    return result
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     for mark in item.iter_markers("needs"):
         check_needs(*mark.args)

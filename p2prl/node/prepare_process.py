@@ -15,8 +15,6 @@ from pathlib import Path
 from p2prl.errors import P2prlError
 from p2prl.models import hub
 from p2prl.models.load import is_pinned_folder, pin_folder, prepare, vocab_size
-from p2prl.node.disk import require_disk_space, space_for_versions
-from p2prl.recipe import Recipe
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
@@ -25,6 +23,7 @@ def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
     reply = {}
     try:
         if recipe:
+            from p2prl.recipe import Recipe
             from p2prl.trainer.objective_options import check_objective
 
             check_objective(Recipe.model_validate_json(recipe))
@@ -38,6 +37,8 @@ def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
 
 def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:
     def check_room(needs: Sequence[hub.Need]) -> None:
+        from p2prl.node.disk import require_disk_space, space_for_versions  # a cached model starts faster without
+
         # Each need is (folder, bytes). The last one has the size of the model's weights.
         require_disk_space([*needs, space_for_versions(cache, needs[-1][1])] if runs else needs)
 

@@ -175,6 +175,7 @@ async def _score(
 ) -> list[DecodedGroup]:
     groups: list[DecodedGroup] = []
     try:
+        reporter.note(f"evaluating {model.name}")
         await rollouts.start(model.folder)
         if model.version is not None and model.state is not None:
             await rollouts.engine.load(model.state, model.version)

@@ -27,7 +27,7 @@ from tests.sim.memory_transport import Conditions, MemoryNetwork, MemoryTranspor
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.scripted_engine import ScriptedEngine
 from tests.sim.scripted_ports import WEIGHTS_BYTES, EngineScript, Gpu, write_version
-from tests.sim.swarm import Inline, recipe_of
+from tests.sim.swarm import Inline, decoding_once, recipe_of
 from tests.sim.trace import Recorder
 
 SEED = 1
@@ -210,5 +210,5 @@ def run(program: Callable[[], Awaitable[None]]) -> None:
         asyncio.get_running_loop().set_default_executor(Inline())
         await program()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with decoding_once(), asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
         runner.run(inline())

@@ -93,6 +93,7 @@ async def agreeing(siege: Siege) -> Scores:
     return found[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lies", [False, True], ids=["11, noise", "12, and lies about its reward"])
 def test_11_and_12_a_learner_that_publishes_noise_is_stopped_by_two_others(memory_path: Path, lies: bool) -> None:
     @besieged(learners=(0, 1, 2), scored=SCORED, engines=tasting())
@@ -121,6 +122,7 @@ def test_11_and_12_a_learner_that_publishes_noise_is_stopped_by_two_others(memor
     attack(memory_path)
 
 
+@pytest.mark.slow
 @besieged(scored=SCORED, engines=tasting())
 async def test_one_other_learner_stops_nobody_but_warns_all(siege: Siege) -> None:
     thief, evil, _ = await attacked(siege)
@@ -137,6 +139,7 @@ async def test_one_other_learner_stops_nobody_but_warns_all(siege: Siege) -> Non
     assert joiner.has_state(good), "kept for export"
 
 
+@pytest.mark.slow
 def test_31_false_scores_of_members_make_no_learner_doubtful(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +172,7 @@ def test_32_false_scores_of_another_learners_versions_make_their_publisher_doubt
     assert [doubted.head.learner for doubted in scores.suspects] == [thief] * 3
 
 
+@pytest.mark.slow
 @besieged(learners=(0, 1, 2), scored=EvalSection(prompts=16, every=5), engines=tasting())
 async def test_33_who_publishes_noise_and_hands_over_at_once_is_to_blame(siege: Siege) -> None:
     """The noise comes between two versions that all score, and an honest learner goes on from it."""

@@ -96,6 +96,7 @@ def shuts_out(siege: Siege, life: Life) -> bool:
     return leader is not None and leader.context.trust.standing(life.context.me).is_quarantined
 
 
+@pytest.mark.slow
 @besieged(num_nodes=6, is_dictated=True, engines=dict(zip(CHEATS, (Typed, Picked, Copied), strict=True)))
 async def test_20_to_22_and_26_who_types_picks_or_copies_answers_is_out_within_a_few_groups(siege: Siege) -> None:
     """Each may have one group trained on: by chance, the dice could have given most of its short answers."""
@@ -110,6 +111,7 @@ async def test_20_to_22_and_26_who_types_picks_or_copies_answers_is_out_within_a
     await trains_on(siege)
 
 
+@pytest.mark.slow
 @besieged(num_nodes=4, is_dictated=True)
 async def test_35_only_ten_audited_groups_earn_a_standing_at_all_nodes_and_for_good(siege: Siege) -> None:
     """Typed answers are admitted, as their rewards are right."""
@@ -198,6 +200,7 @@ async def test_19_who_chooses_its_prompts_shares_the_corner_of_new_keys(siege: S
     assert not trust.standing(honest.context.me).is_restricted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lie", [None, 1e9, math.nan])
 def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, lie: float | None

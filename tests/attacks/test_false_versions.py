@@ -22,6 +22,7 @@ def other_learner(siege: Siege) -> Life:
     return next(life for life in siege.lives[:2] if not life.stores.leadership.leads)
 
 
+@pytest.mark.slow
 @besieged()
 async def test_13_a_learner_that_gives_nobody_its_versions_does_not_lead_for_long(siege: Siege) -> None:
     thief = other_learner(siege)
@@ -39,6 +40,7 @@ async def test_13_a_learner_that_gives_nobody_its_versions_does_not_lead_for_lon
     assert siege.are_on(evil, honest) == 0
 
 
+@pytest.mark.slow
 @besieged()
 async def test_14_who_sends_other_weights_is_blamed_and_another_peer_asked(siege: Siege) -> None:
     async def lie(peer: str, body: bytes) -> AsyncIterator[bytes]:
@@ -56,6 +58,7 @@ async def test_14_who_sends_other_weights_is_blamed_and_another_peer_asked(siege
     await trains_on(siege)
 
 
+@pytest.mark.slow
 @besieged()
 async def test_15_a_newcomer_that_meets_only_an_old_swarm_says_so(siege: Siege) -> None:
     old = siege.life(3)

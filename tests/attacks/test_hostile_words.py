@@ -48,6 +48,7 @@ def test_29_no_word_of_a_card_makes_its_founder_one_that_the_user_knows() -> Non
             card(THIEF, **words)
 
 
+@pytest.mark.slow
 def test_36_new_keys_bring_no_cards_of_invented_swarms(memory_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else a few of them would fill the list of swarms that each node keeps."""
     monkeypatch.setattr(card_exchange, "FIRST_DELAY_S", 1.0)

@@ -26,6 +26,7 @@ from tests.unit.network.test_metered_transport import drain, swarm
 from tests.unit.versions.transfer.test_upload_policy import give
 
 
+@pytest.mark.slow
 def test_16_all_new_keys_together_have_a_quarter_of_each_batch(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +66,7 @@ def test_17_a_quarantined_peer_that_returns_with_a_new_key_is_new(memory_path: P
     run(attack)
 
 
+@pytest.mark.slow
 def test_18_two_hundred_keys_of_one_network_have_eight_places_and_a_newcomer_finds_one(memory_path: Path) -> None:
     async def attack() -> None:
         async with Siege(memory_path, num_nodes=4) as siege:

@@ -183,6 +183,7 @@ def test_52_junk_of_throwaway_keys_costs_under_a_tenth_of_the_versions(num_versi
     play(Scenario(1, 1e4, 1, pace=pace, learning=learning, num_learners=1), program)
 
 
+@pytest.mark.slow
 def test_53_weights_that_answer_the_public_held_out_prompts_alone_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     public = {SCORER.prompt(HELD_OUT_FROM + number).token_ids for number in range(16)}
     generate = ScriptedEngine.generate

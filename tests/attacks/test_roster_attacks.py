@@ -37,6 +37,7 @@ async def test_without_a_founder_the_same_version_is_believed(siege: Siege) -> N
     assert siege.are_on(evil) == len(siege.lives)
 
 
+@pytest.mark.slow
 @besieged()
 async def test_2_a_learner_whose_time_is_over_stops_and_is_refused(siege: Siege) -> None:
     leader = siege.leader()
@@ -52,6 +53,7 @@ async def test_2_a_learner_whose_time_is_over_stops_and_is_refused(siege: Siege)
     await trains_on(siege)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 4], ids=["learner", "stranger"])
 def test_3_a_huge_term_is_refused_and_the_next_election_works(memory_path: Path, number: int) -> None:
     @besieged()
@@ -79,6 +81,7 @@ async def test_4_a_learner_that_claims_more_groups_than_a_step_has_is_refused(si
     assert siege.are_on(evil, [life for life in siege.lives if life is not liar]) == 0
 
 
+@pytest.mark.slow
 @besieged()
 async def test_5_sixty_keys_that_refuse_their_votes_delay_no_successor(siege: Siege) -> None:
     for number in range(60):
@@ -91,6 +94,7 @@ async def test_5_sixty_keys_that_refuse_their_votes_delay_no_successor(siege: Si
     await trains_on(siege)
 
 
+@pytest.mark.slow
 @besieged()
 async def test_6_two_hundred_keys_that_claim_to_lead_change_nothing(siege: Siege) -> None:
     leader = siege.leader()
@@ -155,6 +159,7 @@ async def test_9_a_forged_roster_is_refused_and_its_sender_blamed(siege: Siege) 
     assert all(life.context.rosters.number == 1 for life in siege.lives)
 
 
+@pytest.mark.slow
 @besieged(num_nodes=7)
 async def test_10_one_new_roster_undoes_what_a_stolen_key_did(siege: Siege) -> None:
     """The thief's chain is longer, honest learners went on from it, and its key still votes."""

@@ -33,6 +33,7 @@ def begun_under(first: Version, group: Group) -> Group:
     return replace(group, versions=(first, group.versions[0]), trajectories=tuple(answers))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_dictated", "term", "reason"), [(False, 7, "unknown_version"), (True, 0, "too_old")])
 def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, is_dictated: bool, term: int, reason: str
@@ -58,6 +59,7 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
     attack(memory_path)
 
 
+@pytest.mark.slow
 @besieged(num_nodes=3, is_dictated=True)
 async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_roster(siege: Siege) -> None:
     leader, member, friend = siege.leader(), siege.life(2), identity_of(77, 0).peer_id

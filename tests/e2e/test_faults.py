@@ -120,6 +120,7 @@ def test_a_bootstrap_of_another_network_stops_the_start(make_node, tmp_path) -> 
     assert guest.end() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["swarm.port", "web.port"])
 def test_a_port_in_use_stops_the_start(make_node, taken: int, key: str) -> None:
     node = make_node("one").start("--set", f"{key}={taken}")

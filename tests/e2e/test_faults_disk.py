@@ -63,6 +63,7 @@ def test_a_node_that_is_killed_on_a_full_disk_goes_on_from_its_home(make_node, s
     assert "corrupt" not in node.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fresh", [True, False])
 def test_a_start_on_a_full_disk_is_refused(small_disk, fresh: bool) -> None:
     disk = small_disk(64)

@@ -25,6 +25,7 @@ def p2prl(home: Path, *args: str) -> subprocess.CompletedProcess:
     return subprocess.run(command(home, *args), capture_output=True, text=True, timeout=400, check=False)
 
 
+@pytest.mark.slow
 def test_a_recipes_answers_are_shown_with_what_they_earn(tmp_path: Path) -> None:
     result = p2prl(tmp_path / "home", "generate", "addition", "--count", "2", "--seed", "5")
     assert result.returncode == 0, result.stderr
@@ -57,6 +58,7 @@ def test_stop_strings_end_answers_and_an_exported_model_answers_too(tmp_path: Pa
     assert found["reward_mean"] > 0.3, "right answers without a 1 are right all the same"
 
 
+@pytest.mark.slow
 def test_a_trial_says_whether_there_is_something_to_learn(tmp_path: Path) -> None:
     recipe = tmp_path / "sums.toml"
     recipe.write_text(find("addition")[1].replace("group_size = 8", "group_size = 2"))
@@ -94,6 +96,7 @@ def test_a_task_that_raises_is_shown_and_no_answer_at_all_is_a_failure(tmp_path:
             assert "error: no prompt got a completion" in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_it_with_its_children(tmp_path: Path, number: int) -> None:
     args = command(tmp_path / "home", "generate", "addition", "--count", "1000")

@@ -47,6 +47,7 @@ def test_a_node_outlives_its_p2pd_dead_bootstraps_and_a_second_daemon(make_node)
     node.wait(lambda: any("p2pd" in process.name() for process in node.descendants()), "a new p2pd")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "code", "says"),
     [

@@ -110,6 +110,7 @@ async def test_what_seven_holders_do_in_mid_transfer_is_survived(processes: Proc
         print(f"\n{content.content_bytes / MIB / took_s:.1f} MiB/s; {len(pings)} heartbeats, p95 {p95 * 1e3:.1f} ms")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_fetcher_that_is_killed_goes_on_where_it_was(processes: Processes, tmp_path: Path):
     root = processes.root

@@ -30,6 +30,7 @@ def test_every_wire_record_has_a_strategy() -> None:
     assert ours - {ScoredTrajectory} == set(WIRE_RECORDS)  # that one is never sent to a peer
 
 
+@pytest.mark.slow
 @ANY_KIND
 @QUICK
 @given(data=st.data())
@@ -75,6 +76,7 @@ json_like = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(json_like, st.sampled_from(WIRE_RECORDS))
 def test_any_message_is_refused_or_decoded(tree: object, kind: type) -> None:

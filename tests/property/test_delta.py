@@ -60,6 +60,7 @@ def chains(draw: st.DrawFn) -> list[dict[str, Tensor]]:
     return states
 
 
+@pytest.mark.slow
 @QUICK
 @given(chains(), st.integers(1, 3))
 def test_any_states_are_restored_one_by_one_and_at_once(states: list[dict[str, Tensor]], threads: int) -> None:
@@ -135,6 +136,7 @@ def test_a_delta_with_missing_or_additional_bytes_is_refused(
     assert refused(made, changed) == (changed != content)
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_a_forged_delta_with_right_hashes_gives_no_other_state(

@@ -7,6 +7,7 @@ runs in real time.
 
 import asyncio
 import contextlib
+import functools
 import gc
 import shutil
 import tempfile
@@ -41,6 +42,7 @@ from p2prl.trust.store import NEW_GROUPS
 from p2prl.versions.chain.credit import groups_by_learner
 from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.chain.tree import OrderKey
+from p2prl.versions.deltas import delta_format
 from p2prl.versions.store import Versions
 from tests.sim import scenarios
 from tests.sim.event_loop import VirtualLoop, context_of, is_asleep
@@ -74,7 +76,7 @@ def run(scenario: Scenario, loop_factory: Callable[[], asyncio.AbstractEventLoop
     if scenario.num_nodes >= LARGE:  # the nodes' objects live long: looking at them all the time takes half of the run
         gc.set_threshold(500_000, 50, 100)
     try:
-        with _folder() as folder, _polling(scenario):
+        with _folder() as folder, _polling(scenario), decoding_once():
             with asyncio.Runner(loop_factory=loop_factory) as runner:
                 return runner.run(simulate(scenario, Path(folder), watch))
     finally:
@@ -96,8 +98,15 @@ def play(scenario: Scenario, program: Callable[["Swarm"], Awaitable[T]]) -> T:
             await end_tasks([agenda])
             await swarm.close()
 
-    with _folder() as folder, _polling(scenario), asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with _folder() as folder, _polling(scenario), decoding_once(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(both(Path(folder)))
+
+
+def decoding_once():
+    """Return a context in which nodes that decode the same bytes of a delta share the result."""
+    unpack = delta_format.unpack
+    cached = functools.lru_cache(256)(lambda data, sizes: unpack(memoryview(data), sizes))
+    return mock.patch.object(delta_format, "unpack", lambda data, sizes: cached(bytes(data), tuple(sizes)))
 
 
 def _folder() -> tempfile.TemporaryDirectory[str]:

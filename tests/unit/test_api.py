@@ -88,6 +88,7 @@ def test_bad_input_raises_its_cause_and_leaves_no_file(tmp_path, over, cause):
     assert not list((tmp_path / "out").iterdir())
 
 
+@pytest.mark.slow
 def test_a_recipe_has_the_rows_weights_and_settings_that_it_was_given(tmp_path):
     rows = ({"prompt": f"{number}+1=", "answer": str(number + 1)} for number in range(10, 30))
     path = p2prl.make_recipe(

@@ -50,6 +50,7 @@ async def test_an_engine_of_another_package_is_chosen_by_its_name_and_generates(
         await child.stop()
 
 
+@pytest.mark.slow
 async def test_engines_of_several_gpus_share_the_requests_and_start_anew_together(package: Path) -> None:
     children = [Child(MODULE, (), messages.Reply, environ={"PYTHONPATH": f"{package}:{HERE}"}) for _ in range(2)]
     both, setup = GpuEngines(children), messages.Setup("no model", "", (END_ID,), PAD_ID, engine="scripted")

@@ -112,6 +112,7 @@ def cycle(
         return drawn, reply.report.metrics, dict(pretended_gpu.copies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", CHANGES.values(), ids=CHANGES)
 def test_a_gpu_gives_what_the_cpu_gives(gpu: ProcessPoolExecutor, changes: dict[str, dict[str, Any]]) -> None:
     answers, metrics, copies = gpu.submit(cycle, pretended_gpu.NAME, changes).result()

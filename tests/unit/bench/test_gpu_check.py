@@ -71,6 +71,7 @@ def in_threads(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(gpu_turn, name, value)
 
 
+@pytest.mark.slow
 def test_a_turn_of_one_gpu_for_both(in_threads: None, tmp_path: Path) -> None:
     code = gpu_check.main(["--tiny", "--minutes", "60", "--out", str(tmp_path)])
     found = json.loads((tmp_path / "gpu-check.json").read_text())["found"]

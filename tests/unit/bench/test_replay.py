@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner, Result
 
 from benchmarks.cli import bench
@@ -21,6 +22,7 @@ def replay(home: Path, *args: str) -> Result:
     return CliRunner().invoke(bench, ["replay", *options, *args])
 
 
+@pytest.mark.slow
 async def test_each_objective_meets_the_archived_steps(open_node_stores: MakeStores, tmp_path: Path) -> None:
     make_home(tmp_path / "home")
     sampler, parent, steps = Sampler(RECIPE, tmp_path), BASE, []

@@ -112,6 +112,7 @@ def test_a_key_changes_with_what_changes_the_result_and_with_nothing_else() -> N
     assert RunSpec("gepo", "fixed", 32, 1).key() == SPEC.key()
 
 
+@pytest.mark.slow
 def test_the_command_itself_stays_free_of_torch() -> None:
     script = (
         "import sys; from benchmarks import cli, staleness_summary; "

@@ -23,6 +23,7 @@ def trace_of(of: Run) -> Trace:
     return {name: nothing if name == "kl" and of.age else holes for name in TRACED}
 
 
+@pytest.mark.slow
 def test_three_pictures(tmp_path: Path) -> None:
     files = draw(tmp_path, RUNS, summarise(RUNS), [trace_of(run) for run in RUNS])
     assert {path.name for path in files} == {"reward_by_age.png", "over_steps.png", "collapse.png"}

@@ -22,6 +22,7 @@ def run(of: RunSpec):
     return staleness_run.run(of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", ["gepo_vcpo", "a3po"])
 def test_the_same_run_twice_is_the_same(objective: str) -> None:
     first = run(spec(objective, 2))
@@ -98,6 +99,7 @@ def test_the_warm_start_is_worth_what_the_docs_say() -> None:
     assert not math.isnan(result.reward_final)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["addition", *sorted(path.stem for path in TASKS.glob("*.toml"))])
 def test_the_exact_reward_is_that_of_many_sampled_answers(task: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(TASKS.parents[1])  # the recipe's model is a folder there

@@ -40,6 +40,7 @@ def test_the_naive_step_is_the_same_step(policy) -> None:
         torch.testing.assert_close(mine, theirs, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.slow
 async def test_every_variant_is_timed_and_no_weight_moves(policy, tmp_path) -> None:
     (tmp_path / PLAN).write_bytes(msgspec.json.encode(TINY))
     found = await step_run.measure(tmp_path)

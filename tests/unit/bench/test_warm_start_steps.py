@@ -31,6 +31,7 @@ def test_sampled_answers_are_at_most_as_long_as_the_right_one() -> None:
     assert sampled_reward(module, Echo(), 0, 1500, seed=1) != mean
 
 
+@pytest.mark.slow
 def test_it_stops_within_tolerance_of_the_target_and_is_bf16() -> None:
     said: list[str] = []
     plan = WarmStart(target=0.5, tolerance=0.1, num_prompts=200, measure_from=0, batch=16, measure_each=2)
@@ -43,6 +44,7 @@ def test_it_stops_within_tolerance_of_the_target_and_is_bf16() -> None:
     assert "sampled reward 0." in said[-1]
 
 
+@pytest.mark.slow
 def test_after_a_jump_over_the_target_it_goes_back() -> None:
     said: list[str] = []
     plan = WarmStart(target=0.3, tolerance=0.05, num_prompts=200, measure_from=0, batch=16, measure_each=20, lr=3e-3)

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import msgspec
+import pytest
 import torch
 
 from benchmarks import weights_run
@@ -18,6 +19,7 @@ from p2prl.records import Version
 TINY = Plan(recipe="addition", rates=(1e-4, 1e-2), num_steps=3, first_step=2, num_groups=2, answer_tokens=5)
 
 
+@pytest.mark.slow
 async def test_the_last_steps_of_each_rate_are_measured(tmp_path: Path) -> None:
     (tmp_path / PLAN).write_bytes(msgspec.json.encode(TINY))
     found = await weights_run.measure(tmp_path)

@@ -318,5 +318,5 @@ def test_invite_waits_for_a_node_that_has_taken_its_home(home: Path, node: Serve
 def test_doctor_and_status_agree_on_the_name_and_counts_say_their_period(home: Path, node: Served) -> None:
     node.node.status = status(given=type(node.node.status.given)(carried_over=47, admitted=47))
     shown = p2prl(home, "status").output
-    assert "0 groups since this start, and 47 left from before it: 47 accepted" in shown
+    assert "0 groups since this start, and 47 left from before it (47 accepted" in shown
     assert f"({shown.split()[0]})" in _name_in_swarm(Home.locate(home))

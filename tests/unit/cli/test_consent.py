@@ -48,6 +48,7 @@ def join(home: Path, typed: str | None, mode: str = "") -> tuple[int, str]:
     return process.wait(), " ".join(said.decode().split())
 
 
+@pytest.mark.slow
 def test_a_service_is_told_once_and_never_asked(tmp_path: Path) -> None:
     code, said = join(tmp_path, None)
     assert code == 0 and "When may it work" not in said, said
@@ -58,6 +59,7 @@ def test_a_service_is_told_once_and_never_asked(tmp_path: Path) -> None:
     assert "What it takes" not in join(tmp_path, None)[1]
 
 
+@pytest.mark.slow
 def test_a_person_can_decline_and_later_choose_limits(tmp_path: Path) -> None:
     home = Home.locate(tmp_path)
     code, said = join(tmp_path, "q\n")
@@ -67,12 +69,14 @@ def test_a_person_can_decline_and_later_choose_limits(tmp_path: Path) -> None:
     assert read_limits(home.limits_file) == Limits(idle="10m", daily_traffic="2GB")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["yes", "background"])
 def test_a_script_in_a_terminal_is_not_held_up(tmp_path: Path, mode: str) -> None:
     code, said = join(tmp_path, "", mode)
     assert code == 0 and "around the clock" in said and "When may it work" not in said
 
 
+@pytest.mark.slow
 def test_silence_is_not_consent(tmp_path: Path) -> None:
     for _ in range(2):
         code, said = join(tmp_path, "", "unattended")

@@ -108,6 +108,7 @@ def test_an_edited_file_gets_its_parent_and_can_be_edited_again(home, chain, tmp
     assert (second["parent"], second["changes"]) == (first["swarm"], ["sampling.group_size: 8 → 4"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "args, cause",
     [

@@ -26,6 +26,7 @@ def p2prl(home: Path, *args: str) -> Result:
     return CliRunner(env={"P2PRL_HOME": "", "NO_COLOR": "1"}).invoke(group, ["--home", str(home), "env", *args])
 
 
+@pytest.mark.slow
 def test_list_has_every_source_and_the_users_files(home: Path) -> None:
     folder = home / "config" / "datasets"
     folder.mkdir(parents=True)
@@ -52,6 +53,7 @@ def test_a_list_is_a_table(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_show_gives_prompts_with_right_answers(home: Path) -> None:
     result = p2prl(home, "show", "letter_counting", "--count", "2", "--set", "max_words=5", "--json")
     assert result.exit_code == 0, result.output
@@ -74,6 +76,7 @@ def test_score_gives_the_reward_and_why(home: Path) -> None:
     assert json.loads(p2prl(home, "score", "addition", "0", "9", "--json").stdout)["reward"] == 0.0
 
 
+@pytest.mark.slow
 def test_check_draws_and_scores(home: Path) -> None:
     result = p2prl(home, "check", "smollm2-chain-sum", "--json")
     assert result.exit_code == 0, result.output

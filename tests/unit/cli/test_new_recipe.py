@@ -32,6 +32,7 @@ def typed(folder: Path, *answers: str) -> tuple[int, str]:
             os.write(terminal, left.pop(0).encode() + b"\n")
 
 
+@pytest.mark.slow
 def test_it_asks_in_a_terminal_and_explains_wrong_answers(tmp_path: Path) -> None:
     code, screen = typed(tmp_path, "no:such", "7", "4", "potato", "2x cpu, RTX 3060", "Bad Name", "sums")
     assert code == 0, screen

@@ -66,6 +66,7 @@ def test_check_warns_of_a_committee_that_thins_adapters(tmp_path: Path) -> None:
     assert "part_share = 1.0" in found[0][0] and not found[1]
 
 
+@pytest.mark.slow
 def test_check_refuses_prompts_that_the_model_can_not_read(tmp_path: Path) -> None:
     section = 'name = "reasoning_gym:chain_sum"\nversion = "reasoning-gym==0.1.25"'
     path = changed(tmp_path, 'name = "addition"\nparams = { digits = 2 }', section)
@@ -74,6 +75,7 @@ def test_check_refuses_prompts_that_the_model_can_not_read(tmp_path: Path) -> No
     assert "the built-in policy can't read 'S'" in result.stderr
 
 
+@pytest.mark.slow
 def test_new_fills_in_names_versions_and_hashes_and_keeps_comments(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     args = ("--env", "letter_counting", "--param", "max_words=5", "--set", "learner.max_age=4", "--out", str(path))
@@ -87,7 +89,7 @@ def test_new_fills_in_names_versions_and_hashes_and_keeps_comments(tmp_path: Pat
     )
     assert made.environment.params == {"max_words": 5}
     assert (made.learner.max_age, made.learner.learning_rate) == (4, 3e-5)
-    assert "# At a learning rate of 1e-4" in path.read_text()
+    assert "# Raise the learning rate with care" in path.read_text()
     assert made.swarm_id.hex() in result.output
     assert p2prl(tmp_path, "new", "mine", "--out", str(path)).exit_code == 2
 
@@ -229,6 +231,7 @@ def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:
     assert recipe.load(path).learner.learning_rate == 1.5e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "message"),
     [
@@ -283,6 +286,7 @@ def test_new_overwrites_nothing(tmp_path: Path) -> None:
     assert not target.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "message"),
     [

@@ -60,6 +60,7 @@ def test_tensorboard_has_each_step_once(swarm_home: Home, tmp_path: Path) -> Non
     assert points(tmp_path / "board", "eval/reward")[0] == (1, 0.5)
 
 
+@pytest.mark.slow
 def test_trackio_has_each_step_once(swarm_home: Home, tmp_path: Path) -> None:
     for num in (3, 5):
         add_versions(swarm_home, num, (), over=METRICS)
@@ -71,6 +72,7 @@ def test_trackio_has_each_step_once(swarm_home: Home, tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_wandb_gets_all_steps(swarm_home: Home, tmp_path: Path) -> None:
     own_process(swarm_home, "--to", "wandb", WANDB_MODE="offline", WANDB_DIR=str(tmp_path))
     (file,) = tmp_path.glob("wandb/offline-run-*/*.wandb")

@@ -60,6 +60,7 @@ def test_an_altered_answer_keeps_its_markup(right: str, other: str) -> None:
     assert altered(right) == other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("same_form", [False, True])
 def test_school_maths_paid_for_copies_until_answers_had_to_be_worked_out(same_form: bool) -> None:
     params = {"grader": "math", "template": "{question}"} | ({"same_form": True} if same_form else {})

@@ -145,6 +145,7 @@ def test_test_rows_are_never_trained_on(tmp_path):
     assert {environment.prompt(HELD_OUT_FROM + index) for index in range(4)} == {row["question"] for row in ROWS[8:]}
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_rows(tmp_path):
     peaks = []
     for count in (2_000, 8_000):

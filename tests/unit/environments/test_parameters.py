@@ -61,6 +61,7 @@ def test_a_usual_value_that_can_not_be_written_is_left_out(install) -> None:
     assert parameter_line("rows", (rows := []).append(rows) or rows) == "rows", "a list in itself"
 
 
+@pytest.mark.slow
 def test_a_task_set_shows_its_configs_fields(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     check_needs("verifiers")
     monkeypatch.syspath_prepend(str(tmp_path))

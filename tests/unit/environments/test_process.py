@@ -110,7 +110,7 @@ def test_a_model_that_takes_no_second_turn_keeps_a_recipe_with_turns_from_starti
             raise ConfigError("its template takes one message")
 
     monkeypatch.setenv("PYTHONHASHSEED", "0")
-    monkeypatch.setattr(process, "load_tokenizer", lambda *_: OneTurn())
+    monkeypatch.setattr(process, "load_tokenizer", lambda *_, **__: OneTurn())
     monkeypatch.setattr(process, "open_environment", lambda _: Addition("p2prl==1"))
     assert process._start("", tmp_path, ADDITION, "[]")[1].num_prompts is None
     with pytest.raises(ConfigError, match="one message"):

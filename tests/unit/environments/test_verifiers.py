@@ -73,6 +73,7 @@ def test_tasks_of_one_turn_are_prompts_with_the_tasks_own_rewards(made) -> None:
     assert environment.reward(3, "seven of them") == (0.0, "correct 0, short 0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("extra", "prompt", "params", "message"),
     [

@@ -57,6 +57,7 @@ async def test_in_a_large_swarm_few_nodes_try_a_version_though_each_knows_few_ot
     assert 0.5 * wanted < num_chosen / 10 < 2 * wanted
 
 
+@pytest.mark.slow
 def test_a_leader_that_evaluates_nothing_keeps_the_best_and_resting_nodes_are_passed_over(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -152,6 +152,7 @@ def test_a_logprob_is_finite_and_hardly_above_0(value: float) -> None:
 FIELDS = st.sampled_from(Group.__struct_fields__)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(wire(Group), st.sets(FIELDS))
 def test_a_mutated_group_never_crashes(other: Group, fields: set[str]) -> None:

@@ -52,6 +52,7 @@ def test_own_groups_that_grow_too_old_are_counted_once(stores: Stores) -> None:
     assert (groups.outbox.counts.too_old, groups.outbox.counts.refused) == (1, {"too_old": 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hindrance", ["none", "upload cap", "download cap", "large groups", "older release", "crowded out"]
 )
@@ -110,6 +111,7 @@ def test_a_false_delivery_is_blamed_on_its_sender_and_admits_nothing(memory_path
     three_nodes_that_wait(memory_path, check)
 
 
+@pytest.mark.slow
 def test_what_waits_is_announced_again(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         made = [life.stores.groups.outbox.counts.groups for life in lives]

@@ -4,6 +4,8 @@ import asyncio
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from p2prl.core.pause import Pause
 from p2prl.environments.display import cut_middle
 from p2prl.groups.table import SAMPLE
@@ -17,6 +19,7 @@ async def read(life: Life, order: str = "newest", step: int | None = None, peer:
     return await life.loops.samples.read(order, step, peer, task, limit)
 
 
+@pytest.mark.slow
 def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life for life in lives if life.stores.leadership.leads)
@@ -52,6 +55,7 @@ def test_every_node_shows_what_the_model_learned_from(memory_path: Path) -> None
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check)
 
 
+@pytest.mark.slow
 def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(Pause, "uploads", True)  # it asks the virtual clock, which threads can't read
 
@@ -72,6 +76,7 @@ def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, mon
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check)
 
 
+@pytest.mark.slow
 def test_filled_steps_make_versions_that_all_nodes_take(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         for life in lives:

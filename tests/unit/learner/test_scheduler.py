@@ -97,6 +97,7 @@ def test_seats_go_to_the_ablest_peers_that_deliver() -> None:
     assert members("acd", 2 * REVIEW_S) == "cd"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
 def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
     """`fails` of its checks do, as docs/benchmarks.md has measured it."""

@@ -117,6 +117,7 @@ def test_a_source_archive_is_never_built(index: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.slow
 def test_a_damaged_gguf_is_refused(index: Path, tmp_path: Path) -> None:
     write_gguf(tmp_path / "tiny.gguf")
     content = (tmp_path / "tiny.gguf").read_bytes()

@@ -162,6 +162,7 @@ def test_the_index_names_the_weight_files(hub: Hub, tmp_path: Path, name: str) -
     assert hub.downloads("consolidated.safetensors") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_original_here", [True, False])
 def test_an_export_has_the_towers_of_the_original(hub: Hub, tmp_path: Path, is_original_here: bool) -> None:
     family = families.FAMILIES["qwen3_5"]

@@ -17,6 +17,7 @@ def changed(**section):
     return find("addition")[0].model_copy(update={"objective": ObjectiveSection.model_validate(section)})
 
 
+@pytest.mark.slow
 async def test_a_node_that_may_lead_finds_a_wrong_option(tmp_path) -> None:
     home = Home.locate(tmp_path)
     recipe = changed(name="a3po", options={"cpa": 5.0})

@@ -85,6 +85,7 @@ async def drip(peer: str, body: bytes) -> AsyncIterator[bytes]:
         await asyncio.sleep(9.0)
 
 
+@pytest.mark.slow
 def test_heads_that_never_come_keep_nobody_from_the_leaders(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         follower = lives[1].stores.versions
@@ -128,6 +129,7 @@ def test_a_drip_of_bodies_ends_and_so_do_its_tasks(memory_path: Path) -> None:
     beside_an_attacker(memory_path, check, step_s=10.0)  # many minutes go by
 
 
+@pytest.mark.slow
 def test_a_body_larger_than_the_recipe_allows_is_not_asked_for(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         served = 0
@@ -150,6 +152,7 @@ def test_a_body_larger_than_the_recipe_allows_is_not_asked_for(memory_path: Path
     beside_an_attacker(memory_path, check)
 
 
+@pytest.mark.slow
 def test_makers_that_answer_nothing_do_not_hold_up_the_receive_loop(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
         async def silence(peer: str, body: bytes) -> bytes:
@@ -172,6 +175,7 @@ def test_makers_that_answer_nothing_do_not_hold_up_the_receive_loop(memory_path:
     beside_an_attacker(memory_path, check)
 
 
+@pytest.mark.slow
 def test_a_chain_longer_than_one_stream_is_joined_by_its_milestones(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -118,6 +118,7 @@ def test_it_arrives_at_the_head_while_anchors_come_three_times_as_fast(memory_pa
     virtual(program)
 
 
+@pytest.mark.slow
 def test_a_joiner_that_is_cut_off_goes_on_with_what_it_has_half_of(memory_path: Path) -> None:
     """The partial download is used after a newer anchor was published, and after a restart."""
 

@@ -112,6 +112,7 @@ def test_a_node_that_was_dialled_has_joined(memory_path: Path) -> None:
         runner.run(program())
 
 
+@pytest.mark.slow
 def test_the_directory_is_read_rarely_and_a_new_peer_is_asked_for_its_record(memory_path: Path) -> None:
     """Read every 2 s, it was most of what an idle swarm sent, and grew with the square of its size."""
 
@@ -140,6 +141,7 @@ def test_the_directory_is_read_rarely_and_a_new_peer_is_asked_for_its_record(mem
         runner.run(program())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schemas", "code"), [((99,), Outdated.THIS), ((1, 2), Outdated.PEER), ((), Outdated.PEER)])
 def test_a_release_without_a_common_wire_schema_is_left_out_until_one_is_updated(
     memory_path: Path, schemas: tuple[int, ...], code: str

@@ -74,6 +74,7 @@ async def test_a_new_record_has_a_new_number_by_which_peers_notice_it(stores: St
     assert not stores.peers.has_newer(other.peer_id, 1) and stores.peers.has_newer(other.peer_id, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_peers", [3, 300, 10_000])
 def test_a_few_peers_are_listed_and_tell_how_many_there_are(num_peers: int) -> None:
     peers = [f"peer {number}" for number in range(num_peers)]

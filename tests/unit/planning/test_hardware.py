@@ -60,6 +60,7 @@ def test_apples_gpu_is_taken_where_torch_has_it(monkeypatch: pytest.MonkeyPatch)
         measure("cuda")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["bfloat16", "int8"])
 def test_the_engines_plan_agrees_with_bytes_that_are_counted(tmp_path: Path, dtype: str) -> None:
     """More is asked for than the plan has room for at once."""

@@ -58,6 +58,7 @@ class Changes:
 PROMPTS = [list(range(5, 5 + length)) for length in (3, 9, 4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompts", [PROMPTS, PROMPTS[:1]], ids=["padded", "even"])
 @pytest.mark.parametrize("fill", [1, 8192], ids=["in pieces", "at once"])
 @pytest.mark.parametrize("slots", [True, False])
@@ -114,6 +115,7 @@ def test_prompts_that_were_not_begun_before_a_change_are_left(tmp_path: Path) ->
     assert versions == (factories.version(0), factories.version(1))
 
 
+@pytest.mark.slow
 def test_no_change_is_taken_in_beyond_what_a_group_can_name(tmp_path: Path) -> None:
     changes = Changes(tmp_path, {})
     asked: list[bool] = []

@@ -228,6 +228,7 @@ async def test_judging_finds_the_answer_whose_turns_end_the_environment(environm
     assert "ended the environment process" in judged.details[0] and judged.details[1] == "2 answers"
 
 
+@pytest.mark.slow
 async def test_what_deadly_answers_were_given_and_what_comes_after_them_is_not_admitted(
     environment: EnvironmentClient,
 ) -> None:

@@ -66,6 +66,7 @@ def child() -> Iterator[Child]:
     started.process.wait()
 
 
+@pytest.mark.slow
 def test_it_loads_generates_and_ends_with_the_pipe(child: Child) -> None:
     child.pipe.send(SETUP)
     planned = child.pipe.receive()

@@ -25,6 +25,7 @@ def random_gpt2(seed):
     return module
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [random_llama, random_gpt2])
 def test_packed_weights_follow_versions_and_can_be_switched_off(monkeypatch, tmp_path, make):
     monkeypatch.setattr(packed_weights, "MIN_VALUES", 1)

@@ -62,6 +62,7 @@ def garble_a_layer(module):
     weight.copy_(weight.flip(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spoil", "shortcut"),
     [
@@ -75,6 +76,7 @@ def test_a_shortcut_that_a_model_gets_wrong_is_switched_off(probed, spoil, short
     assert found.note.startswith(shortcut) and found.gap < 1e-4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8"])
 def test_rounding_passes_and_wrong_weights_do_not(probed, dtype):
     assert not probed(lambda module: None, dtype).note

@@ -32,6 +32,7 @@ def put(file: Path, text: str) -> None:
     file.chmod(0o755)
 
 
+@pytest.mark.slow
 def test_torch_is_asked_in_a_child_where_wsl_has_nvidia_smi_off_the_path(root: Path) -> None:
     assert accelerator.probe.__wrapped__() == Report(), "without a sign of a card, nobody is asked"
     put(root / "usr/lib/wsl/lib/nvidia-smi", "#!/bin/sh\necho '[N/A], [N/A]'\n")

@@ -134,6 +134,7 @@ def test_the_advice_names_the_program_of_this_installation(tmp_path: Path, monke
     assert install_command("tasks") == "bin/p2prl --install tasks"
 
 
+@pytest.mark.slow
 def test_without_pycosat_only_its_puzzle_is_missing() -> None:
     program = """
 from p2prl.environments.sources import reasoning_gym as gym

@@ -41,6 +41,7 @@ def learners(trace: Trace, since: float = 0.0) -> set[int]:
     return {node for step in trace.chain if step.at > since for node in step.shares}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", [Kill(30.0, 2), Silence(30.0, 2, 100.0)], ids=["killed", "hangs"])
 def test_a_member_that_falls_costs_a_lot_and_five_seconds(event: Event) -> None:
     trace = four(45.0, event)
@@ -50,12 +51,14 @@ def test_a_member_that_falls_costs_a_lot_and_five_seconds(event: Event) -> None:
     assert learners(trace) == {0, 1, 2, 3} and learners(trace, 36.0) == {0, 1, 3}
 
 
+@pytest.mark.slow
 def test_all_members_die_at_once_and_come_back() -> None:
     events = [kind(at, node) for kind, at in ((Kill, 20.0), (Restart, 25.0)) for node in (1, 2, 3)]
     trace = four(65.0, *events, conditions=Conditions(loss=0.03))
     assert learners(trace, 45.0) == {0, 1, 2, 3}
 
 
+@pytest.mark.slow
 def test_each_next_leader_has_the_optimiser_and_uses_finished_parts() -> None:
     def late_in_a_round(after_s: float, *events: Event) -> float:
         return next(step.at for step in four(after_s + 10, *events).chain if step.at > after_s) - 0.3
@@ -69,6 +72,7 @@ def test_each_next_leader_has_the_optimiser_and_uses_finished_parts() -> None:
     assert first.at < died_at + 15 and sum(at < died_at for at in first.parts_begun) >= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "wanted"), [("roster", {0, 1}), ("any", {0, 1, 2, 3})])
 def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted: set[int]) -> None:
     trace = four(48.0 if members == "any" else 28.0, members=members, num_learners=2)
@@ -78,6 +82,7 @@ def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted
         assert len(checks) > 2 and all(checks[:PROBATION])
 
 
+@pytest.mark.slow
 def test_a_liar_is_in_no_version_and_no_member_can_frame_a_maker() -> None:
     trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), liars=(1,)), size=2)
     assert learners(trace) == {0, 2}, "the liar has lost its seat"
@@ -120,6 +125,7 @@ def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:
     assert broken(trace) == () and first.step > 15 and first.step - 7 <= first.optimiser_steps <= first.step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("generate_s", "wanted"), [(0.1, {0, 1, 2, 3}), (12.0, {0})], ids=["piling up", "starving"])
 def test_members_with_one_gpu_learn_only_while_groups_wait(generate_s: float, wanted: set[int]) -> None:
     pace = Pace(speeds=SPEEDS, generate_s=generate_s, has_gpu=True)

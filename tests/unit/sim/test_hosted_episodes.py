@@ -40,6 +40,7 @@ def with_idle_pair(program, **learning):
     play(Scenario(2, 400.0, learning=learning, num_learners=1, polls_rarely=True), prepared)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_learners", [0, 3], ids=["friends", "founder"])
 def test_training_outlives_a_host_and_nobody_is_blamed(num_learners):
     seen = {}
@@ -181,6 +182,7 @@ def tokens_per_s(monkeypatch, tool_turns, token_s):
     return play(Scenario(2, 200.0, conditions=conditions, learning=learning, pace=Pace(tool_s=0.1)), program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("token_s", [0.01, pytest.param(0.03, marks=pytest.mark.long)])
 def test_a_worker_keeps_most_of_its_rate_while_episodes_wait(monkeypatch, token_s):
     single = tokens_per_s(monkeypatch, 0, token_s)

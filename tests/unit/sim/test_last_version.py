@@ -1,6 +1,5 @@
 """A run with a last version ends there, and its nodes idle without a complaint."""
 
-from pathlib import Path
 
 import async_solipsism
 import pytest
@@ -19,7 +18,10 @@ def test_no_node_trains_or_generates_after_the_last_version(events):
 
     def watch(at, places):
         lives = [place.life for place in places if place.life is not None]
-        checkpoints.update(path.name for life in lives for path in life.context.home.checkpoints.glob("*"))
+        for life in lives:
+            head = life.stores.versions.head
+            if checkpoint_paths(life.context.home.checkpoints, head)[0].exists():
+                checkpoints.add(head.step)
         seen[at > 120] = [make_status(life.stores, life.loops, Rates()) for life in lives]
 
     learning = Learning(last_version=5, eval_prompts=4, eval_every=3)
@@ -27,7 +29,7 @@ def test_no_node_trains_or_generates_after_the_last_version(events):
         Scenario(3, 240.0, 1, events=events, learning=learning, num_learners=3), async_solipsism.EventLoop, watch
     )
     assert len(trace.chain) == 5
-    assert checkpoint_paths(Path(), trace.chain[-1].manifest.version)[0].name in checkpoints
+    assert 5 in checkpoints
     for earlier, status in zip(seen[False], seen[True], strict=True):
         assert (status.training.step, status.state.reasons, status.state.is_idle) == (5, ("finished",), True)
         assert (status.given.groups, status.swarm.term) == (earlier.given.groups, earlier.swarm.term)

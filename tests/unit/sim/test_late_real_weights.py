@@ -84,6 +84,7 @@ def founded(folder: Path) -> tuple[Recipe, Identity]:
     return recipes.find("late", (home.recipes,))[0], Identity.load(home.founder)
 
 
+@pytest.mark.slow
 def test_new_recipes_and_swarms_admit_a_worker_that_is_30_minutes_behind(tmp_path: Path) -> None:
     recipe, _ = founded(tmp_path)
     assert recipe.sampling.is_verifiable and recipe.learner.max_age > 1.25 * LATE_S / VERSION_S

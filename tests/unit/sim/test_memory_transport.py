@@ -315,6 +315,7 @@ def trace(seed: int) -> str:
     return digest.hexdigest()
 
 
+@pytest.mark.slow
 def test_same_seed_same_trace_whatever_the_hash_seed():
     code = f"import runpy; print(runpy.run_path({__file__!r})['trace'](5))"
     seen = {trace(5)}

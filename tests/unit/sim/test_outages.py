@@ -28,6 +28,7 @@ def has_barred(swarm: Swarm) -> bool:
     return any(line.event.startswith("nobody can get") for line in swarm.recorder.lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault", [Cut(0, (1,), 75.0), Cut(0, (1,), 100.0, one_way=True), BadDisk(0, 1, 100.0)], ids=str
 )
@@ -57,6 +58,7 @@ def test_a_bar_on_the_leader_ends_when_its_versions_can_be_had_again() -> None:
     play(replace(SMALL, num_nodes=3), program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_learners", [0, 2], ids=["friends", "founder"])
 def test_two_nodes_that_found_each_other_keep_looking_for_the_swarm(num_learners: int) -> None:
     """Two machines of one house start again after a power cut, 20 s before their router."""
@@ -76,6 +78,7 @@ def test_two_nodes_that_found_each_other_keep_looking_for_the_swarm(num_learners
     play(replace(SMALL, num_nodes=4, num_learners=num_learners, num_bootstraps=2), program)
 
 
+@pytest.mark.slow
 def test_a_standby_that_joins_a_thinned_chain_refuses_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """Announcements reach it before the first lease does."""
     monkeypatch.setattr(follower, "MAX_WHOLE", 10)
@@ -116,6 +119,7 @@ def test_groups_that_grew_too_old_leave_the_standbys_store() -> None:
     play(replace(SMALL, num_nodes=3, num_learners=2, pace=Pace(step_s=1.0), learning=learning), program)
 
 
+@pytest.mark.slow
 def test_a_member_that_reaches_each_version_after_its_round_gets_work_all_the_same() -> None:
     async def program(swarm: Swarm) -> None:
         late = swarm.places[2].peer

@@ -11,6 +11,7 @@ SCORERS = (0, 1, 2)
 WORKER = 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_learners", [0, 3], ids=["friends", "founder"])
 @pytest.mark.parametrize("committee", [1, 4])
 def test_training_goes_on_after_the_leader_dies_and_workers_never_score(num_learners, committee):

@@ -79,6 +79,7 @@ def test_nothing_is_screened_out_without_a_standing_surplus_of_workers(num_nodes
     play(replace(SWARM, num_nodes=num_nodes, num_learners=1, pace=pace, learning=learning), program)
 
 
+@pytest.mark.slow
 def test_the_quota_stops_growing_where_the_reward_code_does_not_keep_up():
     async def program(swarm: Swarm) -> None:
         await asyncio.sleep(120)

@@ -65,6 +65,7 @@ def test_old_weights_stay_within_reach_as_the_oldest_state_moves_on() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_slow_batch_takes_few_versions_and_spreads_them(monkeypatch: pytest.MonkeyPatch) -> None:
     async def program(swarm: Swarm) -> None:
         await asyncio.sleep(10)
@@ -80,6 +81,7 @@ def test_a_slow_batch_takes_few_versions_and_spreads_them(monkeypatch: pytest.Mo
     play(replace(TWO, pace=pace, paces={1: replace(pace, generate_s=60.0)}), program)
 
 
+@pytest.mark.slow
 def test_without_verifiable_sampling_only_the_old_tokens_of_a_group_are_given_up() -> None:
     async def program(swarm: Swarm) -> None:
         await asyncio.sleep(330)
@@ -102,6 +104,7 @@ def test_a_group_may_take_minutes_to_upload(monkeypatch: pytest.MonkeyPatch) -> 
     play(replace(TWO, learning=learning, links={1: Link(up=120)}), program)
 
 
+@pytest.mark.slow
 def test_a_worker_whose_line_is_slower_than_the_versions_skips_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """A delta takes 1.5 versions, and an anchor 15. No cap tells the node that its line is slow."""
     monkeypatch.setattr(scripted_ports, "WEIGHTS_BYTES", 600_000)

@@ -109,6 +109,7 @@ def test_of_a_swarm_of_fifty_cut_in_two_one_chain_wins_and_the_losers_groups_are
     assert trace.groups.refused == {}, "drawn under the branch that lost, and refused instead of placed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_after_the_leaders_death_the_next_version_comes_within_15_s(seed: int) -> None:
     trace = few(40.0, Kill(14.0, LEADER), Restart(22.0, LAST), seed=seed)
@@ -125,6 +126,7 @@ def test_after_the_leaders_death_the_next_version_comes_within_15_s(seed: int) -
     assert ended.behind is not None, "the killed node did not come back as a follower"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [2, 7])
 def test_a_leader_that_rests_hands_over_at_once(nodes: int) -> None:
     """With losses its last lease could be lost, and a long wait for groups would look like one for the lease's end."""
@@ -165,6 +167,7 @@ def test_the_warm_standby_makes_the_next_version_within_seconds(nodes: int, max_
     assert len({step.term for step in trace.chain}) == 2, "one death, one new leader"
 
 
+@pytest.mark.slow
 def test_engine_and_learner_take_turns_on_a_gpu() -> None:
     """The scripted learner fails beside an engine that is awake. A new leader must take turns too."""
     trace = few(40.0, Kill(15.0, LEADER), Restart(20.0, LAST), nodes=4, pace=Pace(generate_s=1.0, has_gpu=True))
@@ -179,6 +182,7 @@ def test_a_learner_that_hears_of_the_founders_roster_after_its_start_takes_turns
     assert trace.faults == () and any(step.learner == 1 for step in trace.steps)
 
 
+@pytest.mark.slow
 def test_a_silent_leader_is_replaced_and_follows_when_it_is_back() -> None:
     trace = few(50.0, Silence(12.0, LEADER, 12.0))
     assert broken(trace) == ()
@@ -201,6 +205,7 @@ def test_a_node_that_led_alone_comes_back_and_ruins_nothing() -> None:
     assert all(step.on_chain for step in before), "versions of the many were thrown away for those of one"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_a_leader_whose_branch_lost_yields_to_the_one_whose_versions_it_follows(seed: int) -> None:
     trace = few(40.0, Partition(12.0, (5,)), Heal(23.5), seed=seed, nodes=6)
@@ -219,6 +224,7 @@ def test_a_learner_that_follows_slowly_is_never_asked_for_a_step_on_what_it_does
     assert broken(trace) == ()
 
 
+@pytest.mark.slow
 def test_the_last_node_goes_on_alone() -> None:
     trace = few(40.0, *(Kill(10.0 + node, node) for node in range(6)))
     assert broken(trace) == ()
@@ -227,6 +233,7 @@ def test_the_last_node_goes_on_alone() -> None:
     assert moves_on(trace, 40.0)
 
 
+@pytest.mark.slow
 def test_ages_count_versions_between_drawing_and_training() -> None:
     trace = few(30.0)
     assert trace.chain[0].age_max == 0
@@ -234,6 +241,7 @@ def test_ages_count_versions_between_drawing_and_training() -> None:
     assert all(step.age_mean <= step.age_max <= 64 for step in trace.chain)
 
 
+@pytest.mark.slow
 def test_same_seed_same_trace_other_seed_other_trace() -> None:
     events = (Kill(9.0, LEADER), Restart(14.0, LAST), Partition(16.0, (0, 1)), Heal(20.0))
     one, again, other = few(25.0, *events, seed=5), few(25.0, *events, seed=5), few(25.0, *events, seed=6)
@@ -267,6 +275,7 @@ def test_the_trace_does_not_depend_on_this_process() -> None:
     assert int(runs[0].split()[0]) > 2
 
 
+@pytest.mark.slow
 def test_terms_and_steps_of_the_chain_never_fall(tmp_path: Path) -> None:
     async def program() -> Trace:
         events = (Kill(12.0, LEADER), Kill(22.0, LEADER))

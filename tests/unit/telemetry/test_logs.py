@@ -25,6 +25,7 @@ def test_a_line_reads_event_first_then_values() -> None:
     assert len(stamp) == 12 and text == "info  rollout   group done  task=addition reward=0.625 note='two words'\n"
 
 
+@pytest.mark.slow
 @given(st.text(), st.text())
 def test_no_control_character_gets_through(event: str, value: str) -> None:
     record = logging.LogRecord("hivemind", logging.INFO, "", 0, {"event": event, "value": value}, None, None)

@@ -11,6 +11,7 @@ from p2prl.trainer.changes import ChangeFinder
 from p2prl.versions.deltas import delta
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moved", [0.0, 0.01, 1.0])
 def test_it_is_the_delta_between_the_files(tmp_path: Path, moved: float) -> None:
     source = torch.Generator().manual_seed(0)

@@ -89,6 +89,7 @@ def planned_and_counted(
     return planned, counted(shape, recipe, plan, folder / "weights", ranks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "rows", "prompt", "answer", "learner"),
     [

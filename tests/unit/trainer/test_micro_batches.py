@@ -30,6 +30,7 @@ def group(first_token, prompt_tokens, rewards):
     return factories.group(prompt_ids=prompt, versions=(factories.BASE,), trajectories=tuple(trajectories))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", [DEFAULT_OBJECTIVE, HUB_OBJECTIVE], ids=lambda each: each["name"])
 @pytest.mark.parametrize(
     ("window", "learner"), [(None, {}), (7, {"gradient_checkpointing": True}), (None, {"training": "lora"})]

@@ -49,6 +49,7 @@ def recipe_with(recipe: Recipe, **over: dict[str, Any]) -> Recipe:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "over"),
     [
@@ -202,6 +203,7 @@ LIES: dict[str, Callable[[PartialGradient, PartialGradient], PartialGradient]] =
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compute", ["float32", "bfloat16"])
 def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path, compute: str) -> None:
     recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute})
@@ -248,6 +250,7 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
         assert sorted(found) == pytest.approx(sorted(true), abs=1e-4), "the leader's own count against a maker"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["addition", "addition-lora"])
 def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(tools, tmp_path, name: str) -> None:
     recipe = find(name)[0]
@@ -314,6 +317,7 @@ def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learne
     assert other.optimiser.num_steps == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimiser", ["adamw", "schedule_free"])
 @pytest.mark.parametrize("copies", [False, True], ids=["from the start", "from a checkpoint"])
 def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(

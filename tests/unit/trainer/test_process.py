@@ -37,6 +37,7 @@ def setup_of(recipe, tmp_path: Path, text: str = "") -> protocol.Setup:
     return protocol.Setup(text or recipe.model_dump_json(by_alias=True), *folders, 1)
 
 
+@pytest.mark.slow
 def test_a_child_trains_writes_versions_follows_and_checkpoints(policy, recipe, tools, tmp_path) -> None:
     ours, theirs = socket.socketpair()
     command = [sys.executable, "-m", "p2prl.trainer.process", str(theirs.fileno())]
@@ -192,6 +193,7 @@ def fail_on_disk(policy: Policy, error: Exception) -> None:
     policy.write_weights = broken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fail", "error", "kind", "says"),
     [
@@ -275,6 +277,7 @@ def test_a_step_that_fits_at_no_size_leaves_the_micro_batch_as_it_was(learner, p
     assert Trainer(recipe, policy, learner._folders, learner._checkpoints).micro_batch_size.tokens == before
 
 
+@pytest.mark.slow
 def test_a_reduced_micro_batch_grows_again(learner, policy, tools, tmp_path) -> None:
     before = learner.micro_batch_size.tokens
     learner.micro_batch_size.halve()

@@ -51,6 +51,7 @@ def test_a_model_is_rounded_once_for_all_nodes(source: str, tmp_path: Path) -> N
             assert torch.equal(QuantisedWeight(value, NF4).wide(), value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", ["gepo_vcpo", "vcpo"], ids=["plain", "score norms"])
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_steps_are_those_of_a_base_in_bf16(

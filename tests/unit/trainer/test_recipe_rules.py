@@ -35,6 +35,7 @@ def test_the_kl_penalty_leads_back_to_version_0(tools, tmp_path, name: str) -> N
     assert found[-1] < 0.7 * found[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("baseline", ["mean", "min_variance"])
 def test_the_floor_raises_entropy_however_a_step_is_cut(policy, recipe, tools, baseline: str) -> None:
     recipe = recipe_with(recipe, objective={"entropy_floor": 1.0, "baseline": baseline, "step_unsolved": False})

@@ -42,6 +42,7 @@ def expected(policy, rows, name: str, options: dict) -> tuple[float, list[torch.
     return loss.item(), found, norms.detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "budget"), [("gepo_vcpo", 65536), ("vcpo", 65536), ("gepo_vcpo", 100), ("gepo_vcpo", 64)]
 )

@@ -33,6 +33,7 @@ def test_fresh_answers_are_on_policy(policy, recipe, tools) -> None:
 LORA = {"training": "lora", "lora": LoraSection(rank=4, alpha=8.0), "learning_rate": 5e-3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, LORA], ids=["full", "lora"])
 def test_it_learns(recipe, tools, tmp_path, changes: dict) -> None:
     """From the warm start, with a reward of about .75, ten steps raise it, and each changes the weights."""

@@ -11,6 +11,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.step import compute_gradient
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("penalties", [{}, {"kl_base": 0.1, "entropy_floor": 0.5}])
 @pytest.mark.parametrize(("budget", "cuts_groups"), [(40, False), (10, True)])
 def test_micro_batches_change_nothing(recipe, tools, tmp_path, penalties, budget, cuts_groups):

@@ -46,6 +46,7 @@ def test_a_newcomer_takes_milestones_and_has_them_after_a_restart(memory_path: P
     virtual(program)
 
 
+@pytest.mark.slow
 def test_a_node_that_was_away_goes_on_from_its_newest_milestone(memory_path: Path) -> None:
     """The only other node joined late and can't give it the versions between."""
 
@@ -68,6 +69,7 @@ def test_a_node_that_was_away_goes_on_from_its_newest_milestone(memory_path: Pat
     virtual(program)
 
 
+@pytest.mark.slow
 def test_a_chain_that_the_other_learners_do_not_have_is_refused(memory_path: Path) -> None:
     async def program() -> None:
         swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
@@ -85,6 +87,7 @@ def test_a_chain_that_the_other_learners_do_not_have_is_refused(memory_path: Pat
     virtual(program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", ["standby", "stranger", "standby on another chain"])
 def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers(
     memory_path: Path, second: str

@@ -34,6 +34,7 @@ def credit(node: Node) -> Credit:
     return Credits(node.versions, node.context.me, node.context.home.own_manifests).read(node.context.unix())["ever"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_memory")
 @pytest.mark.parametrize("is_corrupt", [False, True])
 def test_a_thinned_chain_and_its_credit_outlive_a_restart(memory_path: Path, is_corrupt: bool) -> None:
@@ -59,6 +60,7 @@ def test_a_thinned_chain_and_its_credit_outlive_a_restart(memory_path: Path, is_
     virtual(program)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_memory")
 def test_a_maker_that_was_away_for_long_keeps_its_credit(memory_path: Path) -> None:
     async def program() -> None:
@@ -77,6 +79,7 @@ def test_a_maker_that_was_away_for_long_keeps_its_credit(memory_path: Path) -> N
     virtual(program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_gaps", [False, True])
 def test_only_a_whole_chain_displaces_a_verified_one(memory_path: Path, request, has_gaps: bool) -> None:
     if has_gaps:

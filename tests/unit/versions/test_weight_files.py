@@ -120,6 +120,7 @@ def files(home: Path) -> set[str]:
     return {str(path.relative_to(home)) for path in home.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_a_power_cut_at_any_operation_leaves_a_usable_store(memory_path: Path) -> None:
     whole, dies_at = files_after(memory_path / "whole"), 0
     while True:

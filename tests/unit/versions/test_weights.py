@@ -331,6 +331,7 @@ async def test_a_discarded_step_leaves_no_file(swarm: Swarm) -> None:
     assert node.versions.files.held == before[0], "another has the very same"
 
 
+@pytest.mark.slow
 async def test_any_order_of_arrival_ends_in_the_same_store(swarm: Swarm) -> None:
     """Versions are followed in any order, some never, some twice, and some of their contents came before."""
     swarm.grow(6)

@@ -74,6 +74,7 @@ def step(number: int) -> StepRow:
     )
 
 
+@pytest.mark.slow
 async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, monkeypatch) -> None:
     added = figures.Figure("novelty", "Novelty", "share", "How new the answers are.", "%")
     monkeypatch.setattr(figures, "FIGURES", (*figures.FIGURES, added))
@@ -162,6 +163,7 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         assert complaints == []
 
 
+@pytest.mark.slow
 async def test_a_pause_and_limits_are_set_with_the_keyboard(page: Page) -> None:
     async with served() as node:
         await log_in(page, node)
@@ -195,6 +197,7 @@ async def test_a_pause_and_limits_are_set_with_the_keyboard(page: Page) -> None:
         assert page.url.endswith("#weights")
 
 
+@pytest.mark.slow
 async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
     await page.set_viewport_size(PHONE)
     await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
@@ -282,6 +285,7 @@ async def test_the_charts_share_cursor_zoom_smoothing_and_axis(page):
         assert await call("timesOf", {"t": [0, 1, 2, 3], "at": [None, 5, 4, 6]}) == [5, 5, 5, 6]
 
 
+@pytest.mark.slow
 async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
     async with served() as node:
         await log_in(page, node)
@@ -300,6 +304,7 @@ async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
     await expect(page.locator("#banner")).to_contain_text("has left the swarm", timeout=SLOW_MS)
 
 
+@pytest.mark.slow
 async def test_the_page_reports_a_lost_node_and_its_return(page: Page) -> None:
     ring = EventBuffer()
     async with served(ring) as node:
@@ -313,6 +318,7 @@ async def test_the_page_reports_a_lost_node_and_its_return(page: Page) -> None:
         await expect(page.locator("#state")).to_have_text("draining", timeout=SLOW_MS)
 
 
+@pytest.mark.slow
 async def test_without_a_login_the_page_explains_how_and_shows_nothing(page: Page) -> None:
     async with served() as node:
         await page.goto(node.url)
@@ -322,6 +328,7 @@ async def test_without_a_login_the_page_explains_how_and_shows_nothing(page: Pag
         await expect(page.locator("#banner")).to_contain_text(re.compile("login code is wrong"), timeout=SLOW_MS)
 
 
+@pytest.mark.slow
 async def test_ones_part_and_an_answer_can_be_saved_as_pictures(page: Page, tmp_path: Path) -> None:
     async with served() as node:
         complaints = complaints_of(page)
@@ -363,6 +370,7 @@ async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
         assert last[0] <= nodes + 20 and last[1] <= listeners + 5 and last[2] <= heap + 2**19, sizes
 
 
+@pytest.mark.slow
 async def test_a_visitor_on_a_phone_sees_whole_commands_and_copies_them(page, tmp_path):
     invite = "p2prl://" + "ab" * 60
     (tmp_path / "index.html").write_text(make_page(swarm(invite=invite), STARTED_AT))

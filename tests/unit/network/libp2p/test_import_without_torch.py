@@ -13,6 +13,7 @@ def _run(script: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", ["p2prl.network.libp2p.transport", "p2prl.node.node", "p2prl.cli.node.run"])
 def test_the_daemon_loads_no_torch(room: str) -> None:
     script = f"import sys, {room}, p2prl.network.libp2p.transport; print([n for n in {HEAVY} if n in sys.modules])"

@@ -32,6 +32,7 @@ async def test_a_handler_knows_its_true_caller(nodes: Nodes) -> None:
     assert not client.is_relayed(server.peer_id)
 
 
+@pytest.mark.slow
 async def test_a_call_that_fails_says_why(nodes: Nodes) -> None:
     async def broken(peer: str, body: bytes) -> bytes:
         raise KeyError("secret")

@@ -32,6 +32,7 @@ def test_any_reply_is_read_or_refused(reply: bytes) -> None:
         pass
 
 
+@pytest.mark.slow
 async def test_a_public_node_starts_p2pd_again_until_its_relay_carries_weights(
     make: Maker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

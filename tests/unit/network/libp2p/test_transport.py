@@ -49,6 +49,7 @@ async def test_a_stream_of_a_peer_that_dies_is_told_from_a_whole_one(make: Maker
             pass
 
 
+@pytest.mark.slow
 async def test_a_dead_p2pd_comes_back_with_everything(make: Maker) -> None:
     server = await make()
     server.serve("echo", echo)

@@ -22,6 +22,7 @@ def there_and_back(symbols: np.ndarray, contexts: np.ndarray) -> int:
     return len(coded)
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 255), st.integers(0, NUM_CONTEXTS - 1)), max_size=50), st.integers(1, 300))
 def test_any_symbols_are_restored(pairs: list[tuple[int, int]], times: int) -> None:

@@ -40,6 +40,7 @@ async def spread(swarm: Swarm, content: Content, data: bytes, nodes: list[Node])
     return await asyncio.gather(*(one(node) for node in nodes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_pieces", "up"), [(1, None), (3, 4.0 * MIB)])
 def test_the_learner_uploads_three_copies_for_a_whole_swarm(memory_path: Path, num_pieces: int, up: float | None):
     async def program():
