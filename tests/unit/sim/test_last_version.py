@@ -1,6 +1,5 @@
 """A run with a last version ends there, and its nodes idle without a complaint."""
 
-
 import async_solipsism
 import pytest
 
