@@ -72,6 +72,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._ready.extend(ready)
         return slept_s
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Shut down in this thread. asyncio would start another, which a loop in virtual time cannot wait for."""
+        if self._default_executor is not None:
+            self._default_executor.shutdown()
+
     def _run_once(self) -> None:
         ready = self._ready
         if not ready and not self._stopping:

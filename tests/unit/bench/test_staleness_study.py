@@ -136,7 +136,9 @@ def test_a_study_that_is_stopped_leaves_no_process_and_goes_on(tmp_path: Path) -
     resumed = subprocess.run([*command, str(folder)], capture_output=True, check=True, timeout=WAIT_S)
     assert resumed.stderr.decode().splitlines()[0].endswith(f"{len(kept)} of 6 runs are finished already")
     assert kept.items() <= _finished(folder).items()
-    whole = subprocess.run([*command, str(tmp_path / "whole")], capture_output=True, check=True, timeout=WAIT_S)
+    whole = subprocess.run(
+        [*command, str(tmp_path / "whole"), "--workers", "1"], capture_output=True, check=True, timeout=WAIT_S
+    )
     assert json.loads(whole.stdout) == json.loads(resumed.stdout)
 
 
