@@ -1,6 +1,7 @@
 """A node's engine, environment and trainer processes, driven one after the other without a swarm.
 
-Nothing depends on timing here, so a seed gives one run, and each stage's CPU time can be told apart.
+A seed fixes the prompts and the random numbers, and each stage's CPU time can be told apart. Runs with one seed can still
+diverge, because a difference in rounding may change a sampled token.
 """
 
 import contextlib

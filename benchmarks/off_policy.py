@@ -63,7 +63,8 @@ def off_policy(
 ) -> None:
     """Train RECIPE on fresh and on stale rollouts, and show how much of the gain each objective keeps.
 
-    Saved runs are recognised by the recipe's name, model and training settings. Give other data another name.
+    Saved runs are recognised by the recipe's name, model and training settings. Give other data another name. Of several
+    runs with one seed, the newest counts.
     """
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
     evaluation = Evaluation(prompts, samples)
@@ -77,7 +78,7 @@ def off_policy(
     saved = [run for run in saved if run.evaluation == evaluation]
 
     def find(arm: Arm, seed: int) -> Run | None:
-        matches = (run for run in saved if (run.arm, run.seed, run.settings) == (arm, seed, settings[arm]))
+        matches = (run for run in reversed(saved) if (run.arm, run.seed, run.settings) == (arm, seed, settings[arm]))
         return next((run for run in matches if steps in run.held_out), None)
 
     missing = [(arm, seed) for seed in seeds for arm in arms if find(arm, seed) is None]
@@ -157,6 +158,6 @@ def draw(rows: Sequence[dict[str, Any]], path: Path) -> None:
         by_seed = [each["by_seed"] for each in row["held_out"].values()]
         (line,) = axes.plot(steps, list(map(fmean, by_seed)), label=row["name"], marker="o")
         axes.fill_between(steps, list(map(min, by_seed)), list(map(max, by_seed)), color=line.get_color(), alpha=0.15)
-    axes.set(xlabel="step", ylabel="held-out reward")
+    axes.set(xlabel="training step", ylabel="held-out reward")
     figure.legend(frameon=False, loc="outside right center")
     figure.savefig(path, dpi=110)
