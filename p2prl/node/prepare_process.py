@@ -37,7 +37,8 @@ def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
 
 def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:
     def check_room(needs: Sequence[hub.Need]) -> None:
-        from p2prl.node.disk import require_disk_space, space_for_versions  # a cached model starts faster without
+        # This import is slow, and a cached model does not need it.
+        from p2prl.node.disk import require_disk_space, space_for_versions
 
         # Each need is (folder, bytes). The last one has the size of the model's weights.
         require_disk_space([*needs, space_for_versions(cache, needs[-1][1])] if runs else needs)
