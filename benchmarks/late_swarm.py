@@ -18,9 +18,9 @@ from benchmarks.off_policy_run import settings_of
 from benchmarks.report import Report, add_line, benchmark
 from p2prl import recipe as recipes
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
+from p2prl.cli.code_consent import consent_option
 from p2prl.operations.evaluate import EvaluationRequest, evaluate
-from p2prl.operations.trust import require_trust
+from p2prl.operations.consent import require_consent
 from p2prl.runtime.paths import Home
 
 CONFIG = {"swarm.host": "127.0.0.1", "swarm.port": 0, "web.port": 0, "limits.threads": 1}
@@ -42,11 +42,11 @@ class SwarmRun(msgspec.Struct, frozen=True):
 @click.option("--versions", default=30, show_default=True, type=click.IntRange(1))
 @click.option("--behind", default=20, show_default=True, type=click.IntRange(0), help="The late worker's delay.")
 @click.option("--raw", type=click.Path(path_type=Path), help="Add the run to this file.")
-@trust_option
+@consent_option
 def late_swarm(report: Report, recipe: str, versions: int, behind: int, raw: Path | None, trust_code: Any) -> None:
     """Train RECIPE with a learner, a worker and a late worker on this machine, and score the exported model."""
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
-    require_trust(report.home, chosen, recipe, trust_code, Terminal())
+    require_consent(report.home, chosen, recipe, trust_code, Terminal())
     report.home.create()
     with tempfile.TemporaryDirectory() as scratch:
         homes = {name: _new_home(Path(scratch) / name, report.home) for name in ("learner", "worker", "late")}

@@ -15,8 +15,8 @@ from benchmarks.off_policy_run import Arm, Evaluation, Run, recipe_for, schedule
 from benchmarks.report import Report, add_line, benchmark, read_lines
 from p2prl import recipe as recipes
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
-from p2prl.operations.trust import require_trust
+from p2prl.cli.code_consent import consent_option
+from p2prl.operations.consent import require_consent
 
 FRESH = "0"
 
@@ -43,7 +43,7 @@ FRESH = "0"
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="Runs to reuse; new ones are added.")
 @click.option("--finished", is_flag=True, help="Only show the runs that the file has.")
 @click.option("--plot", type=click.Path(path_type=Path), help="Draw the held-out rewards into this image.")
-@trust_option
+@consent_option
 def off_policy(
     report: Report,
     recipe: str,
@@ -94,7 +94,7 @@ def off_policy(
                 base = {0: run.held_out[0]}
 
     if missing and not finished:
-        require_trust(report.home, chosen, recipe, trust_code, Terminal())
+        require_consent(report.home, chosen, recipe, trust_code, Terminal())
         asyncio.run(run_missing())
     runs = {arm: [run for seed in seeds if (run := find(arm, seed))] for arm in arms}
     rows = [summary(runs[arm], runs[Arm(arm.objective, FRESH)], steps, reward) for arm in arms if runs[arm]]

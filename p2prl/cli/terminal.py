@@ -5,7 +5,7 @@ import time
 from typing import TYPE_CHECKING
 
 from p2prl.cli.render import echo, format_duration
-from p2prl.cli.trust import ask_trust
+from p2prl.cli.code_consent import ask_consent
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime.text import escape
 
@@ -35,6 +35,6 @@ class Terminal(Reporter):
         else:
             super().count_prompts(done, total)
 
-    def ask_trust(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
+    def ask_consent(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
         is_attended = sys.stdin.isatty() and sys.stderr.isatty()
-        return ask_trust(home, recipe, settings, self._patience_s) if is_attended else None
+        return ask_consent(home, recipe, settings, self._patience_s) if is_attended else None

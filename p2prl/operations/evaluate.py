@@ -32,7 +32,7 @@ from p2prl.operations.standalone_rollouts import (
     with_sampling,
 )
 from p2prl.operations.task import checked_params
-from p2prl.operations.trust import require_trust
+from p2prl.operations.consent import require_consent
 from p2prl.records import Version
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
@@ -86,7 +86,7 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
     settings, _ = configs.load(
         home.config_file, os.environ, [f"rollout.engine={request.engine}"] if request.engine else []
     )
-    require_trust(home, recipe, "" if request.reward else request.recipe, request.trust_code, reporter)
+    require_consent(home, recipe, "" if request.reward else request.recipe, request.trust_code, reporter)
     home.create()
     local = with_sampling(
         recipe,

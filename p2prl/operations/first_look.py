@@ -20,7 +20,7 @@ from p2prl.operations.data_source import recall
 from p2prl.operations.inspector import read_preview
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, with_sampling
-from p2prl.operations.trust import require_trust
+from p2prl.operations.consent import require_consent
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe, find
 from p2prl.rollout.engine_client import engine_child
@@ -63,7 +63,7 @@ def look_at_recipe(home: Home, name: str, trust_code: bool | None, reporter: Rep
     recipe, _ = find(name, (home.recipes,))
     calls_reward = recipe.has_reward_code and trust_code is not False
     if calls_reward:
-        require_trust(home, recipe, name, trust_code, reporter)
+        require_consent(home, recipe, name, trust_code, reporter)
     source = recall(home, recipe.environment.name)
     for note in source.notes if source else ():
         reporter.warn(note)

@@ -22,6 +22,6 @@ class Reporter:
         """Show how many prompts have their completions."""
         self.note(f"{done} of {total} prompts")
 
-    def ask_trust(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
+    def ask_consent(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
         """Ask whether the recipe's reward code may run here. None means that nobody has answered."""
         return None

@@ -33,7 +33,7 @@ from p2prl.operations.renewal import renew_data, renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.signing import find_signer, sign_successor
-from p2prl.operations.trust import settle_trust
+from p2prl.operations.consent import settle_consent
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.toml_model import decode_toml
@@ -129,14 +129,14 @@ def follow_successor(home: Home, swarm: str | None, trust_code: bool | None, rep
     differences = changes(current, recipe)
     for change in differences:
         reporter.note(f"  {change}")
-    is_trusted = False
+    has_consent = False
     if recipe.has_reward_code:
         settings = _settings(home)
         peers = {"join": (*settings.swarm.join, *known_addresses(home, recipe)), "port": 0}
         settings = settings.model_copy(update={"swarm": settings.swarm.model_copy(update=peers)})
-        is_trusted = settle_trust(home, recipe, "", trust_code, settings, reporter, asks_again=True)
+        has_consent = settle_consent(home, recipe, "", trust_code, settings, reporter, asks_again=True)
     lineage.choose(recipe.swarm_id, by_owner=True)
-    return Followed(recipe=recipe, changes=differences, runs_reward_code=is_trusted)
+    return Followed(recipe=recipe, changes=differences, runs_reward_code=has_consent)
 
 
 def find_run(home: Home, name: str) -> tuple[Recipe, str]:
@@ -257,7 +257,7 @@ def _check_runs_here(home: Home, parent: Recipe, draft: Recipe, trust_code: bool
     if not draft.has_reward_code:
         return
     settings = _settings(home)
-    if settle_trust(home, candidate, "", trust_code, settings, reporter):
+    if settle_consent(home, candidate, "", trust_code, settings, reporter):
         if draft.reward != parent.reward:
             asyncio.run(try_reward_code(candidate, home, settings))
     elif stored_consent(home, draft.reward.hash) is None and draft.reward.hash != parent.reward.hash:

@@ -20,7 +20,7 @@ from p2prl.operations.document import set_values
 from p2prl.operations.presets import LORA_RATE, SMALL_RATE
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
-from p2prl.operations.trust import require_trust
+from p2prl.operations.consent import require_consent
 from p2prl.recipe import Recipe
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
 from p2prl.runtime.children import open_log
@@ -71,7 +71,7 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
         raise ConfigError(
             f"{request.recipe} is no file, so nothing can be written into it: make one with p2prl recipe new"
         )
-    require_trust(home, recipe, request.recipe, request.trust_code, reporter)
+    require_consent(home, recipe, request.recipe, request.trust_code, reporter)
     sampled = _sample(home, recipe, request.num_prompts, reporter)
     require_rewards(sampled)
     # An unscored completion has the mean reward of its group, as in training.

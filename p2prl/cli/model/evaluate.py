@@ -10,7 +10,7 @@ from p2prl import engines
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
+from p2prl.cli.code_consent import consent_option
 from p2prl.operations.results import Evaluation
 from p2prl.runtime.text import escape
 
@@ -40,7 +40,7 @@ from p2prl.runtime.text import escape
 )
 @click.option("--seed", default=0, show_default=True, type=click.IntRange(0, 2**53))
 @click.option("--out", type=click.File("w", encoding="utf-8"), help="Write prompts, completions and rewards as JSONL.")
-@trust_option
+@consent_option
 @json_command
 def evaluate(
     ctx: click.Context, as_json: bool, recipe: str, weights: Path | None, step: int | None, against: str | None,

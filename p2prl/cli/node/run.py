@@ -25,7 +25,7 @@ from p2prl.api.failure import recorded_failure
 from p2prl.cli.options import home_of, invocation
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
+from p2prl.cli.code_consent import consent_option
 from p2prl.errors import ConfigError, HomeLocked, P2prlError, StoreError
 from p2prl.runtime.paths import Home
 
@@ -67,7 +67,7 @@ Exit codes of all commands:
     is_flag=True,
     help="Don't ask before joining a swarm, or before starting a changed recipe from the untrained model.",
 )
-@trust_option
+@consent_option
 @click.option("--parent-pipe", type=int, hidden=True, help="End, and remove the home, when this descriptor closes.")
 @click.option("--failure-file", type=click.Path(path_type=Path), hidden=True, help="Record a fatal error in this file.")
 @click.pass_context
@@ -121,7 +121,7 @@ def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None
     """Decide whether this node may run the recipe's reward code, asking the owner if need be. `flag` is --trust-code."""
     from p2prl.cli.swarm.consent import is_interactive
     from p2prl.environments.rewards.consent import may_score
-    from p2prl.operations.trust import settle_trust
+    from p2prl.operations.consent import settle_consent
 
     recipe = setup.recipe
     # Whether this is the reward code of the recipe that the user typed.
@@ -133,12 +133,12 @@ def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None
     if not recipe.has_reward_code or (flag is None and setup.settings.node.role not in ("full", "learner")):
         return
     if is_unattended and flag is None and not is_interactive():
-        is_trusted = may_score(recipe, home)
+        has_consent = may_score(recipe, home)
     else:
-        is_trusted = settle_trust(
+        has_consent = settle_consent(
             home, recipe, name, flag, setup.settings, Terminal(CONSENT_S if is_unattended else None)
         )
-    if not is_trusted:
+    if not has_consent:
         how = f"{home.command} recipe follow --trust-code" if is_unattended else "--trust-code"
         echo(
             "This node does not run the swarm's reward code: it generates rollouts, and learners score them. "

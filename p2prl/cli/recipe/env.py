@@ -15,7 +15,7 @@ import msgspec
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, format_duration, table
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
+from p2prl.cli.code_consent import consent_option
 from p2prl.environments import inspection
 from p2prl.environments.data.files import HUB_PREFIX
 from p2prl.environments.graders.revisions import NEWEST_REVISION
@@ -57,7 +57,7 @@ def show_all(ctx: click.Context, as_json: bool) -> None:
 @click.argument("name")
 @click.option("--count", default=3, show_default=True, type=click.IntRange(1, 100), help="Number of prompts.")
 @set_option
-@trust_option
+@consent_option
 @json_command
 def show(
     ctx: click.Context, name: str, count: int, assignments: tuple[str, ...], trust_code: bool | None, as_json: bool

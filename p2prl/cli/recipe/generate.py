@@ -16,7 +16,7 @@ from p2prl import engines
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
+from p2prl.cli.code_consent import consent_option
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.text import escape
 
@@ -42,7 +42,7 @@ Show = Callable[["DecodedGroup", int], None]
 )
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
 @click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness: one completion per prompt.")
-@trust_option
+@consent_option
 @json_command
 def generate(
     ctx: click.Context,
@@ -63,7 +63,7 @@ def generate(
     from p2prl import recipe as recipes
     from p2prl.environments.display import readable
     from p2prl.operations.standalone_rollouts import greedy, require_rewards, sample_groups, standalone_rollouts
-    from p2prl.operations.trust import require_trust
+    from p2prl.operations.consent import require_consent
     from p2prl.runtime.children import open_log
 
     home = home_of(ctx)
@@ -72,7 +72,7 @@ def generate(
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
     if settings.rollout.engine not in engines.installed():
         raise ConfigError(engines.not_installed(engines.find(settings.rollout.engine)))
-    require_trust(home, chosen, recipe, trust_code, Terminal())  # consent to run the recipe's reward code
+    require_consent(home, chosen, recipe, trust_code, Terminal())  # consent to run the recipe's reward code
     home.create()
 
     def say(text: str) -> None:

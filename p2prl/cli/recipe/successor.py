@@ -9,7 +9,7 @@ from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import parse_params
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
+from p2prl.cli.code_consent import consent_option
 from p2prl.errors import NoDaemon
 from p2prl.operations.results import Successor
 from p2prl.runtime.paths import Home
@@ -35,7 +35,7 @@ from p2prl.runtime.releases import is_older
     metavar="FILE",
     help="The founder's key, if not in the home.",
 )
-@trust_option
+@consent_option
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
 @json_command
 def continue_(
@@ -120,7 +120,7 @@ def _consequences(made: Successor) -> str:
 
 @click.command()
 @click.argument("swarm", required=False, metavar="[ID]")
-@trust_option
+@consent_option
 @json_command
 def follow(ctx: click.Context, swarm: str | None, trust_code: bool | None, as_json: bool) -> None:
     """Move this node to a successor of its swarm, or agree to a successor's reward code.

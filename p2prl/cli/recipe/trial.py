@@ -7,7 +7,7 @@ import click
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.trust import trust_option
+from p2prl.cli.code_consent import consent_option
 from p2prl.operations.trial import NUM_TASKS, Trial, TrialRequest, changes, try_recipe
 from p2prl.recipe import Recipe
 
@@ -18,7 +18,7 @@ from p2prl.recipe import Recipe
     "--prompts", default=NUM_TASKS, show_default=True, type=click.IntRange(4, 1000), help="How many prompts to try."
 )
 @click.option("--write", is_flag=True, help="Write the proposed settings into the recipe, which must be a file.")
-@trust_option
+@consent_option
 @json_command
 def try_(ctx: click.Context, name: str, prompts: int, write: bool, trust_code: bool | None, as_json: bool) -> None:
     """Sample the base model on some prompts, and say whether it can learn from them.

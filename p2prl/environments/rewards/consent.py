@@ -24,9 +24,9 @@ def stored_consent(home: Home, digest: str) -> bool | None:
         return None
 
 
-def decide(home: Home, digest: str, is_trusted: bool) -> None:
+def decide(home: Home, digest: str, has_consent: bool) -> None:
     home.trusted_code.mkdir(mode=0o700, parents=True, exist_ok=True)
-    (home.trusted_code / digest).write_text(_YES if is_trusted else _NO)
+    (home.trusted_code / digest).write_text(_YES if has_consent else _NO)
 
 
 def may_score(recipe: Recipe, home: Home) -> bool:

@@ -16,7 +16,7 @@ from p2prl.environments.rewards.source import outline
 from p2prl.errors import ConfigError
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
-from p2prl.operations.trust import settle_trust
+from p2prl.operations.consent import settle_consent
 from p2prl.recipe import find
 from p2prl.recipe.needs import oldest_release
 from p2prl.recipe.sections import RewardSection
@@ -76,11 +76,11 @@ async def test_imported_modules_and_named_files_travel_under_one_consent(home, c
     assert all(name in notes for name in (*code, "data/.env"))
     assert not recipe.reward.packages and oldest_release(recipe) == "0.4.0"
     consent.stored_file(recipe, home).unlink()  # as in another home, which has only the originals
-    assert settle_trust(home, recipe, "mine.toml", True, NodeConfig(), Reporter())
+    assert settle_consent(home, recipe, "mine.toml", True, NodeConfig(), Reporter())
     edited = {list(code)[-1]: "FACTOR = 3"}
     assert not consent.may_score(recipe_with(home, code | edited, ["data"])[0], home)
     with pytest.raises(ConfigError, match=f"{list(code)[-1]} was changed"):
-        settle_trust(home, recipe, "mine.toml", True, NodeConfig(), Reporter())
+        settle_consent(home, recipe, "mine.toml", True, NodeConfig(), Reporter())
     client = RewardClient(recipe, home, NodeConfig().reward)
     scores = await client.score(GROUP)
     await client.stop()

@@ -32,12 +32,12 @@ GROUP = RewardInput(
 async def client(tmp_path):
     made = []
 
-    def make(source, is_trusted=True, settings=None, log=None, **section):
+    def make(source, has_consent=True, settings=None, log=None, **section):
         home = Home.locate(tmp_path / "home")
         home.create()
         code = source.encode()
         consent.store(home, code)
-        consent.decide(home, source_hash(code), is_trusted)
+        consent.decide(home, source_hash(code), has_consent)
         functions = outline(code, "rewards.py").functions
         reward = RewardSection(file="rewards.py", hash=source_hash(code), functions=functions, **section)
         made.append(
@@ -117,7 +117,7 @@ def f(completions, **_):
 
 async def test_without_consent_no_process_starts(client):
     with pytest.raises(ConfigError, match="--trust-code"):
-        await client("def f(completions): pass", is_trusted=False).score(GROUP)
+        await client("def f(completions): pass", has_consent=False).score(GROUP)
 
 
 def test_the_file_is_outlined_without_being_run(tmp_path):

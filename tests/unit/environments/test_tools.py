@@ -9,7 +9,7 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.api.recipes import _code_options
-from p2prl.cli.trust import question
+from p2prl.cli.code_consent import question
 from p2prl.config import NodeConfig
 from p2prl.environments.tools.episodes import EpisodesLost, SampledTurn, ToolsCrashed
 from p2prl.errors import ConfigError
@@ -17,7 +17,7 @@ from p2prl.operations.document import editable_copy, recipe_of
 from p2prl.operations.renewal import renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.tool_files import CodeRequest, read_code
-from p2prl.operations.trust import require_trust
+from p2prl.operations.consent import require_consent
 from p2prl.runtime.paths import Home
 from tests.tools import call, tool_client
 
@@ -220,7 +220,7 @@ def test_one_consent_covers_the_tools_and_an_edit_needs_it_again(tmp_path):
     Path("test.toml").touch()
     Path("helper.py").write_text("LIMIT = 4")
     with pytest.raises(ConfigError, match=r"helper\.py was changed"):
-        require_trust(home, before, "test.toml", True, Reporter())
+        require_consent(home, before, "test.toml", True, Reporter())
     renew_reward_code(home, document, before, tmp_path, Reporter())
     after = recipe_of(document, "test")
     assert after.reward.hash != before.reward.hash and after.tools == before.tools

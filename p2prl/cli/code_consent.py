@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
     from p2prl.runtime.paths import Home
 
-trust_option = click.option(
+consent_option = click.option(
     "--trust-code/--no-trust-code",
     default=None,
     help="Whether the recipe's reward file may run here. You are asked again if the file changes.",
 )
 
 
-def ask_trust(home: "Home", recipe: "Recipe", settings: "NodeConfig", patience_s: float | None = None) -> bool | None:
+def ask_consent(home: "Home", recipe: "Recipe", settings: "NodeConfig", patience_s: float | None = None) -> bool | None:
     """Prompt for consent. Returns None on a timeout, if the file isn't available to review, or if it lacks packages."""
     from p2prl.environments.rewards import consent
     from p2prl.node.node import fetch_data

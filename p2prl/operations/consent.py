@@ -15,7 +15,7 @@ from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 
 
-def require_trust(home: Home, recipe: Recipe, name: str, flag: bool | None, reporter: Reporter) -> None:
+def require_consent(home: Home, recipe: Recipe, name: str, flag: bool | None, reporter: Reporter) -> None:
     """Raise ConfigError unless this machine may compute the recipe's rewards.
 
     `name` is the recipe as it was typed. `flag` is --trust-code or --no-trust-code; None without either.
@@ -23,13 +23,13 @@ def require_trust(home: Home, recipe: Recipe, name: str, flag: bool | None, repo
     if not recipe.has_reward_code:
         return
     settings, _ = configs.load(home.config_file, os.environ)
-    if not settle_trust(home, recipe, name, flag, settings, reporter, asks_again=True):
+    if not settle_consent(home, recipe, name, flag, settings, reporter, asks_again=True):
         raise ConfigError(
             f"the rewards come from the Python file {recipe.reward.file}; to let it run, add --trust-code"
         )
 
 
-def settle_trust(
+def settle_consent(
     home: Home,
     recipe: Recipe,
     name: str,
@@ -47,13 +47,13 @@ def settle_trust(
     earlier = consent.stored_consent(home, recipe.reward.hash)
     is_undecided = earlier is None or (asks_again and not earlier)
     if flag is None and is_undecided:
-        flag = reporter.ask_trust(home, recipe, settings)
-    is_trusted = bool(earlier) if flag is None else flag
-    if is_trusted:
+        flag = reporter.ask_consent(home, recipe, settings)
+    has_consent = bool(earlier) if flag is None else flag
+    if has_consent:
         consent.require_packages(recipe)
     if flag is not None:
         consent.decide(home, recipe.reward.hash, flag)
-    return is_trusted
+    return has_consent
 
 
 def _check_original(home: Home, recipe: Recipe, recipe_file: Path) -> None:
