@@ -51,7 +51,7 @@ class Groups:
         self._refusals = BoundedDict[Hash, str](MAX_REFUSALS)  # reasons: a group refused at admission has no row
         self._database = database
         self._logged_bytes = 0
-        self.period: int | None = None  # after how many indices the prompts repeat; set when the environment starts
+        self._period: int | None = None
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
@@ -69,6 +69,10 @@ class Groups:
 
     # -- prompt difficulty ------------------------------------------------------------------------------------------
 
+    def set_period(self, period: int | None) -> None:
+        """Note after how many indices the prompts repeat, which the environment tells at its start."""
+        self._period = period
+
     def knows_difficulty(self, version: Version) -> bool:
         """Whether this node can tell which prompts are sampled under a version."""
         return (
@@ -79,7 +83,7 @@ class Groups:
 
     def difficulty(self, version: Version) -> Difficulty:
         """Return a version's table; without its manifest, one in which no prompt was seen."""
-        return Difficulty(self._context.recipe, self.period, self._difficulty_table(version) or b"")
+        return Difficulty(self._context.recipe, self._period, self._difficulty_table(version) or b"")
 
     def chances(self, group_ids: Sequence[Hash], groups: Sequence[Group]) -> dict[Hash, float]:
         """Return `StepInput.chances`: the sampling probability of each group's prompt, relative to uniform."""

@@ -11,7 +11,7 @@ version that is valid under the roster.
 import asyncio
 import math
 import zlib
-from collections.abc import Coroutine, Hashable
+from collections.abc import Iterable, Coroutine, Hashable
 
 import msgspec
 
@@ -245,6 +245,10 @@ class Leadership:
         """Return the peers that validate groups: the leader and the standby."""
         standby = election.standby(self._election, self.candidates())
         return frozenset(peer for peer in (self.leader, standby) if peer)
+
+    def appoint_committee(self, peers: Iterable[str]) -> None:
+        """Set the committee that this node's next leases name."""
+        self.members = tuple(map(short_peer_hash, peers))
 
     def is_in_committee(self, peer: str) -> bool:
         """Whether the peer is a member of the leader's committee. Members stay while the next leader is elected."""

@@ -96,7 +96,7 @@ class Loops:
         supervisor = self.supervisor
         verdicts = self.verdicts
         ready = await ports.environment.start()
-        groups.period = ready.period  # after how many indices the prompts repeat
+        groups.set_period(ready.period)
         rules = admission.rules_of(
             context.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
         )

@@ -171,20 +171,20 @@ class PeersLoop:
         mine = set(self._context.transport.addresses())
         addresses = [address for address in dict.fromkeys(known) if address not in mine]
         if not addresses:
-            self._peers.joined = True  # the first node of its swarm
+            self._peers.set_joined(True)  # the first node of its swarm
             return
         self.reports = await self._context.transport.join(addresses)
         if any(report.peer for report in self.reports):
             self._set_joined()
             return
-        self._peers.joined = False
+        self._peers.set_joined(False)
         first = self.reports[0]
         others = f", nor at {len(self.reports) - 1} more addresses" if len(self.reports) > 1 else ""
         text = f"no peer answers at {first.address} ({first.error}){others}"
         self._context.log.notice("no_peers", text, f"p2prl keeps trying; {CHECK}")
 
     def _set_joined(self) -> None:
-        self._peers.joined = True
+        self._peers.set_joined(True)
         self._context.log.clear("no_peers")
 
     async def check_network(self) -> None:
@@ -357,7 +357,7 @@ class PeersLoop:
     def _check_clock(self) -> None:
         """End a node that starts with a wrong clock; a running one shows a notice and counts as degraded."""
         clock = skew.assess(self._offsets)
-        self._peers.skew_s = clock.offset_s
+        self._peers.clock_compared(clock.offset_s)
         if clock.kind is skew.SkewKind.FINE:
             if self._offsets:
                 self._clock_was_right = True

@@ -79,7 +79,7 @@ async def watch_reach(context: NodeContext, peers: Peers) -> None:
         for peer in outside[:MAX_ASKED] if address else ():
             reached = await ask_reach(context.transport, peer, tcp_endpoint(address)[1])
             if reached is not None:
-                peers.reachability = "yes" if reached else "no"
+                peers.port_tested(reached)
                 break
 
 

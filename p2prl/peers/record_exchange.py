@@ -139,7 +139,8 @@ class RecordExchange:
         self._read_pause_s = pause_s(self._read_pause_s, sum(map(len, records.values())))
         before = self._records
         self._records = records
-        self._peers.num_listed = len(records) - len(others := self._others_listed()) + estimate(others)
+        others = self._others_listed()
+        self._peers.directory_counted(len(records) - len(others) + estimate(others))
         for peer, data in records.items():
             if before.get(peer) == data:
                 continue  # verified before

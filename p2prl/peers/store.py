@@ -45,6 +45,19 @@ class Peers:
         self.skew_s = 0.0  # this machine's clock minus the swarm's
         self.reachability = "unknown"  # of this node's port from outside: yes or no
 
+    # -- this node in its swarm ---------------------------------------------------------------------------------------
+
+    def set_joined(self, has_joined: bool) -> None:
+        """Note whether a peer has answered, or this node is the first of its swarm."""
+        self.joined = has_joined
+
+    def clock_compared(self, skew_s: float) -> None:
+        self.skew_s = skew_s
+
+    def port_tested(self, was_reached: bool) -> None:
+        """Note whether a peer outside this network could connect to this node's port."""
+        self.reachability = "yes" if was_reached else "no"
+
     # -- liveness ---------------------------------------------------------------------------------------------------
 
     def live(self) -> frozenset[str]:
@@ -65,6 +78,9 @@ class Peers:
 
     def leader_counted(self, num_nodes: int) -> None:
         self._num_by_leader = num_nodes
+
+    def directory_counted(self, num_listed: int) -> None:
+        self.num_listed = num_listed
 
     def heard(self, peer: str) -> None:
         self._members.heard(peer, self._context.now())

@@ -33,5 +33,10 @@ def test_nothing_is_named_like_a_bin() -> None:
     assert not {"utils", "common", "helpers", "manager", "base", "misc"} & {module.stem for module in MODULES}
 
 
+def test_only_its_owner_writes_a_kind_of_state() -> None:
+    assignment = re.compile(r"^\s*[\w.]*?\b_?(peers|leadership|groups|versions|trust|lineage)\.\w+ [-+|]?= .*", re.MULTILINE)
+    assert [found[0].strip() for module in MODULES for found in assignment.finditer(module.read_text())] == []
+
+
 def _imports(module: Path, package: str) -> bool:
     return bool(re.search(rf"^\s*(import|from) {package}\b", module.read_text(), re.MULTILINE))

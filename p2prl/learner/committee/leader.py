@@ -201,7 +201,7 @@ class Committee:
             if leadership.leads:
                 ranked = self._eligible()
                 self._membership.fill(ranked, {*filter(leadership.is_in_committee, ranked)}, self._context.now())
-                leadership.members = tuple(map(short_peer_hash, self._membership.members))
+                leadership.appoint_committee(self._membership.members)
             await asyncio.sleep(FILL_EVERY_S)
 
     def strikes(self) -> tuple[str, ...]:

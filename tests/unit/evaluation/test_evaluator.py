@@ -51,7 +51,7 @@ async def test_a_false_report_is_its_senders_fault(stores: Stores) -> None:
 
 async def test_in_a_large_swarm_few_nodes_try_a_version_though_each_knows_few_others(stores: Stores) -> None:
     evaluator = Evaluator(stores.context, stores.peers, stores.versions, stores.leadership, stores.evaluation)
-    stores.peers.num_listed = 1000
+    stores.peers.directory_counted(1000)
     wanted = stores.context.recipe.eval.nodes
     num_chosen = sum(evaluator._is_chosen(factories.version(step)) for step in range(10_000))
     assert 0.5 * wanted < num_chosen / 10 < 2 * wanted

@@ -13,7 +13,7 @@ def test_a_sampler_rests_evaluates_or_helps(open_node_stores: MakeStores) -> Non
     assert why_waiting(stores, "") == ""
     assert why_waiting(stores, ENOUGH) == "enough rollouts are queued for the learner"
     assert why_waiting(stores, "evaluating").endswith("so this node evaluates a version")
-    stores.leadership.members = (short_peer_hash(stores.context.me),)
+    stores.leadership.appoint_committee([stores.context.me])
     assert why_waiting(stores, ENOUGH).endswith("so this node helps to train the model")
     stores.context.pause.drain()
     assert why_waiting(stores, "draining") == "it finishes its work before it stops"
