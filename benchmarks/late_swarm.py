@@ -17,10 +17,10 @@ import p2prl
 from benchmarks.off_policy_run import settings_of
 from benchmarks.report import Report, add_line, benchmark
 from p2prl import recipe as recipes
-from p2prl.cli.terminal import Terminal
 from p2prl.cli.code_consent import consent_option
-from p2prl.operations.evaluate import EvaluationRequest, evaluate
+from p2prl.cli.terminal import Terminal
 from p2prl.operations.consent import require_consent
+from p2prl.operations.evaluate import EvaluationRequest, evaluate
 from p2prl.runtime.paths import Home
 
 CONFIG = {"swarm.host": "127.0.0.1", "swarm.port": 0, "web.port": 0, "limits.threads": 1}

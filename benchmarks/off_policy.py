@@ -14,8 +14,8 @@ from benchmarks.lockstep import Lockstep
 from benchmarks.off_policy_run import Arm, Evaluation, Run, recipe_for, schedule, settings_of, train
 from benchmarks.report import Report, add_line, benchmark, read_lines
 from p2prl import recipe as recipes
-from p2prl.cli.terminal import Terminal
 from p2prl.cli.code_consent import consent_option
+from p2prl.cli.terminal import Terminal
 from p2prl.operations.consent import require_consent
 
 FRESH = "0"

@@ -4,8 +4,8 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from p2prl.cli.render import echo, format_duration
 from p2prl.cli.code_consent import ask_consent
+from p2prl.cli.render import echo, format_duration
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime.text import escape
 

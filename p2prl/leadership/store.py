@@ -11,7 +11,7 @@ version that is valid under the roster.
 import asyncio
 import math
 import zlib
-from collections.abc import Iterable, Coroutine, Hashable
+from collections.abc import Coroutine, Hashable, Iterable
 
 import msgspec
 

@@ -19,6 +19,7 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import ConfigError
 from p2prl.evaluation import statistics
 from p2prl.node.stored_versions import StoredVersions, read_versions, versions_of
+from p2prl.operations.consent import require_consent
 from p2prl.operations.document import Settings
 from p2prl.operations.export import prepare_base_weights
 from p2prl.operations.other_test_set import with_test_set
@@ -32,7 +33,6 @@ from p2prl.operations.standalone_rollouts import (
     with_sampling,
 )
 from p2prl.operations.task import checked_params
-from p2prl.operations.consent import require_consent
 from p2prl.records import Version
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home

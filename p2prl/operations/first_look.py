@@ -16,11 +16,11 @@ from p2prl.environments.messages import Preview, ScoringItem
 from p2prl.environments.rewards.totals import ABSTAINED, detail
 from p2prl.errors import P2prlError
 from p2prl.node.base_model import prepare_base
+from p2prl.operations.consent import require_consent
 from p2prl.operations.data_source import recall
 from p2prl.operations.inspector import read_preview
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, with_sampling
-from p2prl.operations.consent import require_consent
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe, find
 from p2prl.rollout.engine_client import engine_child

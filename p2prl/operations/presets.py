@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import tomlkit
+from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
 from p2prl.operations.document import Settings, editable_copy, replace_objective, set_needs, set_values
@@ -26,11 +27,16 @@ def is_starter(recipe: Recipe) -> bool:
 def demo_recipe() -> str:
     """Return the text of the built-in model's recipe, with the settings that `recipe new` gives it."""
     origin, document = editable_copy(recipes.find(FOR_BUILTIN))
-    values = apply_presets(origin, origin.model.source, {}, from_starter=True)
-    replace_objective(document, values.pop("objective"))
-    set_values(document, values)
+    write_presets(document, origin)
     set_needs(document, FOR_BUILTIN)
     return tomlkit.dumps(document)
+
+
+def write_presets(document: TOMLDocument, starter: Recipe) -> None:
+    """Replace the older settings of a starter in its document."""
+    values = apply_presets(starter, starter.model.source, {}, from_starter=True)
+    replace_objective(document, values.pop("objective"))
+    set_values(document, values)
 
 
 def _objective_preset(is_tiny: bool, settings: Settings) -> dict[str, Any] | None:

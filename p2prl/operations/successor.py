@@ -26,6 +26,7 @@ from p2prl.node.base_model import try_objective
 from p2prl.node.inheritance import carry_optimiser, link_weights, optimiser_change
 from p2prl.node.node import known_addresses, try_reward_code
 from p2prl.node.stored_versions import StoredVersions, versions_of
+from p2prl.operations.consent import settle_consent
 from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inspector import check_prompts
@@ -33,7 +34,6 @@ from p2prl.operations.renewal import renew_data, renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.signing import find_signer, sign_successor
-from p2prl.operations.consent import settle_consent
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.toml_model import decode_toml

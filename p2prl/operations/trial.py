@@ -16,11 +16,11 @@ from p2prl import recipe as recipes
 from p2prl.environments.display import DecodedCompletion, DecodedGroup
 from p2prl.errors import ConfigError
 from p2prl.models.shape import find_shape
+from p2prl.operations.consent import require_consent
 from p2prl.operations.document import set_values
 from p2prl.operations.presets import LORA_RATE, SMALL_RATE
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
-from p2prl.operations.consent import require_consent
 from p2prl.recipe import Recipe
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
 from p2prl.runtime.children import open_log

@@ -34,7 +34,9 @@ def test_nothing_is_named_like_a_bin() -> None:
 
 
 def test_only_its_owner_writes_a_kind_of_state() -> None:
-    assignment = re.compile(r"^\s*[\w.]*?\b_?(peers|leadership|groups|versions|trust|lineage)\.\w+ [-+|]?= .*", re.MULTILINE)
+    assignment = re.compile(
+        r"^\s*[\w.]*?\b_?(peers|leadership|groups|versions|trust|lineage)\.\w+ [-+|]?= .*", re.MULTILINE
+    )
     assert [found[0].strip() for module in MODULES for found in assignment.finditer(module.read_text())] == []
 
 

@@ -7,10 +7,10 @@ import click
 import msgspec
 
 from p2prl import engines
+from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.code_consent import consent_option
 from p2prl.operations.results import Evaluation
 from p2prl.runtime.text import escape
 

@@ -22,10 +22,10 @@ import click
 
 from p2prl import engines
 from p2prl.api.failure import recorded_failure
+from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, invocation
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.code_consent import consent_option
 from p2prl.errors import ConfigError, HomeLocked, P2prlError, StoreError
 from p2prl.runtime.paths import Home
 

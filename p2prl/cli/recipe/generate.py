@@ -13,10 +13,10 @@ import click
 import msgspec
 
 from p2prl import engines
+from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.code_consent import consent_option
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.runtime.text import escape
 
@@ -62,8 +62,8 @@ def generate(
     from p2prl import config as configs
     from p2prl import recipe as recipes
     from p2prl.environments.display import readable
-    from p2prl.operations.standalone_rollouts import greedy, require_rewards, sample_groups, standalone_rollouts
     from p2prl.operations.consent import require_consent
+    from p2prl.operations.standalone_rollouts import greedy, require_rewards, sample_groups, standalone_rollouts
     from p2prl.runtime.children import open_log
 
     home = home_of(ctx)

@@ -5,11 +5,11 @@ from pathlib import Path
 import click
 
 from p2prl.api.node import attach
+from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import parse_params
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.cli.code_consent import consent_option
 from p2prl.errors import NoDaemon
 from p2prl.operations.results import Successor
 from p2prl.runtime.paths import Home

@@ -8,15 +8,11 @@ The home is the node's data directory.
 import re
 import shlex
 import time
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
-import tomlkit
 
-from p2prl import recipe as recipes
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import (
@@ -28,22 +24,18 @@ from p2prl.cli.swarm.founder import (
     recipe_option,
     roster_table,
 )
-from p2prl.cli.swarm.join import check_reach, create_home, peers_outside
+from p2prl.cli.swarm.join import check_reach, peers_outside
 from p2prl.cli.swarm.publish import card, page
+from p2prl.cli.terminal import Terminal
 from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import ConfigError, PeerError
-from p2prl.leadership.make_roster import from_text, make_roster, to_text
-from p2prl.node.node import open_identity
+from p2prl.leadership.make_roster import from_text, to_text
 from p2prl.node.stored_versions import read_versions
-from p2prl.operations.document import editable_copy
-from p2prl.operations.presets import is_starter
+from p2prl.operations.founding import FoundingRequest, check_peers, found_swarm, open_rosters, sign_roster
 from p2prl.operations.signing import founder_key
 from p2prl.recipe import Recipe
-from p2prl.recipe.presets import MAX_AGE
 from p2prl.records import Roster
-from p2prl.runtime import codec
-from p2prl.runtime.clock import SystemClock
-from p2prl.runtime.identity import Identity, friendly_name, is_peer_id, unique_name
+from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home
 
 NUM_VERSIONS = 256  # the newest ones, which `roster --json` lists
@@ -90,42 +82,26 @@ def create(
 ) -> None:  # fmt: skip
     """Create a public swarm that trains RECIPE, with this node as its learner.
 
-    This creates your founder's key, a copy of the recipe that names that key, and the first list of learners.
+    This creates your founder's key, a copy of the recipe that names that key, and the first list of learners. The copy of
+    a shipped starter gets the current defaults, as with `recipe new`.
     """
     home = home_of(ctx)
-    before, document = editable_copy(recipes.find(recipe, (home.recipes,)))
-    if is_starter(before):  # its staleness limit suits only fast machines on one network
-        document.setdefault("learner", {})["max_age"] = MAX_AGE
-    _check_peers(learners)
-    key = key or home.founder
     # Peers that can test whether this machine's port is reachable.
     outside = peers_outside(home, through) if through or not learners else ()
-    if not learners or key == home.founder:
-        create_home(home)
-    founder = Identity.load(key) if key.exists() else Identity.create(key)
-    document["name"] = name = name or f"{before.name[:32]}-{founder.name}"
-    learner_section = document.setdefault("learner", {})
-    learner_section.pop("learners", None)
-    learner_section["founder"] = founder.peer_id
-    document.setdefault("sampling", {})["draws"] = "dictated"  # verifiable sampling, since workers are untrusted
-    new_recipe = recipes.parse(text := tomlkit.dumps(document), "the new recipe")
-    path = home.recipes / f"{name}.toml"
-    if path.exists():
-        raise ConfigError(f"there is a recipe {name!r} already ({path}). Choose another one with --name")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text, "utf-8")
-    learners = learners or before.learner.learners or (open_identity(home, new_recipe)[0].peer_id,)
-    rosters = _rosters(home, new_recipe)
-    _sign(rosters, founder, out, until=time.time() + days * DAY_S, add=learners)
+    request = FoundingRequest(recipe=recipe, until=time.time() + days * DAY_S, name=name, learners=learners, key=key)
+    founded = found_swarm(home, request, Terminal())
+    new_recipe = founded.recipe
+    name = new_recipe.name
+    _show_signed(founded.rosters, out)
     echo(
         f"Founded {name} (swarm {new_recipe.swarm_id.hex()[:8]}).\n"
         f"  start it:       {home.command} run {name}\n"
         f"  invite others:  {home.command} invite    (once it runs)\n"
-        f"  its recipe:     {shlex.quote(str(path))}\n"
-        f"  your name:      {unique_name(founder.peer_id)}    (members see it before they join)\n"
-        f"  your key:       {shlex.quote(str(key))}\n"
+        f"  its recipe:     {shlex.quote(str(founded.path))}\n"
+        f"  your name:      {unique_name(new_recipe.learner.founder)}    (members see it before they join)\n"
+        f"  your key:       {shlex.quote(str(founded.key))}\n"
         "Back up that key file. Whoever has it controls the swarm, and a lost key can't be replaced.\n"
-        f"{describe_learners(new_recipe, rosters)}\n"
+        f"{describe_learners(new_recipe, founded.rosters)}\n"
         "Keep one node running at an address that everybody can reach. Newcomers join through it, and members behind "
         f"routers reach each other through it.\n{check_reach(home, outside)}"
     )
@@ -156,7 +132,7 @@ def roster(
     """
     home = home_of(ctx)
     recipe, _ = find_public_recipe(home, name)
-    rosters = _rosters(home, recipe)
+    rosters = open_rosters(home, recipe)
     if text is not None:
         try:
             outcome = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
@@ -172,10 +148,11 @@ def roster(
                 err=True,
             )
     if add or renew or step:
-        _check_peers(add)
+        check_peers(add)
         until = time.time() + days * DAY_S
         start = _manifest_id(home, recipe, step) if step else None
-        _sign(rosters, founder_key(home, recipe, key), out, until=until, add=add, go_on_from=start)
+        sign_roster(rosters, founder_key(home, recipe, key), until=until, add=add, go_on_from=start)
+        _show_signed(rosters, out)
     elif out is not None:
         _write(rosters, out)
     if wants_json(ctx, as_json):
@@ -201,21 +178,18 @@ def revoke(
     """
     home = home_of(ctx)
     recipe, _ = find_public_recipe(home, name)
-    rosters = _rosters(home, recipe)
+    rosters = open_rosters(home, recipe)
     listed = [learner.peer_id for learner in _newest(rosters).learners]
     chosen = [peer for peer in listed if peer in peers or friendly_name(peer) in peers]
     if missing := set(peers) - {*chosen, *map(friendly_name, chosen)}:
         known = ", ".join(f"{friendly_name(peer)} ({peer})" for peer in listed)
         raise ConfigError(f"{sorted(missing)[0]!r} is not on the roster. Its learners are: {known}")
     start = None if step is None else _manifest_id(home, recipe, step)
-    _sign(rosters, founder_key(home, recipe, key), out, revoke=chosen, go_on_from=start)
+    sign_roster(rosters, founder_key(home, recipe, key), revoke=chosen, go_on_from=start)
+    _show_signed(rosters, out)
     echo(describe_learners(recipe, rosters))
     if step is None:
         echo("Its versions stay. If they are bad, go back to a good one: --go-on-from STEP")
-
-
-def _rosters(home: Home, recipe: Recipe) -> Rosters:
-    return Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock())
 
 
 def _newest(rosters: Rosters) -> Roster:
@@ -224,13 +198,11 @@ def _newest(rosters: Rosters) -> Roster:
     return rosters.newest
 
 
-def _sign(rosters: Rosters, founder: Identity, out: Path | None, **changes: Any) -> None:
-    """Sign the next roster into the home, and write it to `out`."""
-    next_roster = make_roster(rosters.newest, time.time(), **changes)
-    rosters.take(codec.sign_record(next_roster, founder, rosters.swarm))
+def _show_signed(rosters: Rosters, out: Path | None) -> None:
+    """Say that a new roster is signed, and write it to `out`."""
     if out is not None:
         _write(rosters, out)
-    echo(f"Signed roster {next_roster.number}. While your node runs, it passes the roster on to the others.", err=True)
+    echo(f"Signed roster {rosters.number}. While your node runs, it passes the roster on to the others.", err=True)
 
 
 def _write(rosters: Rosters, out: Path) -> None:
@@ -255,12 +227,6 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
     if int(step) not in versions.steps_here():
         raise ConfigError(f"the weights of version {step} are gone. See what is left: p2prl weights")
     return versions.ids[int(step)]
-
-
-def _check_peers(peers: Sequence[str]) -> None:
-    for peer in peers:
-        if not is_peer_id(peer):
-            raise ConfigError(f"{peer!r} is not a peer id. The learner's owner finds it with: p2prl id RECIPE")
 
 
 def _facts(home: Home, recipe: Recipe, rosters: Rosters) -> dict[str, object]:

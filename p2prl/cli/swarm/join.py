@@ -21,11 +21,13 @@ from p2prl.cli.options import choose_recipe
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.consent import announce_resource_use, is_interactive
 from p2prl.cli.swarm.founder import open_committee_clause
+from p2prl.cli.terminal import Terminal
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, VerifiedSuccessor, current_recipe
 from p2prl.errors import ConfigError, P2prlError, PeerError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.transport import Transport
+from p2prl.operations.new_home import create_home
 from p2prl.operations.restart import last_run, restart_warning, same_successor
 from p2prl.peers import recipe_exchange
 from p2prl.peers.invites import Invite, is_invite, parse_invite
@@ -91,7 +93,7 @@ def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool =
     lineage = Lineage(recipe, home)
     chosen = lineage.chosen()  # the recipe of this lineage that the home has moved on to, if any
     recipe, text = current_recipe(home, recipe, text) if name else chosen or (recipe, text)
-    create_home(home)  # not before: a mistyped recipe must leave no home behind
+    create_home(home, Terminal())  # not before: a mistyped recipe must leave no home behind
     if (chosen or recipe.is_successor) and (chosen is None or chosen[0].swarm_id != recipe.swarm_id):
         lineage.choose(recipe.swarm_id, by_owner=True)
     before = last_run(home)
@@ -165,21 +167,6 @@ def _ask_user(home: Home):
     return online[number - 1].listed
 
 
-def create_home(home: Home) -> None:
-    """Make the home's folders and the node's identity, where they are missing."""
-    try:
-        home.create()
-    except OSError as error:
-        raise ConfigError(f"can't create {home.state}: {error.strerror}. Choose another folder with --home") from None
-    if not home.identity.exists():
-        Identity.create(home.identity)
-        echo(
-            f"Your node has a new key, {home.identity}. If you ever move to another machine, copy this file "
-            "there to keep the node's name and reputation.",
-            err=True,
-        )
-
-
 def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask: bool = False) -> str:
     """Fetch the swarm's recipe if needed, and return its path. Before the first join, tell the user what joining involves."""
     invite = target.invite
@@ -196,7 +183,7 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
         raise ConfigError("this card is not by the founder of its swarm. Ask for another one, or for an invite")
     if not path.exists():
         echo(introduce(current, home, settings, fetched.reach), err=True)
-    create_home(home)
+    create_home(home, Terminal())
     if recipe.learner.founder and not path.exists():
         announce_resource_use(current, home, settings, fetched.pace, may_ask=may_ask)
     home.recipes.mkdir(parents=True, exist_ok=True)

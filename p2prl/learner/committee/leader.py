@@ -47,7 +47,7 @@ from p2prl.trainer.parallel.messages import (
 )
 from p2prl.trainer.protocol import gradient_bytes
 from p2prl.trust.suspicion import WorkerSuspicion
-from p2prl.versions.chain.credit import learner_rows, short_peer_hash
+from p2prl.versions.chain.credit import learner_rows
 from p2prl.versions.store import Versions
 
 REVIEW_S = 300.0  # between two reviews of the membership

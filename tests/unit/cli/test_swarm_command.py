@@ -14,6 +14,7 @@ from p2prl.cli.main import group
 from p2prl.cli.swarm import publish
 from p2prl.core.roster import Rosters
 from p2prl.node import public_page
+from p2prl.recipe import presets
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
@@ -207,3 +208,25 @@ def test_a_node_keeps_the_page_up_to_date_and_says_when_it_cannot(tmp_path, monk
     shutil.rmtree(index.parent)
     index.parent.touch()
     assert "can't write the page" in asyncio.run(problem_of_a_round())
+
+
+@pytest.mark.parametrize(
+    ("starter", "objective", "needs"),
+    [("addition", presets.DEFAULT_OBJECTIVE, "0.3.0"), ("smollm2-chain-sum", presets.HUB_OBJECTIVE, "0.4.0")],
+)
+def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter, objective, needs) -> None:
+    said = p2prl(tmp_path, "create", starter, "--name", "sums").output
+    founded, text = recipe.find("sums", (Home.locate(tmp_path).recipes,))
+    assert {key: getattr(founded.objective, key) for key in objective} == objective
+    assert founded.learner.max_age == presets.MAX_AGE
+    assert f'needs = "{needs}"' in text
+    assert f"Current defaults replace these settings of {starter}" in said
+
+
+def test_a_swarm_from_an_own_recipe_keeps_its_settings(tmp_path: Path) -> None:
+    (tmp_path / "mine.toml").write_text(recipe.find("addition")[1].replace("2e-4", "1e-4"))
+    said = p2prl(tmp_path, "create", str(tmp_path / "mine.toml"), "--name", "sums").output
+    mine, _ = recipe.find(str(tmp_path / "mine.toml"))
+    founded, _ = recipe.find("sums", (Home.locate(tmp_path).recipes,))
+    assert (founded.objective, founded.learner.max_age) == (mine.objective, mine.learner.max_age)
+    assert "defaults" not in said

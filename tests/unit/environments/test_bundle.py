@@ -14,9 +14,9 @@ from p2prl.environments.rewards.client import RewardClient
 from p2prl.environments.rewards.secret_check import refuse_secrets
 from p2prl.environments.rewards.source import outline
 from p2prl.errors import ConfigError
+from p2prl.operations.consent import settle_consent
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
-from p2prl.operations.consent import settle_consent
 from p2prl.recipe import find
 from p2prl.recipe.needs import oldest_release
 from p2prl.recipe.sections import RewardSection

@@ -13,11 +13,11 @@ from p2prl.cli.code_consent import question
 from p2prl.config import NodeConfig
 from p2prl.environments.tools.episodes import EpisodesLost, SampledTurn, ToolsCrashed
 from p2prl.errors import ConfigError
+from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy, recipe_of
 from p2prl.operations.renewal import renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.tool_files import CodeRequest, read_code
-from p2prl.operations.consent import require_consent
 from p2prl.runtime.paths import Home
 from tests.tools import call, tool_client
 

@@ -2,7 +2,6 @@
 
 from p2prl.config import NodeConfig, NodeSection
 from p2prl.node.status import why_waiting
-from p2prl.versions.chain.credit import short_peer_hash
 from tests.unit.conftest import MakeStores
 
 ENOUGH = "waiting_for_learner"

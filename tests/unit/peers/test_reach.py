@@ -59,7 +59,8 @@ def test_a_node_asks_only_peers_outside_and_again_until_one_reaches_it(monkeypat
     transport = SimpleNamespace(
         addresses=lambda: (f"/ip4/192.168.1.2/tcp/24420/p2p/{identity(1).peer_id}",), network=networks.__getitem__
     )
-    peers: Any = SimpleNamespace(others=lambda: list(networks), reachability="unknown")
+    results = []
+    peers: Any = SimpleNamespace(others=lambda: list(networks), reachability="unknown", port_tested=results.append)
 
     async def program() -> None:
         context: Any = SimpleNamespace(transport=transport)
@@ -69,4 +70,4 @@ def test_a_node_asks_only_peers_outside_and_again_until_one_reaches_it(monkeypat
         watching.cancel()
 
     asyncio.run(program())
-    assert asked == ["ann", "bob", "ann"] and peers.reachability == "yes"
+    assert asked == ["ann", "bob", "ann"] and results == [False, True]
