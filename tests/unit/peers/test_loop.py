@@ -10,7 +10,7 @@ import async_solipsism
 import msgspec
 import pytest
 
-from benchmarks.loop_calls import Still, founded, name_as_learner, peer
+from benchmarks.speed.loop_calls import Still, founded, name_as_learner, peer
 from p2prl.config import NodeConfig, SwarmSection
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import P2prlError

@@ -2,13 +2,14 @@
 
 import asyncio
 import socket
-from types import SimpleNamespace
+from types import MethodType, SimpleNamespace
 from typing import Any
 
 import pytest
 
 from p2prl.peers import reach
 from p2prl.peers.reach import ask_reach, outer_address, serve_reach
+from p2prl.peers.store import Peers
 from tests.factories import identity
 from tests.sim.memory_transport import MemoryNetwork
 
@@ -59,8 +60,8 @@ def test_a_node_asks_only_peers_outside_and_again_until_one_reaches_it(monkeypat
     transport = SimpleNamespace(
         addresses=lambda: (f"/ip4/192.168.1.2/tcp/24420/p2p/{identity(1).peer_id}",), network=networks.__getitem__
     )
-    results = []
-    peers: Any = SimpleNamespace(others=lambda: list(networks), reachability="unknown", port_tested=results.append)
+    peers: Any = SimpleNamespace(others=lambda: list(networks), reachability="unknown")
+    peers.port_tested = MethodType(Peers.port_tested, peers)
 
     async def program() -> None:
         context: Any = SimpleNamespace(transport=transport)
@@ -70,4 +71,4 @@ def test_a_node_asks_only_peers_outside_and_again_until_one_reaches_it(monkeypat
         watching.cancel()
 
     asyncio.run(program())
-    assert asked == ["ann", "bob", "ann"] and results == [False, True]
+    assert asked == ["ann", "bob", "ann"] and peers.reachability == "yes"
