@@ -4,27 +4,27 @@ from typing import Any
 
 import click
 
-from benchmarks.fake_gpu import fake_gpu
-from benchmarks.faults import faults
-from benchmarks.late_swarm import late_swarm
-from benchmarks.learners import learners
-from benchmarks.long_answers import long_answers
-from benchmarks.node import node
-from benchmarks.off_policy import off_policy
-from benchmarks.real_model import real_model
-from benchmarks.replay import replay
-from benchmarks.rollout import rollout
-from benchmarks.scale import scale
-from benchmarks.soak import soak
-from benchmarks.staleness_study import staleness
-from benchmarks.step import step
-from benchmarks.swarm import swarm
-from benchmarks.thinning import thinning
-from benchmarks.tools import tools
-from benchmarks.version import version
-from benchmarks.warm_start import warm_start
-from benchmarks.weights import weights
-from benchmarks.workers import workers
+from benchmarks.gpu.fake_gpu import fake_gpu
+from benchmarks.learning.real_model import real_model
+from benchmarks.learning.thinning import thinning
+from benchmarks.learning.tools import tools
+from benchmarks.learning.warm_start import warm_start
+from benchmarks.learning.workers import workers
+from benchmarks.speed.node import node
+from benchmarks.speed.rollout import rollout
+from benchmarks.speed.step import step
+from benchmarks.speed.version import version
+from benchmarks.staleness.late_swarm import late_swarm
+from benchmarks.staleness.long_answers import long_answers
+from benchmarks.staleness.off_policy import off_policy
+from benchmarks.staleness.replay import replay
+from benchmarks.staleness.staleness_study import staleness
+from benchmarks.swarms.faults import faults
+from benchmarks.swarms.learners import learners
+from benchmarks.swarms.soak import soak
+from benchmarks.swarms.swarm import swarm
+from benchmarks.traffic.scale import scale
+from benchmarks.traffic.weights import weights
 from p2prl.errors import P2prlError
 
 INTERRUPTED = 130

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from benchmarks.sampler import Sampler
+from benchmarks.harness.sampler import Sampler
 from p2prl.recipe import Recipe
 from p2prl.records import Group
 from p2prl.step_records import DeltaBase, StepInput

@@ -36,7 +36,7 @@ from p2prl.trust.audits import log_likelihood_ratio
 
 
 class Limits(NamedTuple):
-    """How far rounding moves honest tokens; `benchmarks.draw_limits` measures it."""
+    """How far rounding moves honest tokens; `benchmarks.audits.draw_limits` measures it."""
 
     misses: tuple[float, float, float]  # distances of a number from its interval, exceeded at the rates RARE
     usual: float  # log-prob error that most tokens of a completion stay within

@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 
-from benchmarks.processes import is_gone
+from benchmarks.harness.processes import is_gone
 from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
 from p2prl.runtime.paths import Home

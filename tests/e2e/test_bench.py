@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.processes import is_gone
+from benchmarks.harness.processes import is_gone
 
 FIGURES = {
     "command_help",

@@ -5,7 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.late_swarm import late_swarm
+from benchmarks.staleness.late_swarm import late_swarm
 
 
 @pytest.mark.long

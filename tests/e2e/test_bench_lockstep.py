@@ -5,9 +5,9 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import version
-from benchmarks.off_policy import Run, off_policy
-from benchmarks.report import Report, read_lines
+from benchmarks.harness.report import Report, read_lines
+from benchmarks.speed import version
+from benchmarks.staleness.off_policy import Run, off_policy
 from p2prl.recipe import find
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home

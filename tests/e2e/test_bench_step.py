@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.step import VARIANTS
+from benchmarks.speed.step import VARIANTS
 
 
 @pytest.mark.slow

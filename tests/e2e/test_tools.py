@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from benchmarks.learning.tool_model import write_model
 from benchmarks.tasks.lookup import KEYS
-from benchmarks.tool_model import write_model
 from tests.e2e.test_own_task import IMPORTED, p2prl, ran_the_file
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]

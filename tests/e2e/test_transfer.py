@@ -12,9 +12,9 @@ import msgspec
 import psutil
 import pytest
 
-from benchmarks.processes import Processes
-from benchmarks.transfer_holder import content_in, make_transport
-from benchmarks.transfers import BEHAVE, VERSION, Behaviour, Holder
+from benchmarks.harness.processes import Processes
+from benchmarks.traffic.transfer_holder import content_in, make_transport
+from benchmarks.traffic.transfers import BEHAVE, VERSION, Behaviour, Holder
 from p2prl.errors import PeerError
 from p2prl.network.addresses import peer_of
 from p2prl.network.metered_transport import MeteredTransport
@@ -38,7 +38,7 @@ def processes() -> Iterator[Processes]:
 
 def start_holders(processes: Processes, count: int) -> list[Holder]:
     """Start holders of the version, each a process with its own p2pd."""
-    told = [processes.background("benchmarks.transfer_holder", False)[1] for _ in range(count)]
+    told = [processes.background("benchmarks.traffic.transfer_holder", False)[1] for _ in range(count)]
     return msgspec.convert(told, list[Holder])
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks import commands
+from benchmarks.speed import commands
 from p2prl.errors import P2prlError
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.delay_distributions import BOUNDS_RATIO, LAWS, delay, drawn_at, schedule, share_of
+from benchmarks.staleness.delay_distributions import BOUNDS_RATIO, LAWS, delay, drawn_at, schedule, share_of
 from p2prl.errors import ConfigError
 
 AGES = st.integers(0, 300)

@@ -8,7 +8,7 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks import deltas
+from benchmarks.traffic import deltas
 from tests.unit.versions.states import stepped, weights, write_words
 
 SHAPE = (64, 300)

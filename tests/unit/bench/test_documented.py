@@ -5,16 +5,15 @@ import runpy
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import readme_plot
 from benchmarks.cli import bench
+from benchmarks.staleness import readme_plot
 from p2prl.rollout import engine_client
 
-RESULTS = Path(readme_plot.__file__).with_name("results")
+RESULTS = readme_plot.RUNS.parent
 pytestmark = pytest.mark.slow
 
 
@@ -44,14 +43,14 @@ def test_a_benchmark_prints_its_figure(command, figure):
 @pytest.mark.parametrize(
     ("command", "heading"),
     [
-        ("recipe_rates addition 3e-5 1", '"rate": 3e-05'),
-        ("part_checks addition transformers:float32 2", "honest"),
-        ("checks addition 2", "all checks"),
-        ("withheld addition 32", "of its groups"),
-        ("draw_limits addition 2", "bfloat16"),
-        ("draw_engines draws.jsonl", "honest"),
-        pytest.param("checked_swarm 5", "of CPU time for each", marks=pytest.mark.long),
-        pytest.param("wire_costs", "a message on", marks=pytest.mark.long),
+        ("learning.recipe_rates addition 3e-5 1", '"rate": 3e-05'),
+        ("audits.part_checks addition transformers:float32 2", "honest"),
+        ("audits.checks addition 2", "all checks"),
+        ("audits.withheld addition 32", "of its groups"),
+        ("audits.draw_limits addition 2", "bfloat16"),
+        ("audits.draw_engines draws.jsonl", "honest"),
+        pytest.param("audits.checked_swarm 5", "of CPU time for each", marks=pytest.mark.long),
+        pytest.param("traffic.wire_costs", "a message on", marks=pytest.mark.long),
     ],
 )
 def test_a_script_runs_to_its_report(command, heading, monkeypatch, capfd):
@@ -64,7 +63,7 @@ def test_a_script_runs_to_its_report(command, heading, monkeypatch, capfd):
 @pytest.mark.long
 @pytest.mark.needs("trl")
 def test_trl_trains_on_a_recipe():
-    command = [sys.executable, "-m", "benchmarks.trl_run", "--steps", "2"]
+    command = [sys.executable, "-m", "benchmarks.learning.trl_run", "--steps", "2"]
     run = json.loads(subprocess.check_output(command, cwd=RESULTS.parents[1]))
     assert "trl:linear:0.0003" in run.values()
     assert run["evaluations"][0][1] == pytest.approx(0.73, abs=0.05)

@@ -1,6 +1,6 @@
 import pytest
 
-from benchmarks.fake_gpu import CARDS, stages
+from benchmarks.gpu.fake_gpu import CARDS, stages
 
 
 @pytest.mark.long

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import torch
 
-from benchmarks import gpu_check, gpu_turn
-from benchmarks.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case
+from benchmarks.gpu import gpu_check, gpu_turn
+from benchmarks.gpu.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.rollout import engine_process, messages
 from p2prl.rollout.module_weights import ModuleWeights

@@ -9,7 +9,7 @@ from pathlib import Path
 
 CHILD = """
 import asyncio, sys
-from benchmarks.measuring import run
+from benchmarks.harness.measuring import run
 async def measure(folder):
     try:
         if (folder / "stay").exists():

@@ -4,8 +4,8 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.off_policy import summary
-from benchmarks.off_policy_run import PRESETS, Arm, Evaluation, Run, recipe_for, schedule
+from benchmarks.staleness.off_policy import summary
+from benchmarks.staleness.off_policy_run import PRESETS, Arm, Evaluation, Run, recipe_for, schedule
 from p2prl.errors import ConfigError
 from p2prl.recipe import find
 from p2prl.recipe.sections import ObjectiveSection

@@ -6,7 +6,7 @@ import sys
 import psutil
 import pytest
 
-from benchmarks.processes import Processes, cost, is_gone
+from benchmarks.harness.processes import Processes, cost, is_gone
 
 PARENT = "import subprocess, sys; child = subprocess.Popen([sys.executable, '-c', 'input()'], stdin=subprocess.PIPE); "
 
@@ -44,7 +44,7 @@ def test_the_end_ends_parents_and_children_and_removes_the_folder() -> None:
 
 
 def test_one_that_ignores_sigterm_is_killed(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.processes.STOP_S", 0.3)
+    monkeypatch.setattr("benchmarks.harness.processes.STOP_S", 0.3)
     stubborn = (
         "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); time.sleep(60)"
     )

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from benchmarks.cli import bench
-from benchmarks.sampler import Sampler
+from benchmarks.harness.sampler import Sampler
 from p2prl.models.builtin import WEIGHTS
 from p2prl.records import Version
 from p2prl.runtime import codec

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.report import Figure, Report, benchmark, quantile, spread
+from benchmarks.harness.report import Figure, Report, benchmark, quantile, spread
 
 
 def figure(**over) -> Figure:

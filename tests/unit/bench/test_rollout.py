@@ -3,9 +3,9 @@ import struct
 
 import pytest
 
-from benchmarks.rollout import MODELS, Agreement, Measured, Pair, figures
-from benchmarks.rollout_run import Bench
-from benchmarks.rollout_score import agreements
+from benchmarks.speed.rollout import MODELS, Agreement, Measured, Pair, figures
+from benchmarks.speed.rollout_run import Bench
+from benchmarks.speed.rollout_score import agreements
 from p2prl.models.char_tokenizer import END_ID, PAD_ID, CharTokenizer
 from p2prl.models.load import load_module, prepare
 from p2prl.recipe import find

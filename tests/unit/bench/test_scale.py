@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import scale
 from benchmarks.cli import bench
+from benchmarks.traffic import scale
 
 
 def row(nodes: int, **rates: float) -> scale.Row:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from benchmarks.soak import DISK, series_of, trends
-from benchmarks.soak_run import LIMIT_MB, Sample
+from benchmarks.swarms.soak import DISK, series_of, trends
+from benchmarks.swarms.soak_run import LIMIT_MB, Sample
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ import sys
 import msgspec
 import pytest
 
-from benchmarks.staleness import RunSpec, Settings, plan, recipe_of
-from benchmarks.staleness_study import FULL
+from benchmarks.staleness.staleness import RunSpec, Settings, plan, recipe_of
+from benchmarks.staleness.staleness_study import FULL
 from p2prl.errors import ConfigError
 from p2prl.objectives.registry import BUILT_IN
 from p2prl.recipe import find
@@ -115,7 +115,7 @@ def test_a_key_changes_with_what_changes_the_result_and_with_nothing_else() -> N
 @pytest.mark.slow
 def test_the_command_itself_stays_free_of_torch() -> None:
     script = (
-        "import sys; from benchmarks import cli, staleness_summary; "
+        "import sys; import benchmarks.cli, benchmarks.staleness.staleness_summary; "
         "staleness_summary.paired_loss([(1.0, 1.0), (1.0, 0.9)]); "
         "print([name for name in ('torch', 'transformers', 'hivemind') if name in sys.modules])"
     )

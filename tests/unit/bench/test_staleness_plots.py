@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.staleness import TRACED, Run, Settings, Trace
-from benchmarks.staleness_plots import NoPlots, draw
-from benchmarks.staleness_summary import summarise
+from benchmarks.staleness.staleness import TRACED, Run, Settings, Trace
+from benchmarks.staleness.staleness_plots import NoPlots, draw
+from benchmarks.staleness.staleness_summary import summarise
 
 
 def run(age: int, seed: int, final: float) -> Run:

@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from benchmarks import staleness_run
-from benchmarks.sampler import Sampler
-from benchmarks.staleness import TASKS, RunSpec, Settings, recipe_of
+from benchmarks.harness.sampler import Sampler
+from benchmarks.staleness import staleness_run
+from benchmarks.staleness.staleness import TASKS, RunSpec, Settings, recipe_of
 from p2prl.trainer.model.policy import Policy
 
 TINY = Settings(num_steps=3, groups_per_step=4, eval_prompts=4)

@@ -12,11 +12,11 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import staleness_study
 from benchmarks.cli import bench
-from benchmarks.processes import is_gone
-from benchmarks.staleness import NO_MAX_AGE, RunSpec, Settings, plan
-from benchmarks.staleness_study import FULL, specs_of, staleness, study
+from benchmarks.harness.processes import is_gone
+from benchmarks.staleness import staleness_study
+from benchmarks.staleness.staleness import NO_MAX_AGE, RunSpec, Settings, plan
+from benchmarks.staleness.staleness_study import FULL, specs_of, staleness, study
 from p2prl.errors import ConfigError, P2prlError
 
 TINY = Settings(num_steps=2, groups_per_step=2, eval_prompts=4)

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.staleness import Run, Settings
-from benchmarks.staleness_summary import paired_loss, print_table, summarise
+from benchmarks.staleness.staleness import Run, Settings
+from benchmarks.staleness.staleness_summary import paired_loss, print_table, summarise
 
 REWARDS = st.floats(0.01, 1)
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from benchmarks import step
-from benchmarks.step import VARIANTS, Measured
+from benchmarks.speed import step
+from benchmarks.speed.step import VARIANTS, Measured
 
 
 def measured() -> Measured:

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 import torch
 
-from benchmarks import step_run
-from benchmarks.processes import PLAN
-from benchmarks.step import VARIANTS, Plan
+from benchmarks.harness.processes import PLAN
+from benchmarks.speed import step_run
+from benchmarks.speed.step import VARIANTS, Plan
 from p2prl.recipe import find
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy

@@ -5,9 +5,9 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import swarm_run
-from benchmarks.swarm import swarm
-from benchmarks.workers import workers
+from benchmarks.learning.workers import workers
+from benchmarks.swarms import swarm_run
+from benchmarks.swarms.swarm import swarm
 
 
 @pytest.mark.slow

@@ -6,8 +6,8 @@ import os
 import msgspec
 import pytest
 
-from benchmarks import delay_proxy, transfers
-from benchmarks.transfers import Capped, Faults, Measured
+from benchmarks.traffic import delay_proxy, transfers
+from benchmarks.traffic.transfers import Capped, Faults, Measured
 
 
 def measured() -> Measured:

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from benchmarks.warm_start_steps import WarmStart, make_warm_start, sampled_reward
+from benchmarks.learning.warm_start_steps import WarmStart, make_warm_start, sampled_reward
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import LearnerError
 from p2prl.models.builtin import make_builtin

@@ -5,10 +5,10 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from benchmarks import transfers, weights
 from benchmarks.cli import bench
-from benchmarks.deltas import SCHEMES, Pair
-from benchmarks.weights import QUICK, Plan
+from benchmarks.traffic import transfers, weights
+from benchmarks.traffic.deltas import SCHEMES, Pair
+from benchmarks.traffic.weights import QUICK, Plan
 from tests.unit.bench.test_transfers import measured
 
 

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 import torch
 
-from benchmarks import weights_run
-from benchmarks.processes import PLAN
-from benchmarks.rollout_run import Prompts
-from benchmarks.sampler import Sampler
-from benchmarks.weights import Plan
+from benchmarks.harness.processes import PLAN
+from benchmarks.harness.sampler import Sampler
+from benchmarks.speed.rollout_run import Prompts
+from benchmarks.traffic import weights_run
+from benchmarks.traffic.weights import Plan
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import state_hash
 from p2prl.recipe import find

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from benchmarks.off_policy_run import recipe_for
-from benchmarks.staleness import TASKS, RunSpec, recipe_of
+from benchmarks.staleness.off_policy_run import recipe_for
+from benchmarks.staleness.staleness import TASKS, RunSpec, recipe_of
 from p2prl import recipe
 from p2prl.cli.demo.command import with_committee
 from p2prl.cli.main import group

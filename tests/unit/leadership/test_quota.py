@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.scale import LEARNING, NETWORK
+from benchmarks.traffic.scale import LEARNING, NETWORK
 from p2prl.leadership.delays import Delays
 from p2prl.leadership.demand import QuotaController, Supply, after_step
 from p2prl.leadership.quota import InFlightSlots, Quota, initial_quota

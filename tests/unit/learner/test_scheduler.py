@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.learners import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
+from benchmarks.swarms.learners import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
 from p2prl.learner.committee.leader import IDLE_S, REVIEW_S, CommitteeMembers
 from p2prl.learner.committee.scheduler import MAX_UNFINISHED, UNIT_S, WorkScheduler
 

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from benchmarks.gpu_assumptions import tiny_model
+from benchmarks.gpu.gpu_assumptions import tiny_model
 from p2prl.models.attention import keep_attention_fused
 
 

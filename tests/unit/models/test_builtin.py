@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from benchmarks.warm_start_steps import Task, sampled_reward
+from benchmarks.learning.warm_start_steps import Task, sampled_reward
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.registry import load_environment
 from p2prl.models.builtin import WEIGHTS, make_builtin

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from benchmarks.tool_model import TEMPLATE
+from benchmarks.learning.tool_model import TEMPLATE
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.scorer import Scorer
 from p2prl.models.tokenizer import FolderTokenizer

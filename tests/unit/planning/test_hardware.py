@@ -4,7 +4,7 @@ import psutil
 import pytest
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from benchmarks.gpu_check import Shape, make_model
+from benchmarks.gpu.gpu_check import Shape, make_model
 from p2prl.errors import ConfigError
 from p2prl.models.load import ModelFiles, prepare
 from p2prl.models.tensors import write_state

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.faults import faults
+from benchmarks.swarms.faults import faults
 from p2prl.peers.loop import PeersLoop
 from tests.sim import fault_search
 from tests.sim.fault_search import check, scenario_of

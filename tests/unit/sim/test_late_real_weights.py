@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.sampler import Sampler
+from benchmarks.harness.sampler import Sampler
 from p2prl import recipe as recipes
 from p2prl.cli.main import group
 from p2prl.config import StorageSection

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import async_solipsism
 import pytest
 
-from benchmarks import scale
+from benchmarks.traffic import scale
 from p2prl.errors import Unreachable
 from p2prl.runtime import codec
 from p2prl.versions.sync import follower

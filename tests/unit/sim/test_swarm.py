@@ -10,7 +10,7 @@ from pathlib import Path
 import async_solipsism
 import pytest
 
-from benchmarks import scale
+from benchmarks.traffic import scale
 from tests.sim.invariants import broken, disturbed
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import (

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import torch
 
-from benchmarks.draw_rates import step_of
-from benchmarks.sampler import Sampler
+from benchmarks.audits.draw_rates import step_of
+from benchmarks.harness.sampler import Sampler
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe, find

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import torch
 
-from benchmarks import step_run
+from benchmarks.speed import step_run
 from p2prl.errors import BatchError
 from p2prl.planning.trainer import MicroBatchSize
 from p2prl.recipe import Recipe, find

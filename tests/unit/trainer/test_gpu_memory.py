@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from benchmarks import step_run
+from benchmarks.speed import step_run
 from p2prl.recipe import find
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy

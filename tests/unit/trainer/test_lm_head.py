@@ -7,8 +7,8 @@ import torch
 import transformers
 from huggingface_hub import constants
 
-from benchmarks import step_run
-from benchmarks.step import Plan
+from benchmarks.speed import step_run
+from benchmarks.speed.step import Plan
 from p2prl.models.load import load_module
 from p2prl.recipe import find
 from p2prl.trainer.collate import collate

@@ -9,8 +9,8 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
 
-from benchmarks import step_run
-from benchmarks.step import Plan
+from benchmarks.speed import step_run
+from benchmarks.speed.step import Plan
 from p2prl.models.shape import BUILTIN, Shape
 from p2prl.objectives.registry import BUILT_IN
 from p2prl.planning.trainer import learner_memory_use, needs_norms

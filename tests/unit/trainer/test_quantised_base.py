@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from benchmarks import step_run
-from benchmarks.step import Plan
+from benchmarks.speed import step_run
+from benchmarks.speed.step import Plan
 from p2prl.models.load import prepare
 from p2prl.models.quantised import NF4, QuantisedWeight
 from p2prl.models.tensors import read_state

@@ -1,0 +1,1 @@
+"""What the checks of members' work cost, and how often they err."""

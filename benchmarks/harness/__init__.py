@@ -1,0 +1,1 @@
+"""What the benchmarks share: reports, child processes, and training without a swarm."""

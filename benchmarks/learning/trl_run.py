@@ -1,0 +1,124 @@
+"""TRL's GRPOTrainer on a recipe: the same model, prompts of the same kind, as many answers a step.
+
+In: a seed, a rate and how it falls. Out: a line of JSON, as `bin/bench staleness` has it for a run at age 0, or for a model
+of the hub as `bin/bench real-model` has it. Rewards are found as there.
+
+TRL is no dependency of p2prl. Run this with a Python that has p2prl's own packages and trl==1.20.0:
+
+    python -m benchmarks.learning.trl_run --seed 0 --schedule linear >> trl.jsonl
+"""
+
+import importlib
+import random
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import click
+import torch
+from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
+
+from benchmarks.harness.report import Report, benchmark
+from benchmarks.harness.sampler import Sampler
+from benchmarks.learning import real_model
+from benchmarks.staleness.staleness import BASE_RECIPE, TASKS, Run, Settings
+from benchmarks.staleness.staleness_run import right_answer_probability
+from p2prl.environments.spec import open_environment, spec_of
+from p2prl.models.char_tokenizer import write_char_tokenizer
+from p2prl.models.load import load_module, prepare
+from p2prl.models.tensors import write_state
+from p2prl.recipe import Recipe, data_folders, find
+from p2prl.trainer.model.policy import Policy
+
+
+@benchmark
+@click.option("--recipe", default=BASE_RECIPE, show_default=True)
+@click.option("--seed", default=0, show_default=True)
+@click.option("--learning-rate", default=3e-4, show_default=True)
+@click.option("--schedule", default="linear", show_default=True, help="TRL's lr_scheduler_type, such as constant.")
+@click.option("--steps", default=300, show_default=True)
+@click.option("--bfloat16", is_flag=True, help="TRL's bf16: faster where the CPU has it.")
+def main(
+    report: Report, recipe: str, seed: int, learning_rate: float, schedule: str, steps: int, bfloat16: bool
+) -> None:
+    """Train with TRL and print the run."""
+    torch.set_num_threads(1)
+    chosen, cache, name = find(recipe, (TASKS,))[0], report.home.models, f"trl:{schedule}:{learning_rate:g}"
+    is_real, settings = chosen.model.source.startswith("hf:"), Settings(steps, learning_rate=learning_rate)
+    with tempfile.TemporaryDirectory() as scratch:
+        kept = Path(scratch)
+        options = {"seed": seed, "max_steps": steps, "learning_rate": learning_rate, "lr_scheduler_type": schedule}
+        trainer = _trainer(chosen, cache, kept, is_real, options | {"bf16": bfloat16})
+        trainer.add_callback(_Keep(kept, real_model.EVERY if is_real else settings.eval_every))
+        started = time.process_time()
+        torch.set_float32_matmul_precision("medium" if bfloat16 else "highest")  # TRL's head multiplies in float32
+        trainer.train()
+        torch.set_float32_matmul_precision("highest")
+        cpu_s = (time.process_time() - started) / steps
+        report.say(f"{cpu_s:.3f} CPU s a version")
+        if is_real:
+            rewards = real_model.evaluate(chosen, cache, kept)
+            report.print_json(real_model.RealRun(name, chosen.swarm_id.hex(), seed, rewards, cpu_s))
+            return
+        *curve, (_, final) = _exact(chosen, cache, kept, settings.eval_prompts)
+    best = max(final, *(reward for _, reward in curve))
+    report.print_json(
+        Run(name, 0, "fixed", seed, final, best, final < best / 2, steps, 0, {}, 1.0, tuple(curve), settings, recipe)
+    )
+
+
+class _Keep(TrainerCallback):
+    """Writes the versions that are evaluated afterwards."""
+
+    def __init__(self, folder: Path, every: int) -> None:
+        self._folder, self._every = folder, every
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if state.global_step % self._every == 0 or state.global_step == args.max_steps:
+            write_state(kwargs["model"], self._folder / str(state.global_step))
+
+
+def _exact(recipe: Recipe, cache: Path, kept: Path, num_prompts: int) -> list[tuple[int, float]]:
+    policy, right = Policy.load(recipe, cache), Sampler(recipe, cache).references(num_prompts)
+    curve = [(0, right_answer_probability(policy, right))]
+    for step in sorted(int(path.name) for path in kept.glob("[0-9]*")):
+        policy.follow(kept / str(step), policy.version)
+        curve.append((step, right_answer_probability(policy, right)))
+    return curve
+
+
+def _trainer(recipe: Recipe, cache: Path, scratch: Path, is_real: bool, options: dict[str, Any]) -> Any:
+    trl: Any = importlib.import_module("trl")
+    environment = open_environment(spec_of(recipe.environment, data_folders((TASKS,))))
+    indices, num_groups = random.Random(options["seed"]), recipe.learner.groups_per_step
+    drawn = [indices.randrange(environment.num_prompts or 2**32) for _ in range(num_groups * options["max_steps"])]
+    prompts = [[{"role": "user", "content": text}] if is_real else text for text in map(environment.prompt, drawn)]
+
+    def rewards(completions: list[Any], index: list[int], **_: Any) -> list[float]:
+        texts = [each[0]["content"] if is_real else each for each in completions]
+        return [environment.reward(number, text)[0] for number, text in zip(index, texts, strict=True)]
+
+    if is_real:
+        folder = prepare(recipe.model.source, cache, lambda _: None).weights.parent
+    else:
+        write_char_tokenizer(folder := scratch / "tokenizer")
+    tokenizer: Any = AutoTokenizer.from_pretrained(folder, padding_side="left")
+    model: Any = load_module(recipe.model.source, cache, torch.float32)
+    model.generation_config.update(pad_token_id=tokenizer.pad_token_id, eos_token_id=tokenizer.eos_token_id)
+    num_passes = 4 if is_real else 1  # for its memory
+    config = trl.GRPOConfig(
+        output_dir=str(scratch / "trl"), shuffle_dataset=False, gradient_accumulation_steps=num_passes,
+        per_device_train_batch_size=num_groups * recipe.sampling.group_size // num_passes,
+        num_generations=recipe.sampling.group_size, max_completion_length=recipe.sampling.max_new_tokens,
+        temperature=1.0, adam_beta2=0.99, loss_type="grpo", use_cpu=True, gradient_checkpointing=False,
+        report_to="none", save_strategy="no", logging_strategy="no", disable_tqdm=True, **options,
+    )  # fmt: skip
+    data = importlib.import_module("datasets").Dataset.from_dict({"prompt": prompts, "index": drawn})
+    trainer = trl.GRPOTrainer(model, rewards, args=config, train_dataset=data, processing_class=tokenizer)
+    trainer.remove_callback(PrinterCallback)  # it prints to where the result goes
+    return trainer
+
+
+if __name__ == "__main__":
+    main()

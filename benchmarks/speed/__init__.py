@@ -1,0 +1,1 @@
+"""The time and memory that one machine needs for commands, generation, steps and whole versions."""

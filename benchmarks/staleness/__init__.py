@@ -1,0 +1,1 @@
+"""What stale rollouts cost, by objective."""

@@ -1,0 +1,1 @@
+"""Whether a whole swarm keeps its learners busy, and survives faults and long runs."""

@@ -1,0 +1,1 @@
+"""The bytes and seconds that weights and messages cost on the network."""
