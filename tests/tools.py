@@ -5,11 +5,11 @@ import json
 
 from p2prl import recipe as recipes
 from p2prl.config import RewardSection
-from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.messages import Request
 from p2prl.environments.process import handle
 from p2prl.environments.scorer import Scorer, prompt_rules
-from p2prl.environments.tools.episodes import SampledTurn
+from p2prl.founder_code.environment import EnvironmentWithCode
+from p2prl.founder_code.episodes import SampledTurn
 from p2prl.models.tokenizer import FolderTokenizer
 from p2prl.models.tool_format import ToolFormat
 from p2prl.operations.reporter import Reporter
@@ -32,7 +32,7 @@ class Rows:
         return self._rows[index]
 
 
-class Client(EnvironmentClient):
+class Client(EnvironmentWithCode):
     def __init__(self, recipe, home, settings, tokenizer, rows):
         super().__init__(recipe, home, limits=settings, has_consent=True)
         self.tokenizer = tokenizer

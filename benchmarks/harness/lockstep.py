@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from p2prl.config import NodeConfig, RolloutSection
-from p2prl.environments.client import EnvironmentClient
+from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.groups import rewards
 from p2prl.node.base_model import prepare_base
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, greedy, standalone_rollouts
@@ -49,7 +49,7 @@ class Lockstep:
         self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir=home.scratch)))
         log = self._stack.enter_context(open_log(home))
         config = NodeConfig.model_validate({"rollout": RolloutSection(engine=engine), "limits": {"threads": 1}})
-        self.environment = EnvironmentClient(recipe, home, log, config.reward)
+        self.environment = EnvironmentWithCode(recipe, home, log, config.reward)
         self._engine = engine_child(1, log)
         self.rollouts = StandaloneRollouts(recipe, home, config, self._engine, self.environment, say)
         self._greedy = standalone_rollouts(greedy(recipe), home, config, say, log)  # started at its first use

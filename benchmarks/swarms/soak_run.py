@@ -20,9 +20,9 @@ import tomlkit
 from benchmarks.harness.processes import Processes, label
 from benchmarks.harness.report import Say
 from benchmarks.speed.node import read_status
-from p2prl.environments.rewards import consent
-from p2prl.environments.rewards.source import source_hash
 from p2prl.errors import P2prlError
+from p2prl.founder_code import consent
+from p2prl.founder_code.source import source_hash
 from p2prl.recipe import find
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import Status

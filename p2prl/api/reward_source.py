@@ -24,9 +24,9 @@ from typing import Any, NamedTuple
 
 from p2prl.api import script_text
 from p2prl.api.script_text import Scope
-from p2prl.environments.rewards import reward_model
-from p2prl.environments.rewards.secret_check import secret_variables
 from p2prl.errors import ConfigError
+from p2prl.founder_code import reward_model
+from p2prl.founder_code.secret_check import secret_variables
 
 REMEDY = 'Put the functions into a file, and pass rewards="rewards.py"'
 _ASKS_FOR_SECRET = re.compile(r"\b(?:getpass|userdata\.get|get_secret|get_password)\(")  # also in Colab and Kaggle

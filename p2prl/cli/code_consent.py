@@ -14,7 +14,7 @@ from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
     from p2prl.config import NodeConfig
-    from p2prl.environments.rewards.bundle import Bundle
+    from p2prl.founder_code.bundle import Bundle
     from p2prl.recipe import Recipe
     from p2prl.runtime.paths import Home
 
@@ -27,7 +27,7 @@ consent_option = click.option(
 
 def ask_consent(home: "Home", recipe: "Recipe", settings: "NodeConfig", patience_s: float | None = None) -> bool | None:
     """Prompt for consent. Returns None on a timeout, if the file isn't available to review, or if it lacks packages."""
-    from p2prl.environments.rewards import consent
+    from p2prl.founder_code import consent
     from p2prl.node.node import fetch_data
 
     if missing := consent.missing_packages(recipe.reward.packages):

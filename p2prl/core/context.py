@@ -11,7 +11,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage
 from p2prl.core.pause import Pause
 from p2prl.core.roster import Rosters
-from p2prl.environments.rewards.consent import may_score
+from p2prl.founder_code.consent import may_score
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
 from p2prl.recipe import Recipe

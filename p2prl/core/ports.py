@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnItem
-from p2prl.environments.rewards.totals import GroupScores
-from p2prl.environments.tools.episodes import Episodes
+from p2prl.founder_code.episodes import Episodes
+from p2prl.founder_code.totals import GroupScores
 from p2prl.records import Group, Prompt
 
 
@@ -26,7 +26,7 @@ class ChildPort(Protocol):
 
 
 class EnvironmentPort(Protocol):
-    """The process that builds prompts and scores completions. Implemented by `environments.client.EnvironmentClient`."""
+    """The process that builds prompts and scores completions. Implemented by `founder_code.environment`."""
 
     @property
     def ready(self) -> Ready | None: ...

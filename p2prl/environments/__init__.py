@@ -1,1 +1,1 @@
-"""Prompts and rewards: environments by name, and the child process that scores completions."""
+"""Tasks: environments by name, their graders, and the child process that makes prompts and scores completions."""

@@ -6,15 +6,12 @@ An unscored completion can't be compared with the environment's replies, so its 
 """
 
 import asyncio
-import itertools
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import IO, Any, TypeVar
 
 import msgspec
 
-from p2prl.config import RewardSection
-from p2prl.environments.conversation import split_turns
 from p2prl.environments.isolation.confinement import environ
 from p2prl.environments.messages import (
     Opening,
@@ -31,12 +28,8 @@ from p2prl.environments.messages import (
     TurnToRead,
     scoring_item_of,
 )
-from p2prl.environments.rewards.client import RewardClient
-from p2prl.environments.rewards.totals import GroupScores
 from p2prl.environments.scorer import MAX_SLOW_COMPLETIONS, group_timeout_s, too_slow, zero_rewards
 from p2prl.environments.spec import recipe_spec
-from p2prl.environments.tools.episodes import Episodes, LocalEpisodes, replay
-from p2prl.environments.tools.session import ToolSession
 from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Prompt
 from p2prl.runtime.children import Child, ChildDied
@@ -48,22 +41,11 @@ ITEMS_AT_ONCE = 8  # prompts or turns of one request; each request has the whole
 
 
 class EnvironmentClient:
-    """Implements `ports.EnvironmentPort`."""
+    """Prompts and the task's own rewards. `founder_code.environment` adds the rest of `ports.EnvironmentPort`."""
 
-    def __init__(
-        self,
-        recipe: Recipe,
-        home: Home,
-        stderr: IO[bytes] | None = None,
-        limits: RewardSection | None = None,
-        *,
-        has_consent: bool = False,
-    ) -> None:
-        """`limits` are the owner's settings for reward code, which runs in a second process."""
+    def __init__(self, recipe: Recipe, home: Home, stderr: IO[bytes] | None = None) -> None:
         spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
-        self._rewards = RewardClient(recipe, home, limits or RewardSection(), stderr, has_consent=has_consent)
         self._spec = spec
-        self._session_keys = itertools.count()
         # The process may still score a group for a task that was cancelled.
         self._patience_s = TIMEOUT_S + group_timeout_s(recipe.sampling.max_group_size)
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
@@ -87,31 +69,10 @@ class EnvironmentClient:
 
     async def stop(self) -> None:
         self._stopped = True
-        await asyncio.gather(self._child.stop(), self._rewards.stop())
+        await self._child.stop()
 
     async def preview(self, context: int, completion_tokens: int) -> Preview:
         return (await self._request(preview=(context, completion_tokens))).preview
-
-    @property
-    def num_reward_slots(self) -> int:
-        return self._rewards.num_slots
-
-    async def run_reward_code(self, item: ScoringItem) -> GroupScores:
-        """Run the recipe's reward code on a group. Raises ConfigError where it may not run, or can't be imported.
-
-        With tools, the group's turns are played again, under the seed that evaluations use.
-        """
-        if self._spec.has_tools:
-            pairs = itertools.zip_longest(item.completions, item.runs, fillvalue=())
-            turns = [split_turns(*pair).drawn for pair in pairs]
-            return await replay(await self.open_episodes(item.index, len(turns), item.index, item.step), turns)
-        reward_input = await self.reward_input(item)
-        return await self._rewards.score(msgspec.structs.replace(reward_input, step=item.step, is_retry=item.is_retry))
-
-    async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Episodes:
-        """Begin a group's episodes with the recipe's tools. Raises EpisodesLost, or as `run_reward_code` does."""
-        tools = ToolSession(self._rewards, next(self._session_keys))
-        return await LocalEpisodes.open(self, tools, self._spec.rules, index=index, size=size, seed=seed, step=step)
 
     async def reward_input(self, item: ScoringItem) -> RewardInput:
         return (await self._request(to_score=(item,))).reward_inputs[0]

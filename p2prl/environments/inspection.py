@@ -18,9 +18,9 @@ from typing import Any
 
 import msgspec
 
+from p2prl.data.guesses import Guess
 from p2prl.environments import registry
 from p2prl.environments.baselines import Task, baseline_rewards
-from p2prl.environments.data.guesses import Guess
 from p2prl.environments.isolation.confinement import restrict
 from p2prl.environments.isolation.limits import Guarded, LimitGuard, Limits, RanTooLong, RewardFailed
 from p2prl.environments.messages import Failed

@@ -5,7 +5,6 @@ every machine, because receivers recompute rewards. Indices from `HELD_OUT_FROM`
 environment gives other prompts there than in training, as far as it has enough of them.
 """
 
-import difflib
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, version
@@ -13,9 +12,10 @@ from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 from p2prl import __version__
+from p2prl.data.split import HELD_OUT_FROM as HELD_OUT_FROM
 from p2prl.errors import ConfigError
+from p2prl.runtime.text import nearest
 
-HELD_OUT_FROM = 2**40
 SETS_FROM = 2**44  # first prompt index of the recipe's extra evaluation sets
 SET_SIZE = 2**32  # indices reserved for each such set
 
@@ -116,9 +116,3 @@ def refuse_unknown(names: Iterable[str], known: Iterable[str], owner: str) -> No
         if name not in known:
             hint = f"did you mean {nearest(name, known)!r}?" if known else "it has none"
             raise ConfigError(f"{owner} has no parameter {name!r}; {hint}")
-
-
-def nearest(name: str, known: Iterable[str]) -> str:
-    """Return the known name most like `name`, for a hint in a message."""
-    known = list(known)
-    return (difflib.get_close_matches(name, known, n=1, cutoff=0.0) or known)[0]

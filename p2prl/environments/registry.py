@@ -16,10 +16,10 @@ from typing import Any
 import msgspec
 
 from p2prl.environments.protocol import HELD_OUT_FROM as HELD_OUT_FROM  # other packages import it from here
-from p2prl.environments.protocol import Environment, Source, nearest
+from p2prl.environments.protocol import Environment, Source
 from p2prl.environments.sources import plugins
 from p2prl.errors import ConfigError
-from p2prl.runtime.text import quote
+from p2prl.runtime.text import nearest, quote
 
 SOURCES = {
     "builtin": "p2prl.environments.sources.addition",

@@ -15,8 +15,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from p2prl.data.prompt_template import Message, transcript
 from p2prl.environments.conversation import ONE_TURN, TurnRules, TurnTokens, split_turns
-from p2prl.environments.data.prompt_template import Message, transcript
 from p2prl.environments.display import too_long_text
 from p2prl.environments.graders.revisions import THINK_OPEN
 from p2prl.environments.isolation.limits import Guard, Guarded, RanTooLong, RewardFailed

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import run_all
 from p2prl.environments.messages import ScoringItem
-from p2prl.environments.rewards.totals import GroupScores
 from p2prl.errors import P2prlError
+from p2prl.founder_code.totals import GroupScores
 from p2prl.telemetry.node_log import NodeLog
 
 NOTICE = "reward_changed"

@@ -23,8 +23,8 @@ from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.messages import ScoringItem, scoring_item_of
-from p2prl.environments.rewards.totals import GroupScores, unscored
 from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError
+from p2prl.founder_code.totals import GroupScores, unscored
 from p2prl.groups.episodes.records import receipt_of, scores_of
 from p2prl.groups.scoring_schedule import Breaker, Shares, Turn
 from p2prl.groups.store import Groups

@@ -16,7 +16,7 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from p2prl.environments.display import ScoredTrajectory
-from p2prl.environments.rewards.totals import detail
+from p2prl.founder_code.totals import detail
 from p2prl.records import Group, Rewards
 from p2prl.step_records import FUNCTION_REWARD, REWARD_HIGH, REWARD_LOW, REWARD_OUTLIERS, REWARD_REACH, UNIT_RANGE
 

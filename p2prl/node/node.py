@@ -27,10 +27,10 @@ from p2prl.core.pause import Pause
 from p2prl.core.ports import Ports
 from p2prl.core.roster import Rosters
 from p2prl.core.supervisor import end_tasks
-from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.rewards.client import RewardClient
-from p2prl.environments.rewards.consent import may_score
 from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError, SwarmUnreachable
+from p2prl.founder_code.client import RewardClient
+from p2prl.founder_code.consent import may_score
+from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.groups.admission import REASONS
 from p2prl.models.shape import find_shape
 from p2prl.network.addresses import is_public, tcp_endpoint
@@ -90,7 +90,7 @@ def make_children(
 ) -> tuple[Ports, Sequence[Child]]:
     """Return the child processes as the loops use them, and those that compute. They start when they are needed."""
     threads = child_threads(context.config)
-    environment = EnvironmentClient(context.recipe, context.home, log, context.config.reward)
+    environment = EnvironmentWithCode(context.recipe, context.home, log, context.config.reward)
     engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1, context.home.compile_environ)
     module = "p2prl.trainer.process"
     environ = child_environ(threads) | learner_messages.ENVIRON | context.home.compile_environ

@@ -18,10 +18,10 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from p2prl.environments.data.rows import DATA_ENDINGS, data_hash, find_data
-from p2prl.environments.rewards.consent import stored_file
-from p2prl.environments.rewards.source import stored_name
+from p2prl.data.rows import DATA_ENDINGS, data_hash, find_data
 from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unreachable
+from p2prl.founder_code.consent import stored_file
+from p2prl.founder_code.source import stored_name
 from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport, closing

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from p2prl.core.lineage import VerifiedSuccessor
-from p2prl.environments.rewards.consent import may_score, stored_consent
+from p2prl.founder_code.consent import may_score, stored_consent
 from p2prl.node.stores import Stores
 from p2prl.peers.lineage_exchange import LineageExchange
 from p2prl.recipe import Recipe

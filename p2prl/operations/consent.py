@@ -6,10 +6,10 @@ from pathlib import Path
 
 from p2prl import config as configs
 from p2prl.config import NodeConfig
-from p2prl.environments.rewards import consent
-from p2prl.environments.rewards.gather import changed_files, gather
-from p2prl.environments.rewards.source import read_source, source_hash
 from p2prl.errors import ConfigError
+from p2prl.founder_code import consent
+from p2prl.founder_code.gather import changed_files, gather
+from p2prl.founder_code.source import read_source, source_hash
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home

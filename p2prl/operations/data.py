@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2prl.environments.data import hub, rows
-from p2prl.environments.data.convert import Converted, convert, convert_options
-from p2prl.environments.data.files import HUB_PREFIX, TEST, TRAIN, VALIDATION, DataFile, find_files, split_of
+from p2prl.data import hub, rows
+from p2prl.data.convert import Converted, convert, convert_options
+from p2prl.data.files import HUB_PREFIX, TEST, TRAIN, VALIDATION, DataFile, find_files, split_of
 from p2prl.environments.sources.dataset import new_params
 from p2prl.errors import ConfigError
 from p2prl.operations.reporter import Reporter

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from p2prl import config
 from p2prl.engines import TRANSFORMERS
-from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.display import cut_middle
 from p2prl.environments.messages import Preview, ScoringItem
-from p2prl.environments.rewards.totals import ABSTAINED, detail
 from p2prl.errors import P2prlError
+from p2prl.founder_code.environment import EnvironmentWithCode
+from p2prl.founder_code.totals import ABSTAINED, detail
 from p2prl.node.base_model import prepare_base
 from p2prl.operations.consent import require_consent
 from p2prl.operations.data_source import recall
@@ -83,7 +83,7 @@ def first_look(home: Home, recipe: Recipe, reporter: Reporter, *, calls_reward: 
 
 async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bool, log: IO[bytes]) -> FirstLook:
     settings, _ = config.load(home.config_file, os.environ, [f"rollout.engine={TRANSFORMERS.name}"])  # it starts sooner
-    environment = EnvironmentClient(recipe, home, log, settings.reward, has_consent=calls_reward)
+    environment = EnvironmentWithCode(recipe, home, log, settings.reward, has_consent=calls_reward)
     try:
         _, preview = await read_preview(environment, recipe, home)
         if not calls_reward:
@@ -122,7 +122,7 @@ async def _complete(
 
 
 async def _score(
-    environment: EnvironmentClient, recipe: Recipe, preview: Preview, item: ScoringItem, reporter: Reporter
+    environment: EnvironmentWithCode, recipe: Recipe, preview: Preview, item: ScoringItem, reporter: Reporter
 ) -> FirstLook:
     (text,) = await environment.texts(item.completions[:1])
     try:

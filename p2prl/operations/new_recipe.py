@@ -14,9 +14,9 @@ from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
-from p2prl.environments.rewards import consent
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.founder_code import consent
 from p2prl.models.load import ROUNDED
 from p2prl.models.shape import find_shape
 from p2prl.node.base_model import try_objective

@@ -4,10 +4,10 @@ from pathlib import Path
 
 from tomlkit import TOMLDocument
 
-from p2prl.environments.rewards import consent
-from p2prl.environments.rewards.gather import gather
-from p2prl.environments.rewards.source import outline
 from p2prl.errors import ConfigError
+from p2prl.founder_code import consent
+from p2prl.founder_code.gather import gather
+from p2prl.founder_code.source import outline
 from p2prl.models.tokenizer import FolderTokenizer
 from p2prl.operations.data_source import DataSource, recall
 from p2prl.operations.document import Settings, recipe_of, set_values

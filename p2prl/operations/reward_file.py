@@ -11,13 +11,13 @@ from typing import Any
 from tomlkit import TOMLDocument
 
 from p2prl import config
-from p2prl.environments.rewards import consent
-from p2prl.environments.rewards.client import HARMLESS
-from p2prl.environments.rewards.gather import gather
-from p2prl.environments.rewards.reward_model import model_file
-from p2prl.environments.rewards.secret_check import refuse_secrets, secret_variables
-from p2prl.environments.rewards.source import Outline, outline, source_hash, words_of
 from p2prl.errors import ConfigError
+from p2prl.founder_code import consent
+from p2prl.founder_code.client import HARMLESS
+from p2prl.founder_code.gather import gather
+from p2prl.founder_code.reward_model import model_file
+from p2prl.founder_code.secret_check import refuse_secrets, secret_variables
+from p2prl.founder_code.source import Outline, outline, source_hash, words_of
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home

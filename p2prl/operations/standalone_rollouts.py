@@ -17,13 +17,13 @@ import msgspec
 from p2prl.config import NodeConfig
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
-from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.display import DecodedGroup, decode_completions, trajectories_of
 from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.environments.rewards.client import RewardCodeRefused
 from p2prl.errors import P2prlError
 from p2prl.evaluation.statistics import RewardsByPrompt
+from p2prl.founder_code.client import RewardCodeRefused
+from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.node.base_model import prepare_base, prepare_model
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
@@ -188,7 +188,7 @@ def standalone_rollouts(
     recipe: Recipe, home: Home, config: NodeConfig, say: Callable[[str], None], child_log: IO[bytes]
 ) -> StandaloneRollouts:
     """Make the child processes, without starting them."""
-    environment = EnvironmentClient(recipe, home, child_log, config.reward)
+    environment = EnvironmentWithCode(recipe, home, child_log, config.reward)
     environment.on_death(lambda why: say(f"{why}; it is started again"))
     return StandaloneRollouts(recipe, home, config, engine_child(child_threads(config), child_log), environment, say)
 

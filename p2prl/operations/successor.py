@@ -20,8 +20,8 @@ from p2prl import config
 from p2prl import recipe as recipes
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, VerifiedSuccessor, changes, current_recipe, incompatibility
-from p2prl.environments.rewards.consent import stored_consent
 from p2prl.errors import ConfigError, StoreError
+from p2prl.founder_code.consent import stored_consent
 from p2prl.node.base_model import try_objective
 from p2prl.node.inheritance import carry_optimiser, link_weights, optimiser_change
 from p2prl.node.node import known_addresses, try_reward_code

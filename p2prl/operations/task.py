@@ -4,9 +4,9 @@ import os
 import sys
 from typing import Any, NamedTuple
 
+from p2prl.data.files import is_dataset_source
+from p2prl.data.rows import find_data
 from p2prl.environments import inspection
-from p2prl.environments.data.files import is_dataset_source
-from p2prl.environments.data.rows import find_data
 from p2prl.environments.registry import full_name
 from p2prl.environments.spec import Member, Spec
 from p2prl.errors import ConfigError

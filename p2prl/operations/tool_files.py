@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2prl.environments.rewards.gather import gather
-from p2prl.environments.rewards.source import outline, parse, read_source
-from p2prl.environments.tools import openenv_session
 from p2prl.errors import ConfigError
+from p2prl.founder_code import openenv_session
+from p2prl.founder_code.gather import gather
+from p2prl.founder_code.source import outline, parse, read_source
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile, split_choice
 

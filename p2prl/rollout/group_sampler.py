@@ -25,10 +25,10 @@ from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.display import too_long_text, trajectories_of
 from p2prl.environments.messages import ScoringItem, ScoringResult, TurnItem, scoring_item
 from p2prl.environments.protocol import SETS_FROM
-from p2prl.environments.rewards.totals import as_scoring_result
-from p2prl.environments.tools.episodes import Episodes, EpisodesLost, Outcome, SampledTurn
 from p2prl.errors import EngineError
 from p2prl.evaluation.reward_code import score_all
+from p2prl.founder_code.episodes import Episodes, EpisodesLost, Outcome, SampledTurn
+from p2prl.founder_code.totals import as_scoring_result
 from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.prompt_assignment import Numbers, prompt_index, sampling_key

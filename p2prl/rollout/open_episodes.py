@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import run_all
-from p2prl.environments.tools.episodes import Episodes, EpisodesLost, HostBusy
+from p2prl.founder_code.episodes import Episodes, EpisodesLost, HostBusy
 from p2prl.groups.episodes.remote import Hosts
 
 PATIENCE_S = 30.0  # without room for any group

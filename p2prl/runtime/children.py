@@ -52,7 +52,7 @@ def describe_exit_code(code: int) -> str:
 NO_MEMORY = "memory ran out; free some, or run a recipe with a smaller model"
 NAMES = {  # for messages
     "p2prl.environments.process": "the environment process",
-    "p2prl.environments.rewards.process": "the reward process",
+    "p2prl.founder_code.process": "the reward process",
     "p2prl.trainer.process": "the learner process",
 }
 NOTICES = ("Beat", "Planned")  # message types that aren't replies: a heartbeat, and the engine's memory plan

@@ -5,8 +5,10 @@ Control characters could move a terminal's cursor or hide what it shows.
 Messages always quote untrusted text, and never put it in a command that a user might copy.
 """
 
+import difflib
 import io
 import sys
+from collections.abc import Iterable
 
 MAX_QUOTED_CHARS = 200
 
@@ -37,3 +39,9 @@ class _EscapingStream(io.TextIOWrapper):
 def escape_output() -> None:
     """Escape this process's stderr from now on, since library warnings can quote an untrusted model's files."""
     sys.stderr = _EscapingStream(sys.stderr.buffer, encoding="utf-8", errors="backslashreplace", write_through=True)
+
+
+def nearest(name: str, known: Iterable[str]) -> str:
+    """Return the known name most like `name`, for a hint in a message."""
+    known = list(known)
+    return (difflib.get_close_matches(name, known, n=1, cutoff=0.0) or known)[0]

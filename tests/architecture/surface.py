@@ -13,8 +13,8 @@ import msgspec
 
 from p2prl import config, errors, recipe, records
 from p2prl.cli.main import COMMANDS, group
-from p2prl.environments.tools import episodes
 from p2prl.evaluation import cross_check, evaluator
+from p2prl.founder_code import episodes
 from p2prl.groups import exchange, reward_queue, samples, verdicts
 from p2prl.groups import exchange as digests
 from p2prl.groups.admission import REASONS

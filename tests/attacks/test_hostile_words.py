@@ -8,7 +8,7 @@ import pytest
 
 from p2prl import recipe
 from p2prl.cli.swarm.swarms import swarms_text
-from p2prl.environments.data import rows
+from p2prl.data import rows
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.errors import ConfigError, PeerError
 from p2prl.models.load import prepare

@@ -22,10 +22,10 @@ from p2prl.config import RewardSection
 from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnItem, scoring_item_of
 from p2prl.environments.protocol import Environment
-from p2prl.environments.rewards.totals import GroupScores, combine, unscored
 from p2prl.environments.scorer import PromptRules, Scorer
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
+from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer

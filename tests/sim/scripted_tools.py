@@ -10,9 +10,9 @@ from collections import Counter
 
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.messages import ReadTurn, RewardInput, ScoringItem
-from p2prl.environments.rewards.messages import CallResults, Opened
 from p2prl.environments.scorer import PromptRules, Scorer
-from p2prl.environments.tools.episodes import LocalEpisodes, ToolsCrashed
+from p2prl.founder_code.episodes import LocalEpisodes, ToolsCrashed
+from p2prl.founder_code.messages import CallResults, Opened
 from p2prl.models.char_tokenizer import END_ID
 from tests.sim.scripted_ports import ScriptedEnvironment
 
@@ -20,7 +20,7 @@ CALL = ReadTurn(json.dumps({"role": "assistant", "content": "", "tool_calls": [{
 
 
 class ToolEnvironment(ScriptedEnvironment):
-    """Implements `EnvironmentPort`, and `Chat` of `environments.tools.episodes`."""
+    """Implements `EnvironmentPort`, and `Chat` of `founder_code.episodes`."""
 
     def __init__(self, pace, recipe):
         super().__init__(pace, has_reward_code=True)

@@ -20,7 +20,7 @@ from unittest import mock
 
 from p2prl.core.lineage import read_successor
 from p2prl.core.supervisor import end_tasks
-from p2prl.environments.rewards import consent
+from p2prl.founder_code import consent
 from p2prl.leadership.make_roster import make_roster
 from p2prl.recipe import UNSAID, Recipe
 from p2prl.recipe.sections import (

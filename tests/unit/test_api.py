@@ -14,7 +14,7 @@ import pytest
 import p2prl
 from p2prl import recipe as recipes
 from p2prl.api.reward_source import reward_module
-from p2prl.environments.rewards.source import outline
+from p2prl.founder_code.source import outline
 from p2prl.telemetry.status import HealthItem, StateStatus
 from tests.unit.cli.homes import make_home
 from tests.unit.web.nodes import served_in_thread, status

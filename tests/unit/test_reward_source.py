@@ -7,8 +7,8 @@ import types
 import pytest
 
 from p2prl.api.reward_source import reward_module
-from p2prl.environments.rewards.source import outline
 from p2prl.errors import ConfigError
+from p2prl.founder_code.source import outline
 
 KEY = "made-up-0123456789"
 CELL = """

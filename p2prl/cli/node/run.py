@@ -120,7 +120,7 @@ def run(
 def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None) -> None:
     """Decide whether this node may run the recipe's reward code, asking the owner if need be. `flag` is --trust-code."""
     from p2prl.cli.swarm.consent import is_interactive
-    from p2prl.environments.rewards.consent import may_score
+    from p2prl.founder_code.consent import may_score
     from p2prl.operations.consent import settle_consent
 
     recipe = setup.recipe

@@ -138,7 +138,7 @@ def kept_variables() -> list[str]:
 def reward_variables(home: Home) -> dict[str, str]:
     """Return the secrets and proxies that the owner's settings pass to reward code, and warn of missing secrets."""
     from p2prl import config
-    from p2prl.environments.rewards.client import FOR_NETWORK
+    from p2prl.founder_code.client import FOR_NETWORK
 
     reward = config.load(home.config_file, os.environ)[0].reward
     if unset := [name for name in reward.secrets if name not in os.environ]:

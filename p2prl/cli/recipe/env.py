@@ -16,8 +16,8 @@ from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, format_duration, table
 from p2prl.cli.terminal import Terminal
+from p2prl.data.files import HUB_PREFIX
 from p2prl.environments import inspection
-from p2prl.environments.data.files import HUB_PREFIX
 from p2prl.environments.graders.revisions import NEWEST_REVISION
 from p2prl.errors import ConfigError
 from p2prl.operations.data import store_data

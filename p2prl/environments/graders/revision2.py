@@ -13,10 +13,10 @@ import re
 import unicodedata
 from fractions import Fraction
 
+from p2prl.data.extract import extract
+from p2prl.data.numbers import last_number, only_number
 from p2prl.environments.graders import math, text
 from p2prl.environments.graders.code import PythonTests
-from p2prl.environments.graders.extract import extract
-from p2prl.environments.graders.numbers import last_number, only_number
 from p2prl.errors import ConfigError
 
 MAX_CHARACTERS = 4000  # at the end of a completion, which `number` and `math` read

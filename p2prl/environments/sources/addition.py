@@ -11,8 +11,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from p2prl.data.split import held_out
 from p2prl.environments.protocol import HELD_OUT_FROM, keywords, package_version, refuse_unknown
-from p2prl.environments.split import held_out
 from p2prl.errors import ConfigError
 
 

@@ -8,10 +8,10 @@ import json
 from functools import lru_cache
 from typing import Any
 
-from p2prl.environments.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SYSTEM, TOOLS, CanonicalFile
-from p2prl.environments.data.guesses import Guess
-from p2prl.environments.data.prompt_template import Message, render, transcript
-from p2prl.environments.graders.extract import MISSING, extract, wrap
+from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SYSTEM, TOOLS, CanonicalFile
+from p2prl.data.extract import MISSING, extract, wrap
+from p2prl.data.guesses import Guess
+from p2prl.data.prompt_template import Message, render, transcript
 from p2prl.environments.graders.revisions import UNFINISHED, after_reasoning
 from p2prl.environments.graders.text import Grader
 from p2prl.environments.protocol import package_version

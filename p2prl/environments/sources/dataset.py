@@ -12,18 +12,19 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.data import canonical, rows
-from p2prl.environments.data.convert import READER_PARAMS, Converted, convert, convert_options
-from p2prl.environments.data.files import find_files
+from p2prl.data import canonical, rows
+from p2prl.data.convert import READER_PARAMS, Converted, convert, convert_options
+from p2prl.data.extract import checked_rule
+from p2prl.data.files import find_files
 from p2prl.environments.graders import revision2, revision3, revisions
 from p2prl.environments.graders.code import PythonTests
-from p2prl.environments.graders.extract import checked_rule
 from p2prl.environments.graders.math import MathGrader
 from p2prl.environments.graders.text import Choice, Exact, Grader, Number, Regex
-from p2prl.environments.protocol import keywords, nearest, refuse_unknown
+from p2prl.environments.protocol import keywords, refuse_unknown
 from p2prl.environments.sources.canonical_rows import CanonicalRows
 from p2prl.environments.sources.dataset_revision1 import RowsEnvironment, load_rows
 from p2prl.errors import ConfigError
+from p2prl.runtime.text import nearest
 
 GRADERS: dict[str, type[Grader]] = {
     "exact": Exact, "number": Number, "regex": Regex, "choice": Choice, "math": MathGrader, "python_tests": PythonTests

@@ -9,13 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.data.rows import parts
-from p2prl.environments.graders.extract import MISSING, extract, wrap
+from p2prl.data.extract import MISSING, extract, wrap
+from p2prl.data.rows import parts
+from p2prl.data.split import Split
 from p2prl.environments.graders.text import Grader
-from p2prl.environments.protocol import nearest, package_version
-from p2prl.environments.split import Split
+from p2prl.environments.protocol import package_version
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
+from p2prl.runtime.text import nearest
 
 Row = dict[str, Any]
 MAX_LINE_BYTES = 2**24

@@ -27,10 +27,10 @@ from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.protocol import HELD_OUT_FROM, keywords, nearest, refuse_unknown
-from p2prl.environments.split import Split
+from p2prl.data.split import Split
+from p2prl.environments.protocol import HELD_OUT_FROM, keywords, refuse_unknown
 from p2prl.errors import ConfigError
-from p2prl.runtime.text import quote
+from p2prl.runtime.text import nearest, quote
 
 GROUP = "p2prl.environments"
 

@@ -22,13 +22,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NoReturn, Union, get_args, get_origin, get_type_hints
 
-from p2prl.environments.graders.extract import MISSING, checked_rule, extract, wrap
+from p2prl.data.extract import MISSING, checked_rule, extract, wrap
+from p2prl.data.split import held_out
 from p2prl.environments.graders.revisions import UNFINISHED, after_reasoning, checked_revision
-from p2prl.environments.protocol import HELD_OUT_FROM, nearest, package_version, refuse_unknown
-from p2prl.environments.split import held_out
+from p2prl.environments.protocol import HELD_OUT_FROM, package_version, refuse_unknown
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
-from p2prl.runtime.text import quote
+from p2prl.runtime.text import nearest, quote
 
 _MAX_TRIES = 64
 _SCORES = ("dataset", "last_integer")

@@ -23,12 +23,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.protocol import nearest, package_version, refuse_unknown
+from p2prl.data.split import Split
+from p2prl.environments.protocol import package_version, refuse_unknown
 from p2prl.environments.sources.plugins import described, source_name
-from p2prl.environments.split import Split
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
-from p2prl.runtime.text import quote
+from p2prl.runtime.text import nearest, quote
 
 MAX_TASKS = 100_000
 

@@ -14,8 +14,8 @@ from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.display import cut_middle
-from p2prl.environments.tools.episodes import Episodes, EpisodesLost, SampledTurn, ToolsCrashed
 from p2prl.errors import BadRecord, P2prlError, TooLarge
+from p2prl.founder_code.episodes import Episodes, EpisodesLost, SampledTurn, ToolsCrashed
 from p2prl.groups.episodes.records import METHOD, PART_BYTES, RoundReply, RoundRequest, RoundTurns, digest_of
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import Groups

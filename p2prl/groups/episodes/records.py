@@ -8,9 +8,9 @@ from msgspec import Meta
 
 from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import ScoringItem, scoring_item_of
-from p2prl.environments.rewards.totals import GroupScores
-from p2prl.environments.tools.episodes import SampledTurn
 from p2prl.errors import PeerError
+from p2prl.founder_code.episodes import SampledTurn
+from p2prl.founder_code.totals import GroupScores
 from p2prl.groups import rewards
 from p2prl.records import Count, Group, Hash, HostedRound, Text, Wire
 from p2prl.runtime import codec

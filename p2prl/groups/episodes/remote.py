@@ -11,8 +11,8 @@ from functools import partial
 from p2prl.core.context import NodeContext
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.environments.tools.episodes import Episodes, EpisodesLost, HostBusy, Outcome, SampledTurn, Transcript
 from p2prl.errors import BadRecord, OverQuota, PeerError, Truncated, Unreachable
+from p2prl.founder_code.episodes import Episodes, EpisodesLost, HostBusy, Outcome, SampledTurn, Transcript
 from p2prl.groups import rewards
 from p2prl.groups.episodes.host import SILENCE_S, EpisodeHost
 from p2prl.groups.episodes.records import METHOD, PART_BYTES, RoundReply, RoundRequest, RoundTurns, digest_of, scores_of

@@ -12,9 +12,9 @@ from p2prl.cli.node import run
 from p2prl.cli.swarm.join import remember_run, set_up
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, read_successor
-from p2prl.environments.rewards import consent
-from p2prl.environments.rewards.source import source_hash, stored_name
 from p2prl.errors import ConfigError, StoreError, SwarmUnreachable
+from p2prl.founder_code import consent
+from p2prl.founder_code.source import source_hash, stored_name
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.card import ExportInfo, Training, card
 from p2prl.models.state import state_hash

@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from p2prl.cli.main import group
 from p2prl.cli.recipe.env import parse_params
-from p2prl.environments.data.rows import data_hash
+from p2prl.data.rows import data_hash
 from p2prl.environments.inspection import ListReply
 from p2prl.environments.registry import Entry
 from p2prl.errors import ConfigError

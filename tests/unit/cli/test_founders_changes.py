@@ -7,7 +7,7 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
-from p2prl.environments.rewards import consent
+from p2prl.founder_code import consent
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from tests.unit.cli.test_own_data import p2prl, sums

@@ -13,7 +13,7 @@ from p2prl import recipe
 from p2prl.cli.demo.command import with_committee
 from p2prl.cli.main import group
 from p2prl.cli.recipe.commands import _warnings
-from p2prl.environments.data.rows import data_hash
+from p2prl.data.rows import data_hash
 from p2prl.operations.presets import demo_recipe
 from p2prl.runtime.paths import Home
 

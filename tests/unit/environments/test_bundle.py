@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from p2prl.config import NodeConfig
-from p2prl.environments.rewards import bundle, consent
-from p2prl.environments.rewards.client import RewardClient
-from p2prl.environments.rewards.secret_check import refuse_secrets
-from p2prl.environments.rewards.source import outline
 from p2prl.errors import ConfigError
+from p2prl.founder_code import bundle, consent
+from p2prl.founder_code.client import RewardClient
+from p2prl.founder_code.secret_check import refuse_secrets
+from p2prl.founder_code.source import outline
 from p2prl.operations.consent import settle_consent
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile

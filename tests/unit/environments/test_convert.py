@@ -11,8 +11,8 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from p2prl.environments.data.convert import ConvertOptions, convert
-from p2prl.environments.data.files import find_files
+from p2prl.data.convert import ConvertOptions, convert
+from p2prl.data.files import find_files
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.registry import load_environment
 from p2prl.errors import ConfigError

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.environments.data.rows import data_hash
+from p2prl.data.rows import data_hash
 from p2prl.environments.protocol import HELD_OUT_FROM, Environment
 from p2prl.environments.registry import load_environment
 from p2prl.environments.sources import dataset_revision1

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.graders.extract import RULES, checked_rule, extract
+from p2prl.data.extract import RULES, checked_rule, extract
 from p2prl.errors import ConfigError
 
 

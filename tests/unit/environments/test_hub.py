@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.environments.data.hub import choose_config, choose_splits, resolve_splits
+from p2prl.data.hub import choose_config, choose_splits, resolve_splits
 from p2prl.errors import ConfigError
 
 

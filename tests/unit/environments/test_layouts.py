@@ -11,7 +11,7 @@ import pyarrow.parquet
 import pytest
 
 from p2prl.cli.recipe.env import parse_params
-from p2prl.environments.data import encoding
+from p2prl.data import encoding
 from p2prl.environments.registry import load_environment
 from p2prl.errors import ConfigError
 

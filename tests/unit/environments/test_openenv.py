@@ -7,8 +7,8 @@ import threading
 import pytest
 import uvicorn
 
-from p2prl.environments.tools.episodes import EpisodesLost, HostBusy
 from p2prl.errors import ConfigError
+from p2prl.founder_code.episodes import EpisodesLost, HostBusy
 from p2prl.rollout.open_episodes import OpenEpisodes
 from tests.tools import call, tool_client
 

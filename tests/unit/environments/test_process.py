@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe
+from p2prl.data.rows import data_hash
 from p2prl.environments import process
 from p2prl.environments.client import EnvironmentClient
-from p2prl.environments.data.rows import data_hash
 from p2prl.environments.messages import Failed, Ready, Reply, Request, Result, ScoringItem
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import ConfigError, P2prlError

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from p2prl.environments import registry
-from p2prl.environments.protocol import nearest
 from p2prl.environments.registry import entries, load_environment
 from p2prl.errors import ConfigError
+from p2prl.runtime.text import nearest
 
 
 def test_addition_by_name() -> None:

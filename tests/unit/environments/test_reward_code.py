@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from p2prl.cli.node.service import PERMANENT_FAILURES
 from p2prl.config import RewardSection as Settings
 from p2prl.environments.messages import RewardInput
-from p2prl.environments.rewards import consent
-from p2prl.environments.rewards.client import RewardClient
-from p2prl.environments.rewards.pool import Usage, has_room
-from p2prl.environments.rewards.source import outline, read_source, source_hash
 from p2prl.errors import ConfigError
+from p2prl.founder_code import consent
+from p2prl.founder_code.client import RewardClient
+from p2prl.founder_code.pool import Usage, has_room
+from p2prl.founder_code.source import outline, read_source, source_hash
 from p2prl.recipe import find
 from p2prl.recipe.sections import RewardSection
 from p2prl.runtime import children, confine

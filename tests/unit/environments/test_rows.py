@@ -6,8 +6,8 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from p2prl.environments.data import rows
-from p2prl.environments.data.rows import data_files, data_hash, find_data
+from p2prl.data import rows
+from p2prl.data.rows import data_files, data_hash, find_data
 from p2prl.environments.sources.dataset_revision1 import read_rows
 from p2prl.errors import ConfigError
 

@@ -1,9 +1,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2prl.data.split import Split
+from p2prl.data.split import held_out as is_held_out
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.environments.split import Split
-from p2prl.environments.split import held_out as is_held_out
 
 TRAINING = st.integers(0, HELD_OUT_FROM - 1)
 

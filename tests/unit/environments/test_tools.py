@@ -11,8 +11,8 @@ from p2prl import recipe as recipes
 from p2prl.api.recipes import _code_options
 from p2prl.cli.code_consent import question
 from p2prl.config import NodeConfig
-from p2prl.environments.tools.episodes import EpisodesLost, SampledTurn, ToolsCrashed
 from p2prl.errors import ConfigError
+from p2prl.founder_code.episodes import EpisodesLost, SampledTurn, ToolsCrashed
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy, recipe_of
 from p2prl.operations.renewal import renew_reward_code

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.environments.data.rows import data_hash
+from p2prl.data.rows import data_hash
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.node import peer_files
 from p2prl.node.peer_files import download_from_peers, missing_data_files, serve_data

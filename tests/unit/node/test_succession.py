@@ -9,8 +9,8 @@ import pytest
 
 from p2prl.config import NodeConfig, SwarmSection
 from p2prl.core.lineage import Lineage, read_successor
-from p2prl.environments.rewards import consent
 from p2prl.errors import BadRecord, BadSignature
+from p2prl.founder_code import consent
 from p2prl.node import succession
 from p2prl.node.inheritance import delete_earlier_weights
 from p2prl.node.succession import StartFailure, Succession

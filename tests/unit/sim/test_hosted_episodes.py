@@ -8,7 +8,7 @@ import async_solipsism
 import pytest
 from msgspec.structs import replace
 
-from p2prl.environments.tools.episodes import EpisodesLost, HostBusy, SampledTurn
+from p2prl.founder_code.episodes import EpisodesLost, HostBusy, SampledTurn
 from p2prl.groups.episodes import host
 from p2prl.groups.episodes.records import METHOD, RoundReply, RoundRequest, RoundTurns, receipt_of, wrong_receipt
 from p2prl.groups.episodes.remote import Hosts

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2prl.environments.rewards.totals import combine, unscored
+from p2prl.founder_code.totals import combine, unscored
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.scripted_ports import ScriptedEnvironment
 from tests.sim.swarm import play

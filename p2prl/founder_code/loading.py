@@ -16,8 +16,8 @@ from typing import Any
 
 from p2prl.environments.isolation.confinement import python_rights
 from p2prl.environments.isolation.standard_library import allow_process_pools, copy_without_modes
-from p2prl.environments.rewards.bundle import MAIN_MODULE
-from p2prl.environments.rewards.messages import Setup
+from p2prl.founder_code.bundle import MAIN_MODULE
+from p2prl.founder_code.messages import Setup
 from p2prl.runtime import confine
 from p2prl.runtime.seccomp import ESCAPES, FILE_METADATA
 

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from p2prl.environments.rewards import bundle
-from p2prl.environments.rewards.source import source_hash, stored_name
 from p2prl.errors import ConfigError
+from p2prl.founder_code import bundle
+from p2prl.founder_code.source import source_hash, stored_name
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 

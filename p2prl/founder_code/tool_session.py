@@ -5,12 +5,12 @@ from functools import partial
 from typing import TypeVar
 
 from p2prl.environments.messages import RewardInput
-from p2prl.environments.rewards import messages
-from p2prl.environments.rewards.calling import MAX_ERROR_CHARACTERS
-from p2prl.environments.rewards.client import RewardClient
-from p2prl.environments.rewards.pool import ProcessGone
-from p2prl.environments.rewards.totals import GroupScores
-from p2prl.environments.tools.episodes import EpisodesLost, HostBusy, ToolsCrashed
+from p2prl.founder_code import messages
+from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS
+from p2prl.founder_code.client import RewardClient
+from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ToolsCrashed
+from p2prl.founder_code.pool import ProcessGone
+from p2prl.founder_code.totals import GroupScores
 from p2prl.runtime.children import Child, ChildDied
 
 T = TypeVar("T", messages.Opened, messages.Called)

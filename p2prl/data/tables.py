@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TextIO
 
-from p2prl.environments.data.encoding import LEGACY, legacy_guess, open_text
-from p2prl.environments.data.guesses import Guesses
+from p2prl.data.encoding import LEGACY, legacy_guess, open_text
+from p2prl.data.guesses import Guesses
 from p2prl.errors import ConfigError
 
 DELIMITERS = ",;\t|"

@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from p2prl.environments.data.prompt_template import as_text, is_empty, messages_of
+from p2prl.data.prompt_template import as_text, is_empty, messages_of
 from p2prl.errors import ConfigError
 
 Turn = dict[str, Any]

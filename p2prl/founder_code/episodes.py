@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.messages import Opening, ReadTurn, RewardInput, ScoringItem, ToolResults, TurnToRead
-from p2prl.environments.rewards.messages import CallResults, Opened
-from p2prl.environments.rewards.totals import GroupScores
 from p2prl.errors import P2prlError
+from p2prl.founder_code.messages import CallResults, Opened
+from p2prl.founder_code.totals import GroupScores
 from p2prl.records import Prompt, Tokens, Wire
 
 

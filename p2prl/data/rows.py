@@ -6,9 +6,8 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from p2prl.environments.protocol import nearest
 from p2prl.errors import ConfigError
-from p2prl.runtime.text import quote
+from p2prl.runtime.text import nearest, quote
 
 DATA_ENDINGS = (".jsonl", ".parquet", ".arrow")
 _SAVED = ("state.json", "dataset_info.json", "dataset_dict.json")  # what `datasets` writes into a folder

@@ -10,8 +10,8 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from p2prl.environments.rewards.calling import attempt, await_all, redact
-from p2prl.environments.rewards.messages import Setup
+from p2prl.founder_code.calling import attempt, await_all, redact
+from p2prl.founder_code.messages import Setup
 
 MAX_CALLS = 32  # of one turn
 ROUND_SHARE = 0.8  # of `reward.timeout_s`, after which the daemon ends the process

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable
 from string import ascii_uppercase
 from typing import Any
 
-from p2prl.environments.data.chats import from_json, read_chat
-from p2prl.environments.data.guesses import Guesses
-from p2prl.environments.data.layout import Layout, first_column, options_in
-from p2prl.environments.data.prompt_template import as_text, is_chat, is_empty, lookup
-from p2prl.environments.data.readers import Row
-from p2prl.environments.graders.extract import extract
-from p2prl.environments.graders.numbers import is_number
+from p2prl.data.chats import from_json, read_chat
+from p2prl.data.extract import extract
+from p2prl.data.guesses import Guesses
+from p2prl.data.layout import Layout, first_column, options_in
+from p2prl.data.numbers import is_number
+from p2prl.data.prompt_template import as_text, is_chat, is_empty, lookup
+from p2prl.data.readers import Row
 from p2prl.errors import ConfigError
 
 # How a number can name an option.

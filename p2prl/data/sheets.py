@@ -13,8 +13,8 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.data.encoding import check_expansion
-from p2prl.environments.data.tables import (
+from p2prl.data.encoding import check_expansion
+from p2prl.data.tables import (
     MAX_TITLE_ROWS,
     Numbered,
     Reading,

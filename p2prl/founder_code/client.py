@@ -12,18 +12,18 @@ from msgspec.structs import replace
 
 from p2prl.config import RewardSection
 from p2prl.environments.messages import RewardInput
-from p2prl.environments.rewards import consent, messages
-from p2prl.environments.rewards.calling import MAX_ERROR_CHARACTERS, MAX_REWARD
-from p2prl.environments.rewards.models import fetch_models
-from p2prl.environments.rewards.pool import Pool
-from p2prl.environments.rewards.totals import GroupScores, combine, unscored
 from p2prl.environments.scorer import CHARACTERS_A_TOKEN
 from p2prl.errors import ConfigError, HubUnreachable, P2prlError
+from p2prl.founder_code import consent, messages
+from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS, MAX_REWARD
+from p2prl.founder_code.models import fetch_models
+from p2prl.founder_code.pool import Pool
+from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.recipe import Recipe
 from p2prl.runtime.children import Child, ChildDied, trim_log
 from p2prl.runtime.paths import Home
 
-MODULE = "p2prl.environments.rewards.process"
+MODULE = "p2prl.founder_code.process"
 START_TIMEOUT_S = 600.0  # for imports, and a reward model from a slow disk
 # Environment variables that reward code always gets.
 HARMLESS = ("PATH", "LANG", "LC_ALL", "TZ", "PYTHONPATH", "LD_LIBRARY_PATH", "VIRTUAL_ENV")

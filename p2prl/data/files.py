@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from p2prl.environments.data.readers import SUFFIXES, suffix_of
+from p2prl.data.readers import SUFFIXES, suffix_of
 from p2prl.errors import ConfigError
 
 HUB_PREFIX = "hf:"

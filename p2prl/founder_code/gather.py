@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from p2prl.environments.rewards.bundle import MAIN_MODULE, MAX_BUNDLE_BYTES, MAX_FILES, Bundle
-from p2prl.environments.rewards.source import parse, read_source, words_of
 from p2prl.errors import ConfigError
+from p2prl.founder_code.bundle import MAIN_MODULE, MAX_BUNDLE_BYTES, MAX_FILES, Bundle
+from p2prl.founder_code.source import parse, read_source, words_of
 
 MAX_LEVELS_UP = 2  # from the code to a named file; the bundle's paths would otherwise show the founder's own folders
 _SQLITE = b"SQLite format 3\0"

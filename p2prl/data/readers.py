@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2prl.environments.data.encoding import MAX_BYTES, check_expansion
-from p2prl.environments.data.prompt_template import is_chat
-from p2prl.environments.data.sheets import sheet_rows
-from p2prl.environments.data.tables import Reading, column_name, csv_rows, num_known
+from p2prl.data.encoding import MAX_BYTES, check_expansion
+from p2prl.data.prompt_template import is_chat
+from p2prl.data.sheets import sheet_rows
+from p2prl.data.tables import Reading, column_name, csv_rows, num_known
 from p2prl.errors import ConfigError
 
 JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")

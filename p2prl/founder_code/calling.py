@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2prl.environments.messages import RewardInput
-from p2prl.environments.rewards.messages import Setup
+from p2prl.founder_code.messages import Setup
 
 MAX_REWARD = 1e9
 MAX_ERROR_CHARACTERS = 256

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.split import Split
+from p2prl.data.split import Split
 from p2prl.errors import ConfigError
 
 SPLIT = "_split"

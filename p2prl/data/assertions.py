@@ -9,8 +9,8 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from p2prl.environments.data.chats import from_json
-from p2prl.environments.data.prompt_template import lookup
+from p2prl.data.chats import from_json
+from p2prl.data.prompt_template import lookup
 from p2prl.errors import ConfigError
 
 ENTRY_POINT = "entry_point"

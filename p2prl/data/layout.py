@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from string import ascii_uppercase
 from typing import Any
 
-from p2prl.environments.data.assertions import BEFORE_TESTS, ENTRY_POINT, first_assertion, source_of_tests
-from p2prl.environments.data.chats import read_chat
-from p2prl.environments.data.guesses import Guesses
-from p2prl.environments.data.prompt_template import (
+from p2prl.data.assertions import BEFORE_TESTS, ENTRY_POINT, first_assertion, source_of_tests
+from p2prl.data.chats import read_chat
+from p2prl.data.guesses import Guesses
+from p2prl.data.prompt_template import (
     MISSING,
     as_text,
     fields,
@@ -22,7 +22,7 @@ from p2prl.environments.data.prompt_template import (
     lookup,
     options_of,
 )
-from p2prl.environments.data.tables import folded
+from p2prl.data.tables import folded
 from p2prl.errors import ConfigError
 
 # Column names, in order of preference.

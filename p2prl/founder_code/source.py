@@ -10,7 +10,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from p2prl.environments.data.encoding import open_text
+from p2prl.data.encoding import open_text
 from p2prl.errors import ConfigError
 
 MAX_BYTES = 2**20

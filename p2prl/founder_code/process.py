@@ -4,7 +4,7 @@ Completions come from strangers, and a notebook's reward may well call eval() on
 loses the user's files and environment variables, and the network unless the owner allows it. What the file prints goes to
 the log of child processes.
 
-    python -m p2prl.environments.rewards.process FD
+    python -m p2prl.founder_code.process FD
 """
 
 import os
@@ -16,12 +16,12 @@ from typing import Any
 import psutil
 from msgspec.structs import replace
 
-from p2prl.environments.rewards.calling import RewardFunctions, describe
-from p2prl.environments.rewards.loading import MissedFiles, confine_process, find_in_bundle, import_bundle
-from p2prl.environments.rewards.messages import Call, Called, Close, Open, Opened, Ready, Request, Score, Scored, Setup
-from p2prl.environments.rewards.source import words_of
-from p2prl.environments.tools.toolbox import Toolbox, environment_reward
 from p2prl.errors import ConfigError
+from p2prl.founder_code.calling import RewardFunctions, describe
+from p2prl.founder_code.loading import MissedFiles, confine_process, find_in_bundle, import_bundle
+from p2prl.founder_code.messages import Call, Called, Close, Open, Opened, Ready, Request, Score, Scored, Setup
+from p2prl.founder_code.source import words_of
+from p2prl.founder_code.toolbox import Toolbox, environment_reward
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.runtime.text import escape_output
 

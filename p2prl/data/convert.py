@@ -14,14 +14,15 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from p2prl.environments.data import canonical
-from p2prl.environments.data.assertions import read_assertions, source_of_tests
-from p2prl.environments.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SPLIT, SYSTEM, TOOLS
-from p2prl.environments.data.chats import Turn, from_json, read_chat, read_tools
-from p2prl.environments.data.files import TEST, TRAIN, VALIDATION, DataFile, split_of
-from p2prl.environments.data.guesses import Guess, Guesses
-from p2prl.environments.data.layout import ANSWERS, known_columns, recognise, unnested, with_derived
-from p2prl.environments.data.prompt_template import (
+from p2prl.data import canonical
+from p2prl.data.assertions import read_assertions, source_of_tests
+from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SPLIT, SYSTEM, TOOLS
+from p2prl.data.chats import Turn, from_json, read_chat, read_tools
+from p2prl.data.files import TEST, TRAIN, VALIDATION, DataFile, split_of
+from p2prl.data.guesses import Guess, Guesses
+from p2prl.data.layout import ANSWERS, known_columns, recognise, unnested, with_derived
+from p2prl.data.numbers import is_number, only_number
+from p2prl.data.prompt_template import (
     MAX_PROMPT_CHARACTERS,
     Message,
     as_text,
@@ -31,11 +32,10 @@ from p2prl.environments.data.prompt_template import (
     lookup,
     render,
 )
-from p2prl.environments.data.readers import Row, read_rows
-from p2prl.environments.data.references import References
-from p2prl.environments.data.tables import Reading, folded
-from p2prl.environments.graders.numbers import is_number, only_number
-from p2prl.environments.split import held_out
+from p2prl.data.readers import Row, read_rows
+from p2prl.data.references import References
+from p2prl.data.split import held_out
+from p2prl.data.tables import Reading, folded
 from p2prl.errors import ConfigError
 
 PROGRESS_ROWS = 50_000

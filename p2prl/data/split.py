@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
-from p2prl.environments.protocol import HELD_OUT_FROM
-
+HELD_OUT_FROM = 2**40
 HELD_OUT_SHARE = 10  # one in so many
 
 

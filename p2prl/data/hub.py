@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2prl.environments.data.encoding import MAX_BYTES
-from p2prl.environments.data.files import HUB_PREFIX, METADATA, TEST, TRAIN, VALIDATION, DataFile, split_of
-from p2prl.environments.data.readers import JSON_SUFFIXES, suffix_of
+from p2prl.data.encoding import MAX_BYTES
+from p2prl.data.files import HUB_PREFIX, METADATA, TEST, TRAIN, VALIDATION, DataFile, split_of
+from p2prl.data.readers import JSON_SUFFIXES, suffix_of
 from p2prl.errors import ConfigError, HubUnreachable
 
 CONVERTED = "refs/convert/parquet"  # the Hub's own copy of a data set, with a folder for each config

@@ -15,11 +15,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from p2prl.environments.rewards.calling import RewardFunctions, accepted, attempt, describe
-from p2prl.environments.rewards.messages import Call, Called, CallResults, Open, Opened, Setup
-from p2prl.environments.tools.calls import ToolCall, as_text, run_calls, tool_message
-from p2prl.environments.tools.openenv_session import OpenEnvSession, ServerFull, ServerLost
 from p2prl.errors import ConfigError
+from p2prl.founder_code.calling import RewardFunctions, accepted, attempt, describe
+from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened, Setup
+from p2prl.founder_code.openenv_session import OpenEnvSession, ServerFull, ServerLost
+from p2prl.founder_code.tool_calls import ToolCall, as_text, run_calls, tool_message
 
 MAX_OBSERVATION_CHARACTERS = 2**17
 Tool = Callable[..., Any]

@@ -1,1 +1,0 @@
-"""Data sets: reading users' files, and the canonical file that travels between peers."""
