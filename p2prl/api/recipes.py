@@ -51,7 +51,7 @@ def make_recipe(
         model: a name on the Hub, a local folder, or a source such as `builtin:addition`. It may be a PEFT adapter.
         base_model: the model of that adapter. By default the one that the adapter names.
         chat_template: a Jinja template or its file, in place of the model's own.
-        train: rows with a prompt, such as a `datasets.Dataset` or a list of dicts; or what `recipe new --env` takes.
+        train: rows with a prompt, such as a `datasets.Dataset` or a list of dicts; or what `recipe new --data` takes.
         test: rows that are never trained on. By default the data's own test split, or a tenth.
         rewards: what TRL takes as `reward_funcs`, which is written to `name`_rewards.py; or a file, as `rewards.py:f,g`.
             Without any, a built-in grader compares completions with the rows' reference answers.

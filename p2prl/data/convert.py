@@ -138,7 +138,7 @@ class _Conversion:
         if first is None and options.is_test_only:
             raise ConfigError(f"{files[0].path.name} has no rows; name another test set")
         if first is None:
-            raise ConfigError(f"{files[0].path.name} has no rows to train on; name the training data with --env")
+            raise ConfigError(f"{files[0].path.name} has no rows to train on; name the training data with --data")
         self._layout = recognise(
             first.columns, first.where, guesses, options.template, options.answer, options.grader, options.has_reward
         )

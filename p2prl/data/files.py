@@ -77,6 +77,6 @@ def _infer_splits(names: Sequence[str], source: str) -> dict[str, str]:
     if unnamed and TRAIN in splits.values():
         raise ConfigError(
             f"{source} has files of splits, and {unnamed[0]}, whose split is not known. Put train or test into its "
-            "name, or name the files yourself with --env and --test"
+            "name, or name the files yourself with --data and --test"
         )
     return splits

@@ -158,9 +158,9 @@ def _check_request(request: RecipeRequest) -> None:
     if request.base_model is not None and request.model is None:
         raise ConfigError("--base-model belongs to --model ADAPTER. Write both")
     if request.environment is None and request.params:
-        raise ConfigError("--param belongs to --env NAME. Write both")
+        raise ConfigError("--param belongs to --data FILE or --env NAME. Write both")
     if request.environment is None and (request.test or request.has_code or request.num_shots):
-        raise ConfigError("--test, --reward, --tools and --shots belong to --env DATA. Write both")
+        raise ConfigError("--test, --reward, --tools and --shots belong to --data DATA. Write both")
     if (request.reward_weights or request.reward_models or request.reward_files) and not request.has_code:
         raise ConfigError("--reward-files, --reward-weights and --reward-model belong to --reward FILE. Write both")
 
@@ -187,7 +187,9 @@ def _task(
     if origin.has_tools and (request.has_code or "reward" not in document):
         del document["tools"]
         if not request.has_tools:
-            reporter.warn(f"The tools of {origin.name} are left out. To keep them, add --tools or --environment")
+            reporter.warn(
+                f"The tools of {origin.name} are left out. To keep them, add --tools or --environment-factory"
+            )
     if not isinstance(name, str):
         return name
     tools = {}

@@ -80,7 +80,7 @@ def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: D
         if known is None or not known.was_edited:
             return
         if folder is None:
-            reporter.warn(f"The data has changed, and is not read again. To train on it, add --env {known.train}")
+            reporter.warn(f"The data has changed, and is not read again. To train on it, add --data {known.train}")
             return
         reporter.note(
             f"The data has changed, so {' and '.join(filter(None, (known.train, known.test)))} is read again."
@@ -88,7 +88,7 @@ def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: D
     source = known or DataSource(train="")
     name = given.train or source.train
     if not name:
-        raise ConfigError("this machine does not know where the recipe's data came from. Name it with --env DATA")
+        raise ConfigError("this machine does not know where the recipe's data came from. Name it with --data DATA")
     params: Settings = {}
     if not (names_data(name) and names_data(recipe.environment.name)):
         source = DataSource(train=name)

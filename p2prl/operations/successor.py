@@ -223,7 +223,7 @@ def _check_edit(home: Home, parent: Recipe, draft: Recipe, *, is_unchanged: bool
     if is_unchanged:
         raise ConfigError(
             f"this is the recipe of the swarm {parent.swarm_id.hex()[:8]}, so nothing would change. Name an edited recipe "
-            "file, give new data with --env DATA, go back with --version N, "
+            "file, give new data with --data DATA, go back with --version N, "
             "or name an earlier swarm of `p2prl weights` with --from ID"
         )
 

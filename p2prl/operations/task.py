@@ -47,12 +47,12 @@ def make_task(
         name = os.path.abspath(file if os.path.exists(file) else find_data(file, data_folders((home.datasets,))))
     elif name.endswith(".py") or ".py:" in name:
         raise ConfigError(
-            f"{name} is Python: name your prompts with --env, a class with --environment, and reward functions with "
+            f"{name} is Python: name your prompts with --data, a class with --environment-factory, and reward functions with "
             f"--reward {name}"
         )
     if not _is_data_source(name):
         if test or num_shots:
-            raise ConfigError("--test and --shots belong to a data set. Name one with --env FILE")
+            raise ConfigError("--test and --shots belong to a data set. Name one with --data FILE")
         if reward is not None:
             reward.check_columns(("answer",))
         return Task(environment=task_section(home, name, params), reward=reward)
@@ -85,7 +85,7 @@ def kept_keys(recipe: Recipe) -> tuple[str, ...]:
 
 
 def names_data(name: str) -> bool:
-    """Whether the value of --env is a data set."""
+    """Whether the value of --data is a data set."""
     return name.startswith("dataset:") or _is_data_source(name)
 
 

@@ -1,4 +1,4 @@
-"""The section [tools] of a new recipe, from `--tools FILE[:f,g]` and `--environment FILE:CLASS` or a URL.
+"""The section [tools] of a new recipe, from `--tools FILE[:f,g]` and `--environment-factory FILE:CLASS` or a URL.
 
 The files are read here, never imported. They join the bundle of the reward file, or take its place if there is none.
 """
@@ -63,10 +63,12 @@ def read_code(request: CodeRequest, name: str, reporter: Reporter) -> tuple[Rewa
     if factory and is_url(factory):
         factory, source = _server_file(factory, request, name, reporter)
     if not request.reward and not factory:
-        raise ConfigError("tools need a reward. Add --reward FILE, or an --environment that has a method get_reward")
+        raise ConfigError(
+            "tools need a reward. Add --reward FILE, or an --environment-factory that has a method get_reward"
+        )
     entry = split_choice(request.reward or factory or "")
     unwritten = {entry[0]: source.encode()} if entry and source is not None else {}
-    environment = _environment(_choose(factory, "--environment", unwritten)) if factory else None
+    environment = _environment(_choose(factory, "--environment-factory", unwritten)) if factory else None
     class_name = environment.names[0] if environment else ""
     tools = _tools(_choose(request.tools, "--tools", unwritten), class_name, reporter) if request.tools else None
     has_reward = environment is not None and _has_get_reward(environment)
@@ -88,7 +90,7 @@ def read_code(request: CodeRequest, name: str, reporter: Reporter) -> tuple[Rewa
     if environment:
         (section["environment"],) = environment.references(file.path)
     elif needy := [each for each in file.weights if "environments" in file.outline.required.get(each, ())]:
-        raise ConfigError(f"{needy[0]} takes `environments`. Name their class with --environment FILE:CLASS")
+        raise ConfigError(f"{needy[0]} takes `environments`. Name their class with --environment-factory FILE:CLASS")
     if has_reward:
         file.weights.setdefault(class_name, 1.0)
     return file, section
@@ -117,7 +119,7 @@ def _server_file(url: str, request: CodeRequest, name: str, reporter: Reporter) 
 def _choose(choice: str, option: str, unwritten: dict[Path, bytes]) -> _Chosen:
     if (parts := split_choice(choice)) is None:
         like = "tools.py or tools.py:f,g" if option == "--tools" else "game.py:Game, or an OpenEnv server's URL"
-        raise ConfigError(f"{option} takes a Python file, like {like}; not {choice!r}. Data belongs to --env")
+        raise ConfigError(f"{option} takes a Python file, like {like}; not {choice!r}. Data belongs to --data")
     path, listed = parts
     if path not in unwritten and not path.is_file():
         raise ConfigError(f"there is no file {path}; correct {option}")
@@ -133,7 +135,9 @@ def _environment(chosen: _Chosen) -> _Chosen:
     classes = (node for node in parse(chosen.source, chosen.path.name).body if isinstance(node, ast.ClassDef))
     names = chosen.names or [node.name for node in classes if _defines(node, "reset")]
     if len(names) != 1:
-        raise ConfigError(f"name one class with a method reset, like --environment {chosen.path}:{[*names, 'Game'][0]}")
+        raise ConfigError(
+            f"name one class with a method reset, like --environment-factory {chosen.path}:{[*names, 'Game'][0]}"
+        )
     return chosen._replace(names=names)
 
 
@@ -153,7 +157,8 @@ def _tools(chosen: _Chosen, class_name: str, reporter: Reporter) -> _Chosen:
             reporter.warn(f"Not taken as tools, since they have no docstring: {', '.join(bare)}")
     if not names:
         raise ConfigError(
-            f"{file} has no public function with a docstring. Write one, or name a class with --environment {file}:CLASS"
+            f"{file} has no public function with a docstring. Write one, or name a class with "
+            f"--environment-factory {file}:CLASS"
         )
     reporter.note(f"Tools, which any member can call with any arguments: {', '.join(names)}.")
     return chosen._replace(names=names)

@@ -38,7 +38,7 @@ def test_a_friend_plays_episodes_in_a_public_swarm_whose_leader_is_killed(make_n
     (tmp_path / "tools.py").write_text(TOOLS)
     (tmp_path / "rewards.py").write_text(REWARDS)
     founder = make_node("founder")
-    task = ("--model=folder:model", "--env=train.jsonl", "--tools=tools.py", "--reward=rewards.py")
+    task = ("--model=folder:model", "--data=train.jsonl", "--tools=tools.py", "--reward=rewards.py")
     assert "lookup;<user>" in p2prl(
         founder.home, "recipe", "new", "lookup", *task, *(f"--set={each}" for each in SETTINGS)
     )

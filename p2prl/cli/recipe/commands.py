@@ -152,7 +152,7 @@ def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
         if kind == "dataset" and member.params.get("revision", 1) == 1 and not loaded.has_reward_code:
             warnings.append(
                 f"{member.name} has the graders of revision 1, which misread fractions, bold text and reasoning. A recipe "
-                "from `p2prl recipe new --env FILE` has the corrected ones"
+                "from `p2prl recipe new --data FILE` has the corrected ones"
             )
         if kind == "dataset" and rest.startswith(("/", "~")):
             warnings.append(

@@ -46,9 +46,10 @@ from p2prl.recipe import Recipe
     help="Set a variable of the model's chat template, like enable_thinking=false.",
 )
 @click.option(
+    "--data",
     "--env",
     "environment",
-    metavar="NAME",
+    metavar="DATA",
     help="Your prompts: a data file, a folder of splits or hf:OWNER/NAME. Or a task of `p2prl env list`.",
 )
 @click.option(
@@ -75,6 +76,7 @@ from p2prl.recipe import Recipe
 )
 @click.option("--tools", metavar="FILE[:F,G]", help="Functions that the model may call, as TRL's tools=.")
 @click.option(
+    "--environment-factory",
     "--environment",
     "factory",
     metavar="FILE:CLASS",
@@ -118,7 +120,7 @@ def new(
     \b
     For example:
       p2prl recipe new
-      p2prl recipe new sums --model hf:Qwen/Qwen3-0.6B --env train.jsonl --reward rewards.py
+      p2prl recipe new sums --model hf:Qwen/Qwen3-0.6B --data train.jsonl --reward rewards.py
       p2prl recipe new letters --from smollm2-chain-sum --env letter_counting
     """
     arguments = (name, origin, model, environment, gpus, test, reward, system, *params, *overrides, *template_options)

@@ -23,7 +23,7 @@ from p2prl.runtime.releases import is_older
 )
 @click.option("--best", is_flag=True, help="Start from the version with the highest held-out reward.")
 @click.option("--set", "overrides", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a value of the recipe.")
-@click.option("--env", "environment", default="", metavar="DATA", help="Other prompts, as in `recipe new`.")
+@click.option("--data", "--env", "environment", default="", metavar="DATA", help="Other prompts, as in `recipe new`.")
 @click.option("--test", default="", metavar="DATA", help="Another test set.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Change how the data is read or graded.")
 @click.option(

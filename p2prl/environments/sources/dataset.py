@@ -81,7 +81,7 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
     elif expected_hash:
         _checked_hash(path, expected_hash)
         raise ConfigError(
-            f"revision {params['revision']} reads {path.name} as `p2prl recipe new --env FILE` converts it, which also "
+            f"revision {params['revision']} reads {path.name} as `p2prl recipe new --data FILE` converts it, which also "
             "chooses the column of answers; make the recipe with that command"
         )
     else:

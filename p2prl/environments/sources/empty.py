@@ -23,7 +23,7 @@ class EmptyPrompts:
         return {}
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
-        return 0.0, "these prompts need an environment; name one with --environment"
+        return 0.0, "these prompts need an environment; name one with --environment-factory"
 
 
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:

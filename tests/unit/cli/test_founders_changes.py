@@ -71,7 +71,7 @@ def test_changed_data_is_read_again_with_the_same_choices():
     Path("rows.jsonl").touch()
     assert "nothing would change" in p2prl(Path.cwd(), "recipe", "continue", "mine.toml").output
     Path("rows.jsonl").write_text(sums(10, 41))
-    assert "--env" in run("recipe", "continue", "--set", "eval.every=3", "--dry-run")
+    assert "--data" in run("recipe", "continue", "--set", "eval.every=3", "--dry-run")
     assert "environment.params.hash" in continued("--dry-run")[1]
     for words, sizes in (((), "30 rows to train on, 3"), (("--env", "more.jsonl"), "49 rows to train on, 3")):
         recipe, output = continued(*words)

@@ -238,7 +238,7 @@ def test_new_fills_in_the_hash_of_a_model(tmp_path: Path) -> None:
         (("id", "additoin"), "did you mean 'addition'"),
         (("check", "qwen-five-tasks"), "name a Hugging Face model folder on this machine"),
         (("new", "Bad Name"), "name: "),
-        (("new", "x", "--param", "a=1"), "--param belongs to --env"),
+        (("new", "x", "--param", "a=1"), "--param belongs to --data"),
         (("new", "x", "--set", "learner.max_aeg=3"), "did you mean 'max_age'"),
         (("new", "x", "--env", "chain_su"), "did you mean 'chain_sum'"),
         (("new", "x", "--set", "objective.name=gepoo"), "no objective 'gepoo'; did you mean 'gepo'"),

@@ -193,11 +193,11 @@ async def test_a_tool_without_type_hints_is_named(tmp_path):
         ({"tools": "faults.py"}, "need a reward"),
         ({"tools": "absent.py", "reward": "faults.py"}, "no file absent.py"),
         ({"tools": "faults.py:fial", "reward": "faults.py"}, "does not define 'fial'"),
-        ({"tools": "game.py", "reward": "faults.py"}, "--environment game.py:CLASS"),
+        ({"tools": "game.py", "reward": "faults.py"}, "--environment-factory game.py:CLASS"),
         ({"tools": "faults.py", "reward": "rewards.py"}, "takes `environments`"),
         ({"environment_factory": "game.py"}, "name one class"),
         ({"environment_factory": "game.py:Silent"}, "no method get_reward"),
-        ({"environment_factory": "train.jsonl"}, "belongs to --env"),
+        ({"environment_factory": "train.jsonl"}, "belongs to --data"),
     ],
 )
 def test_wrong_options_say_what_to_do(options, why):
