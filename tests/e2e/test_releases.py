@@ -21,10 +21,11 @@ WHEELS = {wheel.name.split("-")[1]: wheel for wheel in (Path(__file__).parents[1
 RECIPE = str(Path(__file__).parents[1] / "vectors" / "recipes" / "addition.toml")  # that of 0.1.0, hence one swarm
 
 
-def groups_of(node, version: str) -> int:
-    """How many groups `node` admitted from peers of that release."""
+def groups_of(node, worker, version: str) -> int:
+    """How many groups `node` admitted from `worker`, which must run that release."""
+    wanted = worker.status()["node"]["peer_id"], f"p2prl {version}"
     rows = json.loads(Daemon.find(Home.locate(node.home)).get("/api/v1/peers"))
-    return sum(row["groups"] for row in rows if row["software"] == f"p2prl {version}")
+    return sum(row["groups"] for row in rows if (row["peer_id"], row["software"]) == wanted)
 
 
 def term_of(node) -> int:
@@ -43,7 +44,7 @@ def lead_until_death(leader, follower, version: str) -> None:
     reached = max(leader.step(), follower.step())
     follower.wait(lambda: follower.step() > reached + 1, "versions that the other release made")
     assert leader.status()["swarm"]["role"] == "leader"
-    leader.wait(lambda: groups_of(leader, version) >= 5, f"groups that release {version} made")
+    leader.wait(lambda: groups_of(leader, follower, version) >= 5, f"groups that release {version} made")
     term = term_of(leader)
     leader.kill()
     follower.wait(lambda: term_of(follower) > term, "a new term after the other release's leader died")
