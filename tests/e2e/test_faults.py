@@ -1,29 +1,39 @@
 """A node at its start and end: a wrong clock, a wrong network, ports in use, Ctrl-C once and twice."""
 
 import os
+import re
 import signal
 import socket
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import psutil
 import pytest
 
+from p2prl.api.client import Daemon
+from p2prl.runtime.paths import Home
+
 pytestmark = pytest.mark.timeout(240)
 
-# The whole CLI with this machine's clock moved by argv[1] seconds, argv[2] seconds after the start; nothing else of the
+# The whole CLI with this machine's clock moved by argv[1] seconds while the path argv[2] exists; nothing else of the
 # process is touched.
 SKEWED = """
-import sys, time
-shift, after, real, start = float(sys.argv.pop(1)), float(sys.argv.pop(1)), time.time, time.monotonic()
-time.time = lambda: real() + (shift if time.monotonic() - start >= after else 0.0)
+import os, sys, time
+shift, trigger, real = float(sys.argv.pop(1)), sys.argv.pop(1), time.time
+time.time = lambda: real() + (shift if os.path.exists(trigger) else 0.0)
 from p2prl.cli.main import main
 main()
 """
 
 
-def skewed(shift_s: float, after_s: float = 0.0) -> tuple[str, ...]:
-    return (sys.executable, "-c", SKEWED, str(shift_s), str(after_s))
+def skewed(shift_s: float, trigger: Path = Path("/")) -> tuple[str, ...]:
+    return (sys.executable, "-c", SKEWED, str(shift_s), str(trigger))
+
+
+def measured_skew_s(node) -> float:
+    metrics = Daemon.find(Home.locate(node.home)).get("/metrics").decode()
+    return float(re.findall(r"^p2prl_clock_skew_seconds (.+)", metrics, re.MULTILINE)[0])
 
 
 def address(node) -> str:
@@ -58,16 +68,18 @@ def test_a_clock_that_is_off_stops_a_newcomer_when_three_peers_tell(make_node) -
 
 
 @pytest.mark.slow
-def test_a_clock_that_goes_wrong_later_is_told_of_and_ends_nothing(make_node) -> None:
+def test_a_clock_that_goes_wrong_later_is_told_of_and_ends_nothing(make_node, tmp_path) -> None:
     relays = ("--role", "relay")
     first = make_node("first").start(*relays)
     join = ("--join", address(first))
     for number in range(2):
         make_node(f"other{number}").start(*relays, *join)
-    # Newcomers end; its start takes a while.
-    late = make_node("late").start(*relays, *join, launcher=skewed(7, after_s=100))
+    late = make_node("late").start(*relays, *join, launcher=skewed(7, tmp_path / "jump"))
     late.wait(lambda: late.status().get("swarm", {}).get("peers_alive", 0) >= 3, "three peers")
+    # A newcomer ends at a wrong clock, unless it has seen that clock right.
+    late.wait(lambda: measured_skew_s(late) != 0, "a comparison of the clocks")
     assert "clock_skew" not in late.health()
+    (tmp_path / "jump").touch()
     late.wait(lambda: late.health().get("clock_skew", {}).get("level") == "error", "the clock in the status")
     late.wait(lambda: late.now() == "degraded", "degraded")
     told = "7.0 s ahead of the swarm's, according to 3 peers"  # a call during the jump measures half of it
