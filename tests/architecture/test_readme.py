@@ -20,8 +20,17 @@ from tests.architecture import reference
 from tests.architecture.surface import LIST
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "benchmarks" / "README.md",
+    *sorted((ROOT / "docs").glob("*.md")),
+]
 COMMANDS = {"bin/p2prl": group, "bin/bench": bench}
+
+
+def name_of(page: Path) -> str:
+    return page.relative_to(ROOT).as_posix()
 
 
 def commands(text: str) -> Iterator[list[str]]:
@@ -60,7 +69,7 @@ def check_settings(text: str) -> None:
     config.load(ROOT / "no-config.toml", {}, re.findall(r"--set ([a-z]+\.[^\s`]+)", text))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_command_exists(page: Path) -> None:
     for words in commands(page.read_text()):
         if page.name == "extending.md" and words[0] == "bin/p2prl":
@@ -71,7 +80,7 @@ def test_every_command_exists(page: Path) -> None:
             pytest.fail(f"{shlex.join(words)}: {error.format_message()}")
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_setting_exists(page: Path) -> None:
     check_settings(page.read_text())
 
@@ -87,13 +96,13 @@ def test_the_pages_name_commands_of_each_program() -> None:
     assert found.count("bin/p2prl") > 30 and found.count("bin/bench") >= 5
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_link_leads_to_a_file(page: Path) -> None:
     links = re.findall(r"\]\((?!https?://)([^)#]+)", page.read_text())
     assert [link for link in links if not (page.parent / link).exists()] == []
 
 
-@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=name_of)
 def test_every_anchor_leads_to_a_heading(page: Path) -> None:
     for name, anchor in re.findall(r"\]\((?!https?://)([^)#]*)#([^)]+)", page.read_text()):
         headings = re.findall(r"^#+ (.+)", (page.parent / (name or page.name)).read_text(), re.MULTILINE)

@@ -1,0 +1,23 @@
+# The tests that take over two minutes each. The environment is not cached, so that this also tests an installation with pip.
+name: nightly
+on:
+  schedule:
+    - cron: "43 1 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  long:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: sudo env "PATH=$PATH" .ci/run long
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: durations-long
+          path: build/test-durations.json
