@@ -30,15 +30,15 @@ PORT_ADVICE = "Open the node's TCP port in your router or firewall, and set swar
 
 
 @click.command()
-@click.option("--task", help="What the model learns, in a sentence. Default: the recipe's first sentence.")
-@click.option("--page", default="", metavar="URL", help="The swarm's web page.")
+@click.option("--task", help="What the model learns, in a sentence. Default: as before, or the recipe's title.")
+@click.option("--page", metavar="URL", help="The swarm's web page; '' removes it. Default: as before.")
 @click.option("--address", "addresses", multiple=True, help="An address to join at. Default: those of this node.")
 @days_option
 @recipe_option
 @key_option
 @json_command
 def card(
-    ctx: click.Context, task: str | None, page: str, addresses: tuple[str, ...], days: int, name: str | None,
+    ctx: click.Context, task: str | None, page: str | None, addresses: tuple[str, ...], days: int, name: str | None,
     key: Path | None, as_json: bool,
 ) -> None:  # fmt: skip
     """Print the swarm's card, a signed listing by which strangers find the swarm.
@@ -51,7 +51,11 @@ def card(
     founder = founder_key(home, recipe, key)
     status = SwarmStatus() if addresses else _swarm_status(home, recipe)
     addresses = tuple(map(check, addresses)) or tuple(filter(is_public, status.addresses)) or status.addresses
-    task = (title_of(text) or f"Learns {recipe.environment.name}.") if task is None else task
+    before = _last_card(home, recipe)
+    if task is None:
+        task = before.task if before else title_of(text) or f"Learns {recipe.environment.name}."
+    if page is None:
+        page = before.page if before else ""
     now = time.time()
     record = Card(
         name=recipe.name,
@@ -60,7 +64,7 @@ def card(
         memory_bytes=_memory(home, recipe),
         page=page,
         addresses=addresses[:MAX_ADDRESSES],
-        made_at=int(now),
+        made_at=max(int(now), before.made_at + 1 if before else 0),  # nodes keep only the later of two cards
         expires_at=int(now + days * DAY_S),
     )
     try:
@@ -80,6 +84,12 @@ def card(
         echo(f"A peer outside could not reach these addresses, so strangers can't join. {PORT_ADVICE}", err=True)
     elif status.reachability == "unknown":
         echo("No peer outside has tried these addresses yet. `p2prl status` says when one has.", err=True)
+
+
+def _last_card(home: Home, recipe: Recipe) -> Card | None:
+    """Return the founder's newest card of this run, even if it has expired."""
+    own = recipe.root_id, recipe.learner.founder
+    return next((each.card for each in Cards(home.passed_cards).all(0.0) if (each.swarm, each.founder) == own), None)
 
 
 def _swarm_status(home: Home, recipe: Recipe) -> SwarmStatus:

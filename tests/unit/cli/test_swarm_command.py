@@ -14,6 +14,7 @@ from p2prl.cli.main import group
 from p2prl.cli.swarm import publish
 from p2prl.core.roster import Rosters
 from p2prl.node import public_page
+from p2prl.peers.cards import Cards
 from p2prl.recipe import presets
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity
@@ -143,6 +144,18 @@ def test_strangers_find_a_swarm_by_its_card(tmp_path: Path) -> None:
     assert found["name"] == made["name"] and not found["lives"] and "can't connect" in found["state"]
     assert "no swarm 'sums@ann' is known here" in guests("run", "sums@ann").output
     assert "can't read 'file:///etc/passwd'" in guests("swarms", "add", "file:///etc/passwd").output
+
+
+def test_a_new_card_keeps_what_the_founder_does_not_change(tmp_path: Path) -> None:
+    def sign(*options: str) -> tuple[str, str]:
+        p2prl(tmp_path, "card", "--recipe", "sums", "--address", f"/ip4/127.0.0.1/tcp/9/p2p/{ANN}", *options)
+        (stored,) = Cards(Home.locate(tmp_path).passed_cards).all(0.0)
+        return stored.card.task, stored.card.page
+
+    p2prl(tmp_path, "create", "addition", "--name", "sums")
+    assert sign("--task", "Adds numbers.") == ("Adds numbers.", "")
+    assert sign("--page", "https://example.org/sums/") == sign() == ("Adds numbers.", "https://example.org/sums/")
+    assert sign("--task", "Adds.", "--page", "") == ("Adds.", "")
 
 
 def test_the_page_of_a_swarm_brings_its_card(tmp_path: Path) -> None:
