@@ -366,6 +366,7 @@ class PeerInfo(Wire, frozen=True):
     learn_speed: Count = 0  # tokens a second; planned, until it is measured; 0: not known
     uplink: Count = 0  # bytes a second to the internet, measured or the user's cap; 0: not known
     can_help: bool = False  # as a member of a committee, which needs less memory than a leader
+    leaves: bool = False  # this is its goodbye: the run with this boot id ends
 
 
 class Hello(Wire, frozen=True):

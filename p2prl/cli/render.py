@@ -17,6 +17,7 @@ from p2prl.runtime.text import escape, truncate
 from p2prl.telemetry.status import PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
+MOST_COUNTED = 0.9  # of the run's groups; the count is always some seconds behind
 WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
 REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}
 
@@ -124,8 +125,12 @@ def status_text(status: Status, now: datetime) -> str:
     screened_out = f"{work.screened_out} screened out, " if work.screened_out else ""
     carried_over = f", and {work.carried_over} left from before it" if work.carried_over else ""
     too_old = f"{work.too_old} grew too old, " if work.too_old else ""
+    state = "waiting" if status.state.is_idle else status.state.now
+    if swarm.no_leader and status.state.now == "working":
+        state = "no leader"
+        reasons = swarm.no_leader
     rows = {
-        "state": ("waiting" if status.state.is_idle else status.state.now) + (f" ({reasons})" if reasons else "")
+        "state": state + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
         "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
                   if policy.version else "not loaded here")
@@ -184,10 +189,30 @@ def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
+def presence_text(peer: PeerRow) -> str:
+    """Say whether a peer is online and how it is connected, or since when it is not. `peers.js` has the same words."""
+    if peer.presence == "online":
+        return {"direct": "online, direct", "relay": "online, relayed"}.get(peer.path, "online")
+    if not peer.was_heard:
+        return "no answer" if peer.presence == "silent" else "not heard yet"
+    time = format_duration(max(1.0, peer.seen_s))
+    return {"left": f"left {time} ago", "silent": f"no answer for {time}"}.get(peer.presence, f"heard {time} ago")
+
+
+def device_text(accelerator_bytes: int | None) -> str:
+    if accelerator_bytes is None:
+        return "-"
+    return f"{accelerator_bytes / 2**30:.0f} GB GPU" if accelerator_bytes else "CPU"  # as its maker counts
+
+
 PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
-    "NAME": lambda peer: peer.name or "-",
-    "ROLE": lambda peer: role_name(peer.role, peer.leader),
+    "NAME": lambda peer: peer.name or short(peer.peer_id),
+    "ROLE": lambda peer: "quarantine" if peer.quarantined else role_name(peer.role, peer.leader),
+    "STATE": presence_text,
+    "DEVICE": lambda peer: device_text(peer.accelerator_bytes),
+    "TOKENS/S": lambda peer: "-" if peer.tokens_per_s is None else peer.tokens_per_s,
+    "RUN": lambda peer: percent(peer.run_share),
     "LATENCY": lambda peer: "-" if peer.rtt_s is None else format_duration(peer.rtt_s),
     "VERSION": lambda peer: peer.version or "-",
     "STALENESS": lambda peer: "-" if peer.behind is None else peer.behind,
@@ -198,10 +223,24 @@ PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "FAULTS": lambda peer: peer.faults,
     "RECEIVED": lambda peer: size(peer.received_bytes),
     "SENT": lambda peer: size(peer.sent_bytes),
-    "SEEN": lambda peer: "now" if peer.seen_s < 2 else format_duration(peer.seen_s),
 }
-NUMBERS = ("LATENCY", "STALENESS", "SHARE", "ACCEPTED", "REFUSED", "TRUST", "FAULTS", "RECEIVED", "SENT")
-DROPPED_FIRST = ("SENT", "RECEIVED", "REFUSED", "FAULTS", "SEEN", "ACCEPTED", "VERSION")  # on a narrow terminal
+NUMBERS = (
+    "TOKENS/S",
+    "RUN",
+    "LATENCY",
+    "STALENESS",
+    "SHARE",
+    "ACCEPTED",
+    "REFUSED",
+    "TRUST",
+    "FAULTS",
+    "RECEIVED",
+    "SENT",
+)
+DROPPED_FIRST = (  # on a narrow terminal
+    *("SENT", "RECEIVED", "REFUSED", "FAULTS", "ACCEPTED", "VERSION", "TRUST", "PEER", "STALENESS", "SHARE", "LATENCY"),
+    *("TOKENS/S", "DEVICE"),
+)
 
 
 def peers_text(peers: Sequence[PeerRow], width: int | None = None) -> str:
@@ -214,3 +253,14 @@ def peers_text(peers: Sequence[PeerRow], width: int | None = None) -> str:
         if width is None or not dropped or max(map(len, text.splitlines())) <= width:
             return text
         del columns[dropped.pop(0)]
+
+
+def peers_notes(status: Status) -> list[str]:
+    """Return what a reader of the table of peers must know besides."""
+    notes = [f"! {escape(status.swarm.no_leader)}"] if status.swarm.no_leader else []
+    training = status.training
+    if training.counted_groups < MOST_COUNTED * training.num_groups:
+        notes.append(
+            f"RUN counts only the {training.counted_groups:,} groups of the versions that this node has followed."
+        )
+    return notes

@@ -208,6 +208,18 @@ class Leadership:
         return self._election.leader
 
     @property
+    def last_leader(self) -> str:
+        """The last other peer whose lease we followed, even if it is gone; "" if there was none."""
+        return self._lease.leader if self._lease else ""
+
+    @property
+    def is_leader_online(self) -> bool:
+        """Whether this node leads or still hears its leader, whom `leader` may name long after it has gone."""
+        lease_at = self._election.lease_at
+        is_heard = lease_at is not None and self._context.now() - lease_at < ALONE_S
+        return self.leads or (bool(self.leader) and is_heard and not self._peers.is_absent(self.leader))
+
+    @property
     def term(self) -> int:
         return self._election.term
 
@@ -474,7 +486,7 @@ class Leadership:
                 self._fresh_at = self._context.now()
             self.members = lease.members
             self._quota = Quota.of(lease)
-            self._peers.leader_counted(lease.num_nodes)
+            self._peers.leader_counted(lease.num_nodes, lease.leader)
         self._versions.heard_of(lease.manifest_id, lease.leader)
 
     def _verified(self, data: bytes) -> Lease:

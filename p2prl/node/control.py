@@ -14,6 +14,7 @@ from p2prl.groups.samples import SampleReader
 from p2prl.node import status as snapshot
 from p2prl.node.credit import Credits
 from p2prl.node.curve import Curve
+from p2prl.node.peer_rows import peer_rows
 from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.node.stores import Stores
 from p2prl.node.usage import UsageMeter
@@ -81,7 +82,7 @@ class Control:
 
     async def peers(self) -> list[status.PeerRow]:
         rows = []
-        for number, row in enumerate(snapshot.peer_rows(self._stores, self._heads), 1):
+        for number, row in enumerate(peer_rows(self._stores, self._heads), 1):
             rows.append(row)
             if number % ROWS_AT_ONCE == 0:
                 await asyncio.sleep(0)

@@ -71,8 +71,8 @@ class Loops:
         # `offers_to_learn`: it may become the leader. `offers_to_help`: it may join the committee.
         self._gpu_lock = GpuLock(has_gpu and context.generates and (context.offers_to_learn or context.offers_to_help))
         self.supervisor = Supervisor(context.clock, context.log)
-        records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
-        self.peers = PeersLoop(context, stores.peers, records, on_fatal)
+        self.records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
+        self.peers = PeersLoop(context, stores.peers, self.records, on_fatal)
         leadership = stores.leadership
         self.follower = Follower(context, stores.peers, versions, leadership.validators, lambda: leadership.members)
         # Tells workers whether their groups were accepted.

@@ -194,13 +194,14 @@ class Node:
 
     async def run(self) -> None:
         """Run until `stop`."""
+        has_started = False
         try:
-            if await self._started():
+            if has_started := await self._started():
                 self.on_started()
                 await self.stopping.wait()
                 await self._drain()
         finally:
-            await self._close()
+            await self._close(says_goodbye=has_started and not self.is_switching)
         if self.failure is not None:
             raise self.failure
 
@@ -270,6 +271,7 @@ class Node:
         await self._storage.before_engines_start()
         await self.loops.start()
         self.loops.supervisor.start("storage", self._storage.run)
+        self.loops.supervisor.start("contributors", self.stores.contributors.run)
         self.loops.supervisor.start("heap", _trim_heap_regularly)
         self.loops.supervisor.start("status", lambda: self._status.run(self.control))
         self.loops.supervisor.start("disk", self._status.watch_disk)
@@ -296,8 +298,10 @@ class Node:
                 return
             await asyncio.sleep(0.05)
 
-    async def _close(self) -> None:
+    async def _close(self, says_goodbye: bool) -> None:
         await self.loops.stop()
+        if says_goodbye:
+            await self.loops.records.say_goodbye()
         self._child_log.close()
         await self._context.transport.stop()
         self._context.log.events.close()

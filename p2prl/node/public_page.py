@@ -17,7 +17,6 @@ from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, HubUnreachable, P2prlError, StoreError
 from p2prl.evaluation.curves import recipe_changes
 from p2prl.models.shape import find_shape
-from p2prl.node.credit import Shares
 from p2prl.node.stored_versions import versions_of
 from p2prl.peers.cards import Cards
 from p2prl.peers.invites import Invite, invite_text
@@ -59,7 +58,14 @@ def nodes_of(status: Status, peers: Sequence[PeerRow]) -> Nodes:
     """Return a node and its named peers. Quarantined peers are left off the page."""
     node = status.node
     role = "resting" if status.state.now == "paused" else node.role
-    own = PeerRow(peer_id=node.peer_id, name=node.name, role=role, leader=status.swarm.role == "leader")
+    own = PeerRow(
+        peer_id=node.peer_id,
+        name=node.name,
+        role=role,
+        leader=status.swarm.role == "leader",
+        run_groups=status.given.run_groups,
+        run_share=status.given.run_groups / max(1, status.training.counted_groups),
+    )
     return Nodes([own, *(peer for peer in peers if peer.name and not peer.quarantined)], status.swarm.num_nodes)
 
 
@@ -109,8 +115,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
     versions = versions_of(home, recipe, "")
     chain = versions.chain  # the signed record (manifest) of each version, oldest first
     rows = versions.curves()
-    shares = Shares(reversed(chain))
-    ranked = sorted(((shares.of(node.peer_id) or 0.0, node) for node in nodes.named), key=lambda each: -each[0])
+    ranked = sorted(nodes.named, key=lambda node: -node.run_groups)
     last = f", the last one on {time_text(chain[-1].published_at)}" if chain else ""
     return Swarm(
         name=recipe.name,
@@ -128,14 +133,17 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
         },
         costs=_costs(home, recipe, measured_pace(chain[-RECENT_VERSIONS:], nodes.num_online)),
         runs_completions=runs_completions(recipe),
-        members=[
-            (node.name, role_name(node.role, node.leader), f"{share:.1%}") for share, node in ranked[:MAX_MEMBERS]
-        ],
+        members=[_member(node) for node in ranked[:MAX_MEMBERS]],
         steps=[(step, row["reward"]) for step, row in rows.items() if "reward" in row],
         held_out=[(step, row["eval_reward"]) for step, row in rows.items() if "eval_reward" in row],
         first_last=first_last_rewards(chain, reversed(chain)),
         changes=recipe_changes(Lineage(recipe, home)),
     )
+
+
+def _member(node: PeerRow) -> tuple[str, str, str]:
+    role = "offline" if node.is_absent else role_name(node.role, node.leader)
+    return node.name, role, f"{node.run_groups:,} ({node.run_share or 0.0:.1%})"
 
 
 def _costs(home: Home, recipe: Recipe, pace: Pace | None) -> dict[str, str]:

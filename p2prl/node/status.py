@@ -6,8 +6,7 @@ and a peer's `held` is that peer's. A manifest is a version's signed record, whi
 Metrics, plots and the page are all made from these records.
 """
 
-from bisect import bisect
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -22,8 +21,8 @@ from p2prl.node.credit import Shares
 from p2prl.node.loops import Loops
 from p2prl.node.stores import Stores
 from p2prl.peers.invites import Invite, invite_text
-from p2prl.peers.membership import Member
 from p2prl.records import Version
+from p2prl.runtime.accelerator import accelerator_bytes
 from p2prl.runtime.program import with_program_name
 from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry import figures, status
@@ -40,6 +39,9 @@ def why_waiting(stores: Stores, code: str) -> str:
         return pause.current.why
     if pause.reason or code not in WHY:
         return WHY.get(code, "")
+    no_leader = why_no_leader(stores)
+    if no_leader and stores.leadership.last_leader and code != "evaluating":  # the cause of any queue
+        return no_leader
     instead = _other_activity(stores, code)
     if stores.leadership.leads and code not in ("finished", "catching_up"):
         return f"it has enough rollouts for now, so this node {instead}"
@@ -59,6 +61,22 @@ def _other_activity(stores: Stores, code: str) -> str:
     if leadership.is_in_committee(stores.context.me):  # computes a share of the leader's gradient
         return "helps to train the model"
     return "checks rollouts and stands by to train" if leadership.stands_by() else ""
+
+
+def why_no_leader(stores: Stores) -> str:
+    """Say that no leader is online, and what follows; "" if one is, or if none is expected yet."""
+    leadership = stores.leadership
+    if leadership.is_leader_online or stores.versions.is_finished:
+        return ""
+    last = leadership.last_leader
+    has_candidates = any(peer != last for peer in leadership.candidates())
+    if not last:
+        return "" if has_candidates else "no leader is online, so nothing is trained"
+    state = "is offline" if stores.peers.is_absent(last) else "no longer leads"
+    cause = f"the last leader, {stores.peers.name_of(last)}, {state}"
+    if has_candidates:
+        return f"{cause}, and another learner is about to take over"
+    return f"{cause}, and nothing is trained until a learner is online"
 
 
 MAX_VERSIONS = 32  # in a report, besides older ones that are still on this disk
@@ -100,6 +118,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
             boot_id=stores.peers.boot_id.hex(),
             started_at=rfc3339(rates.started_at),
             command=context.home.command,
+            accelerator_bytes=accelerator_bytes(),
         ),
         swarm=_swarm(stores),
         state=status.StateStatus(
@@ -151,6 +170,7 @@ def _swarm(stores: Stores) -> status.SwarmStatus:
         start_step=stores.versions.base.step,
         generation=stores.context.recipe.parent.generation,
         num_nodes=stores.peers.num_members(),
+        no_leader=why_no_leader(stores),
     )
 
 
@@ -181,6 +201,7 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         screened_out=stores.groups.outbox.outcomes.num_screened_out,
         carried_over=stores.groups.outbox.counts.carried_over,
         use=_rollout_use(stores),
+        run_groups=stores.contributors.groups_of(stores.context.me),
     )
 
 
@@ -223,6 +244,7 @@ def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatu
         eval_sets={each.title: both for each, both in zip(stores.context.recipe.eval.sets, sets, strict=True)},
         reward_functions={name: metrics.get(FUNCTION_REWARD + name) for name in stores.context.recipe.reward.functions},
         num_groups=stores.versions.num_groups,
+        counted_groups=stores.contributors.num_groups,
         buffered=len(stores.groups.to_train()),
         refused=dict(stores.groups.refused_here),
         last=metrics,
@@ -289,51 +311,6 @@ def _fetches(stores: Stores) -> Iterator[status.FetchStatus]:
             bytes_per_s=progress.bytes_per_s,
             num_peers=progress.num_peers,
         )
-
-
-def peer_rows(stores: Stores, heads: Sequence[tuple[float, int]] = ()) -> Iterator[status.PeerRow]:
-    """Yield the members of the swarm, then other peers with faults.
-
-    `heads` has the times at which this node first saw the last steps. In a large swarm a peer is asked for its version
-    seldom, so that is compared with the newest step of that moment.
-    """
-    members = {member.peer_id: member for member in stores.peers.members()}
-    strangers = [
-        Member(peer, since=stores.context.now()) for peer in stores.context.log.faults.peers() if peer not in members
-    ]
-    shares = _shares(stores)
-    return (_peer_row(stores, member, shares, heads) for member in (*members.values(), *strangers))
-
-
-def _peer_row(stores: Stores, member: Member, shares: Shares, heads: Sequence[tuple[float, int]]) -> status.PeerRow:
-    info = member.info
-    peer = member.peer_id
-    counts = stores.context.trust.standing(peer).verdicts
-    traffic = stores.context.transport.with_peer(peer)
-    num_before = bisect(heads, member.measured_at, key=lambda head: head[0])
-    newest_step = heads[num_before - 1][1] if num_before else stores.leadership.newest.step
-    return status.PeerRow(
-        peer_id=peer,
-        name=info.name if info else "",
-        role=info.role if info else "",
-        path="relay" if stores.context.transport.is_relayed(peer) else "direct",
-        rtt_s=member.rtt_s,
-        version=str(info.held) if info else "",
-        step=info.held.step if info else 0,
-        leader=peer == stores.leadership.leader,
-        groups=counts.admitted,
-        refused=counts.refused,
-        faults=stores.context.log.faults.of(peer),
-        trust=round(stores.context.trust.standing(peer).score, 3),
-        quarantined=stores.context.trust.standing(peer).is_quarantined,
-        sent_bytes=traffic.sent_bytes,
-        received_bytes=traffic.received_bytes,
-        software=info.software if info else "",
-        seen_s=stores.context.now() - (member.heard_at if member.heard_at is not None else member.since),
-        behind=max(0, newest_step - info.held.step) if info else None,
-        share=shares.of(peer),
-        our_share=shares.of(stores.context.me),
-    )
 
 
 def weights_report(stores: Stores) -> status.WeightsReport:

@@ -9,6 +9,7 @@ from p2prl.evaluation.cross_check import CrossCheck
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
+from p2prl.node.contributors import Contributors
 from p2prl.peers.store import Peers
 from p2prl.runtime.database import Database
 from p2prl.versions.restore import restore
@@ -26,6 +27,7 @@ class Stores:
     groups: Groups  # of rollouts
     evaluation: EvaluationStore
     cross_check: CrossCheck  # learners' checks of each other's versions
+    contributors: Contributors  # each node's trained groups over the whole run
 
 
 def open_stores(context: NodeContext, database: Database, base_path: Path, boot_id: bytes = b"") -> Stores:
@@ -48,4 +50,5 @@ def open_stores(context: NodeContext, database: Database, base_path: Path, boot_
         groups=groups,
         evaluation=evaluation,
         cross_check=CrossCheck(context, database, versions, evaluation),
+        contributors=Contributors(context, peers, versions),
     )

@@ -91,6 +91,7 @@ class Pong(Wire, frozen=True):
     held: Version | None = None  # the peer's newest model version
     sequence: Count = 0
     twins: Annotated[bytes, Meta(max_length=32)] = b""  # identifies conflicting rosters with the same number
+    tokens_per_s: Count | None = None  # generated in the last minute; only for display
 
 
 class PeersLoop:
@@ -221,7 +222,8 @@ class PeersLoop:
             await self._rosters.compare(peer, body)
         hello = self._peers.hello()
         twins = self._context.rosters.twins_mark
-        return codec.encode(Pong(hello.clock, hello.roster, self._records.held(), self._records.sequence, twins))
+        speed = self._context.measures.rollout_speed
+        return codec.encode(Pong(hello.clock, hello.roster, self._records.held(), self._records.sequence, twins, speed))
 
     async def _greet_all(self, connected: frozenset[str]) -> None:
         greeted = dict.fromkeys(self._to_greet(connected))
@@ -314,6 +316,7 @@ class PeersLoop:
                 await self._context.transport.call(peer, PING, self._roster_to_announce, timeout_s=3.0), Pong
             )
             self._peers.answered(peer, self._context.now() - started, pong.held)
+            self._peers.generates(peer, pong.tokens_per_s)
             await self._compare(peer, sent_at, pong)
             if self._peers.has_newer(peer, pong.sequence):
                 await self._records.ask(peer)

@@ -2,7 +2,8 @@
 
 Only a message (`heard`) makes a peer alive, since a DHT record may outlive its peer. A peer that gossips but replies to no
 call is not live, as elections would wait for its vote; nor is a peer with an incompatible release. Voters, the nodes that
-elect the leader, ping each other constantly, and others only now and then: a call costs 600 bytes.
+elect the leader, ping each other constantly, and others only now and then: a call costs 600 bytes. A peer that said goodbye
+is not live either, until it starts again.
 
 The table is bounded. Against Sybil attacks, new keys (peers without a record of good rollouts) get a quarter of it, with a
 few slots for each IP network. A record with an older sequence number, or from an earlier run of its peer, is ignored.
@@ -40,6 +41,7 @@ class MembershipRules(msgspec.Struct, frozen=True):
     min_greeted: int = 8  # per round; voters even if recently heard, to measure clock offsets and round trips
     greet_gone: int = 4  # peers called in each round that are gone
     mute_after: int = 2  # a peer is not live after so many unanswered calls in a row, even if it gossips
+    farewell_s: float = 5.0  # messages that come this soon after a peer's goodbye were under way
 
 
 class Liveness(StrEnum):
@@ -71,6 +73,8 @@ class Member(msgspec.Struct, frozen=True):
     old_boots: tuple[bytes, ...] = ()
     num_unanswered: int = 0  # calls in a row without a reply
     outdated: releases.Outdated | None = None  # None where the peer speaks a wire schema of this release
+    left_at: float | None = None  # when it said goodbye
+    tokens_per_s: int | None = None  # that it generates, by its own word
 
 
 class Membership:
@@ -105,9 +109,30 @@ class Membership:
         member = self._member(peer, now)
         if member is None:
             return False
+        if member.left_at is not None and now - member.left_at < self._rules.farewell_s:
+            return False
         was_alive = self._liveness(member, now) is Liveness.ALIVE
-        self._members[peer] = msgspec.structs.replace(member, heard_at=now)
+        self._members[peer] = msgspec.structs.replace(member, heard_at=now, left_at=None)
         return not was_alive
+
+    def left(self, peer: str, boot_id: bytes, now: float) -> None:
+        """Note the goodbye of a peer, unless it comes from another run than the one that is known."""
+        member = self._members.get(peer)
+        if member is not None and (member.info is None or member.info.boot_id == boot_id):
+            self._members[peer] = msgspec.structs.replace(member, heard_at=now, left_at=now)
+
+    def is_absent(self, peer: str, now: float) -> bool:
+        """Whether the peer said goodbye, or is silent and does not answer. Many that are not live were merely not called."""
+        member = self._members.get(peer)
+        if member is None:
+            return False
+        is_mute = member.num_unanswered >= self._rules.mute_after
+        return member.left_at is not None or (is_mute and self._liveness(member, now) is not Liveness.ALIVE)
+
+    def generates(self, peer: str, tokens_per_s: int | None) -> None:
+        member = self._members.get(peer)
+        if member is not None and member.tokens_per_s != tokens_per_s:
+            self._members[peer] = msgspec.structs.replace(member, tokens_per_s=tokens_per_s)
 
     def has_slot(self, peer: str, now: float) -> bool:
         """Whether the table has a slot for this peer, given the limits on new keys in total and per IP network."""
@@ -144,6 +169,7 @@ class Membership:
             return RecordOutcome.OLD
         elif known is not None:
             old_boots = (*old_boots, known.boot_id)[-KEPT_BOOTS:]
+            member = msgspec.structs.replace(member, left_at=None)
         self._members[info.peer_id] = msgspec.structs.replace(
             member, info=info, old_boots=old_boots, outdated=releases.outdated(info.wire_schemas)
         )
@@ -207,6 +233,8 @@ class Membership:
         for peer, member in self._members.items():
             if member.heard_at is None or member.heard_at < oldest or member.num_unanswered >= self._rules.mute_after:
                 continue
+            if member.left_at is not None:
+                continue
             if member.outdated is None and (member.heard_at >= recent or not (we_vote and self._votes(peer))):
                 yield peer
 
@@ -265,7 +293,7 @@ class Membership:
         return tuple(dict.fromkeys(mixed))[:limit]
 
     def _liveness(self, member: Member, now: float) -> Liveness:
-        if member.heard_at is None or now - member.heard_at > self._rules.gone_s:
+        if member.heard_at is None or member.left_at is not None or now - member.heard_at > self._rules.gone_s:
             return Liveness.GONE
         votes_with_us = self._votes(member.peer_id) and self._votes(self.me)  # others are called too rarely to tell
         is_silent = votes_with_us and now - member.heard_at > self._rules.alive_s

@@ -3,13 +3,17 @@
 The directory is one DHT key with the records of all voters (nodes that elect the leader) and MAX_LISTED others, so its
 cost does not grow with the swarm. It is read to find the first peers, and rarely later. Otherwise records travel by RPC:
 when a peer is first met, and when its ping reply names a newer one. A learner that pauses or resumes gossips its record.
+A node that stops does so too, with `leaves` set; that is its goodbye.
 
 A record with our own peer id from another run is believed only if that run replies at its address.
 """
 
+import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable, Collection
 
+import msgspec
 from blake3 import blake3
 
 from p2prl.core.context import NodeContext
@@ -31,6 +35,8 @@ SETTLED_FACTOR = 4.0  # times the pause, for a node that has its neighbours and 
 MAX_LISTED = 32  # each reading moves the whole list several times
 URGENT_RENEW_S = 5.0  # the record of a learner that pauses or resumes is renewed this soon
 NEWCOMER_S = 60.0  # of two nodes with one identity the newcomer gives way
+GOODBYE_S = 1.0  # the longest delay of a stop
+NUM_TOLD = 8  # peers that get a goodbye by a call as well
 
 
 class RecordExchange:
@@ -109,6 +115,23 @@ class RecordExchange:
         except PeerError as error:
             self._context.log.blame(error)
 
+    async def say_goodbye(self) -> None:
+        """Tell the swarm that this node stops. Waiting for the calls also gives the gossip time to leave."""
+        context = self._context
+        # Without addresses it fits into gossip. With the number 0, earlier releases keep the record that they have.
+        goodbye = msgspec.structs.replace(self._peers.describe(self.held()), addresses=(), leaves=True)
+        signed = context.sign_record(goodbye)
+        with contextlib.suppress(PeerError, TimeoutError):
+            async with asyncio.timeout(GOODBYE_S):
+                await context.transport.publish(RECORD, signed)
+                connected = sorted(await context.transport.peers() & self._peers.known())
+                told = sorted(connected, key=context.rosters.may_learn, reverse=True)[:NUM_TOLD]
+                await asyncio.gather(*(self._tell(peer, signed) for peer in told))
+
+    async def _tell(self, peer: str, goodbye: bytes) -> None:
+        with contextlib.suppress(PeerError):  # releases before 0.5.0 ignore the body of this call
+            await self._context.transport.call(peer, RECORD, goodbye, timeout_s=GOODBYE_S)
+
     def _signed(self) -> bytes:
         return self._context.sign_record(self._peers.describe(self.held(), self.sequence))
 
@@ -122,11 +145,18 @@ class RecordExchange:
             self._read_pause_s = FIRST_PAUSE_S  # release 0.2.0: its record is in the directory
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
+        if body:
+            self._on_gossip(peer, body)
+            return b""
         self._peers.heard(peer)
         return self._signed()
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:
-        self._peers.record(self._verified(publisher, data))
+        info = self._verified(publisher, data)
+        if info.leaves:
+            self._peers.left(info)
+        else:
+            self._peers.record(info)
 
     async def _read(self) -> None:
         context = self._context
@@ -140,7 +170,7 @@ class RecordExchange:
         before = self._records
         self._records = records
         others = self._others_listed()
-        self._peers.directory_counted(len(records) - len(others) + estimate(others))
+        self._peers.directory_counted(len(records) - len(others) + estimate(others), records)
         for peer, data in records.items():
             if before.get(peer) == data:
                 continue  # verified before

@@ -3,7 +3,7 @@
 It saves their addresses in the database. How far a peer is trusted belongs to `trust/`.
 """
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 
 from p2prl import __version__
 from p2prl.core.context import NodeContext
@@ -12,6 +12,7 @@ from p2prl.peers.membership import Member, Membership, RecordOutcome
 from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Version
 from p2prl.runtime.accelerator import accelerator_bytes
 from p2prl.runtime.database import Database
+from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.releases import Outdated
 
 MAX_ADDRESSES = 256
@@ -40,8 +41,10 @@ class Peers:
             votes=votes,
         )
         self.joined = False
-        self.num_listed = 0  # members of the swarm, as estimated from the directory
-        self._num_by_leader = 0  # the same as the leader counts them; 0 while we lead
+        self._num_listed = 0  # members of the swarm, as estimated from the directory
+        self._listed: tuple[str, ...] = ()  # those whose records it holds, which outlive them by minutes
+        self._num_by_leader = 0  # members as the leader counts them; 0 while we lead
+        self._counting_leader = ""
         self.skew_s = 0.0  # this machine's clock minus the swarm's
         self.reachability = "unknown"  # of this node's port from outside: yes or no
 
@@ -74,13 +77,28 @@ class Peers:
 
     def num_members(self) -> int:
         """Return the size of the swarm, this node included: an estimate where it is large."""
-        return self._num_by_leader or max(len(self.live()), self.num_listed)
+        if self._num_by_leader and not self.is_absent(self._counting_leader):
+            return self._num_by_leader
+        return max(len(self.live()), self._num_listed - sum(map(self.is_absent, self._listed)))
 
-    def leader_counted(self, num_nodes: int) -> None:
+    def leader_counted(self, num_nodes: int, leader: str = "") -> None:
         self._num_by_leader = num_nodes
+        self._counting_leader = leader
 
-    def directory_counted(self, num_listed: int) -> None:
-        self.num_listed = num_listed
+    def directory_counted(self, num_listed: int, listed: Iterable[str] = ()) -> None:
+        self._num_listed = num_listed
+        self._listed = tuple(listed)
+
+    def is_absent(self, peer: str) -> bool:
+        """Whether the peer said goodbye, or is silent and does not answer calls."""
+        return self._members.is_absent(peer, self._context.now())
+
+    def left(self, goodbye: PeerInfo) -> None:
+        self._members.left(goodbye.peer_id, goodbye.boot_id, self._context.now())
+
+    def generates(self, peer: str, tokens_per_s: int | None) -> None:
+        """Note the speed that a peer reports."""
+        self._members.generates(peer, tokens_per_s)
 
     def heard(self, peer: str) -> None:
         self._members.heard(peer, self._context.now())
@@ -128,6 +146,11 @@ class Peers:
     def known(self) -> Set[str]:
         """Return the ids of `members`, as a view that changes with them."""
         return self._members.known()
+
+    def name_of(self, peer: str) -> str:
+        """Return the name that the peer chose, or else the one that its id gives."""
+        member = self._members.get(peer)
+        return member.info.name if member is not None and member.info is not None else friendly_name(peer)
 
     def members(self) -> tuple[Member, ...]:
         return self._members.members()

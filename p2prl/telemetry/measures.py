@@ -22,11 +22,13 @@ class Measures:
         self.metrics = metrics
         self._totals: dict[Counter, int] = {}
         self.learn_speed = 0  # tokens a second, see `records.PeerInfo`
+        self.rollout_speed = 0  # tokens a second in the last minute
         self.step_began_at: float | None = None  # while this node computes a training step
 
     def refresh(self, status: Status, traffic: Traffic, buffered: int, capacity: int) -> None:
         """Update the metrics from the status. `buffered` groups wait for a step, which trains on `capacity` groups."""
         metrics = self.metrics
+        self.rollout_speed = round(status.rates.rollout_tokens_per_s)
         metrics.set_state(status.state.now, status.state.reasons)
         for name, value in figures.values(status).items():
             if name in metrics.figures:

@@ -26,6 +26,7 @@ class NodeStatus(Record, frozen=True, kw_only=True):
     boot_id: str = ""  # random, new at each start
     started_at: str = ""
     command: str = "p2prl"  # as the owner types it for this node, with its --home
+    accelerator_bytes: int = 0  # memory of its GPU; 0 without one
 
 
 class Change(Record, frozen=True, kw_only=True):
@@ -52,6 +53,7 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     start_step: int = 0  # of the version that this recipe starts from
     generation: int = 0  # how many recipes came before this one
     num_nodes: int = 0  # online, with this one; an estimate in a swarm too large for each node to know all others
+    no_leader: str = ""  # for display, while no leader is online; `leader` may still name the last one
 
 
 class LoopStatus(Record, frozen=True, kw_only=True):
@@ -110,6 +112,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     screened_out: int = 0  # left out of a batch in favour of more informative groups
     use: str = ""  # of its work: "used", "unused" (`health` says why) or "pending"; "": it generates nothing now
     carried_over: int = 0  # generated before this start, and still waiting then
+    run_groups: int = 0  # of `training.counted_groups`, so over all starts and recipes
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
@@ -132,6 +135,7 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     refused: dict[str, int] = {}  # groups of all workers that this node refused, by reason
     last: dict[str, float] = {}  # metrics of the last step
     learners: dict[str, LearnerRow] = {}  # by peer
+    counted_groups: int = 0  # trained in the versions of the whole run that this node has followed
 
 
 class TrafficStatus(Record, frozen=True, kw_only=True):
@@ -189,12 +193,12 @@ class Status(Record, frozen=True, kw_only=True):
 
 
 class PeerRow(Record, frozen=True, kw_only=True):
-    """One peer as this node sees it. The peer itself chose `name`, `software` and `version`."""
+    """One peer as this node sees it. The peer itself chose `name`, `software`, `version`, its device and its speed."""
 
     peer_id: str = ""
     name: str = ""
     role: str = ""
-    path: str = "direct"  # or "relay"
+    path: str = "direct"  # or "relay"; "none" without a connection
     rtt_s: float | None = None
     version: str = ""
     step: int = 0
@@ -211,6 +215,16 @@ class PeerRow(Record, frozen=True, kw_only=True):
     behind: int | None = None  # steps by which its version trailed the newest, when it last reported
     share: float | None = None  # of the groups that the last steps trained on
     our_share: float | None = None  # this node's, of the same steps, so that a table's shares add up
+    presence: str = "online"  # "left" with a goodbye, "silent" when called, or "unknown": not heard lately
+    was_heard: bool = True  # False: known only from the directory, so `seen_s` says nothing
+    accelerator_bytes: int | None = None  # memory of its GPU; 0 without one
+    tokens_per_s: int | None = None  # generated in the last minute; releases before 0.5.0 don't say
+    run_groups: int = 0  # of `training.counted_groups`
+    run_share: float | None = None
+
+    @property
+    def is_absent(self) -> bool:
+        return self.presence in ("left", "silent")
 
 
 class GpuUsage(Record, frozen=True, kw_only=True):

@@ -40,7 +40,7 @@ class Swarm(msgspec.Struct, frozen=True, kw_only=True):
     facts: dict[str, str] = {}
     costs: dict[str, str] = {}
     runs_completions: bool = False  # whether nodes execute the model's code to grade it
-    members: Sequence[Sequence[str]] = ()  # name, role, share of the training data
+    members: Sequence[Sequence[str]] = ()  # name, role, trained groups
     steps: Sequence[Point] = ()  # training reward
     held_out: Sequence[Point] = ()
     first_last: tuple[float, float] | None = None  # training reward at the current recipe's start, and now
@@ -127,8 +127,8 @@ def _members(members: Sequence[Sequence[str]]) -> str:
         for name, role, share in members
     )
     return (
-        '<section><h2>Nodes</h2><p class="dim">With their share of the training data of the last 32 steps.</p>'
-        '<div class="scroll"><table><tr><th>Name</th><th>Role</th><th class="num">Share</th></tr>'
+        '<section><h2>Nodes</h2><p class="dim">With their groups of rollouts that the run has trained on.</p>'
+        '<div class="scroll"><table><tr><th>Name</th><th>Role</th><th class="num">Groups</th></tr>'
         f"{rows}</table></div></section>"
     )
 

@@ -5,6 +5,7 @@ RENEW_PICTURES=1 bin/test --slow tests/e2e/test_pictures.py
 
 import json
 import os
+import re
 import shutil
 import struct
 from pathlib import Path
@@ -41,7 +42,7 @@ def test_the_page_of_a_real_swarm_on_three_screens(make_node, tmp_path: Path) ->
     folder = DOCS if os.environ.get("RENEW_PICTURES") else tmp_path
     first = make_node("first").start()
     first.wait(lambda: first.status().get("swarm", {}).get("addresses"), "addresses")
-    make_node("second").start("--join", first.status()["swarm"]["addresses"][0], "--role", "rollout")
+    second = make_node("second").start("--join", first.status()["swarm"]["addresses"][0], "--role", "rollout")
     first.wait(lambda: first.step() >= VERSIONS, f"version {VERSIONS}", 400)
     daemon = Daemon.find(Home.locate(first.home))
     with sync_playwright() as playwright:
@@ -64,5 +65,11 @@ def test_the_page_of_a_real_swarm_on_three_screens(make_node, tmp_path: Path) ->
             assert size == (width, height) and (folder / name).stat().st_size > 20_000
         page.click("nav a[href='#training']")
         expect(page.locator(".charts h2")).to_contain_text(CURVES, timeout=SLOW_MS)
+        page.click("nav a[href='#peers']")
+        peer = page.locator("#peers tbody tr").nth(1)
+        expect(peer).to_contain_text(re.compile(r"online, direct\s+CPU\s+[\d,]+ tokens/s"), timeout=SLOW_MS)
+        assert second.end() == 0
+        expect(peer).to_contain_text(re.compile(r"left \d+ s ago.* [1-9][\d,]* groups", re.DOTALL), timeout=SLOW_MS)
+        assert first.status()["swarm"]["num_nodes"] == 1
         browser.close()
     assert all((DOCS / name).is_file() for name in LOOKS)

@@ -248,6 +248,7 @@ class Life:
                 break
             await asyncio.sleep(0.05)
         await self._end()
+        await self.loops.records.say_goodbye()
         await self.context.transport.stop()
 
     def freeze(self) -> None:

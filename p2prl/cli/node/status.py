@@ -16,7 +16,7 @@ import msgspec
 from p2prl.api.client import decode
 from p2prl.api.node import attach
 from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
-from p2prl.cli.render import echo, peers_text, status_text
+from p2prl.cli.render import echo, peers_notes, peers_text, status_text
 from p2prl.errors import P2prlError
 from p2prl.telemetry.status import Status
 
@@ -53,7 +53,7 @@ def show(reply: bytes, as_json: bool) -> None:
 
 ORDERS = {
     "latency": lambda row: float("inf") if row.rtt_s is None else row.rtt_s,
-    "contribution": lambda row: (-(row.share or 0.0), -row.groups),
+    "contribution": lambda row: (-row.run_groups, -(row.share or 0.0), -row.groups),
 }
 
 
@@ -64,23 +64,26 @@ ORDERS = {
 def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool) -> None:
     """List the peers this node knows, or only those whose id or name begins with PEER.
 
-    STALENESS is how many steps a peer's version is behind, and SHARE its part of the last 32 steps' training data.
+    STATE says who is online, and whether the connection is direct or relayed. RUN is a peer's part of the whole run's
+    training data, and SHARE its part of the last 32 steps'. STALENESS is how many steps its version is behind.
 
     ACCEPTED and REFUSED count the groups that this node has checked since it started. TRUST falls with each refused group,
     and a peer with too little trust is ignored for some hours. FAULTS counts signs of cheating, such as false rewards.
     """
-    rows = attach(home_of(ctx)).peers()
+    node = attach(home_of(ctx))
+    rows = node.peers()
     if peer:
         rows = [row for row in rows if row.peer_id.startswith(peer) or row.name.startswith(peer)]
         if not rows:
             raise P2prlError(f"no peer's id or name begins with {peer!r}. See them all: p2prl peers")
-    if sort:
-        rows.sort(key=ORDERS[sort])
+    rows.sort(key=ORDERS[sort] if sort else lambda row: (row.presence != "online", row.is_absent))
     if wants_json(ctx, as_json):
         print_json(msgspec.json.encode(rows))
     else:
         width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
         echo(peers_text(rows, width) if rows else "no peers yet")
+        for note in peers_notes(node.status()) if rows else ():
+            echo(note, err=True)
 
 
 @click.command()

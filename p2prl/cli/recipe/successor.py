@@ -98,7 +98,7 @@ def continue_(
 def _releases_of_peers(home: Home) -> list[str] | None:
     """Return the software of each peer; None without a running node."""
     try:
-        return [peer.software for peer in attach(home).peers()]
+        return [peer.software for peer in attach(home).peers() if peer.software and not peer.is_absent]
     except NoDaemon:
         return None
 

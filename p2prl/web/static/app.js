@@ -58,7 +58,7 @@ const state = {
   axis: 'step',
   smoothing: 0.6,
   zoom: null,
-  peerOrder: 'share',
+  peerOrder: 'online',
   peerFilter: '',
   openPeer: '',
   asked: { order: 'newest', step: '', beside: '', peer: '', task: '' },

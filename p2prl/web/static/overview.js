@@ -47,7 +47,10 @@ export const overview = (state, actions) => html`
   ${activity(state, actions)}${otherSwarm(state, actions)}
 `;
 
+const lacksLeader = ({ swarm, state }) => Boolean(swarm.no_leader) && state.now === 'working';
+
 function doing({ node, swarm, state }) {
+  if (lacksLeader({ swarm, state })) return sentence(swarm.no_leader);
   if (state.why && state.now !== 'degraded') return sentence(state.why);
   return (
     STATES[state.now] ??
@@ -56,8 +59,9 @@ function doing({ node, swarm, state }) {
 }
 
 function header({ status, mistake, invite }, { send, show }) {
-  const word = status.state.is_idle ? 'waiting' : status.state.now;
-  const [useColour, useText] = USES[status.given.use] ?? [];
+  const state = status.state.is_idle ? 'waiting' : status.state.now;
+  const word = lacksLeader(status) ? 'no leader' : state;
+  const [useColour, useText] = (!lacksLeader(status) && USES[status.given.use]) || [];
   const pause = (event) => {
     event.preventDefault();
     send('pause', { time: event.target.elements.time.value });

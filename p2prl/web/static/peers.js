@@ -1,10 +1,16 @@
-// The peers view: who leads, and each node's share of the training data, latency and staleness.
+// The peers view: who is online and who leads, and each node's connection, device, speed and contribution.
 import { html, nothing } from './vendor/lit-html.js';
-import { bar, bytes, count, number, options, percent, row, seconds, short, table } from './words.js';
+import { bytes, count, number, options, percent, row, seconds, short, table } from './words.js';
 
 const MAX_ROWS = 200;
+const MOST_COUNTED = 0.9; // of the run's groups; the count is always some seconds behind
+const RANKS = { online: 0, unknown: 1, silent: 2, left: 2 };
+const COLOURS = { online: 'ok', silent: 'warn' };
 const ORDERS = {
-  share: (one, two) => two.leader - one.leader || two.share - one.share,
+  online: (one, two) =>
+    RANKS[one.presence] - RANKS[two.presence] || two.leader - one.leader || two.run_groups - one.run_groups,
+  contribution: (one, two) => two.run_groups - one.run_groups,
+  speed: (one, two) => two.tokens_per_s - one.tokens_per_s,
   latency: (one, two) => two.rtt_s - one.rtt_s,
   staleness: (one, two) => two.behind - one.behind,
   name: (one, two) => one.name.localeCompare(two.name),
@@ -17,8 +23,23 @@ function roleOf({ role, leader }) {
   return ['full', 'rollout'].includes(role) ? 'worker' : role;
 }
 
+/** As `presence_text` in cli/render.py. */
+function presenceOf({ presence, path, was_heard: wasHeard, seen_s: seenS, isOwn }) {
+  if (isOwn) return 'this node';
+  if (presence === 'online') return { direct: 'online, direct', relay: 'online, relayed' }[path] ?? 'online';
+  if (!wasHeard) return presence === 'silent' ? 'no answer' : 'not heard yet';
+  const time = seenS < 120 ? `${Math.ceil(seenS)} s` : seconds(seenS);
+  return { left: `left ${time} ago`, silent: `no answer for ${time}` }[presence] ?? `heard ${time} ago`;
+}
+
+/** As `device_text` in cli/render.py. */
+function deviceOf({ accelerator_bytes: memory }) {
+  if (memory === null) return '-';
+  return memory ? `${Math.round(memory / 2 ** 30)} GB GPU` : 'CPU';
+}
+
 /** This node and its peers. */
-export function nodesOf({ status: { node, swarm, policy, given, state }, peers }) {
+export function nodesOf({ status: { node, swarm, policy, given, state, rates, training }, peers }) {
   const own = {
     ...node,
     isOwn: true,
@@ -28,12 +49,22 @@ export function nodesOf({ status: { node, swarm, policy, given, state }, peers }
     behind: policy.version ? policy.behind : null,
     share: peers[0]?.our_share ?? given.share,
     rtt_s: null,
+    presence: 'online',
+    tokens_per_s: Math.round(rates.rollout_tokens_per_s),
+    run_groups: given.run_groups,
+    run_share: training.counted_groups ? given.run_groups / training.counted_groups : null,
   };
   return [own, ...peers];
 }
 
 export function peers(state, { show }) {
+  const { swarm, training } = state.status;
   const nodes = nodesOf(state);
+  const leader = nodes.find((node) => node.leader)?.name || short(swarm.leader);
+  const counted =
+    training.counted_groups < MOST_COUNTED * training.num_groups
+      ? `in the versions that this node has followed (${count(training.counted_groups, 'group')})`
+      : 'over the whole run';
   const wanted = state.peerFilter.toLowerCase();
   const found = nodes
     .filter((node) => `${node.name} ${node.peer_id}`.toLowerCase().includes(wanted))
@@ -65,8 +96,8 @@ export function peers(state, { show }) {
       />
     </div>
     <div class="tiles">
-      ${tile('Leader', nodes.find((node) => node.leader)?.name || short(state.status.swarm.leader))}
-      ${tile('Nodes online', number(state.status.swarm.num_nodes))} ${tile('Step', number(state.status.training.step))}
+      ${tile('Leader', swarm.no_leader ? html`<span class="warn">none online</span>` : leader)}
+      ${tile('Nodes online', number(swarm.num_nodes))} ${tile('Step', number(training.step))}
       ${tile('Median latency', seconds(medianLatency(state.peers)))}
     </div>
     <section>
@@ -74,10 +105,10 @@ export function peers(state, { show }) {
         <thead>
           <tr>
             <th>Node</th>
-            <th>Share</th>
-            <th class="num">Latency</th>
-            <th class="num">Staleness</th>
-            <th class="num wide">Last heard</th>
+            <th>Device</th>
+            <th class="num">Contribution</th>
+            <th class="num wide">Latency</th>
+            <th class="num wide">Staleness</th>
           </tr>
         </thead>
         <tbody>
@@ -96,11 +127,11 @@ export function peers(state, { show }) {
             `
       }
       <p class="dim about">
-        Share is a node's part of the last 32 steps' training data. Staleness is how far a node's version is behind the
-        newest. Peers choose their own names; click one for details.
+        Contribution is a node's part of the training data ${counted}. Peers report their own names, devices and speeds.
+        Click a name for details.
       </p>
     </section>
-    ${learners(state.status.training.learners, nodes)}
+    ${learners(training.learners, nodes)}
   `;
 }
 
@@ -113,28 +144,35 @@ function medianLatency(rows) {
   return sorted.length ? (sorted[Math.floor(middle)] + sorted[Math.ceil(middle)]) / 2 : null;
 }
 
-const lastHeard = (node) => (node.seen_s >= 2 ? `${seconds(node.seen_s)} ago` : 'now');
+const staleness = (node) => (node.behind === null ? '-' : count(node.behind, 'step'));
 
 function nodeRow(node, { openPeer, recipe }, toggle) {
   const isOpen = node.peer_id === openPeer;
   const isTooStale = node.behind > recipe?.learner.max_age;
-  const role = (node.quarantined ? 'in quarantine' : roleOf(node)) + (node.isOwn ? ', this node' : '');
+  const speed = node.tokens_per_s === null ? nothing : `${number(node.tokens_per_s)} tokens/s`;
   return html`
-    <tr>
+    <tr class=${node.presence}>
       <td class="text">
         <button class="link" aria-expanded=${isOpen} @click=${toggle}>${node.name || short(node.peer_id)}</button>
-        <div class=${node.quarantined ? 'bad' : node.leader ? 'ok' : 'dim'}>${role}</div>
+        <span class=${node.quarantined ? 'bad' : 'dim'}>${node.quarantined ? 'in quarantine' : roleOf(node)}</span>
+        <div class="presence ${COLOURS[node.presence] ?? 'dim'}">${presenceOf(node)}</div>
       </td>
-      <td>${percent(node.share)}${bar(node.share, 1, 'share of the training data')}</td>
-      <td class="num">${seconds(node.rtt_s)}</td>
-      <td class="num ${isTooStale ? 'bad' : ''}">${node.behind === null ? '-' : count(node.behind, 'step')}</td>
-      <td class="num wide">${lastHeard(node)}</td>
+      <td>
+        ${deviceOf(node)}
+        <div class="dim">${speed}</div>
+      </td>
+      <td class="num">
+        ${percent(node.run_share)}
+        <div class="dim">${count(node.run_groups, 'group')}</div>
+      </td>
+      <td class="num wide">${seconds(node.rtt_s)}</td>
+      <td class="num wide ${isTooStale ? 'bad' : ''}">${staleness(node)}</td>
     </tr>
     ${
       isOpen
         ? html`
             <tr>
-              <td colspan="4">
+              <td colspan="3">
                 <dl>${details(node)}</dl>
               </td>
             </tr>
@@ -145,7 +183,11 @@ function nodeRow(node, { openPeer, recipe }, toggle) {
 }
 
 function details(node) {
-  const rows = [row('Id', node.peer_id), row('Version', node.version || '-')];
+  const rows = [
+    row('Id', node.peer_id),
+    row('Version', node.behind ? `${node.version}, ${staleness(node)} behind` : node.version || '-'),
+    row('Last 32 steps', `${percent(node.share)} of the training data`),
+  ];
   if (node.isOwn) return rows;
   const checked = `${count(node.groups, 'group')} accepted, ${number(node.refused)} refused; trust ${percent(
     node.trust,
@@ -153,7 +195,7 @@ function details(node) {
   return [
     ...rows,
     row('Software', node.software || '-'),
-    row('Last heard', lastHeard(node)),
+    row('Latency', seconds(node.rtt_s)),
     row('Traffic since this start', `${bytes(node.received_bytes)} received, ${bytes(node.sent_bytes)} sent`),
     node.groups || node.refused ? row('Checked since this start', checked) : nothing,
   ];

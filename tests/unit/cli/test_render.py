@@ -59,7 +59,24 @@ def test_a_narrow_terminal_gets_fewer_columns() -> None:
     peers = [PeerRow(peer_id="a", name="amber-fox", role="full", groups=7, trust=0.8)]
     assert "RECEIVED" in peers_text(peers) and "80%" in peers_text(peers)
     narrow = peers_text(peers, 60)
-    assert max(map(len, narrow.splitlines())) <= 60 and "SHARE" in narrow and "RECEIVED" not in narrow
+    assert (
+        max(map(len, narrow.splitlines())) <= 60 and "STATE" in narrow and "RUN" in narrow and "RECEIVED" not in narrow
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"path": "relay"}, "online, relayed"),
+        ({"presence": "left", "seen_s": 125.0}, "left 2m 5s ago"),
+        ({"presence": "silent", "seen_s": 40.0}, "no answer for 40 s"),
+        ({"presence": "unknown", "seen_s": 40.0}, "heard 40 s ago"),
+        ({"presence": "unknown", "seen_s": 40.0, "was_heard": False}, "not heard yet"),
+        ({"accelerator_bytes": 25_386_352_640}, "24 GB GPU"),
+    ],
+)
+def test_a_peers_row_says_whether_it_is_there(fields, text) -> None:
+    assert text in peers_text([PeerRow(name="amber-fox", **fields)], 80)
 
 
 def test_long_lines_break_between_words_below_their_text() -> None:

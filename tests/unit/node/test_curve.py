@@ -9,6 +9,7 @@ import pytest
 from p2prl.node import curve, status
 from p2prl.node.credit import Shares
 from p2prl.node.curve import Curve
+from p2prl.node.peer_rows import peer_rows
 from p2prl.recipe.sections import EvalSection
 from p2prl.versions.chain.credit import step_row
 from p2prl.versions.chain.tree import first_last_rewards
@@ -28,10 +29,10 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
         scores = {row.step: row.reward for row in status.weights_report(stores).versions}
         assert scores[newest.step] == newest.score.reward
         own = next(life for life in lives if life.stores is stores).status()
-        peers = list(status.peer_rows(stores))
+        peers = list(peer_rows(stores))
         assert own.given.use == "used" and own.given.share + sum(peer.share for peer in peers) == pytest.approx(1)
         heads = [(-math.inf, 1000), (math.inf, 2000)]  # the second came after the peers' last reports
-        assert {peer.step + peer.behind for peer in status.peer_rows(stores, heads)} == {1000}
+        assert {peer.step + peer.behind for peer in peer_rows(stores, heads)} == {1000}
         chain = [manifest for _, manifest in versions.history()][::-1]  # as the public page reads it
         assert first_last_rewards(chain, reversed(chain)) == (own.training.reward_first, own.training.reward_last)
         assert Shares(reversed(chain)).of(stores.context.me) == own.given.share

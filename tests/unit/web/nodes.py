@@ -67,6 +67,7 @@ def status(**over: object) -> s.Status:
             reward_first=0.74,
             reward_last=0.81,
             num_groups=1344,
+            counted_groups=1344,
             eval_sets={"longer sums": (0.4, 0.2)},
             learners={HOSTILE: s.LearnerRow(groups=8, share=0.25, tokens_per_s=660, parts=5, checked=2)},
         ),
@@ -117,6 +118,10 @@ class Node:
                 groups=812,
                 leader=True,
                 share=0.625,
+                run_groups=5000,
+                run_share=0.5,
+                accelerator_bytes=24 * 2**30,
+                tokens_per_s=480,
                 behind=0,
             ),
             s.PeerRow(
@@ -128,11 +133,14 @@ class Node:
                 groups=900,
                 version="1.39.cafecafe",
                 step=39,
-                share=0.0625,
+                share=0.01,
+                run_groups=625,
+                run_share=0.0625,
                 behind=3,
                 received_bytes=4_000_000,
                 sent_bytes=1_200_000,
             ),
+            s.PeerRow(peer_id=PEER[1:], name="late-heron", role="rollout", presence="left", seen_s=300.0),
         ]
 
     def weights(self) -> s.WeightsReport:

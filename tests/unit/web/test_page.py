@@ -223,8 +223,11 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
 
         await page.click("nav a[href='#peers']")
         first = page.locator("#peers tbody tr").first.locator("td")
-        await expect(first).to_contain_text(["leader", "62.5%", "23 ms", "0 steps"])
-        await expect(first.nth(3)).to_be_in_viewport(ratio=0.99)
+        await expect(first).to_contain_text(["online, direct", "24 GB GPU 480 tokens/s", "50.0% 5,000 groups"])
+        await expect(first.nth(2)).to_be_in_viewport(ratio=0.99)
+        await expect(page.locator("#peers .presence")).to_have_text(
+            ["online, direct", "online, relayed", "this node", "left 5 min ago"]
+        )
         await page.get_by_label("Sort by").select_option("staleness")
         # A tie, rounded as in the terminal.
         await expect(first).to_contain_text(["amber-fox", f"{0.0625:.1%}", "3 steps"])
@@ -232,6 +235,14 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
         await expect(page.locator("#peers dl")).to_contain_text("4.0 MB received")
         await page.get_by_label("Find a peer").fill("otter")
         await expect(page.locator("#peers tbody tr")).to_have_text([re.compile("this node")])
+
+        alone = msgspec.structs.replace(node.node.status.swarm, no_leader="the last leader, ann, is offline")
+        node.node.status = status(state=StateStatus(now="working", is_idle=True), swarm=alone)
+        await page.reload()
+        await expect(page.locator(".tiles")).to_contain_text("none online")
+        await page.click("nav a[href='#overview']")
+        await expect(page.locator("#state")).to_have_text("no leader")
+        await expect(page.locator(".doing")).to_have_text("The last leader, ann, is offline.")
 
     points = [(step, step / 9000) for step in range(1, 9000)]
     await page.goto("about:blank")
