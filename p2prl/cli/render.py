@@ -17,7 +17,7 @@ from p2prl.runtime.text import escape, truncate
 from p2prl.telemetry.status import PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
-MOST_COUNTED = 0.9  # of the run's groups; the count is always some seconds behind
+MOST_COUNTED = 0.9  # of the run's groups; below that, the table says what it covers
 WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
 REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}
 

@@ -106,12 +106,16 @@ class Contributors:
             self.update()
             self._save()
 
-    def update(self) -> None:
+    def count(self) -> None:
+        """Bring the counts up to the head."""
         versions = self._versions
         if versions.head_id != self._head_id:
             self._head_id = versions.head_id
             self._tally = self._tally.after(versions.head.step, (manifest for _, manifest in versions.history()))
             self._counts = self._tally.counts()
+
+    def update(self) -> None:
+        self.count()
         to_unix_s = self._context.unix() - self._context.now()
         known = self.remembered | {
             member.peer_id: Contributor(

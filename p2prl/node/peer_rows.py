@@ -44,7 +44,7 @@ def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, heads: 
     return PeerRow(
         peer_id=peer,
         name=info.name if info else "",
-        role=info.role if info else "",
+        role=_role(stores, member),
         presence="online" if is_online else _absence(stores, member),
         was_heard=member.heard_at is not None,
         path=_path(stores, peer) if is_online else "none",
@@ -68,7 +68,14 @@ def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, heads: 
         tokens_per_s=member.tokens_per_s if is_online else None,
         run_groups=num_groups,
         run_share=num_groups / num_counted if num_counted else None,
+        our_run_share=stores.contributors.groups_of(context.me) / num_counted if num_counted else None,
     )
+
+
+def _role(stores: Stores, member: Member) -> str:
+    if member.peer_id == stores.leadership.last_leader and stores.peers.is_absent(member.peer_id):
+        return "learner"  # its record may say "full", which reads as a worker
+    return member.info.role if member.info else ""
 
 
 def _absence(stores: Stores, member: Member) -> str:

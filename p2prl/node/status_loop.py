@@ -30,6 +30,7 @@ class StatusLoop:
         self._rates = Rates(started_at=stores.context.unix())
 
     def status(self) -> Status:
+        self._stores.contributors.count()
         return make_status(self._stores, self._loops, self._rates)
 
     async def run(self, control: Control) -> None:
@@ -64,16 +65,17 @@ class StatusLoop:
         peers = self._stores.peers
         infos = peers.infos()
         live = peers.others()
-        leader = self._stores.leadership.leader
+        leadership = self._stores.leadership
+        last = leadership.last_leader
         # `offers_to_learn`: able and willing to train. `can_learn`: also authorised by the swarm's founder.
         is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
-        if is_learner or leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
-            context.log.clear(NONE_IS_ABLE)
-        elif (last := self._stores.leadership.last_leader) and peers.is_absent(last):
+        if peers.is_absent(last) and not leadership.is_leader_online and not leadership.candidates():
             text = "no learner is online, so the model stays as it is"
             owner = "the swarm's founder" if context.rosters.founder else f"the owner of {peers.name_of(last)}"
             fix = f"ask {owner} to start one. This node then goes on by itself; until then, a pause frees its memory"
             context.log.notice(NONE_IS_ABLE, text, fix)
+        elif is_learner or leadership.leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
+            context.log.clear(NONE_IS_ABLE)
         elif context.recipe.has_reward_code and context.now() >= self._warn_from:
             text = "no learner that agreed to run this swarm's reward code is online, so nothing is scored or trained"
             fix = "wait for the founder's node, or start a node that may learn with: p2prl run --trust-code"

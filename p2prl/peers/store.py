@@ -94,7 +94,10 @@ class Peers:
         return self._members.is_absent(peer, self._context.now())
 
     def left(self, goodbye: PeerInfo) -> None:
+        was_absent = self.is_absent(goodbye.peer_id)
         self._members.left(goodbye.peer_id, goodbye.boot_id, self._context.now())
+        if self.is_absent(goodbye.peer_id) and not was_absent:  # the leader's next count takes some seconds
+            self._num_by_leader = max(0, self._num_by_leader - 1)
 
     def generates(self, peer: str, tokens_per_s: int | None) -> None:
         """Note the speed that a peer reports."""

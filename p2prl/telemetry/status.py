@@ -221,6 +221,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     tokens_per_s: int | None = None  # generated in the last minute; releases before 0.5.0 don't say
     run_groups: int = 0  # of `training.counted_groups`
     run_share: float | None = None
+    our_run_share: float | None = None  # as `our_share`
 
     @property
     def is_absent(self) -> bool:

@@ -96,7 +96,7 @@ function header({ status, mistake, invite }, { send, show }) {
   return html`
     <section>
       <div class="toolbar">
-        <h1 id="state" aria-live="polite" class=${COLOURS[word] ?? 'warn'}>${word}</h1>
+        <h1 id="state" aria-live="polite" class=${COLOURS[word] ?? 'warn'}><span>${word}</span></h1>
         <div class="buttons">
           ${status.state.reasons.includes('user') ? resumeButton : pauseForm}
           <button ?disabled=${!status.swarm.invite} aria-expanded=${Boolean(invite)} @click=${toggleInvite}>

@@ -3,7 +3,7 @@ import { html, nothing } from './vendor/lit-html.js';
 import { bytes, count, number, options, percent, row, seconds, short, table } from './words.js';
 
 const MAX_ROWS = 200;
-const MOST_COUNTED = 0.9; // of the run's groups; the count is always some seconds behind
+const MOST_COUNTED = 0.9; // of the run's groups; below that, the table says what it covers
 const RANKS = { online: 0, unknown: 1, silent: 2, left: 2 };
 const COLOURS = { online: 'ok', silent: 'warn' };
 const ORDERS = {
@@ -52,7 +52,7 @@ export function nodesOf({ status: { node, swarm, policy, given, state, rates, tr
     presence: 'online',
     tokens_per_s: Math.round(rates.rollout_tokens_per_s),
     run_groups: given.run_groups,
-    run_share: training.counted_groups ? given.run_groups / training.counted_groups : null,
+    run_share: peers[0]?.our_run_share ?? given.run_groups / training.counted_groups,
   };
   return [own, ...peers];
 }

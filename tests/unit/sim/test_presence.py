@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from p2prl.leadership.store import NONE_IS_ABLE
 from p2prl.node.peer_rows import peer_rows
+from p2prl.node.status_loop import StatusLoop
 from p2prl.trust.reputation import short_peer_hash
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import Swarm, play
@@ -36,9 +38,9 @@ def test_a_worker_that_stops_has_left_at_once_and_is_online_when_it_returns():
         await settle(swarm)
         await leave(swarm, 2)
         assert [row_of(swarm, 2, at).presence for at in (0, 1)] == ["left", "left"]
-        assert swarm.lives[0].status().swarm.num_nodes == 2
-        assert await swarm.until(lambda: swarm.lives[1].status().swarm.num_nodes == 2, 15)
-        await asyncio.sleep(60)
+        for _ in range(60):
+            assert [swarm.lives[at].status().swarm.num_nodes for at in (0, 1)] == [2, 2]
+            await asyncio.sleep(1)
         row = row_of(swarm, 2, at=0)
         assert (row.presence, row.path, row.rtt_s, round(row.seen_s / 60)) == ("left", "none", None, 1)
         swarm.start(2)
@@ -59,6 +61,8 @@ def test_without_its_leader_a_worker_says_so_until_it_is_back(end, presence, wit
         status = worker.status()
         assert name in status.swarm.no_leader and "nothing is trained" in status.swarm.no_leader
         assert status.swarm.num_nodes == 2 and not row_of(swarm, 0, at=1).leader
+        StatusLoop(worker.stores, worker.loops).warn_if_no_learner()
+        assert worker.status().given.use == "unused" and "founder" in worker.context.log.notices[NONE_IS_ABLE].fix
         assert await swarm.until(lambda: worker.status().state.why == status.swarm.no_leader, 120)
         swarm.start(0)
         assert await swarm.until(lambda: row_of(swarm, 0, at=1).leader and not worker.status().swarm.no_leader, 60)
