@@ -226,7 +226,7 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
         await expect(first).to_contain_text(["online, direct", "24 GB GPU 480 tokens/s", "50.0% 5,000 groups"])
         await expect(first.nth(2)).to_be_in_viewport(ratio=0.99)
         await expect(page.locator("#peers .presence")).to_have_text(
-            ["online, direct", "online, relayed", "this node", "left 5 min ago"]
+            ["online, direct", "this node", "online, relayed", "left 5 min ago"]
         )
         await page.get_by_label("Sort by").select_option("staleness")
         # A tie, rounded as in the terminal.
