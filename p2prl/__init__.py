@@ -23,7 +23,7 @@ orchestrates training in the daemon; `trainer/` is the torch process. A home is 
 From a prompt to a new version:
 
     rollout/loop.py           _generate   assigned prompts, completions by the engine, rewards by the environment
-    groups/outbox.py          made        the group is signed and saved
+    groups/store.py           add_own     the group is signed and saved
     groups/exchange.py        announce    the leader and the standby get its header, and pull its body
     groups/admission_loop.py  run         the learner checks signature, versions and rules, and recomputes the rewards
     groups/store.py           admit       the group is saved for training

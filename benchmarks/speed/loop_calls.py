@@ -154,7 +154,7 @@ def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
             next(limits), stores.context.transport.is_new, stores.context.trust.limit_key
         ),
         "groups to train on": groups.to_train,
-        "our own waiting groups": groups.outbox.waiting,
+        "our own waiting groups": groups.own_waiting,
         "digest of the groups": lambda: groups.digest(MAX_PREFIXES),
         "a digest is answered": lambda: list(itertools.islice(groups.missing(digest), MAX_OFFERS)),
         "eight more groups are heard of": lambda: groups.heard(announcement(stores, next(numbers), 8)),

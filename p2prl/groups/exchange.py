@@ -274,12 +274,12 @@ class GroupExchange:
         self._validators = self._leadership.validators() - {self._context.me}
         self._pull_only &= self._validators
         if new := self._validators - before:
-            self.announce([row.header for row in self._groups.outbox.waiting()], new)
+            self.announce([row.header for row in self._groups.own_waiting()], new)
 
     def _announce_again(self, fresh_s: float) -> None:
         """Announce the waiting groups but those of the last `fresh_s` seconds, which were announced when they were made."""
         now = self._context.unix()  # a group from the future means that the clock was set back
-        older = [row.header for row in self._groups.outbox.waiting() if not now - fresh_s < row.made_at <= now]
+        older = [row.header for row in self._groups.own_waiting() if not now - fresh_s < row.made_at <= now]
         self._announce_to(older, self._validators)
 
     def _on_gossip(self, publisher: str, data: bytes) -> None:

@@ -34,6 +34,7 @@ KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are nee
 MIN_BODIES_BYTES = 64 * 2**20  # between these bounds, bodies may take a tenth of storage.cache
 MAX_BODIES_BYTES = 512 * 2**20
 LARGE_BYTES = 2**17  # larger groups are verified in a thread
+LARGE_TOKENS = 2**14  # larger groups are signed in a thread
 LOG_BYTES = 2**21  # checkpoint SQLite's write-ahead log at this size, half of its own threshold
 ROW_BYTES = 2**15  # estimated growth of that log for a group's row, without the body
 MAX_REFUSALS = 4096  # remembered, for workers that missed their verdict
@@ -55,7 +56,7 @@ class Groups:
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
-        self.outbox = Outbox(context, versions, self._table, self)
+        self.outbox = Outbox(context, versions, self._table)
         versions.subscribe(self._head_moved)
         self._drop_unreadable()
         self.outbox.count_carried_over()
@@ -346,6 +347,43 @@ class Groups:
     def sample(self, order: str, step: int | None, worker: str, limit: int) -> list[StoredGroup]:
         """Return groups that a version was trained on, for people to read. See `GroupTable.sample`."""
         return self._table.sample(order, step, worker, limit)
+
+    # -- this node's own groups -------------------------------------------------------------------------------------
+
+    async def keep_own(self, group: Group) -> GroupHeader | None:
+        """Like `add_own`, but sign a large group in a thread."""
+        if sum(len(trajectory.completion.token_ids) for trajectory in group.trajectories) <= LARGE_TOKENS:
+            return self.add_own(group)
+        await self.make_room()
+        return self.add_own(group, await asyncio.to_thread(self._context.sign_record, group))
+
+    def add_own(self, group: Group, signed: bytes = b"") -> GroupHeader | None:
+        """Save a group generated here and return its header; None when it is too large for the swarm."""
+        signed = signed or self._context.sign_record(group)
+        if len(signed) > codec.limit_of(Group):
+            why = f"it has {len(signed)} bytes, over the limit of {codec.limit_of(Group)}"
+            fix = "run a recipe with smaller groups or shorter completions"
+            self._context.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
+            return None
+        header = self.add(group, codec.signed_id(signed), signed, "own")
+        self.outbox.count_made(group)
+        return header
+
+    def own_waiting(self) -> list[StoredGroup]:
+        """Return our groups that are in no manifest yet, and drop those that are too old to be trained on."""
+        return self.drop_stale(self._table.own_waiting())
+
+    def leader_refused(self, group_id: Hash, reason: str) -> None:
+        """Count a refusal by the leader, and give the group up unless the reason says nothing against it."""
+        row = self._table.get(group_id)
+        if reason == "duplicate" or (row is not None and row.state == "dropped" and row.reason == reason):
+            return  # the latter was counted when this node dropped it
+        if reason == SCREENED_OUT:  # by a version that this node has not seen
+            self.drop(self.still_waiting([group_id]), reason)
+            return
+        self.outbox.count_refusal(reason)
+        if reason != "quarantined" and row is not None and row.own and row.state in ("own", "admitted"):
+            self.give_up((group_id,), "dropped", reason[:64])
 
     # -- upkeep -----------------------------------------------------------------------------------------------------
 

@@ -162,5 +162,5 @@ class Verdicts:
                 self._groups.outbox.leader_admitted(1)
                 self._groups.outbox.admitted_at(verdict.group_id, self._leadership.newest)
             else:
-                self._groups.outbox.leader_refused(verdict.group_id, verdict.reason)
+                self._groups.leader_refused(verdict.group_id, verdict.reason)
         return b""

@@ -131,7 +131,7 @@ class RolloutLoop:
             # A batch started now would use stale weights, and delay the update further.
             await self._wait_for_batches_below(len(self._generating))
             return
-        waiting = [row.has_advantage for row in self._groups.outbox.waiting()]
+        waiting = [row.has_advantage for row in self._groups.own_waiting()]
         # Counted in batch slots: with `fill_step`, groups without advantages take up less than one.
         num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
         if self._awaits_rank():
@@ -322,7 +322,7 @@ class RolloutLoop:
 
     async def _publish(self, groups: Sequence[Group]) -> None:
         await self._groups.make_room()  # in the database's write-ahead log
-        headers = [header for group in groups if (header := await self._groups.outbox.keep(group)) is not None]
+        headers = [header for group in groups if (header := await self._groups.keep_own(group)) is not None]
         if headers:
             is_scored = not self._context.recipe.has_reward_code
             reward = sum(header.reward_mean for header in headers) / len(headers) if is_scored else None

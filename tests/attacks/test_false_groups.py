@@ -136,7 +136,7 @@ async def test_37_and_38_a_group_counts_once_and_with_all_its_tokens(siege: Sieg
     judge, cheat, replace = siege.life(0), siege.life(2), msgspec.structs.replace
     assert judge.loops.admission is not None
     kept: list[Group] = []
-    cheat.stores.groups.outbox.made = lambda group: kept.append(group) if group.versions[0].step else None
+    cheat.stores.groups.add_own = lambda group: kept.append(group) if group.versions[0].step else None
     await siege.until(lambda: len(kept) > 1 and judge.stores.versions.age_of(kept[1].versions[0]) is not None, 60)
     copies = [replace(kept[0], made_at=kept[0].made_at + number) for number in range(3)]
     first, *others = kept[1].trajectories

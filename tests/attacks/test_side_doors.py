@@ -46,7 +46,7 @@ def test_41_an_invented_or_ancient_first_version_chooses_no_prompt(
         versions, admission = judge.stores.versions, judge.loops.admission
         assert admission is not None
         await siege.until(lambda: versions.head.step > siege.recipe.learner.max_age, 300)
-        cheat.stores.groups.outbox.made = lambda group: kept.append(group)
+        cheat.stores.groups.add_own = lambda group: kept.append(group)
         await siege.until(lambda: kept and versions.age_of(kept[0].versions[0]) is not None, 60)
         first = replace(versions.base, term=term)
         won = replace(admission._lookups, lottery=lambda *ticket: kept[0].prompt_index)  # as after enough tries

@@ -195,7 +195,7 @@ class Life:
         groups = self.stores.groups
         versions = self.stores.versions
         made, give_up, publish, add_state = (
-            groups.outbox.made,
+            groups.add_own,
             groups.give_up,
             versions.publish,
             versions.files.add_state,
@@ -229,7 +229,7 @@ class Life:
                 raise StoreError("can't keep weights: the disk fails")
             add_state(staged, name)
 
-        groups.outbox.made = on_made
+        groups.add_own = on_made
         groups.give_up = on_give_up
         versions.publish = on_publish  # pyright: ignore[reportAttributeAccessIssue]
         versions.files.add_state = on_add_state

@@ -576,7 +576,7 @@ class Swarm:
         if place.life is None:
             return End(place.number, False, "", None, ())
         versions = place.life.stores.versions
-        waiting = tuple(row.id.hex() for row in place.life.stores.groups.outbox.waiting())
+        waiting = tuple(row.id.hex() for row in place.life.stores.groups.own_waiting())
         return End(place.number, True, str(versions.head), behind.get(versions.head_id), waiting)
 
     def _makers(self) -> dict[str, int]:

@@ -23,7 +23,7 @@ def three_nodes_that_wait(folder: Path, check: Check) -> None:
     """Three nodes of which each has made its two groups; the learner takes for ever."""
 
     async def waiting(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        assert [len(life.stores.groups.outbox.waiting()) for life in lives] == [2, 2, 2]
+        assert [len(life.stores.groups.own_waiting()) for life in lives] == [2, 2, 2]
         await check(places, lives, heard)
 
     three_nodes(folder, Pace(step_s=600.0), Learning(groups_per_step=2, max_in_flight=2), waiting)
@@ -35,7 +35,7 @@ async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_databas
     answer = Trajectory(factories.completion(*range(70_000, 74_095), factories.END_ID), 1.0)
     for counter in range(10):
         group = factories.group(counter=counter, trajectories=(answer,) * 16)
-        header = await groups.outbox.keep(group)
+        header = await groups.keep_own(group)
         assert header and header.content_bytes > 500_000
     assert (await groups.verify_record(groups.body(header.id) or b"")).record == group
     assert await groups.load_one(header.id) == {header.id: group}
@@ -44,9 +44,9 @@ async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_databas
 
 def test_own_groups_that_grow_too_old_are_counted_once(stores: Stores) -> None:
     groups = stores.groups
-    first, second = (groups.outbox.made(factories.group(counter=counter)) for counter in (0, 1))
+    first, second = (groups.add_own(factories.group(counter=counter)) for counter in (0, 1))
     assert first is not None and second is not None
-    groups.outbox.leader_refused(second.id, "too_old")
+    groups.leader_refused(second.id, "too_old")
     for _ in range(2):
         groups.drop([first.id, second.id, bytes(32)], "too_old")
     assert (groups.outbox.counts.too_old, groups.outbox.counts.refused) == (1, {"too_old": 1})
@@ -147,7 +147,7 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
         leader = lives[0].stores.leadership.leader
         led = next(life for life, place in zip(lives, places, strict=True) if place.peer == leader)
         maker, bystander = (life for life in lives if life is not led)
-        kept, refused = maker.stores.groups.outbox.waiting()
+        kept, refused = maker.stores.groups.own_waiting()
 
         async def tell(sender: Life, group_id: bytes, reason: str) -> None:
             batch = codec.encode(VerdictBatch((Verdict(group_id, False, reason),)))
@@ -155,9 +155,9 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
 
         await tell(bystander, kept.id, "wrong_reward")
         await tell(led, kept.id, "quarantined")
-        assert [row.id for row in maker.stores.groups.outbox.waiting()] == [kept.id, refused.id]
+        assert [row.id for row in maker.stores.groups.own_waiting()] == [kept.id, refused.id]
         await tell(led, refused.id, "unknown_version")
-        assert [row.id for row in maker.stores.groups.outbox.waiting()] == [kept.id]
+        assert [row.id for row in maker.stores.groups.own_waiting()] == [kept.id]
         made = maker.stores.groups.outbox.counts.groups
         await asyncio.sleep(5)
         assert maker.stores.groups.outbox.counts.groups == made + 1, "the place that became free was not used"
@@ -168,7 +168,7 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
 def test_a_new_leader_knows_all_that_waits(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life for life in lives if life.stores.leadership.leads)
-        waiting = {row.id for life in lives for row in life.stores.groups.outbox.waiting()}
+        waiting = {row.id for life in lives for row in life.stores.groups.own_waiting()}
         await leader.kill()
         followers = [life for life in lives if life is not leader]
         await asyncio.sleep(12)
@@ -183,13 +183,13 @@ def test_a_worker_that_missed_a_verdict_gets_it_when_it_announces_the_group_agai
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life.stores for life in lives if life.stores.leadership.leads)
         worker = next(life.stores for life in lives if not life.stores.leadership.leads)
-        refused, screened = (row.id for row in worker.groups.outbox.waiting())
+        refused, screened = (row.id for row in worker.groups.own_waiting())
         leader.groups.refuse(refused, "weights_gone")
         leader.groups.drop([screened], "screened_out")
         worker.groups.outbox.announce_at = 0.0
         await asyncio.sleep(3)
         assert worker.groups.still_waiting([refused, screened]) == []
-        worker.groups.outbox.leader_refused(refused, "weights_gone")  # the first verdict comes after all
+        worker.groups.leader_refused(refused, "weights_gone")  # the first verdict comes after all
         assert worker.groups.outbox.counts.refused == {"weights_gone": 1}
         assert worker.groups.outbox.outcomes.num_screened_out == 1
 

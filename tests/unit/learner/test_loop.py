@@ -63,7 +63,7 @@ def next_batch_of(stores: Stores) -> BatchBuilder:
 
 
 def made(stores: Stores, counter: int, version: Version, made_at: float = factories.NOW) -> bytes:
-    header = stores.groups.outbox.made(factories.group(counter=counter, versions=(version,), made_at=made_at))
+    header = stores.groups.add_own(factories.group(counter=counter, versions=(version,), made_at=made_at))
     assert header is not None
     return header.id
 

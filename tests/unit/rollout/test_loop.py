@@ -160,7 +160,7 @@ async def test_short_batches_overlap_and_never_more_groups_wait_than_may(tmp_pat
     await engine.answer()
     await engine.answer()
     await _until(lambda: loop.waiting == "waiting_for_learner")
-    assert len(stores.groups.outbox.waiting()) == 4 * GROUPS_PER_BATCH
+    assert len(stores.groups.own_waiting()) == 4 * GROUPS_PER_BATCH
     assert engine.queue == []
     await _end(running, stores)
 
@@ -173,7 +173,7 @@ async def test_a_node_rests_while_the_learner_has_enough(tmp_path: Path) -> None
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await _until(lambda: loop.waiting == "resting_until_more_groups_are_needed")
-    assert len(stores.groups.outbox.waiting()) == 1 and engine.queue == []
+    assert len(stores.groups.own_waiting()) == 1 and engine.queue == []
     stores.leadership.allow(Quota(proven=2.0, new=0.01))
     await engine.until(lambda: len(engine.queue) == 1)
     await _end(running, stores)
@@ -190,7 +190,7 @@ async def test_long_batches_go_one_at_a_time(tmp_path: Path) -> None:
 
 
 def _groups(stores: Stores) -> list[Group]:
-    return list(stores.groups.load(row.id for row in stores.groups.outbox.waiting()).values())
+    return list(stores.groups.load(row.id for row in stores.groups.own_waiting()).values())
 
 
 async def test_a_new_head_is_loaded_beside_the_batches_in_work(tmp_path: Path) -> None:
@@ -215,7 +215,7 @@ async def test_answers_over_a_change_of_version_make_groups_that_name_both(tmp_p
     later = Version(0, 1, bytes(32))
     engine.load(later)
     await engine.answer()
-    await _until(lambda: len(stores.groups.outbox.waiting()) == GROUPS_PER_BATCH)
+    await _until(lambda: len(stores.groups.own_waiting()) == GROUPS_PER_BATCH)
     groups = _groups(stores)
     assert {group.versions for group in groups} == {(stores.versions.base, later)}
     for group in groups:
@@ -236,7 +236,7 @@ async def test_what_the_engine_did_not_begin_is_drawn_again_under_its_counter(tm
     assert [len(request.prompts) for request in engine.requests] == [GROUPS_PER_BATCH, 1]
     assert engine.requests[1].prompts == engine.requests[0].prompts[:1]
     await engine.answer()
-    await _until(lambda: len(stores.groups.outbox.waiting()) == GROUPS_PER_BATCH)
+    await _until(lambda: len(stores.groups.own_waiting()) == GROUPS_PER_BATCH)
     counters = [group.counter for group in _groups(stores)]
     assert len(set(counters)) == max(counters) - min(counters) + 1 == GROUPS_PER_BATCH
     await _end(running, stores)
@@ -248,7 +248,7 @@ async def test_where_the_recipe_dictates_draws_each_group_is_drawn_by_its_own_nu
     running = asyncio.create_task(loop.run())
     await engine.until(lambda: len(engine.queue) == 1)
     await engine.answer()
-    await _until(lambda: len(stores.groups.outbox.waiting()) == GROUPS_PER_BATCH)
+    await _until(lambda: len(stores.groups.own_waiting()) == GROUPS_PER_BATCH)
     expected = {numbers_of(stores.context.swarm, group, 0) for group in _groups(stores)}
     assert set(engine.requests[0].numbers) == expected and len(expected) == GROUPS_PER_BATCH
     await _end(running, stores)
@@ -275,7 +275,7 @@ async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp
     assert evaluation.score.sets[0] is None and evaluation.score.sets[1] is not None
     assert "evaluation set 'gone'" in stores.context.log.notices["eval_set_1"].message
     assert "eval_set_2" not in stores.context.log.notices
-    await _until(lambda: len(stores.groups.outbox.waiting()) == GROUPS_PER_BATCH)
+    await _until(lambda: len(stores.groups.own_waiting()) == GROUPS_PER_BATCH)
     await _end(running, stores)
 
 
@@ -292,7 +292,7 @@ async def test_draining_waits_for_the_batches_in_work(tmp_path: Path) -> None:
     assert len(engine.queue) == 1  # none was begun
     await engine.answer()
     await _until(lambda: loop.waiting == "draining")
-    assert len(stores.groups.outbox.waiting()) == 3 * GROUPS_PER_BATCH
+    assert len(stores.groups.own_waiting()) == 3 * GROUPS_PER_BATCH
     await _end(running, stores)
 
 
@@ -320,7 +320,7 @@ async def test_a_group_that_nobody_may_take_for_its_size_is_left_out(
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)  # others, for those
-    assert len(stores.groups.outbox.waiting()) == 0 and stores.groups.outbox.counts.groups == 0
+    assert len(stores.groups.own_waiting()) == 0 and stores.groups.outbox.counts.groups == 0
     assert "run a recipe with smaller groups" in caplog.text
     await _end(running, stores)
 
@@ -341,6 +341,6 @@ async def test_a_group_that_comes_out_otherwise_when_judged_is_left_out(
     running = asyncio.create_task(loop.run())
     await _first_batch(engine)
     await engine.until(lambda: len(engine.queue) == 1)  # one more, for what was left out
-    assert len(stores.groups.outbox.waiting()) == GROUPS_PER_BATCH - 1
+    assert len(stores.groups.own_waiting()) == GROUPS_PER_BATCH - 1
     assert caplog.text.count("a group was left out") == 1 and "completion 0: other" in caplog.text
     await _end(running, stores)

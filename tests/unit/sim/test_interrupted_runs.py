@@ -43,9 +43,9 @@ def test_a_laptop_that_slept_while_it_generated_is_trained_on_again():
 
 def test_a_worker_that_sends_only_groups_with_varied_rewards_wins_no_share():
     async def program(swarm):
-        outbox = swarm.lives[3].stores.groups.outbox
-        made = outbox.made
-        outbox.made = lambda group, signed=b"": made(group, signed) if group.has_advantage else None
+        groups = swarm.lives[3].stores.groups
+        made = groups.add_own
+        groups.add_own = lambda group, signed=b"": made(group, signed) if group.has_advantage else None
         await asyncio.sleep(150)
         trained = swarm.trained_by(30.0)
         assert 0 < trained[3] <= 1.3 * max(trained[1], trained[2]) + 4

@@ -101,16 +101,16 @@ async def test_a_home_that_runs_another_recipe_keeps_what_the_first_one_trained(
     swarm.grow(3, anchors=[3])
     rate, contents = swarm.recipe.learner.learning_rate, swarm.learner.contents()
     swarm.learner.stores.leadership._save_voted_term(7)
-    header = swarm.learner.stores.groups.outbox.made(factories.group(0, 1, versions=(swarm.base,)))
+    header = swarm.learner.stores.groups.add_own(factories.group(0, 1, versions=(swarm.base,)))
     assert header is not None
     second = run_recipe(swarm, rate / 2)
     await start(second)
     assert (second.versions.head.step, second.versions.files.held.states, second.contents()) == (0, {}, set())
-    assert (second.stores.groups.outbox.waiting(), voted_term(second)) == ([], 0)
+    assert (second.stores.groups.own_waiting(), voted_term(second)) == ([], 0)
     assert second.stores.groups._table.get(header.id) is None and "weights_unread" not in second.context.log.notices
     again = run_recipe(swarm, rate)
     assert (again.versions.head.step, again.steps(), again.contents()) == (3, [1, 2, 3], contents)
-    assert [row.id for row in again.stores.groups.outbox.waiting()] == [header.id] and voted_term(again) == 7
+    assert [row.id for row in again.stores.groups.own_waiting()] == [header.id] and voted_term(again) == 7
 
 
 async def test_what_another_release_trained_is_kept_and_said(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,7 +137,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
     home, rate = swarm.learner.context.home, swarm.recipe.learner.learning_rate
     groups = swarm.learner.stores.groups
     for counter in (1, 2):
-        header = groups.outbox.made(factories.group(0, counter, versions=(swarm.base,)))
+        header = groups.add_own(factories.group(0, counter, versions=(swarm.base,)))
         assert header is not None
         groups._table.set_state([header.id], ("own", "admitted")[counter - 1], "", 1.0)
     to_older_folders(home)
@@ -145,7 +145,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
     newer = run_recipe(swarm, rate)
     await start(newer)
     assert "weights_unread" in newer.context.log.notices and newer.versions.head.step == 0
-    assert newer.stores.groups.outbox.waiting() == newer.stores.groups.to_train() == []
+    assert newer.stores.groups.own_waiting() == newer.stores.groups.to_train() == []
     assert len(list(home.of(b"").states.glob("??/*"))) == 3
 
 
