@@ -7,14 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl import errors
 from p2prl.errors import P2prlError, PreflightFailed, Refused
-from p2prl.runtime.text import escape
-
-
-class Failure(msgspec.Struct, frozen=True):
-    kind: str  # a class of `p2prl.errors`
-    message: str
+from p2prl.runtime.failure import Failure
 
 
 @contextlib.contextmanager
@@ -39,9 +33,8 @@ def recorded_failure(path: Path) -> Generator[None]:
         with explained_file_errors():
             yield
     except P2prlError as error:
-        kind = next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
         with contextlib.suppress(OSError):  # the reader then reports the exit code
-            path.write_bytes(msgspec.json.encode(Failure(kind.__name__, escape(str(error), keep="\n"))))
+            path.write_text(Failure.of(error).line(), "utf-8")
         raise
 
 
@@ -51,4 +44,4 @@ def read_failure(path: Path, otherwise: str) -> P2prlError:
         failure = msgspec.json.decode(path.read_bytes(), type=Failure)
     except (OSError, msgspec.DecodeError):
         return P2prlError(otherwise)
-    return getattr(errors, failure.kind)(failure.message)
+    return failure.error()

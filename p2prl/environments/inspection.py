@@ -1,6 +1,6 @@
 """The child process behind `p2prl env`, with PYTHONHASHSEED=0 and a node's time and memory limits.
 
-`python -m p2prl.environments.inspection` reads one request as JSON from stdin, and writes one reply or `Failed` to stdout.
+`python -m p2prl.environments.inspection` reads one request as JSON from stdin, and writes one reply or a `Failure` to stdout.
 What an environment prints goes to stderr.
 """
 
@@ -23,11 +23,11 @@ from p2prl.environments import registry
 from p2prl.environments.baselines import Task, baseline_rewards
 from p2prl.environments.isolation.confinement import restrict
 from p2prl.environments.isolation.limits import Guarded, LimitGuard, Limits, RanTooLong, RewardFailed
-from p2prl.environments.messages import Failed
 from p2prl.environments.mixture import is_multi_turn
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.spec import Spec, open_environment
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 
 LOAD_LIMITS = Limits(call_s=60.0, memory_bytes=2**36)  # for another package's imports, or a large data file
@@ -312,8 +312,8 @@ def main() -> int:
                 reply = check(question)
         code = 0
     except P2prlError as error:
-        reply = Failed(str(error))
-        code = 2 if isinstance(error, ConfigError) else 1
+        reply = Failure.of(error)
+        code = error.exit_code
     # Texts of environments and names of files may hold what UTF-8 can't.
     reply_file.write(json.dumps(msgspec.to_builtins(reply), ensure_ascii=False).encode("utf-8", "replace"))
     reply_file.close()

@@ -2,11 +2,10 @@
 
     python -m p2prl.models.adapter_start ADAPTER BASE_SOURCE TARGET
 
-It runs in a child process, since it needs torch, and prints {} or {"error", "exit_code"}. peft does the merging, so its
+It runs in a child process, since it needs torch, and prints {} or a `Failure`. peft does the merging, so its
 variants work too, such as DoRA, rsLoRA and fully trained modules. TARGET appears whole or not at all.
 """
 
-import json
 import shutil
 import sys
 import tempfile
@@ -18,6 +17,7 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.models import architecture, hub
 from p2prl.models.hub import ADAPTER_WEIGHTS
 from p2prl.models.load import any_room, parse_source
+from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
@@ -116,7 +116,7 @@ def main(adapter: str, base: str, target: str) -> int:
     try:
         merge_adapter(Path(adapter), base, Path(target))
     except P2prlError as error:
-        print(json.dumps({"error": str(error), "exit_code": error.exit_code}))
+        print(Failure.of(error).line())
         return 1
     print("{}")
     return 0

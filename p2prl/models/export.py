@@ -3,7 +3,7 @@
 A state is a weights file, and a `Payload` is a tensor that is read only when it is written. A skeleton is a model without
 weights. `files.folder` is None for the built-in model.
 
-It reads a `Request` as JSON from stdin and prints one JSON line, `Written` or {"error", "exit_code"}. Progress is on stderr.
+It reads a `Request` as JSON from stdin and prints one JSON line, `Written` or a `Failure`. Progress is on stderr.
 
     python -m p2prl.models.export < REQUEST
 
@@ -49,6 +49,7 @@ from p2prl.models.state import (
     sync,
     write_payloads,
 )
+from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
@@ -284,7 +285,7 @@ def main() -> int:
     except KeyboardInterrupt:
         return 130  # the exit code for Ctrl-C
     except P2prlError as error:
-        print(msgspec.json.encode({"error": str(error), "exit_code": error.exit_code}).decode())
+        print(Failure.of(error).line())
         return 1
     print(msgspec.json.encode(written).decode())
     return 0

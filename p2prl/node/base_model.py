@@ -11,14 +11,14 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.errors import ConfigError, HubUnreachable, P2prlError, PreflightFailed
+from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import DEFAULT_OBJECTIVE, HUB_OBJECTIVE
+from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
 
 _PREPARE = "p2prl.node.prepare_process"
 _BUILTIN_OBJECTIVES = ("gepo_vcpo", "gepo")  # these work with default options, so that torch is not needed to try them
-_FAILURES: dict[int, type[P2prlError]] = {kind.exit_code: kind for kind in (PreflightFailed, HubUnreachable)}
 
 
 class PreparedModel(msgspec.Struct, frozen=True):
@@ -78,21 +78,21 @@ async def prepare_model(source: str, home: Home, progress: int | None = None, *m
     )
 
 
-async def try_objective(recipe: Recipe) -> None:
-    """Raise ConfigError when the recipe's objective can't be used for training."""
-    await ask_child(f"the objective {recipe.objective.name}", _PREPARE, "", "", recipe.model_dump_json(by_alias=True))
+async def try_objective(recipe: Recipe) -> list[str]:
+    """Return the keys of [objective] that the objective ignores. Raises ConfigError when it can't be used for training."""
+    encoded = recipe.model_dump_json(by_alias=True)
+    return (await ask_child(f"the objective {recipe.objective.name}", _PREPARE, "", "", encoded))["ignored"]
 
 
 async def ask_child(what: str, module: str, *arguments: str, progress: int | None = None) -> dict:
     """Run a module that prints one line of JSON, and return that. Raises the error that it names."""
     output = await _run_module(module, arguments, progress)
+    line = output.strip().rpartition(b"\n")[2]
+    raise_failure(line)
     try:
-        reply = json.loads(output.decode().strip().splitlines()[-1])
-    except (IndexError, ValueError):
+        return json.loads(line)
+    except ValueError:
         raise ConfigError(f"{what} can't be prepared; see the log") from None
-    if "error" in reply:
-        raise _FAILURES.get(reply["exit_code"], ConfigError)(reply["error"])
-    return reply
 
 
 async def _run_module(module: str, arguments: Sequence[str], stderr: int | None) -> bytes:

@@ -3,8 +3,8 @@
     python -m p2prl.node.prepare_process SOURCE CACHE [RECIPE [runs | pins]]
 
 An empty CACHE prepares no model. RECIPE is JSON, whose objective is checked. With "runs" the disk must have room for versions
-too; with "pins" any model gets a file-list hash, so peers can serve it. It prints one line of JSON: a `PreparedModel`, {}
-without a cache, or {"error", "exit_code"}. Progress goes to stderr.
+too; with "pins" any model gets a file-list hash, so peers can serve it. It prints one line of JSON: a `PreparedModel`,
+without a cache the keys that the objective ignores, or a `Failure`. Progress goes to stderr.
 """
 
 import json
@@ -15,6 +15,7 @@ from pathlib import Path
 from p2prl.errors import P2prlError
 from p2prl.models import hub
 from p2prl.models.load import is_pinned_folder, pin_folder, prepare, vocab_size
+from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
@@ -24,15 +25,18 @@ def main(source: str, cache: str, recipe: str = "", purpose: str = "") -> int:
     try:
         if recipe:
             from p2prl.recipe import Recipe
-            from p2prl.trainer.objective_options import check_objective
+            from p2prl.trainer.objective_options import check_objective, ignored_keys
 
-            check_objective(Recipe.model_validate_json(recipe))
+            parsed = Recipe.model_validate_json(recipe)
+            check_objective(parsed)
+            reply = {"ignored": ignored_keys(parsed)}
         if cache:
             reply = _prepare(source, Path(cache), runs=purpose == "runs", pins=purpose == "pins")
     except P2prlError as error:
-        reply = {"error": str(error), "exit_code": error.exit_code}
+        print(Failure.of(error).line())
+        return 1
     print(json.dumps(reply))
-    return int("error" in reply)
+    return 0
 
 
 def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, object]:

@@ -25,6 +25,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Export
 from p2prl.recipe import Recipe
 from p2prl.records import Version
+from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
 
 MAX_REPLY_BYTES = 2**20
@@ -45,10 +46,8 @@ class ExportRequest:
 
 
 class ExportReply(msgspec.Struct, frozen=True):
-    """The child's last line of output; `error` is set when it failed."""
+    """The child's last line of output."""
 
-    error: str = ""
-    exit_code: int = 1
     folder: str = ""
     kind: str = ""
     weights_hash: str = ""
@@ -247,12 +246,11 @@ def run_child(request: bytes) -> ExportReply:
     """Run the export; its progress goes to our stderr. Raises the error that the child reports."""
     command = [sys.executable, "-P", "-m", "p2prl.models.export"]
     done = subprocess.run(command, input=request, stdout=subprocess.PIPE, check=False)
+    line = done.stdout[-MAX_REPLY_BYTES:].strip().rpartition(b"\n")[2]
+    raise_failure(line)
     try:
-        reply = msgspec.json.decode(done.stdout[-MAX_REPLY_BYTES:].strip().splitlines()[-1], type=ExportReply)
-    except (IndexError, msgspec.DecodeError):
+        return msgspec.json.decode(line, type=ExportReply)
+    except msgspec.DecodeError:
         if done.returncode == 130:  # Ctrl-C
             raise KeyboardInterrupt from None
         raise StoreError(f"the export ended with code {done.returncode}; its output above says why") from None
-    if reply.error:
-        raise (ConfigError if reply.exit_code == ConfigError.exit_code else P2prlError)(reply.error)
-    return reply

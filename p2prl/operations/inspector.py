@@ -11,12 +11,13 @@ from p2prl.environments import inspection
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.inspection import CheckReply
 from p2prl.environments.isolation.confinement import environ
-from p2prl.environments.messages import Failed, Preview, Ready
+from p2prl.environments.messages import Preview, Ready
 from p2prl.environments.spec import recipe_spec
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.shape import find_shape
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.children import describe_exit_code, open_log
+from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import quote
 
@@ -39,17 +40,15 @@ def ask_inspector(home: Home, question: msgspec.Struct, kind: type[T]) -> T:
         )  # fmt: skip
     except subprocess.TimeoutExpired:
         raise P2prlError(f"the environment did not answer within {TIMEOUT_S} s; ask its author why") from None
+    raise_failure(process.stdout)
     try:
-        reply = msgspec.json.decode(process.stdout, type=kind | Failed)  # pyright: ignore[reportArgumentType]
+        return msgspec.json.decode(process.stdout, type=kind)
     except msgspec.MsgspecError:
         last = process.stderr.decode("utf-8", "replace").strip().splitlines()[-1:]
         output_hint = f"; its last output: {quote(last[0])}" if last else ""
         raise P2prlError(
             f"the environment's process gave no reply ({describe_exit_code(process.returncode)}){output_hint}"
         ) from None
-    if isinstance(reply, Failed):
-        raise ConfigError(reply.message) if process.returncode == ConfigError.exit_code else P2prlError(reply.message)
-    return reply
 
 
 def check_environment(home: Home, recipe: Recipe) -> CheckReply:

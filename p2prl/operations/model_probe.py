@@ -24,6 +24,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.rollout.engine_client import EngineClient, engine_child
 from p2prl.runtime.children import open_log
+from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape_output
@@ -95,7 +96,7 @@ def main(recipe_json: str, cache: str) -> int:
     try:
         gap, notes = probe_trainer(Recipe.model_validate_json(recipe_json), Path(cache))
     except P2prlError as error:
-        print(json.dumps({"error": str(error), "exit_code": error.exit_code}))
+        print(Failure.of(error).line())
         return 1
     print(json.dumps({"gap": gap, "notes": notes}))
     return 0

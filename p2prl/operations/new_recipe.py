@@ -3,7 +3,6 @@
 Child processes find the model's hash and the environment's version, and try the objective.
 """
 
-import asyncio
 import os
 import re
 from dataclasses import dataclass, field, replace
@@ -19,7 +18,6 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
 from p2prl.models.load import ROUNDED
 from p2prl.models.shape import find_shape
-from p2prl.node.base_model import try_objective
 from p2prl.operations import trial
 from p2prl.operations.adapter import find_adapter, merged_source
 from p2prl.operations.data_source import recall
@@ -27,7 +25,8 @@ from p2prl.operations.document import Settings, editable_copy, recipe_of, replac
 from p2prl.operations.first_look import FirstLook, first_look
 from p2prl.operations.gpus import Fit, fit, parse_gpus
 from p2prl.operations.model_checks import cached_model, check_source, read_chat_template, set_model
-from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB, apply_presets, is_starter
+from p2prl.operations.objective_check import check_changed_objective
+from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB, apply_presets, is_starter, keys_selecting_objective
 from p2prl.operations.prompt_format import strings_of
 from p2prl.operations.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.reporter import Reporter
@@ -35,7 +34,7 @@ from p2prl.operations.reward_file import RewardFile
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, read_code
 from p2prl.recipe import Recipe
-from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
+from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
 from p2prl.runtime.paths import Home
 
 
@@ -106,7 +105,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
             "learner.lora has no effect, since all weights are trained. For LoRA, add --set learner.training=lora"
         )
     if recipe.objective != origin.objective and request.settings:
-        asyncio.run(try_objective(recipe))
+        check_changed_objective(recipe, request.settings, reporter)
     text = tomlkit.dumps(document)
     if model not in (None, origin.model.source) or task is not None:
         text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
@@ -228,6 +227,11 @@ def _set_presets(document: TOMLDocument, origin: Recipe, request: RecipeRequest,
     from_starter = is_starter(origin)
     values = apply_presets(origin, request.model or origin.model.source, request.settings, from_starter=from_starter)
     if "objective" in values:
+        if keys := keys_selecting_objective(request.model or origin.model.source, request.settings):
+            reporter.warn(
+                f"Because of {' and '.join(keys)}, the objective is {values['objective']['name']} and not the default, "
+                f"{HUB_OBJECTIVE['name']}. To choose it yourself, set objective.name"
+            )
         replace_objective(document, values.pop("objective"))
     elif request.settings.get("objective.name", origin.objective.name) != origin.objective.name:
         for key in ("clip", "options"):  # they belong to the old objective

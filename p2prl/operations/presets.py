@@ -17,6 +17,7 @@ SMALL = "school-maths"
 LARGE = "qwen-five-tasks"
 SMALL_RATE = 3e-5  # this and the next are the learning rates of the shipped recipes for a model of 135M parameters
 LORA_RATE = 3e-4
+OPTIONS = "objective.options."
 
 
 def is_starter(recipe: Recipe) -> bool:
@@ -39,18 +40,23 @@ def write_presets(document: TOMLDocument, starter: Recipe) -> None:
     set_values(document, values)
 
 
-def _objective_preset(is_tiny: bool, settings: Settings) -> dict[str, Any] | None:
-    """Return the preset of the objective that the settings ask for, if it has one.
+def keys_selecting_objective(source: str, settings: Settings) -> list[str]:
+    """Return the settings that select `gepo_vcpo` for a real model without its name.
 
-    Settings that only `gepo_vcpo` understands select it without its name, since it was the default for all models in 0.3.0.
+    The current default lacks them, and commands that have them were written for 0.3.0, where `gepo_vcpo` was the default.
     """
-    options = {key.removeprefix("objective.options.") for key in settings if key.startswith("objective.options.")}
+    if source.startswith("builtin:") or "objective.name" in settings:
+        return []
+    keys = [key for key in settings if key in ("objective.clip", "objective.baseline") or key.startswith(OPTIONS)]
     if isinstance(table := settings.get("objective.options"), Mapping):
-        options |= set(table)
-    keeps_clip = options - set(presets.HUB_OBJECTIVE["options"]) or {"objective.clip", "objective.baseline"} & set(
-        settings
-    )
-    default = presets.DEFAULT_OBJECTIVE if is_tiny or keeps_clip else presets.HUB_OBJECTIVE
+        keys += [OPTIONS + option for option in table]
+    return [key for key in keys if key.removeprefix(OPTIONS) not in presets.HUB_OBJECTIVE["options"]]
+
+
+def _objective_preset(source: str, settings: Settings) -> dict[str, Any] | None:
+    """Return the preset of the objective that the settings ask for, if it has one."""
+    is_clipped = source.startswith("builtin:") or keys_selecting_objective(source, settings)
+    default = presets.DEFAULT_OBJECTIVE if is_clipped else presets.HUB_OBJECTIVE
     name = settings.get("objective.name", default["name"])
     return next(
         (preset for preset in (presets.DEFAULT_OBJECTIVE, presets.HUB_OBJECTIVE) if preset["name"] == name), None
@@ -72,7 +78,7 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         return values
     values["learner.max_age"] = presets.MAX_AGE
     values["learner.screening"] = presets.SCREENING if is_tiny else presets.HUB_SCREENING
-    if objective := _objective_preset(is_tiny, settings):
+    if objective := _objective_preset(source, settings):
         values["objective"] = objective
         if is_tiny and objective is presets.DEFAULT_OBJECTIVE and settings.get("learner.optimiser") != "adamw":
             values |= {f"learner.{key}": value for key, value in presets.TINY_LEARNER.items()}

@@ -22,7 +22,6 @@ from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, VerifiedSuccessor, changes, current_recipe, incompatibility
 from p2prl.errors import ConfigError, StoreError
 from p2prl.founder_code.consent import stored_consent
-from p2prl.node.base_model import try_objective
 from p2prl.node.inheritance import carry_optimiser, link_weights, optimiser_change
 from p2prl.node.node import known_addresses, try_reward_code
 from p2prl.node.stored_versions import StoredVersions, versions_of
@@ -30,6 +29,7 @@ from p2prl.operations.consent import settle_consent
 from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inspector import check_prompts
+from p2prl.operations.objective_check import check_changed_objective
 from p2prl.operations.renewal import renew_data, renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
@@ -251,7 +251,8 @@ def _check_runs_here(home: Home, parent: Recipe, draft: Recipe, trust_code: bool
     candidate = draft.model_copy()
     vars(candidate)["swarm_id"] = parent.swarm_id  # data files from peers are kept by swarm
     if draft.objective != parent.objective:
-        asyncio.run(try_objective(candidate))
+        changed = {f"objective.{key}" for key, value in draft.objective if value != getattr(parent.objective, key)}
+        check_changed_objective(candidate, changed, reporter)
     if (draft.environment, draft.eval.sets, draft.model) != (parent.environment, parent.eval.sets, parent.model):
         asyncio.run(check_prompts(candidate, home))
     if not draft.has_reward_code:

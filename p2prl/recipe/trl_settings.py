@@ -79,7 +79,9 @@ COUNTERPARTS = (
         "stale rollouts of a swarm.",
     ),
     Counterpart(
-        "epsilon", "objective.clip=0.1", "Also set `objective.name`, since the default objective has no such clip."
+        "epsilon",
+        "objective.clip=0.1",
+        "Also set `objective.name`. Alone, this replaces the default with `gepo_vcpo`.",
     ),
     Counterpart("epsilon_high", "objective.options.clip_high=0.28", "It is an option of `dapo`, `cispo` and `gspo`."),
     Counterpart(

@@ -27,6 +27,12 @@ def recipe_objective(recipe: Recipe) -> Objective:
     )
 
 
+def ignored_keys(recipe: Recipe) -> list[str]:
+    """Return those of the keys `clip` and `baseline` that the objective lacks, or that `objective.options` override."""
+    options = find_objective(recipe.objective.name).options
+    return [key for key in ("clip", "baseline") if key not in options or key in recipe.objective.options]
+
+
 def check_objective(recipe: Recipe) -> None:
     """Raise ConfigError when no step could be made with the recipe's objective, options and proximal policy."""
     objective = recipe_objective(recipe)

@@ -186,6 +186,9 @@ class EpisodeHost:
                 self._rests_until[session.account] = self._context.now() + REST_S
             self._report(f"episodes were lost: {error}")
             self._end(key, "the tools failed at the host, whose status says why")
+        except Exception as error:  # noqa: BLE001  (a bug must not leave the worker polling)
+            self._report(f"episodes were lost to an unexpected error: {error!r}"[:500])
+            self._end(key, "the host failed, and its status says why")
         else:
             session.answer = self._context.sign_record(record)
             if record.rewards is not None:

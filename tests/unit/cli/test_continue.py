@@ -186,6 +186,13 @@ async def test_a_start_that_nobody_has_is_named_and_leaves_the_home_free(home, c
             await open_node(home, NodeConfig(), recipe)
 
 
+def test_a_change_that_the_objective_ignores_is_announced(home):
+    said = p2prl(
+        home, "recipe", "continue", "--set", "objective.name=gepo_regress", "--set", "objective.clip=0.1"
+    ).output
+    assert "objective.clip has no effect" in said and "objective.baseline has" not in said
+
+
 def test_only_the_founder_continues_a_public_swarm_and_only_once(home, tmp_path):
     key = tmp_path / "founder.key"
     learner = Identity.load(home.identity).peer_id

@@ -251,7 +251,7 @@ def test_an_error_of_the_child_process_is_reported(monkeypatch: pytest.MonkeyPat
     with pytest.raises(StoreError, match="ended with code 1"):
         run_child(b"{}")
     child = tmp_path / "child"
-    child.write_text("""#!/bin/sh\necho '{"error": "no adapters", "exit_code": 2}'\n""")
+    child.write_text("""#!/bin/sh\necho '{"kind": "ConfigError", "message": "no adapters"}'\n""")
     child.chmod(0o700)
     monkeypatch.setattr("sys.executable", str(child))
     with pytest.raises(ConfigError, match="no adapters"):

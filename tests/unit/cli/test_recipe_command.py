@@ -120,6 +120,26 @@ def test_new_writes_the_newest_schema_and_keeps_what_an_older_recipe_means(tmp_p
         assert (made.objective.step_power, made.objective.step_unsolved, made.learner.relative_grad_norm) == rules
 
 
+@pytest.mark.parametrize(
+    ("settings", "warning"),
+    [
+        (
+            ("objective.name=gepo_regress", "objective.clip=0.1"),
+            "objective.clip has no effect, since gepo_regress has no",
+        ),
+        (("objective.clip=0.1", "objective.options.clip=0.3"), "objective.options.clip overrides it"),
+        (("objective.name=grpo", "objective.clip=0.1"), ""),
+    ],
+)
+def test_new_warns_of_a_setting_that_the_objective_ignores(tmp_path: Path, settings, warning) -> None:
+    options = [word for setting in settings for word in ("--set", setting)]
+    result = CliRunner().invoke(
+        group, ["--home", str(tmp_path), "recipe", "new", "mine", "--out", str(tmp_path / "mine.toml"), *options]
+    )
+    assert result.exit_code == 0 and warning in result.output, result.output
+    assert ("no effect" in result.output) == bool(warning)
+
+
 def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     path = tmp_path / "maths.toml"
     params = ("--param", "grader=math", "--param", "template={question}")

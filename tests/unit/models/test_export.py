@@ -225,7 +225,7 @@ def test_the_answer_is_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
             assert msgspec.json.decode(said.out, type=Written).kind == "whole" and "writing" in said.err
         else:
             answer = json.loads(said.out)
-            assert answer["exit_code"] == 2 and "is not empty" in answer["error"]
+            assert answer["kind"] == "ConfigError" and "is not empty" in answer["message"]
 
 
 def test_licences(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def test_the_child_accepts_a_right_option(tmp_path, capsys) -> None:
 
 
 def test_the_child_tries_an_objective_alone(capsys) -> None:
-    for options, wanted in (({"cap": 4.0}, {}), ({"cap": -1.0}, {"error", "exit_code"})):
+    for options, wanted in (({"cap": 4.0}, {"ignored"}), ({"cap": -1.0}, {"type", "kind", "message"})):
         text = changed(name="tis", options=options).model_dump_json(by_alias=True)
-        assert prepare_process.main("", "", text) == bool(wanted)
+        assert prepare_process.main("", "", text) == ("message" in wanted)
         assert json.loads(capsys.readouterr().out).keys() == set(wanted)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.operations.presets import apply_presets
+from p2prl.operations.presets import apply_presets, keys_selecting_objective
 from p2prl.recipe import find
 from p2prl.recipe.presets import DEFAULT_OBJECTIVE, HUB_OBJECTIVE
 
@@ -23,3 +23,7 @@ from p2prl.recipe.presets import DEFAULT_OBJECTIVE, HUB_OBJECTIVE
 def test_the_preset_suits_the_model_and_the_settings(source, settings, objective, screening):
     values = apply_presets(find("addition")[0], source, settings, from_starter=True)
     assert (values.get("objective"), values["learner.screening"]) == (objective, screening)
+    is_silent_choice = (
+        objective is DEFAULT_OBJECTIVE and source != "builtin:addition" and "objective.name" not in settings
+    )
+    assert bool(keys_selecting_objective(source, settings)) == is_silent_choice

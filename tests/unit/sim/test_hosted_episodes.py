@@ -140,6 +140,21 @@ def test_a_worker_takes_no_reply_that_would_get_its_group_refused():
     with_idle_pair(program)
 
 
+def test_an_unexpected_error_at_the_host_ends_the_episodes():
+    async def program(learner, worker, hosts):
+        async def broken(results):
+            raise KeyError("tool")
+
+        learner.environment.encode_results = broken
+        episodes = await hosts.open(COUNTER)
+        with pytest.raises(EpisodesLost, match="the host failed"):
+            await episodes.reply(TURNS)
+        episodes.close()
+        assert any("KeyError" in notice.message for notice in learner.context.log.notices.values())
+
+    with_idle_pair(program)
+
+
 def tokens_per_s(monkeypatch, tool_turns, token_s):
     """Return the rate of a worker whose engine decodes 32 completions at once, with a round trip of 200 ms to its host."""
     turn = Completion((5,) * 127 + (END_ID,), struct.pack("<128f", *[-0.1] * 128), (Segment(0, 128),), "stop")
