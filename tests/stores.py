@@ -9,6 +9,7 @@ from p2prl.core.context import make_context
 from p2prl.core.supervisor import Supervisor
 from p2prl.node.status import Rates, make_status
 from p2prl.node.stores import Stores, open_stores
+from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.recipe import Recipe, find
 from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.runtime.database import Database, open_database
@@ -57,5 +58,6 @@ def status_of(stores: Stores, last: dict[str, float] | None = None) -> Status:
     """The status of a node without loops; `last` are the metrics of its own last step."""
     supervisor = Supervisor(stores.context.clock, stores.context.log)
     learner = None if last is None else SimpleNamespace(last=last)
-    loops: Any = SimpleNamespace(supervisor=supervisor, rollout=None, learner=learner)
+    peers = SimpleNamespace(meeting=MeetingLoop(stores.context, stores.peers))
+    loops: Any = SimpleNamespace(supervisor=supervisor, rollout=None, learner=learner, peers=peers)
     return make_status(stores, loops, Rates())

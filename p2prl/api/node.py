@@ -58,12 +58,10 @@ class Node:
 
     def invite(self) -> str:
         """Return the address that others join this swarm with."""
-        from p2prl.peers.invites import Invite, invite_text
-
         swarm = self.status().swarm
-        if not swarm.addresses:
+        if not swarm.invite:
             raise P2prlError("the node is still connecting and has no address yet. Try again in a few seconds")
-        return invite_text(Invite(bytes.fromhex(swarm.id), swarm.addresses))
+        return swarm.invite
 
     def metrics(self) -> list[dict[str, float]]:
         """Return the training curves of the whole run: a dict for each step that this home knows, ready for a DataFrame."""

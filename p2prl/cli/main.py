@@ -27,6 +27,7 @@ SUMMARIES = {
         "run": "Start a node: join a swarm, or begin one.",
         "invite": "Print the address that others join your swarm with.",
         "swarm": "Create a swarm for strangers; say who may change its model.",
+        "relay": "Connect members whose routers keep them apart.",
         "plan": "Show what this machine can do for a recipe.",
     },
     "Your node": {
@@ -69,6 +70,7 @@ COMMANDS = {
     "run": "p2prl.cli.node.run:run",
     "invite": "p2prl.cli.swarm.invite:invite",
     "swarm": "p2prl.cli.swarm.commands:swarm",
+    "relay": "p2prl.cli.swarm.relay:relay",
     "plan": "p2prl.cli.recipe.plan:plan",
     "status": "p2prl.cli.node.status:status",
     "web": "p2prl.cli.node.status:web",

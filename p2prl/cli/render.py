@@ -19,7 +19,12 @@ from p2prl.telemetry.status import PeerRow, Status, role_name
 MAX_CELL_CHARS = 64
 MOST_COUNTED = 0.9  # of the run's groups; below that, the table says what it covers
 WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
-REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; others reach it through relays alone"}
+REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; its port is closed to others"}
+IPFS_TEXT = {
+    "connecting": "; connecting to IPFS",
+    "unreachable": "; IPFS does not answer",
+    "announced": "; announced on IPFS",
+}
 
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
@@ -150,7 +155,7 @@ def status_text(status: Status, now: datetime) -> str:
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
                    f"receiving {size(rates.down_bytes_per_s)}/s over the last minute; "
                    f"{size(work.sent_bytes)} sent since this start"
-                   + REACHABILITY_TEXT.get(swarm.reachability, ""),
+                   + REACHABILITY_TEXT.get(swarm.reachability, "") + IPFS_TEXT.get(swarm.ipfs, ""),
         "health": _count(len(status.health), "problem") if status.health else "good",
     }  # fmt: skip
     lines = [

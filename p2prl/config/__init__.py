@@ -49,6 +49,19 @@ def check_address(value: str) -> str:
     raise ValueError("use auto, relay, or an address like /ip4/203.0.113.7/tcp/24420")
 
 
+def check_ipfs(value: object) -> object:
+    if isinstance(value, bool) or value == "ask":
+        return value
+    raise ValueError("use true, false or ask")
+
+
+def check_ipfs_peer(value: str) -> str:
+    if re.fullmatch(r"/(ip4|ip6|dns[46]?|dnsaddr)/[^/\s]+(/tcp/\d+|/udp/\d+/quic-v1)?/p2p/(Qm|12D3KooW)\w{44}", value):
+        return value
+    raise ValueError("use addresses like /ip4/203.0.113.7/tcp/4001/p2p/PEER_ID or /dnsaddr/HOST/p2p/PEER_ID")
+
+
+IpfsPeer = Annotated[str, AfterValidator(check_ipfs_peer)]
 Rate = Annotated[float, BeforeValidator(parse_rate), Field(ge=0)]
 Size = Annotated[int, BeforeValidator(parse_size), Field(ge=0, le=2**53)]
 Port = Annotated[int, Field(ge=0, le=65535)]
@@ -64,8 +77,8 @@ class NodeSection(Section):
 
 
 class SwarmSection(Section):
-    host: str = "0.0.0.0"
-    """The address to listen on for peers."""
+    host: str = "auto"
+    """The address to listen on for peers; auto: all of this machine's, in IPv4 and IPv6."""
     port: Port = 24420
     """The TCP port for peers; 0: any free one."""
     address: Annotated[str, AfterValidator(check_address)] = "auto"
@@ -77,6 +90,11 @@ class SwarmSection(Section):
     """Move to a successor recipe that the swarm's founder signed; false: only by `p2prl recipe follow`."""
     relay: bool = True
     """Use relays where two peers can't reach each other directly."""
+    ipfs: Annotated[bool | Literal["ask"], BeforeValidator(check_ipfs)] = "ask"
+    """Meet others through the public IPFS network, whose nodes then see this machine's IP address. ask: off until you agree
+    at a question or with --ipfs; true or false decide it for scripts."""
+    ipfs_bootstrap: Annotated[tuple[IpfsPeer, ...], Field(max_length=32)] = ()
+    """Addresses of the IPFS nodes to enter that network through; empty: those that the IPFS project runs."""
     up: Rate = 0.0
     """Upload limit for all peers together, like "5MB/s"; 0: no limit."""
     down: Rate = 0.0

@@ -18,6 +18,7 @@ MAX_ADDRESS_CHARS = 512
 LAN = "lan"
 _EXAMPLE = "Example: /ip4/203.0.113.7/tcp/7001/p2p/12D3KooW..."
 _HOSTS = frozenset({"ip4", "ip6", "dns", "dns4", "dns6"})
+_CIRCUIT = b"\xa2\x02"  # the code of p2p-circuit
 _DIRECT = ("tcp", "p2p")
 _RELAYED = ("tcp", "p2p", "p2p-circuit", "p2p")
 
@@ -55,6 +56,36 @@ def route_of(text: str) -> Multiaddr:
     return Multiaddr(text.rsplit("/p2p/", 1)[0])
 
 
+def host_of(address: str) -> str:
+    return address.split("/")[2] if address.count("/") > 1 else ""
+
+
+def host_part(host: str) -> str:
+    """Return the beginning of a multiaddr for an IP address."""
+    return f"/{'ip6' if ':' in host else 'ip4'}/{host}"
+
+
+def from_bytes(route: bytes) -> str:
+    """Return any multiaddr as text; "" if it can't be read."""
+    try:
+        return str(Multiaddr(route))
+    except (MultiaddrError, ValueError):
+        return ""
+
+
+def ends_in_relay(route: bytes) -> bool:
+    """Whether a multiaddr ends in /p2p-circuit. It is not parsed, since the relay may have a transport unknown here."""
+    return route.endswith(_CIRCUIT)
+
+
+def split_ipfs_peer(text: str) -> tuple[str, bytes]:
+    """Return the peer id and the route in the address of an IPFS node. Raises ConfigError."""
+    parts = _parts(text)
+    if len(parts) < 2 or parts[-1][0] != "p2p":
+        raise _wrong(text, "it needs a host, and /p2p/PEER_ID at its end")
+    return parts[-1][1], route_of(text).to_bytes()
+
+
 def is_loopback(text: str) -> bool:
     """Whether an address or a bare host name leads to this machine only."""
     host = text.split("/")[2] if text.count("/") > 1 else text
@@ -68,7 +99,7 @@ def is_loopback(text: str) -> bool:
 
 def is_public(text: str) -> bool:
     """Whether an address leads to a host on the internet, as far as its text says."""
-    host = text.split("/")[2] if text.count("/") > 1 else ""
+    host = host_of(text)
     try:
         return ip_address(host).is_global
     except ValueError:
@@ -83,7 +114,7 @@ def network_of(text: str) -> str:
 
     Returns LAN for private addresses, and "" for a relayed connection, whose address is the relay's.
     """
-    host = text.split("/")[2] if text.count("/") > 1 else ""
+    host = host_of(text)
     try:
         address = ip_address(host)
     except ValueError:

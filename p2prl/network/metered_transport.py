@@ -79,6 +79,11 @@ class MeteredTransport:
         self.host = inner.host
         self.is_relayed = inner.is_relayed
         self.dial = inner.dial
+        self.use_meeting = inner.use_meeting
+        self.meeting_state = inner.meeting_state
+        self.meet = inner.meet
+        self.browse = inner.browse
+        self.confirm = inner.confirm
         self.on_fault = on_fault
         self._up = TokenBucket(up, CAP_BURST_S)
         self._down = TokenBucket(down, CAP_BURST_S)

@@ -17,9 +17,15 @@ from typing import Protocol
 
 import msgspec
 
+from p2prl.network.meeting import Meeting, MeetingState
+
 MAX_CALL_BYTES = 64 * 2**10  # of a request or a reply; more goes by stream
 MAX_ITEM_BYTES = 2**20  # of one stream item
 MAX_TOPIC_BYTES = 2**10  # of a gossiped message
+ALL_HOSTS = "auto"  # as the host to listen on: all addresses of IPv4 and IPv6
+BY_IPFS = "the IPFS network"  # as the address in a `JoinReport`
+# What a peer that `browse` found may be asked. Weights and rollouts are not among it.
+QUESTIONS = frozenset({"p2prl/listing", "p2prl/recipe", "p2prl/news", "p2prl/lineage"})
 
 # The kind of traffic by the last part of a topic or method; everything else is "control".
 KIND_OF = {
@@ -82,6 +88,24 @@ class Transport(Protocol):
         """Connect to one address, without entering its routing tables: for a question to another swarm."""
         ...
 
+    async def use_meeting(self, meeting: Meeting | None) -> None:
+        """Use the IPFS network from now on, or from the start; None: don't. The caller has the owner's consent."""
+        ...
+
+    def meeting_state(self) -> MeetingState: ...
+
+    async def meet(self) -> list[JoinReport]:
+        """Join members that are announced on the IPFS network. Returns no report if that is not in use."""
+        ...
+
+    async def browse(self, secret: bytes, limit: int) -> list[str]:
+        """Return peers that announce a secret on the IPFS network, to ask QUESTIONS of. Raises Unreachable."""
+        ...
+
+    def confirm(self, address: str) -> None:
+        """Announce an address at which a peer has reached this node, in place of the last such one; "": none."""
+        ...
+
     async def peers(self) -> frozenset[str]:
         """Return the connected peers."""
         ...
@@ -131,6 +155,12 @@ class Transport(Protocol):
     async def get(self, key: str) -> dict[str, bytes]:
         """Return the newest live record of each peer under `key`; {} also when no peer answers."""
         ...
+
+
+async def join_or_meet(transport: Transport, addresses: Sequence[str]) -> list[JoinReport]:
+    """Join at the addresses, and through the IPFS network if nobody answers there."""
+    reports = await transport.join(addresses)
+    return reports if any(report.peer for report in reports) else [*reports, *await transport.meet()]
 
 
 def closing(items: AsyncIterator[bytes]) -> "contextlib.aclosing[AsyncGenerator[bytes, None]]":

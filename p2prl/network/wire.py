@@ -48,7 +48,7 @@ async def handle_call(handler: CallHandler, method: str, peer: str, body: bytes)
     try:
         reply = await handler(peer, body)
         check_size(f"the reply of {method}", len(reply), MAX_CALL_BYTES)
-        return _OK + reply
+        return encode_reply(reply)
     except PeerError as error:
         return encode_failure(error)
     except Exception as error:  # noqa: BLE001  a bug of ours is a reply too
@@ -76,6 +76,10 @@ def decode_reply(data: bytes, peer: str) -> bytes:
     if data[:1] == _FAILED:
         raise decode_error(data[1:], peer)
     raise BadRecord("a reply without a status", peer=peer)
+
+
+def encode_reply(body: bytes) -> bytes:
+    return _OK + body
 
 
 def encode_failure(error: PeerError) -> bytes:

@@ -42,6 +42,7 @@ class Control:
         self._curve = Curve(stores.versions, stores.context.lineage, stores.evaluation.results)
         self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # when this node first saw each step, and the step
         self._usage = UsageMeter()
+        self._searching = asyncio.Lock()
         # The attributes from here on are placeholders, which `Node` and `p2prl run` fill in.
         self.logs_source: Logs | None = None
         self.find_samples: Callable[[], SampleReader | None] = lambda: None
@@ -50,6 +51,7 @@ class Control:
         self.origins: dict[str, str] = {}  # where each setting came from
         self.title = ""  # of the recipe, for people
         self.list_swarms: Callable[[], list[status.SwarmRow]] = list
+        self.search: Callable[[], list[status.SwarmRow]] = list  # of the IPFS network; raises ConfigError
         self.check_swarm: Callable[[str], object] = str  # raises ConfigError for one that nobody could join
         self.next_swarm = ""  # the one to join after this node's end
 
@@ -126,6 +128,11 @@ class Control:
 
     async def swarms(self) -> list[status.SwarmRow]:
         return await asyncio.to_thread(self.list_swarms)
+
+    async def search_swarms(self) -> list[status.SwarmRow]:
+        """Search the IPFS network for public swarms. The request is the owner's consent to using that network."""
+        async with self._searching:
+            return await asyncio.to_thread(self.search)
 
     async def join(self, swarm: str) -> None:
         """Leave this swarm for another one."""

@@ -23,6 +23,7 @@ from filelock import FileLock, Timeout
 from p2prl import __version__
 from p2prl.config import NodeConfig, SwarmSection
 from p2prl.core.context import NodeContext, make_context
+from p2prl.core.lineage import Lineage
 from p2prl.core.pause import Pause
 from p2prl.core.ports import Ports
 from p2prl.core.roster import Rosters
@@ -34,10 +35,12 @@ from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.groups.admission import REASONS
 from p2prl.models.shape import find_shape
 from p2prl.network.addresses import is_public, tcp_endpoint
+from p2prl.network.meeting import Meeting
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
 from p2prl.node import disk, overuse
 from p2prl.node.base_model import prepare_base
+from p2prl.node.card_keeper import keep_card_current
 from p2prl.node.control import Control
 from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
@@ -54,7 +57,9 @@ from p2prl.node.status_loop import StatusLoop
 from p2prl.node.storage.keeper import StorageKeeper
 from p2prl.node.stores import Stores, open_stores
 from p2prl.node.throttle import Throttle
+from p2prl.peers.invites import is_guest
 from p2prl.peers.loop import HELLO
+from p2prl.peers.meeting import known_secret, meeting_for
 from p2prl.peers.store import saved_addresses
 from p2prl.planning.demands import extra_demands
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node
@@ -277,8 +282,10 @@ class Node:
         self.loops.supervisor.start("disk", self._status.watch_disk)
         if context.recipe.learner.founder:
             self.loops.supervisor.start("overuse", partial(overuse.watch, context, self._use))
+            has_new_card = asyncio.Event()
+            self.loops.supervisor.start("own card", partial(keep_card_current, context, has_new_card.set))
             self.loops.supervisor.start(
-                "page", lambda: keep_page_updated(context, self._status.status, self.control.peers)
+                "page", lambda: keep_page_updated(context, self._status.status, self.control.peers, has_new_card)
             )
 
     async def _use(self) -> overuse.Use:
@@ -348,6 +355,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
                 recipe.swarm_id,
                 lambda peer, error: log.blame(error, peer),
                 lambda: pause.draining,
+                is_first=not config.swarm.join and not _is_guest(home, recipe),
             )
 
         events = EventBuffer(first_id=int(clock.unix() * 1000))
@@ -379,10 +387,12 @@ async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: S
     if recipe.is_successor:
         await asyncio.to_thread(inherit, recipe, home)
     addresses = tuple(dict.fromkeys((*config.swarm.join, *known)))
-    if addresses and (
+    meeting = _meeting_of_guest(home, config, recipe)
+    if (addresses or meeting) and (
         lacks_model(recipe, home) or missing_data_files(recipe, home) or lacks_initial_weights(recipe, home)
     ):
         inner = make_transport(*open_identity(home, recipe), config, recipe.swarm_id)
+        await inner.use_meeting(meeting)
         await download_from_peers(recipe, home, _metered(inner, config), addresses)
     if lacks_initial_weights(recipe, home):
         raise SwarmUnreachable(
@@ -390,6 +400,14 @@ async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: S
             "answers has. Try again when a member with them is online, or go on from another version: "
             f"{home.command} recipe continue --version N"
         )
+
+
+def _is_guest(home: Home, recipe: Recipe) -> bool:
+    return is_guest(home, (recipe.root_id, *Lineage(recipe, home).links))
+
+
+def _meeting_of_guest(home: Home, config: NodeConfig, recipe: Recipe) -> Meeting | None:
+    return meeting_for(home, config, known_secret(home, recipe)) if _is_guest(home, recipe) else None
 
 
 def _metered(inner: Transport, config: NodeConfig) -> MeteredTransport:
@@ -406,6 +424,7 @@ async def fetch_data(home: Home, config: NodeConfig, recipe: Recipe) -> None:
     with TempFolder() as folder:
         file = Path(folder) / "identity"
         inner = make_transport(Identity.create(file), file, config, recipe.swarm_id)
+        await inner.use_meeting(_meeting_of_guest(home, config, recipe))
         await download_from_peers(recipe, home, _metered(inner, config), config.swarm.join, with_model=False)
 
 
@@ -444,6 +463,8 @@ def make_transport(
     swarm: bytes,
     on_fault: Callable[[str, PeerError], None] | None = None,
     is_stopping: Callable[[], bool] | None = None,
+    *,
+    is_first: bool = False,
 ) -> Transport:
     from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind: seconds
 
@@ -455,6 +476,7 @@ def make_transport(
         prefix=swarm.hex(),
         address=config.swarm.address,
         relay=config.swarm.relay,
+        is_first=is_first,
     )
     if on_fault is not None:
         transport.on_fault(on_fault)

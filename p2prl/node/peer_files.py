@@ -24,7 +24,7 @@ from p2prl.founder_code.consent import stored_file
 from p2prl.founder_code.source import stored_name
 from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
 from p2prl.network.metered_transport import MeteredTransport
-from p2prl.network.transport import Transport, closing
+from p2prl.network.transport import Transport, closing, join_or_meet
 from p2prl.node.disk import require_disk_space, space_for_versions
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.paths import Home
@@ -186,7 +186,7 @@ async def download_from_peers(
     await transport.start()
     try:
         while True:
-            reports = await transport.join(addresses)
+            reports = await join_or_meet(transport, addresses)
             dialled = [report.peer for report in reports if report.peer]
             peers = list(dict.fromkeys([*dialled, *sorted(await transport.peers())]))
             await download_data(recipe, home, transport, peers, blame, say)

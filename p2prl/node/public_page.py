@@ -4,6 +4,7 @@ The page needs the swarm's card: a listing, signed by the founder, with the task
 """
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -88,12 +89,17 @@ def write_page(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
 
 
 async def keep_page_updated(
-    context: NodeContext, status: Callable[[], Status], peers: Callable[[], Awaitable[list[PeerRow]]]
+    context: NodeContext,
+    status: Callable[[], Status],
+    peers: Callable[[], Awaitable[list[PeerRow]]],
+    has_new_card: asyncio.Event | None = None,
 ) -> None:
     """Rewrite the page that `p2prl swarm page --keep` named, if there is one."""
     file = site_file(context.home, context.recipe)
+    has_new_card = has_new_card or asyncio.Event()
     await asyncio.sleep(FIRST_WRITE_S)
     while True:
+        has_new_card.clear()
         try:
             if file.exists():
                 site = msgspec.json.decode(file.read_bytes(), type=Site)
@@ -103,7 +109,8 @@ async def keep_page_updated(
         except (P2prlError, OSError, msgspec.DecodeError) as error:
             fix = f"then run `{context.home.command} swarm page DIR` with --keep or --no-keep"
             context.log.notice(NOTICE, f"the public page is not updated: {error}", fix)
-        await asyncio.sleep(WRITE_S)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(has_new_card.wait(), WRITE_S)
 
 
 def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
@@ -122,7 +129,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
         full_name=listed.name,
         task=card.task,
         founder=unique_name(listed.founder),
-        invite=invite_text(Invite(recipe.swarm_id, card.addresses)),
+        invite=invite_text(Invite(recipe.swarm_id, card.addresses, listed.secret)),
         card=listed.text,
         url=card.page,
         source=site.source,

@@ -21,6 +21,8 @@ from p2prl.node.credit import Shares
 from p2prl.node.loops import Loops
 from p2prl.node.stores import Stores
 from p2prl.peers.invites import Invite, invite_text
+from p2prl.peers.meeting_loop import MeetingLoop
+from p2prl.peers.reach import where_invite_works
 from p2prl.records import Version
 from p2prl.runtime.accelerator import accelerator_bytes
 from p2prl.runtime.program import with_program_name
@@ -120,7 +122,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
             command=context.home.command,
             accelerator_bytes=accelerator_bytes(),
         ),
-        swarm=_swarm(stores),
+        swarm=_swarm(stores, loops.peers.meeting),
         state=status.StateStatus(
             now=state_name,
             is_idle=state_name == "working" and waiting in WHY and not _other_activity(stores, waiting),
@@ -152,8 +154,9 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
     )
 
 
-def _swarm(stores: Stores) -> status.SwarmStatus:
+def _swarm(stores: Stores, meeting: MeetingLoop) -> status.SwarmStatus:
     addresses = tuple(stores.context.transport.addresses())
+    secret = meeting.meeting.secret if meeting.meeting else b""
     live = stores.peers.live()  # includes this node
     return status.SwarmStatus(
         id=stores.context.swarm.hex(),
@@ -166,7 +169,9 @@ def _swarm(stores: Stores) -> status.SwarmStatus:
         peers_relayed=sum(map(stores.context.transport.is_relayed, live)),
         reachability=stores.peers.reachability,
         addresses=addresses,
-        invite=invite_text(Invite(stores.context.swarm, addresses)) if addresses else "",
+        invite=invite_text(Invite(stores.context.swarm, addresses, secret)) if addresses else "",
+        invite_scope=where_invite_works(addresses, stores.peers.reachability, stores.context.transport.meeting_state()),
+        ipfs=meeting.state,
         start_step=stores.versions.base.step,
         generation=stores.context.recipe.parent.generation,
         num_nodes=stores.peers.num_members(),

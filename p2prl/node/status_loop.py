@@ -69,12 +69,14 @@ class StatusLoop:
         last = leadership.last_leader
         # `offers_to_learn`: able and willing to train. `can_learn`: also authorised by the swarm's founder.
         is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
+        is_cut_off = "no_peers" in context.log.notices  # so it knows nothing of the swarm's machines
+        hears_learner = any(infos[peer].can_learn for peer in live if peer in infos)
         if peers.is_absent(last) and not leadership.is_leader_online and not leadership.candidates():
             text = "no learner is online, so the model stays as it is"
             owner = "the swarm's founder" if context.rosters.founder else f"the owner of {peers.name_of(last)}"
             fix = f"ask {owner} to start one. This node then goes on by itself; until then, a pause frees its memory"
             context.log.notice(NONE_IS_ABLE, text, fix)
-        elif is_learner or leadership.leader in live or any(infos[peer].can_learn for peer in live if peer in infos):
+        elif is_learner or is_cut_off or leadership.leader in live or hears_learner:
             context.log.clear(NONE_IS_ABLE)
         elif context.recipe.has_reward_code and context.now() >= self._warn_from:
             text = "no learner that agreed to run this swarm's reward code is online, so nothing is scored or trained"

@@ -171,17 +171,25 @@ async def _ask(transport: Transport, listed: VerifiedCard, address: str, now: fl
     """Ask the node at an address."""
     try:
         report = await transport.dial(address)
-        if not report.peer:
-            raise Unreachable(report.error)
+    except PeerError as error:
+        return SwarmReply(listed, str(error))
+    return await ask_member(transport, listed, report.peer, now) if report.peer else SwarmReply(listed, report.error)
+
+
+async def ask_member(
+    transport: Transport, listed: VerifiedCard, peer: str, now: float, timeout_s: float = TIMEOUT_S
+) -> SwarmReply:
+    """Ask a connected peer about a card's swarm."""
+    try:
         text, body = await asyncio.gather(
-            transport.call(report.peer, RECIPE, listed.swarm, timeout_s=TIMEOUT_S),
-            transport.call(report.peer, METHOD, listed.swarm, timeout_s=TIMEOUT_S),
+            transport.call(peer, RECIPE, listed.swarm, timeout_s=timeout_s),
+            transport.call(peer, METHOD, listed.swarm, timeout_s=timeout_s),
         )
         recipe_text = text.decode("utf-8", "replace")
         current = None
         if text and not body:  # the run may have moved to a successor, a changed recipe with a new swarm id
-            current, _ = await fetch_lineage(transport, report.peer, recipes.parse(recipe_text, "its recipe"))
-            body = await transport.call(report.peer, METHOD, current.swarm_id, timeout_s=TIMEOUT_S)
+            current, _ = await fetch_lineage(transport, peer, recipes.parse(recipe_text, "its recipe"))
+            body = await transport.call(peer, METHOD, current.swarm_id, timeout_s=timeout_s)
         if not text or not body:
             raise Unreachable("the node there is in another swarm now")
         return assess(listed, recipe_text, codec.decode(body, News), now, current.swarm_id if current else b"")

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import PeerError, Stale, StoreError
-from p2prl.peers.cards import Cards, has_only_public_addresses, read_card
+from p2prl.peers.cards import Cards, has_only_public_addresses, may_pass_on, read_card
 from p2prl.peers.store import Peers
 from p2prl.runtime import codec
 
@@ -58,7 +58,7 @@ class CardExchange:
             if (listed.swarm, listed.founder) == (
                 context.recipe.root_id,
                 rosters.founder,
-            ) and has_only_public_addresses(listed):
+            ) and may_pass_on(listed):
                 await context.transport.put(KEY, listed.signed, ttl_s=TTL_S)
 
     async def ask(self, peer: str) -> None:
@@ -82,5 +82,5 @@ class CardExchange:
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         """Return the newest cards, that of this swarm first; none that shows addresses of our own network."""
-        cards = list(filter(has_only_public_addresses, self._cards.all(self._context.unix())))
+        cards = list(filter(may_pass_on, self._cards.all(self._context.unix())))
         return msgspec.msgpack.encode([each.signed for each in cards[:MAX_CARDS_SENT]])

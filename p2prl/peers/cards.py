@@ -16,16 +16,19 @@ from msgspec import Meta
 
 from p2prl.errors import BadRecord, ConfigError, PeerError, Stale
 from p2prl.network.addresses import check, is_public
+from p2prl.network.meeting import public_secret
+from p2prl.recipe import Recipe
 from p2prl.records import Address, Count, Name, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import unique_name
-from p2prl.runtime.paths import replace_file
+from p2prl.runtime.paths import Home, replace_file
 
 HEAD = "p2prl-card:"  # the prefix of a card as text
 MAX_CARD_BYTES = 2048
 MAX_TEXT_BYTES = 2**20
 MAX_CARDS = 64
+MAX_ADDRESSES = 8
 RELEASED = Path(__file__).with_name("entry_points.txt")  # the cards that each release brings
 _TEXT = re.compile(HEAD + r"([A-Za-z0-9_=-]{1,4000})")
 
@@ -33,7 +36,8 @@ _TEXT = re.compile(HEAD + r"([A-Za-z0-9_=-]{1,4000})")
 class Card(Wire, frozen=True):
     """Introduces a swarm to people who look for one. Signed by its founder, with the swarm's id in the envelope.
 
-    `memory_bytes` is what a node needs that only generates rollouts. Times are unix seconds.
+    `memory_bytes` is what a node needs that only generates rollouts. Times are unix seconds. `meets_on_ipfs`: members can
+    be found on the IPFS network, so it needs no address. `is_listed`: so can the swarm, by those who search.
     """
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,63}\Z")]
@@ -41,9 +45,11 @@ class Card(Wire, frozen=True):
     model: Name
     memory_bytes: Count
     page: Annotated[str, Meta(max_length=256, pattern=r"^(https?://[!-~]+)?\Z")]
-    addresses: Annotated[tuple[Address, ...], Meta(min_length=1, max_length=8)]
+    addresses: Annotated[tuple[Address, ...], Meta(max_length=MAX_ADDRESSES)]
     made_at: Count
     expires_at: Count
+    meets_on_ipfs: bool = False
+    is_listed: bool = False
 
 
 class VerifiedCard(msgspec.Struct, frozen=True):
@@ -60,6 +66,11 @@ class VerifiedCard(msgspec.Struct, frozen=True):
         return f"{self.card.name}@{unique_name(self.founder)}"
 
     @property
+    def secret(self) -> bytes:
+        """The secret under which members meet on the IPFS network; b"" if the card does not say that they do."""
+        return public_secret(self.swarm) if self.card.meets_on_ipfs else b""
+
+    @property
     def text(self) -> str:
         return HEAD + base64.urlsafe_b64encode(self.signed).decode()
 
@@ -71,6 +82,8 @@ def read_card(signed: bytes, now: float) -> VerifiedCard:
     card = verified.record
     if not all(text.isprintable() for text in (card.task, card.model)):
         raise BadRecord("the card holds control characters", peer=verified.signer)
+    if not card.addresses and not card.meets_on_ipfs:
+        raise BadRecord("the card names no address", peer=verified.signer)
     if card.expires_at <= now:
         raise Stale(f"the card of {card.name} is out of date since {utc_date(card.expires_at)}", peer=verified.signer)
     try:
@@ -127,6 +140,13 @@ class Cards:
                 continue  # out of date, or damaged: the founder's next card takes its place
         return cards
 
+    def get(self, swarm: bytes, founder: str, now: float) -> VerifiedCard | None:
+        try:
+            listed = read_card(self._path(swarm, founder).read_bytes(), now)
+        except (OSError, PeerError):
+            return None
+        return listed if (listed.swarm, listed.founder) == (swarm, founder) else None
+
     def _path(self, swarm: bytes, founder: str) -> Path:
         return self._folder / f"{swarm.hex()[:32]}-{founder[-16:]}"
 
@@ -135,6 +155,20 @@ class Cards:
         files = [path for path in self._folder.glob("[!.]*") if path.is_file()]
         own = self._path(*self._own)
         return sorted(files, key=lambda path: (path == own, path.stat().st_mtime_ns, path.name))
+
+
+def swarm_card(home: Home, recipe: Recipe, now: float) -> VerifiedCard | None:
+    """Return the newest card of a recipe's run that this home has, from wherever it came."""
+    if not recipe.learner.founder:
+        return None
+    folders = (home.cards, home.passed_cards, home.found_cards)
+    cards = filter(None, (Cards(folder).get(recipe.root_id, recipe.learner.founder, now) for folder in folders))
+    return max(cards, key=lambda listed: listed.card.made_at, default=None)
+
+
+def may_pass_on(listed: VerifiedCard) -> bool:
+    """Whether peers may be sent a card. Releases before 0.5 would count one without an address as a fault."""
+    return bool(listed.card.addresses) and has_only_public_addresses(listed)
 
 
 def has_only_public_addresses(listed: VerifiedCard) -> bool:

@@ -1,26 +1,46 @@
-"""An invite, `p2prl://SWARM_ID?peer=MULTIADDR&peer=...`: the swarm's id and peers to join it through."""
+"""An invite, `p2prl://SWARM_ID?peer=MULTIADDR&peer=...`: the swarm's id and peers to join it through.
+
+`#ipfs=SECRET` may follow, by which members meet on the IPFS network. Releases before 0.5 ignore it, and use the peers.
+"""
 
 import re
 import unicodedata
+from collections.abc import Iterable
+from pathlib import Path
 from urllib.parse import parse_qs, quote, urlsplit
 
 import msgspec
 
 from p2prl.errors import ConfigError
 from p2prl.network.addresses import check
+from p2prl.network.meeting import SECRET_BYTES
+from p2prl.runtime.paths import Home
 
 SCHEME = "p2prl://"
 MAX_PEERS = 16
+SECRET_MARK = "#ipfs="
 
 
 class Invite(msgspec.Struct, frozen=True):
     swarm_id: bytes
     peers: tuple[str, ...]
+    secret: bytes = b""
 
 
 def invite_text(invite: Invite) -> str:
     peers = "&".join(f"peer={quote(address, safe='/:.-')}" for address in invite.peers)
-    return f"{SCHEME}{invite.swarm_id.hex()}" + (f"?{peers}" if peers else "")
+    secret = SECRET_MARK + invite.secret.hex() if invite.secret else ""
+    return f"{SCHEME}{invite.swarm_id.hex()}" + (f"?{peers}" if peers else "") + secret
+
+
+def joined_recipe(home: Home, swarm: bytes) -> Path:
+    """Return the file of a swarm's recipe that came from its peers."""
+    return home.recipes / f"{swarm.hex()[:16]}.toml"
+
+
+def is_guest(home: Home, swarms: Iterable[bytes]) -> bool:
+    """Whether the user joined a run, given the ids of its recipes, as opposed to starting it."""
+    return any(joined_recipe(home, swarm).exists() for swarm in swarms)
 
 
 def is_invite(text: str) -> bool:
@@ -32,16 +52,17 @@ def unwrap(pasted: str) -> str:
     """Return the invite without what chats and mails put around and into it: quotes, words, line breaks, escapes."""
     # "Cf": invisible formatting characters.
     visible = "".join(char for char in pasted if unicodedata.category(char) != "Cf")
-    joined = re.sub(r"\n[\s>]*|\s|\\", "", visible).replace("&amp;", "&")
+    joined = re.sub(r"\n[\s>]*|\s|\\", "", visible).replace("&amp;", "&").replace("%23ipfs", "#ipfs")
     match = re.search(rf"{SCHEME}([\w/:.?=&%-]*)", joined, re.IGNORECASE | re.ASCII)
     if match is None:
         return pasted
     body = match[1]
+    secret = re.match(rf"{SECRET_MARK}[0-9a-f]{{0,{2 * SECRET_BYTES}}}", joined[match.end() :].lower())
     # A peer id has 52 characters; a sentence may follow.
     if up_to_last_peer := re.match(r".*?12D3KooW\w{44}(?![&/%])", body):
         body = up_to_last_peer[0]
     swarm, separator, query = body.partition("?")
-    return SCHEME + swarm.lower() + separator + query
+    return SCHEME + swarm.lower() + separator + query + (secret[0] if secret else "")
 
 
 def parse_invite(pasted: str) -> Invite:
@@ -61,6 +82,9 @@ def parse_invite(pasted: str) -> Invite:
     if set(query) - {"peer"}:
         raise ConfigError(f"the invite has unknown parts ({', '.join(sorted(set(query) - {'peer'}))[:80]}); only peer=")
     peers = tuple(check(address) for address in query.get("peer", [])[:MAX_PEERS])
-    if not peers:
+    _, has_secret, secret = text.partition(SECRET_MARK)
+    if has_secret and not re.fullmatch(f"[0-9a-f]{{{2 * SECRET_BYTES}}}", secret):
+        raise ConfigError("the end of the invite is cut off. Copy the whole line that `p2prl invite` printed")
+    if not peers and not secret:
         raise ConfigError("the invite names no peer to join through; ask for one from a node that listens")
-    return Invite(bytes.fromhex(parts.netloc), peers)
+    return Invite(bytes.fromhex(parts.netloc), peers, bytes.fromhex(secret))

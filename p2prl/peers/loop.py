@@ -6,8 +6,8 @@ run, each the successor of another under a changed recipe.
 A peer is greeted once with a `Hello` handshake, and pinged after that. Voters, the nodes that may be elected leader, call
 all other voters; the rest call a few neighbours.
 
-Dead bootstraps are never fatal: the node redials them for ever, together with the peers of its last runs. It also keeps
-searching while it has some peers, since these may be on its side of a partition.
+Dead bootstraps are never fatal: the node redials them for ever, together with the peers of its last runs and those on
+its swarm's card. It also keeps searching while it has some peers, since these may be on its side of a partition.
 
 `on_fatal` ends the node, and only in its first minute: for an identity that also runs elsewhere, or a clock that three
 peers contradict and that never was right. An incoming call never changes the problems that the status shows.
@@ -25,6 +25,10 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, P2prlError, PeerError, PreflightFailed, StoreError, Unreachable
 from p2prl.network.transport import JoinReport
 from p2prl.peers import neighbours, skew
+from p2prl.peers.cards import swarm_card
+from p2prl.peers.invites import is_guest
+from p2prl.peers.meeting import known_secret
+from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.peers.record_exchange import RecordExchange
 from p2prl.peers.roster_exchange import RosterExchange
 from p2prl.peers.store import Peers
@@ -70,6 +74,7 @@ SEARCH_S = 15.0  # between two searches for a part of the swarm that this node h
 NUM_SEARCHED = 4  # remembered addresses in each, beside the bootstraps
 LIST_EVERY = 5  # rounds between two listings of the connections, which grow with the swarm
 HELLO = "p2prl/hello"
+NO_SWARM = bytes(32)  # in the hello of `p2prl relay`
 PING = "ping"  # a tenth of a hello's bytes
 CHECK = "check that a node runs there, that the address is right, and that no firewall blocks it"
 NEWCOMER_S = 60.0  # a wrong clock stops a node only this soon after its start
@@ -107,6 +112,8 @@ class PeersLoop:
         self._offsets: dict[str, float] = {}  # of our clock to the clocks of peers that answered lately
         self._clock_was_right = False
         self._in_other_swarms: set[str] = set()  # connected peers of other swarms
+        self._relays: set[str] = set()  # of the dialled peers, those that are in no swarm
+        self.meeting = MeetingLoop(context, peers)
         self.reports: list[JoinReport] = []
         self._rosters = RosterExchange(context)
         self._random = random.Random(context.me)
@@ -125,7 +132,7 @@ class PeersLoop:
             await self._records.refresh()
             if not self._has_neighbours() or self._round % LIST_EVERY == 0:
                 connected = await context.transport.peers()
-            if now >= next_dial and not connected:
+            if now >= next_dial and not connected - self._relays:
                 await self.dial()
                 next_dial = context.now() + REDIAL_S
                 connected = await context.transport.peers()
@@ -151,7 +158,8 @@ class PeersLoop:
             if not (connected := await context.transport.peers()):
                 continue  # `run` dials all addresses
             skipped = {*connected, *self._in_other_swarms, context.me}
-            bootstraps = [address for address in context.config.swarm.join if _peer_of(address) not in skipped]
+            named = dict.fromkeys((*context.config.swarm.join, *self._card_addresses()))
+            bootstraps = [address for address in named if _peer_of(address) not in skipped]
             remembered = [
                 address
                 for address in self._peers.known_addresses()
@@ -168,21 +176,38 @@ class PeersLoop:
     async def dial(self) -> None:
         """Try every known address; `reports` say what became of each."""
         self._save_addresses()  # also when this start is cut short
-        known = (*self._context.config.swarm.join, *self._peers.known_addresses())
-        mine = set(self._context.transport.addresses())
+        context = self._context
+        known = (*context.config.swarm.join, *self._card_addresses(), *self._peers.known_addresses())
+        mine = set(context.transport.addresses())
         addresses = [address for address in dict.fromkeys(known) if address not in mine]
-        if not addresses:
-            self._peers.set_joined(True)  # the first node of its swarm
-            return
-        self.reports = await self._context.transport.join(addresses)
-        if any(report.peer for report in self.reports):
+        self.reports = await context.transport.join(addresses) if addresses else []
+        failed = [report for report in self.reports if not report.peer]
+        is_first = not failed and not is_guest(context.home, (context.recipe.root_id, *context.lineage.links))
+        if is_first or any(report.peer not in ("", *self._relays) for report in self.reports):
             self._set_joined()
-            return
-        self._peers.set_joined(False)
-        first = self.reports[0]
-        others = f", nor at {len(self.reports) - 1} more addresses" if len(self.reports) > 1 else ""
-        text = f"no peer answers at {first.address} ({first.error}){others}"
-        self._context.log.notice("no_peers", text, f"p2prl keeps trying; {CHECK}")
+        elif not self._peers.others():  # one may have come through the IPFS network meanwhile
+            self._peers.set_joined(False)
+            self._report_no_peers(failed)
+
+    def _card_addresses(self) -> list[str]:
+        listed = swarm_card(self._context.home, self._context.recipe, self._context.unix())
+        return [address for address in listed.card.addresses if _peer_of(address) != self._context.me] if listed else []
+
+    def _report_no_peers(self, failed: list[JoinReport]) -> None:
+        context = self._context
+        text = "no member of the swarm answers"
+        fix = f"p2prl keeps trying; {CHECK}"
+        if failed:
+            others = f", nor at {len(failed) - 1} more addresses" if len(failed) > 1 else ""
+            text = f"no peer answers at {failed[0].address} ({failed[0].error}){others}"
+        if self.meeting.meeting is not None:
+            if not self.meeting.failure:
+                return  # the first search is under way
+            text = "this node reaches no member of its swarm, at a known address or through the IPFS network"
+            fix = "p2prl keeps trying; check that another member's node runs, and uses IPFS"
+        elif self.meeting.state == "undecided" and known_secret(context.home, context.recipe):
+            fix += f". If the others meet through the IPFS network: {context.home.command} invite --ipfs"
+        context.log.notice("no_peers", text, fix)
 
     def _set_joined(self) -> None:
         self._peers.set_joined(True)
@@ -196,7 +221,9 @@ class PeersLoop:
         for report in self.reports:
             hello = next(heard) if report.peer else None
             replies.append(
-                BootstrapReply(report.address, hello.swarm, hello.recipe) if hello else BootstrapReply(report.address)
+                BootstrapReply(report.address, hello.swarm, hello.recipe)
+                if hello and hello.swarm != NO_SWARM
+                else BootstrapReply(report.address)
             )
         context = self._context
         if any(reply.swarm and context.lineage.includes(reply.swarm) for reply in replies):
@@ -349,10 +376,13 @@ class PeersLoop:
             self._peers.answered(peer, rtt_s)
             self._peers.speaks(peer, hello.wire_schemas)
             return
+        was_dialled = any(report.peer == peer for report in self.reports)  # a peer that dialled us is no fault of ours
+        if hello.swarm == NO_SWARM:  # it is greeted again, which keeps it passing on this swarm's gossip
+            self._relays |= {peer} if was_dialled else set()
+            return
         if len(self._in_other_swarms) >= MAX_OTHER_SWARMS:
             self._in_other_swarms.clear()
         self._in_other_swarms.add(peer)
-        was_dialled = any(report.peer == peer for report in self.reports)  # a peer that dialled us is no fault of ours
         if was_dialled and not self._context.lineage.includes(hello.swarm):
             text = f"{peer} is in another swarm ({hello.swarm.hex()[:8]})"
             self._context.log.notice("wrong_network", text, "check the invite or the bootstrap address")

@@ -4,19 +4,22 @@ A node only dials back the IP address that the request came from, so it can't be
 """
 
 import asyncio
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 from msgspec import Meta
 
 from p2prl.core.context import NodeContext
-from p2prl.errors import PeerError
-from p2prl.network.addresses import LAN, is_public, tcp_endpoint
+from p2prl.errors import ConfigError, PeerError
+from p2prl.network.addresses import LAN, check, host_part, is_loopback, is_public, tcp_endpoint
+from p2prl.network.meeting import MeetingState
 from p2prl.network.transport import Transport
 from p2prl.peers.store import Peers
 from p2prl.runtime import codec
 
 METHOD = "p2prl/reach"
+SEEN_AT = "p2prl/seen-at"
 DIAL_TIMEOUT_S = 2.0
 ROUND_S = 30.0  # between tests, until one succeeds
 AGAIN_S = 600.0  # between tests after that
@@ -33,7 +36,21 @@ def serve_reach(transport: Transport) -> None:
         host = transport.host(peer)
         return codec.encode(await _is_reachable(host, port)) if host else b""
 
+    async def seen_at(peer: str, body: bytes) -> bytes:
+        return transport.host(peer).encode()
+
     transport.serve(METHOD, handle)
+    transport.serve(SEEN_AT, seen_at)
+
+
+async def ask_address(transport: Transport, peer: str, port: int) -> str:
+    """Return this node's public address, by the host at which a peer sees it; "" if the peer can't tell."""
+    try:
+        host = (await transport.call(peer, SEEN_AT, b"")).decode("ascii", "replace")
+        address = check(f"{host_part(host)}/tcp/{port}/p2p/{transport.peer_id}")
+    except (PeerError, ConfigError):
+        return ""
+    return address if "/" not in host and is_public(address) else ""
 
 
 async def ask_reach(transport: Transport, peer: str, port: int) -> bool | None:
@@ -67,19 +84,67 @@ async def describe_reach(transport: Transport, peer: str) -> str:
     if reached:
         return "yes" if address == first else "yes, your router opened a port for it"
     remedy = f"To fix it, switch on UPnP in your router, or let TCP port {tcp_endpoint(first)[1]} in"
+    if transport.meeting_state().now != "off":
+        return f"not at its port, but members can meet it through the IPFS network. {remedy}"
     return f"not directly. It works by relays, but slower. {remedy}"
 
 
+def where_invite_works(addresses: Sequence[str], reachability: str, meeting: MeetingState) -> str:
+    """Say from where others can join with an invite that holds these addresses."""
+    public = [address for address in addresses if is_public(address)]
+    direct = [address for address in public if "/p2p-circuit" not in address]
+    if addresses and all(map(is_loopback, addresses)):
+        return "It works on this machine only."
+    if direct and reachability == "yes":
+        return "It works from everywhere: a peer outside has reached your node."
+    if len(direct) < len(public):
+        return "It works from everywhere, through a relay."
+    if meeting.now == "announced" and meeting.randomises_ports:
+        return (
+            "It works in your own network. Through IPFS it works only for those with an open port or IPv6, since your "
+            "router chooses random ports. The others need a relay: p2prl relay --help"
+        )
+    if meeting.now == "announced":
+        return (
+            "It works from other networks too, for those who agree to use IPFS, and also after your address has changed. "
+            "If two routers allow no direct connection, both nodes say so."
+        )
+    if not direct:
+        text = "It works only in your own network, since your node knows no public address of its own."
+    elif reachability == "no":
+        text = "It may work only in your own network: a peer outside could not reach your node."
+    elif all(address.startswith("/ip6/") for address in direct):
+        text = "It works in your own network. From outside it needs IPv6, and a router that lets the port in."
+    else:
+        text = "It holds a public address, which no peer outside has tried yet. A firewall may block it."
+    remedies = {
+        "off": "To be found without an open port: p2prl invite --ipfs. If you opened a port by hand, set swarm.address.",
+        "connecting": "Your node is not announced on the IPFS network yet. Once it is, this invite works there too.",
+        "unreachable": "No node of the IPFS network answers. Once one does, this invite works there too.",
+    }
+    return f"{text} {remedies[meeting.now]}"
+
+
 async def watch_reach(context: NodeContext, peers: Peers) -> None:
-    """Keep `peers.reachability` up to date."""
+    """Keep `peers.reachability` up to date, and announce the address at which a peer has reached this node."""
+    tested_at = -math.inf
+    tested: Sequence[str] = ()  # the addresses that this node had after the last test
     while True:
-        await asyncio.sleep(AGAIN_S if peers.reachability == "yes" else ROUND_S)
+        await asyncio.sleep(ROUND_S)
+        if peers.reachability != "unknown" and context.transport.addresses() != tested:
+            peers.address_changed()
+        if peers.reachability == "yes" and context.now() - tested_at < AGAIN_S:
+            continue
         address = outer_address(context.transport.addresses())
         outside = [peer for peer in peers.others() if context.transport.network(peer) not in ("", LAN)]
         for peer in outside[:MAX_ASKED] if address else ():
-            reached = await ask_reach(context.transport, peer, tcp_endpoint(address)[1])
+            port = tcp_endpoint(address)[1]
+            reached = await ask_reach(context.transport, peer, port)
             if reached is not None:
+                context.transport.confirm(await ask_address(context.transport, peer, port) if reached else "")
                 peers.port_tested(reached)
+                tested_at = context.now()
+                tested = context.transport.addresses()
                 break
 
 

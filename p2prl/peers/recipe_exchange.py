@@ -13,13 +13,15 @@ from collections.abc import Awaitable, Callable
 from p2prl import recipe as recipes
 from p2prl.core.context import NodeContext
 from p2prl.errors import ConfigError, PeerError, SwarmUnreachable, Unreachable, WrongSwarm
-from p2prl.network.transport import Transport
+from p2prl.network.meeting import RELAY_ADVICE
+from p2prl.network.transport import Transport, join_or_meet
 from p2prl.peers.invites import Invite
 from p2prl.peers.loop import CHECK
 from p2prl.runtime.paths import Home
 
 METHOD = "p2prl/recipe"
 PATIENCE_S = 60.0
+IPFS_PATIENCE_S = 90.0
 RETRY_S = 2.0
 
 
@@ -67,6 +69,7 @@ async def fetch_recipe(
     """
     await transport.start()
     failure = ""
+    check = f": {CHECK}" if transport.meeting_state().now == "off" else ""
     try:
         async with asyncio.timeout(patience_s):
             while True:
@@ -76,10 +79,12 @@ async def fetch_recipe(
                     return text
                 except PeerError as error:
                     if not failure:
-                        say(f"no peer has sent the recipe yet ({error}); trying for {patience_s:.0f} s: {CHECK}")
+                        say(f"no peer has sent the recipe yet ({error}); trying for {patience_s:.0f} s{check}")
                     failure = str(error)
                 await asyncio.sleep(RETRY_S)
     except TimeoutError:
+        if obstacle := transport.meeting_state().obstacle:
+            raise SwarmUnreachable(f"{obstacle}. To fix it, {RELAY_ADVICE}") from None
         raise SwarmUnreachable(
             f"no peer sent the recipe of swarm {invite.swarm_id.hex()[:8]} in {patience_s:.0f} s "
             f"({failure or 'none of its peers answers'}). Check the connection, or try again later"
@@ -91,7 +96,7 @@ async def fetch_recipe(
 async def _ask_each(transport: Transport, invite: Invite) -> tuple[str, str]:
     """Return the first peer that has the recipe, and its text. Raises the last peer's error when none has."""
     failure = Unreachable("none of its peers answers")
-    for report in await transport.join(invite.peers):
+    for report in await join_or_meet(transport, invite.peers):
         if not report.peer:
             failure = Unreachable(f"{report.address}: {report.error}")
             continue

@@ -61,6 +61,9 @@ class Peers:
         """Note whether a peer outside this network could connect to this node's port."""
         self.reachability = "yes" if was_reached else "no"
 
+    def address_changed(self) -> None:
+        self.reachability = "unknown"
+
     # -- liveness ---------------------------------------------------------------------------------------------------
 
     def live(self) -> frozenset[str]:

@@ -150,6 +150,26 @@ class Home:
         return self.state / "passed-cards"
 
     @property
+    def found_cards(self) -> Path:
+        """Swarm cards that a search of the IPFS network found. They are kept apart, so that they displace no others."""
+        return self.state / "found-cards"
+
+    @property
+    def ipfs_consent(self) -> Path:
+        """The owner's answer to whether the IPFS network may be used."""
+        return self.state / "ipfs-consent"
+
+    @property
+    def meeting_secret(self) -> Path:
+        """The secret by which the members of a swarm among friends meet on the IPFS network."""
+        return self.state / "meeting-secrets" / self.swarm
+
+    @property
+    def relay_key(self) -> Path:
+        """The identity of `p2prl relay`."""
+        return self.state / "relay.key"
+
+    @property
     def token(self) -> Path:
         return self.state / "api.token"
 

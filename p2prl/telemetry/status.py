@@ -54,6 +54,8 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     generation: int = 0  # how many recipes came before this one
     num_nodes: int = 0  # online, with this one; an estimate in a swarm too large for each node to know all others
     no_leader: str = ""  # for display, while no leader is online; `leader` may still name the last one
+    invite_scope: str = ""  # from where the invite works, for display
+    ipfs: str = "off"  # or undecided (off, and the owner was not asked), connecting, unreachable, announced
 
 
 class LoopStatus(Record, frozen=True, kw_only=True):
@@ -326,6 +328,7 @@ class SwarmRow(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     task: str
+    state: str = ""  # of a swarm that a search has asked: its members and progress, for display
 
 
 class LimitRow(Record, frozen=True, kw_only=True):

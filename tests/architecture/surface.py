@@ -20,6 +20,7 @@ from p2prl.groups import exchange as digests
 from p2prl.groups.admission import REASONS
 from p2prl.groups.episodes import records as rounds
 from p2prl.learner import audits
+from p2prl.network.libp2p.ipfs import visits
 from p2prl.node import swarm_news
 from p2prl.peers import cards, lineage_exchange, roster_exchange
 from p2prl.peers import loop as peers_loop
@@ -76,6 +77,7 @@ def wire_records() -> list[type[msgspec.Struct]]:
         evaluator,
         reward_queue,
         lineage_exchange,
+        visits,
     )
     return list(dict.fromkeys([codec.Envelope, *(kind for module in modules for kind in _wire_of(module))]))
 

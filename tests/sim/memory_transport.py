@@ -19,7 +19,9 @@ import msgspec
 from p2prl.errors import PeerError, Truncated, Unreachable
 from p2prl.network import wire
 from p2prl.network.addresses import LAN
+from p2prl.network.meeting import LISTING, Meeting, MeetingState
 from p2prl.network.transport import (
+    BY_IPFS,
     MAX_TOPIC_BYTES,
     CallHandler,
     JoinReport,
@@ -191,6 +193,8 @@ class MemoryTransport:
         self.context = context_of(peer_id)  # of its handlers
         self.swarm = b""  # only methods that begin with SHARED reach the nodes of another one
         self.is_up = False
+        self.meeting: Meeting | None = None
+        self.confirmed = ""
         self.island = 0  # nodes that joined each other share one
         self._rejoin_island = 0
         self._calls: dict[str, CallHandler] = {}
@@ -230,6 +234,31 @@ class MemoryTransport:
     async def dial(self, address: str) -> JoinReport:
         (report,) = await self.join([address])
         return report
+
+    async def use_meeting(self, meeting: Meeting | None) -> None:
+        self.meeting = meeting
+
+    def meeting_state(self) -> MeetingState:
+        return MeetingState(now="announced" if self.meeting else "off")
+
+    async def meet(self) -> list[JoinReport]:
+        """Stand in for the IPFS network: join the nodes that announce our secret, whatever their addresses."""
+        if self.meeting is None:
+            return []
+        met = await self.browse(self.meeting.secret, 16)
+        return [JoinReport(BY_IPFS, peer=peer) for peer in met] or [JoinReport(BY_IPFS, error="nobody is announced")]
+
+    async def browse(self, secret: bytes, limit: int) -> list[str]:
+        found = [
+            node.addresses()[0]
+            for node in self._network.up()
+            if node is not self and node.meeting and node.meeting.announces
+            if node.meeting.secret == secret or (node.meeting.is_listed and secret == LISTING)
+        ]
+        return [report.peer for report in await self.join(found[:limit]) if report.peer]
+
+    def confirm(self, address: str) -> None:
+        self.confirmed = address
 
     async def peers(self) -> frozenset[str]:
         return frozenset(node.peer_id for node in self._others())

@@ -25,6 +25,7 @@ from p2prl.api.failure import recorded_failure
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, invocation
 from p2prl.cli.render import echo
+from p2prl.cli.swarm.ipfs import ipfs_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, HomeLocked, P2prlError, StoreError
 from p2prl.runtime.paths import Home
@@ -68,12 +69,14 @@ Exit codes of all commands:
     help="Don't ask before joining a swarm, or before starting a changed recipe from the untrained model.",
 )
 @consent_option
+@ipfs_option
 @click.option("--parent-pipe", type=int, hidden=True, help="End, and remove the home, when this descriptor closes.")
 @click.option("--failure-file", type=click.Path(path_type=Path), hidden=True, help="Record a fatal error in this file.")
 @click.pass_context
 def run(
     ctx: click.Context, recipe: str | None, role: str | None, engine: str | None, join: tuple[str, ...],
     overrides: tuple[str, ...], yes: bool, trust_code: bool | None, parent_pipe: int | None, failure_file: Path | None,
+    ipfs: bool | None,
 ) -> None:  # fmt: skip
     """Start a node: join a swarm, or start a new one.
 
@@ -104,7 +107,7 @@ def run(
     overrides += tuple(f"{key}={value}" for key, value in options.items() if value)
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
-    setup = set_up(home, recipe or "", overrides, may_ask=not yes)
+    setup = set_up(home, recipe or "", overrides, may_ask=not yes, ipfs=ipfs)
     offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     _settle_reward_code(home, setup, recipe or "", trust_code)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -226,7 +229,7 @@ class _Runner:
 
     async def _serve(self, setup: "Setup") -> "Node":
         """Run a node to its end."""
-        from p2prl.cli.swarm.join import check_swarm, list_swarms
+        from p2prl.cli.swarm.join import check_swarm, list_swarms, search_swarms
         from p2prl.node.node import open_node
         from p2prl.peers.recipe_exchange import serve_recipe
         from p2prl.recipe import title_of
@@ -241,6 +244,7 @@ class _Runner:
         node.control.origins = setup.origins
         node.control.title = title_of(setup.text)
         node.control.list_swarms = partial(list_swarms, home)
+        node.control.search = partial(search_swarms, home, setup.settings)
         node.control.check_swarm = partial(check_swarm, home)
         node.loops.succession.failure = self._failure
         node.on_started = partial(self._on_started, setup, node)
@@ -284,13 +288,12 @@ class _Runner:
 def _introduce(home: Home, node: "Node") -> None:
     from p2prl.cli.recipe.plan import short_text
     from p2prl.cli.swarm.founder import describe_learners
-    from p2prl.cli.swarm.join import joined_recipe
+    from p2prl.peers.invites import is_guest
 
     context = node.stores.context
     recipe = context.recipe
-    # Whether the user joined this run, as opposed to starting it.
-    is_guest = any(joined_recipe(home, swarm).exists() for swarm in (recipe.root_id, *context.lineage.links))
-    echo(describe_learners(recipe, context.rosters, is_guest=is_guest), err=True)
+    has_joined = is_guest(home, (recipe.root_id, *context.lineage.links))
+    echo(describe_learners(recipe, context.rosters, is_guest=has_joined), err=True)
     if node.plan is not None:
         echo(short_text(node.plan), err=True)
     continuation = (

@@ -24,7 +24,8 @@ from p2prl.cli.swarm.founder import (
     recipe_option,
     roster_table,
 )
-from p2prl.cli.swarm.join import check_reach, peers_outside
+from p2prl.cli.swarm.ipfs import ipfs_option
+from p2prl.cli.swarm.join import advise_on_reach, peers_outside
 from p2prl.cli.swarm.publish import card, page
 from p2prl.cli.terminal import Terminal
 from p2prl.core.roster import RosterOutcome, Rosters
@@ -75,10 +76,11 @@ swarm.add_command(page)
 @days_option
 @key_option
 @out_option
+@ipfs_option
 @click.pass_context
 def create(
     ctx: click.Context, recipe: str, name: str | None, learners: tuple[str, ...], days: int, key: Path | None,
-    out: Path | None, through: str | None,
+    out: Path | None, through: str | None, ipfs: bool | None,
 ) -> None:  # fmt: skip
     """Create a public swarm that trains RECIPE, with this node as its learner.
 
@@ -101,10 +103,9 @@ def create(
         f"  your name:      {unique_name(new_recipe.learner.founder)}    (members see it before they join)\n"
         f"  your key:       {shlex.quote(str(founded.key))}\n"
         "Back up that key file. Whoever has it controls the swarm, and a lost key can't be replaced.\n"
-        f"{describe_learners(new_recipe, founded.rosters)}\n"
-        "Keep one node running at an address that everybody can reach. Newcomers join through it, and members behind "
-        f"routers reach each other through it.\n{check_reach(home, outside)}"
+        f"{describe_learners(new_recipe, founded.rosters)}"
     )
+    echo(advise_on_reach(home, outside, ipfs))
 
 
 @swarm.command()

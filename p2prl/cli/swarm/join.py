@@ -9,6 +9,7 @@ import asyncio
 import os
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,17 +22,20 @@ from p2prl.cli.options import choose_recipe
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.consent import announce_resource_use, is_interactive
 from p2prl.cli.swarm.founder import open_committee_clause
+from p2prl.cli.swarm.ipfs import TO_BE_FOUND, TO_JOIN, TO_SEARCH, offer_ipfs, record_flag
 from p2prl.cli.terminal import Terminal
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, VerifiedSuccessor, current_recipe
 from p2prl.errors import ConfigError, P2prlError, PeerError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
+from p2prl.network.meeting import Meeting
 from p2prl.network.transport import Transport
 from p2prl.operations.new_home import create_home
 from p2prl.operations.restart import last_run, restart_warning, same_successor
 from p2prl.peers import recipe_exchange
-from p2prl.peers.invites import Invite, is_invite, parse_invite
+from p2prl.peers.invites import Invite, is_invite, joined_recipe, parse_invite
 from p2prl.peers.lineage_exchange import fetch_lineage
+from p2prl.peers.meeting import consent, keep_secret, meeting_for, save_consent, why_never
 from p2prl.peers.reach import MAX_ASKED, describe_reach
 from p2prl.planning.footprint import Pace
 from p2prl.recipe import Recipe
@@ -42,6 +46,8 @@ from p2prl.runtime.identity import Identity, unique_name
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.tempdir import TempFolder
 from p2prl.telemetry.status import SwarmRow
+
+CAN_REACH = "can reach this machine"
 
 
 class JoinTarget(msgspec.Struct, frozen=True):
@@ -74,14 +80,18 @@ class _Fetched(NamedTuple):
     pace: Pace | None = None
 
 
-def set_up(home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool = False) -> Setup:
+def set_up(
+    home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool = False, ipfs: bool | None = None
+) -> Setup:
     """Find the swarm or recipe that `name` means, "" for the last one, and make the home ready for it.
 
-    `may_ask`: whether a user in a terminal is offered limits before the first work for a public swarm.
+    `may_ask`: whether a user in a terminal is offered limits before the first work for a public swarm, and the IPFS
+    network where a swarm meets there. `ipfs` is the answer of --ipfs or --no-ipfs.
     """
     settings, origins = configs.load(home.config_file, os.environ, overrides)
+    record_flag(home, settings, ipfs)
     name = name or settings.node.recipe
-    if target := find_join_target(home, name):
+    if target := find_join_target(home, name, settings):
         name = join_swarm(home, target, settings, may_ask=may_ask)
         overrides += (f"swarm.join={[*settings.swarm.join, *target.invite.peers]}",)
         settings, origins = configs.load(home.config_file, os.environ, overrides)
@@ -124,13 +134,27 @@ def list_swarms(home: Home) -> list[SwarmRow]:
     return [SwarmRow(name=listing.name, task=listing.card.task) for listing in known_cards(home)]
 
 
+def search_swarms(home: Home, settings: NodeConfig) -> list[SwarmRow]:
+    """Note the owner's consent, and return the swarms that are online, also those listed on IPFS. Raises ConfigError."""
+    from p2prl.cli.swarm.swarms import progress, query_swarms
+
+    if why := why_never(settings):
+        raise ConfigError(f"this node does not use the IPFS network, since {why}")
+    save_consent(home, True)
+    failures: list[str] = []
+    online = [swarm for swarm in query_swarms(home, settings, failures.append) if swarm.is_online]
+    if failures and not online:
+        raise ConfigError(failures[0])
+    return [SwarmRow(name=swarm.listed.name, task=swarm.listed.card.task, state=progress(swarm)) for swarm in online]
+
+
 def check_swarm(home: Home, name: str) -> None:
     """Raise ConfigError where `name` is no invite, swarm or recipe."""
     if find_join_target(home, name) is None:
         choose_recipe(home, name)
 
 
-def find_join_target(home: Home, name: str) -> JoinTarget | None:
+def find_join_target(home: Home, name: str, settings: NodeConfig | None = None) -> JoinTarget | None:
     """Resolve `name` to a remote swarm; None if it means a local recipe."""
     if is_invite(name):
         return JoinTarget(parse_invite(name))
@@ -140,18 +164,20 @@ def find_join_target(home: Home, name: str) -> JoinTarget | None:
 
         listed = choose(known_cards(home), name)
     elif not name and not home.last_recipe.is_file() and sys.stdin.isatty() and sys.stderr.isatty():
-        listed = _ask_user(home)
+        listed = _ask_user(home, settings or NodeConfig())
     else:
         return None
-    return listed and JoinTarget(Invite(listed.swarm, listed.card.addresses), listed.founder)
+    return listed and JoinTarget(Invite(listed.swarm, listed.card.addresses, listed.secret), listed.founder)
 
 
-def _ask_user(home: Home):
+def _ask_user(home: Home, settings: NodeConfig):
     """Show the swarms that are online, and return the card of the chosen one; None where there is none."""
-    from p2prl.cli.swarm.swarms import founders_known, query_swarms
+    from p2prl.cli.swarm.swarms import founders_known, known_cards, query_swarms
 
+    if not known_cards(home):
+        offer_ipfs(home, settings, TO_SEARCH)
     echo("Looking for public swarms ...", err=True)
-    online = [swarm for swarm in query_swarms(home) if swarm.is_online and swarm.num_learners]
+    online = [swarm for swarm in query_swarms(home, settings) if swarm.is_online and swarm.num_learners]
     known = founders_known(home)
     if not online:
         return None
@@ -171,10 +197,13 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
     """Fetch the swarm's recipe if needed, and return its path. Before the first join, tell the user what joining involves."""
     invite = target.invite
     path = joined_recipe(home, invite.swarm_id)
+    _settle_ipfs(home, invite, settings, may_ask=may_ask)
     known = recipe_exchange.known_recipe(invite, home)
     if known is None:
         with TempFolder() as folder:  # a mistyped invite must leave no key behind
-            fetched = asyncio.run(_fetch(Path(folder) / "identity", target, settings))
+            fetched = asyncio.run(
+                _fetch(Path(folder) / "identity", target, settings, meeting_for(home, settings, invite.secret))
+            )
     else:
         fetched = _Fetched(known)
     recipe = recipes.parse(fetched.text, "its recipe")
@@ -192,13 +221,21 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
         lineage.add(link)
     if current.swarm_id != recipe.swarm_id:
         lineage.choose(current.swarm_id, by_owner=True)
+    if invite.secret and not recipe.learner.founder:
+        keep_secret(home, recipe, invite.secret)
     path.write_text(fetched.text, "utf-8")
     return str(path)
 
 
-def joined_recipe(home: Home, swarm: bytes) -> Path:
-    """Return the file of a swarm's recipe that came from its peers."""
-    return home.recipes / f"{swarm.hex()[:16]}.toml"
+def _settle_ipfs(home: Home, invite: Invite, settings: NodeConfig, *, may_ask: bool) -> None:
+    """Offer IPFS where a swarm meets there. Raises ConfigError if the owner declines and there is no other way in."""
+    if not invite.secret or (offer_ipfs(home, settings, TO_JOIN) if may_ask else consent(home, settings)):
+        return
+    why = why_never(settings)
+    remedy = f"it is off here, since {why}" if why else "to agree that its nodes see your IP address, add --ipfs"
+    if not invite.peers and not settings.swarm.join:
+        raise ConfigError(f"this swarm can only be found through the IPFS network: {remedy}")
+    echo(f"Only the swarm's addresses are tried. It can also be found through the IPFS network: {remedy}.", err=True)
 
 
 def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> str:
@@ -206,22 +243,27 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str) -> s
     founder = recipe.learner.founder
     learners = recipe.learner.learners
     by = "only learners that the founder names" if founder else f"only {len(learners)} learners that the recipe names"
+    ipfs = "  IPFS network:        used to meet members; its nodes see this machine's network address\n"
     return (
         f"Joining the swarm {recipe.name}.\n"
         f"  founder:             {unique_name(founder) if founder else 'none, it is a swarm among friends'}\n"
         f"  who may train it:    {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"
         "  other peers see:     this machine's network address, the node's name, the rollouts that it generates\n"
+        f"{ipfs if consent(home, settings) else ''}"
         f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} "
         f"(limited to {settings.storage.cache / 1e9:.3g} GB, besides the original model)\n"
         f"  others can reach it: {reach}"
     )
 
 
-async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig) -> _Fetched:
+async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig, meeting: Meeting | None) -> _Fetched:
     from p2prl.node.node import make_transport
     from p2prl.node.swarm_news import ask_for_pace
 
     transport = make_transport(Identity.create(file), file, settings, target.invite.swarm_id)
+    if meeting is not None:
+        await transport.use_meeting(meeting)
+        echo("Looking for the swarm at its addresses, and on the IPFS network...", err=True)
     fetched = _Fetched("")
 
     async def ask(peer: str) -> None:
@@ -240,7 +282,8 @@ async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig) -> _Fetch
             "", reach=await describe_reach(transport, peer), current=current, links=tuple(links), pace=pace
         )
 
-    text = await recipe_exchange.fetch_recipe(transport, target.invite, lambda text: echo(text, err=True), then=ask)
+    patience_s = recipe_exchange.IPFS_PATIENCE_S if meeting else recipe_exchange.PATIENCE_S
+    text = await recipe_exchange.fetch_recipe(transport, target.invite, partial(echo, err=True), patience_s, then=ask)
     return fetched._replace(text=text)
 
 
@@ -250,7 +293,25 @@ def peers_outside(home: Home, through: str | None) -> tuple[str, ...]:
 
     if through:
         return parse_invite(through).peers if is_invite(through) else (check(through),)
-    return tuple(filter(is_public, (listing.card.addresses[0] for listing in known_cards(home))))[:MAX_ASKED]
+    first = (address for listing in known_cards(home) for address in listing.card.addresses[:1])
+    return tuple(filter(is_public, first))[:MAX_ASKED]
+
+
+def advise_on_reach(home: Home, addresses: tuple[str, ...], ipfs: bool | None) -> str:
+    """Say how newcomers will reach a founder, who is offered IPFS unless one of these peers can reach the node's port."""
+    settings, _ = configs.load(home.config_file, os.environ)
+    record_flag(home, settings, ipfs)
+    result = check_reach(home, addresses)
+    is_reachable = f"{CAN_REACH}: yes" in result
+    if consent(home, settings) if is_reachable else offer_ipfs(home, settings, TO_BE_FOUND):
+        return (
+            f"Keep your node running. Newcomers find it through the IPFS network. {result}\n"
+            f"To list the swarm there for everybody, once it runs: {home.command} swarm card --list"
+        )
+    return (
+        "Keep one node running at an address that everybody can reach. Newcomers join through it, and members behind "
+        f"routers reach each other through it.\n{result}"
+    )
 
 
 def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
@@ -266,7 +327,7 @@ def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
             for report in await asyncio.gather(*map(transport.dial, addresses)):
                 if report.peer:
                     reachability = await describe_reach(transport, report.peer)
-                    return f"The peer at {tcp_endpoint(report.address)[0]} can reach this machine: {reachability}."
+                    return f"The peer at {tcp_endpoint(report.address)[0]} {CAN_REACH}: {reachability}."
             return f"No peer outside answers, so this machine's port was not tried. {later}"
         finally:
             await transport.stop()

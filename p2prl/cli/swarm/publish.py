@@ -1,5 +1,6 @@
 """`p2prl swarm card` and `swarm page`: advertise a public swarm, by a signed listing (its card) or by a web page."""
 
+import os
 import re
 import subprocess
 import time
@@ -8,22 +9,24 @@ from pathlib import Path
 import click
 import msgspec
 
+from p2prl import config as configs
 from p2prl.api.client import Daemon
 from p2prl.api.node import attach
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, find_public_recipe, key_option, recipe_option
+from p2prl.cli.swarm.ipfs import TO_BE_FOUND, offer_ipfs
 from p2prl.errors import ConfigError, NoDaemon, PeerError
 from p2prl.network.addresses import check, is_public
 from p2prl.node.public_page import WRITE_S, Nodes, Site, nodes_of, site_file, write_page
 from p2prl.operations.signing import founder_key
-from p2prl.peers.cards import Card, Cards, read_card
+from p2prl.peers.cards import MAX_ADDRESSES, Card, Cards, read_card, swarm_card
+from p2prl.peers.meeting import consent, why_never
 from p2prl.recipe import Recipe, title_of
 from p2prl.runtime import codec
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.telemetry.status import Status, SwarmStatus
 
-MAX_ADDRESSES = 8
 CHECKOUT = Path(__file__).parents[3]
 REPOSITORY = re.compile(r"https://[\w.-]+(:\d+)?/[\w./~%+-]+")  # no user, password or query: it is published
 PORT_ADVICE = "Open the node's TCP port in your router or firewall, and set swarm.address to your public address."
@@ -33,25 +36,36 @@ PORT_ADVICE = "Open the node's TCP port in your router or firewall, and set swar
 @click.option("--task", help="What the model learns, in a sentence. Default: as before, or the recipe's title.")
 @click.option("--page", metavar="URL", help="The swarm's web page; '' removes it. Default: as before.")
 @click.option("--address", "addresses", multiple=True, help="An address to join at. Default: those of this node.")
+@click.option(
+    "--list/--no-list",
+    "is_listed",
+    default=None,
+    help="List the swarm on the IPFS network, where anybody can search for it. Default: as on the last card, else no.",
+)
 @days_option
 @recipe_option
 @key_option
 @json_command
 def card(
     ctx: click.Context, task: str | None, page: str | None, addresses: tuple[str, ...], days: int, name: str | None,
-    key: Path | None, as_json: bool,
+    key: Path | None, is_listed: bool | None, as_json: bool,
 ) -> None:  # fmt: skip
     """Print the swarm's card, a signed listing by which strangers find the swarm.
 
     Put it on a web page or into a chat. Anyone with the card can run `p2prl swarms add CARD`, and your nodes pass it on
-    too. It says what the model learns and where to join, so sign a new card when your address changes.
+    too. It says what the model learns and where to join, and your node signs it again when its address changes.
     """
     home = home_of(ctx)
     recipe, text = find_public_recipe(home, name)
     founder = founder_key(home, recipe, key)
     status = SwarmStatus() if addresses else _swarm_status(home, recipe)
-    addresses = tuple(map(check, addresses)) or tuple(filter(is_public, status.addresses)) or status.addresses
-    before = _last_card(home, recipe)
+    last = swarm_card(home, recipe, 0.0)  # even if it has expired
+    before = last and last.card
+    meets_on_ipfs, is_listed = _ipfs_choices(home, before, status, is_listed)
+    private = () if meets_on_ipfs else status.addresses
+    addresses = tuple(map(check, addresses)) or tuple(filter(is_public, status.addresses)) or private
+    if is_listed and not all(map(is_public, addresses)):
+        raise ConfigError("a listed card can't hold private addresses, since searches skip it then. Leave them out")
     if task is None:
         task = before.task if before else title_of(text) or f"Learns {recipe.environment.name}."
     if page is None:
@@ -66,6 +80,8 @@ def card(
         addresses=addresses[:MAX_ADDRESSES],
         made_at=max(int(now), before.made_at + 1 if before else 0),  # nodes keep only the later of two cards
         expires_at=int(now + days * DAY_S),
+        meets_on_ipfs=meets_on_ipfs,
+        is_listed=is_listed,
     )
     try:
         # Signed for the id of the run's first recipe, so that the card outlasts recipe changes.
@@ -78,18 +94,28 @@ def card(
         return
     echo(listed.text)
     echo(f"Anyone with this card can run: p2prl swarms add CARD, then: p2prl run {listed.name}", err=True)
-    if not any(map(is_public, record.addresses)):
-        echo("All its addresses are in your own network, so nobody outside can join with it.", err=True)
+    if meets_on_ipfs:
+        listing = "`p2prl swarms --ipfs` lists it while your node runs" if is_listed else "To list it there, add --list"
+        echo(f"It works through the IPFS network, whatever your address. {listing}.", err=True)
+    elif not any(map(is_public, record.addresses)):
+        remedy = "To be found without an open port, run `p2prl invite --ipfs`, and sign the card again."
+        echo(f"All its addresses are in your own network, so nobody outside can join with it. {remedy}", err=True)
     elif status.reachability == "no":
         echo(f"A peer outside could not reach these addresses, so strangers can't join. {PORT_ADVICE}", err=True)
     elif status.reachability == "unknown":
         echo("No peer outside has tried these addresses yet. `p2prl status` says when one has.", err=True)
 
 
-def _last_card(home: Home, recipe: Recipe) -> Card | None:
-    """Return the founder's newest card of this run, even if it has expired."""
-    own = recipe.root_id, recipe.learner.founder
-    return next((each.card for each in Cards(home.passed_cards).all(0.0) if (each.swarm, each.founder) == own), None)
+def _ipfs_choices(home: Home, before: Card | None, status: SwarmStatus, is_listed: bool | None) -> tuple[bool, bool]:
+    """Return whether the card leads to the IPFS network, and whether it is listed there. Raises ConfigError."""
+    settings, _ = configs.load(home.config_file, os.environ)
+    is_in_use = status.ipfs not in ("off", "undecided")  # the running node may have settings of its own
+    meets = is_in_use or bool(offer_ipfs(home, settings, TO_BE_FOUND) if is_listed else consent(home, settings))
+    if is_listed and not meets:
+        why = why_never(settings)
+        remedy = f"it is off here, since {why}" if why else f"agree to it first: {home.command} invite --ipfs"
+        raise ConfigError(f"a listed swarm uses the IPFS network; {remedy}")
+    return meets, meets and (bool(before and before.is_listed) if is_listed is None else is_listed)
 
 
 def _swarm_status(home: Home, recipe: Recipe) -> SwarmStatus:

@@ -27,21 +27,29 @@ async def join(session: Session, texts: Sequence[str]) -> list[JoinReport]:
         for text, error in zip(texts, await asyncio.gather(*(_join(session, text) for text in texts)), strict=True)
     ]
     if any(report.peer for report in reports):
-        with contextlib.suppress(*NETWORK_ERRORS):
-            await asyncio.wait_for(session.node.find_nearest_nodes([session.node.node_id]), TABLES_S)
+        await fill_tables(session)
     return reports
+
+
+async def fill_tables(session: Session) -> None:
+    with contextlib.suppress(*NETWORK_ERRORS):
+        await asyncio.wait_for(session.node.find_nearest_nodes([session.node.node_id]), TABLES_S)
+
+
+async def ping(session: Session, peer: str) -> bool:
+    """Whether a connected peer's directory answers, which enters each node into the other's routing table."""
+    try:
+        return await asyncio.wait_for(session.node.protocol.call_ping(peer_bytes(peer)), PING_S) is not None
+    except NETWORK_ERRORS:
+        return False
 
 
 async def _join(session: Session, text: str) -> str:
     """Return the reason why joining failed, or ""."""
     if error := await dial(session, text):
         return error
-    with contextlib.suppress(*NETWORK_ERRORS):
-        if (
-            await asyncio.wait_for(session.node.protocol.call_ping(peer_bytes(addresses.peer_of(text))), PING_S)
-            is not None
-        ):
-            return ""
+    if await ping(session, addresses.peer_of(text)):
+        return ""
     return "connected, but its directory did not answer: it is busy, or not a p2prl node"
 
 

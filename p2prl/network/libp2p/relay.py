@@ -13,21 +13,23 @@ p2pd, the libp2p daemon, has both sides of the protocol, and two bugs that this 
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
 
 from hivemind.p2p import P2P, PeerID
 from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure, P2PDaemonError, P2PHandlerError
 
 from p2prl.network import addresses
+from p2prl.network.libp2p import protobuf
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 FLAGS = (  # of p2pd's relay service. By default a NATed leader could have 16 callers, and each would cost the relay 32 MB
     "-relayMaxCircuits=256",
     "-relayMaxReservations=512",
     f"-relayBufferSize={256 * 2**10}",
+    f"-relayDataLimit={2**60}",  # by default it would cut each connection after 4 GiB or 30 minutes
+    "-relayTimeLimit=8760h",
 )
 ENOUGH_BYTES = 2**30  # the least data limit at which a relayed connection can carry weights
 NUM_RELAYS = 3
@@ -54,12 +56,7 @@ async def reserve(p2p: P2P, relay: PeerID) -> float:
             _, reader, writer = await p2p._client.stream_open(relay, (HOP,))
             with contextlib.closing(writer):
                 writer.write(_RESERVE)
-                head = await reader.readexactly(1)
-                # The length is a varint of one or two bytes.
-                head += await reader.readexactly(1) if head[0] & 0x80 else b""
-                if (length := _varint(iter(head))) > MAX_MESSAGE_BYTES:
-                    return 0
-                return limit_in(await reader.readexactly(length))
+                return limit_in(await protobuf.read_message(reader, MAX_MESSAGE_BYTES))
     except _ERRORS as error:
         _log.debug("no reservation at %s: %r", relay, error)
         return 0
@@ -67,11 +64,11 @@ async def reserve(p2p: P2P, relay: PeerID) -> float:
 
 def limit_in(reply: bytes) -> float:
     """Read the reply to a reservation. Raises ValueError."""
-    fields = _fields(reply)
+    fields = protobuf.fields(reply)
     if fields.get(_STATUS) != _OK:
         return 0
     limit = fields.get(_LIMIT, b"")
-    num_bytes = _fields(limit).get(_LIMIT_DATA, 0) if isinstance(limit, bytes) else 0
+    num_bytes = protobuf.fields(limit).get(_LIMIT_DATA, 0) if isinstance(limit, bytes) else 0
     return num_bytes if isinstance(num_bytes, int) and num_bytes else math.inf
 
 
@@ -103,6 +100,12 @@ class Relays:
         dialled = self._dialled()
         relays = sorted((peer for peer, limit in self._limits.items() if limit and peer in dialled), key=self._is_small)
         return tuple(f"{dialled[relay]}/p2p-circuit/p2p/{me}" for relay in relays[:NUM_RELAYS])
+
+    def public_addresses(self, me: str) -> tuple[str, ...]:
+        """Return those of `addresses` whose relay is on the internet and can carry weights."""
+        dialled = self._dialled()
+        large = (dialled[peer] for peer in self._limits if peer in dialled and not self._is_small(peer))
+        return tuple(f"{relay}/p2p-circuit/p2p/{me}" for relay in large if addresses.is_public(relay))[:NUM_RELAYS]
 
     async def renew(self, connected: Set[str], redialled: Collection[str] = ()) -> None:
         """Keep reservations at NUM_RELAYS of the connected peers that can carry weights. Ask `redialled` again now."""
@@ -150,25 +153,3 @@ class Relays:
         except _ERRORS as error:
             _log.debug("no relay leads to %s: %r", peer, error)
             await asyncio.sleep(REDIAL_S)
-
-
-def _fields(message: bytes) -> dict[int, int | bytes]:
-    """Decode a protobuf message of numbers and byte strings. Raises ValueError."""
-    fields: dict[int, int | bytes] = {}
-    data = iter(message)
-    for first in data:
-        number, kind = divmod(_varint(itertools.chain([first], data)), 8)
-        if kind not in (0, 2):  # the wire types varint and length-delimited
-            raise ValueError("a field of an unknown kind")
-        value = _varint(data)
-        fields[number] = value if kind == 0 else bytes(itertools.islice(data, min(value, len(message))))
-    return fields
-
-
-def _varint(data: Iterator[int]) -> int:
-    value = 0
-    for shift, byte in zip(range(0, 70, 7), data, strict=False):
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value
-    raise ValueError("a number without an end")

@@ -46,6 +46,9 @@ class Methods(Generic[T]):
     def serve(self, method: str, handler: T) -> None:
         self._handlers[method] = handler
 
+    def get(self, method: str) -> T | None:
+        return self._handlers.get(method)
+
     def protocol(self, method: str) -> str:
         return self._shared if method.startswith(SHARED) else self._own
 

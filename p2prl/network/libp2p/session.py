@@ -32,6 +32,7 @@ from p2prl.errors import ConfigError, PreflightFailed, Unreachable
 from p2prl.network import addresses
 from p2prl.network.libp2p import relay
 from p2prl.network.libp2p.validator import PublisherValidator
+from p2prl.network.transport import ALL_HOSTS
 from p2prl.runtime import confine
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.tempdir import TempFolder
@@ -51,7 +52,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Settings:
-    """Settings of p2pd. `address`: what the user says; "": p2pd finds out. `hidden`: only relays lead here."""
+    """Settings of p2pd. `address`: what the user says; "": p2pd finds out. `hidden`: only relays lead here.
+
+    `is_first`: this node began its swarm, so the others join through it.
+    """
 
     identity: Identity
     identity_file: Path
@@ -60,35 +64,42 @@ class Settings:
     address: str
     hidden: bool
     relay: bool
+    is_first: bool = False
 
     @property
     def loopback(self) -> bool:
         return addresses.is_loopback(self.host)
 
     @property
-    def listen(self) -> str:
-        if self.hidden:
-            return "/ip4/127.0.0.1/tcp/0"  # p2pd wants some address, and tells peers
-        return f"/{'ip6' if ':' in self.host else 'ip4'}/{self.host}/tcp/{self.port}"
+    def is_on_internet(self) -> bool:
+        """Whether others can reach this node without a router's help, as far as it knows."""
+        return not self.hidden and bool(self.address or (not self.loopback and _has_public_address()))
 
     @property
     def reachability(self) -> str | None:
         """Return what to tell p2pd, None to let it find out.
 
         Only public nodes relay for others, and it takes a public one to find out. So the first of a swarm must be told.
+        That can't wait for a test of its port, since UPnP opens another port after a restart of p2pd.
         """
         if self.hidden:
             return "private"
-        return "public" if self.address or (not self.loopback and _has_public_address()) else None
+        return "public" if self.is_on_internet or (self.is_first and not self.loopback) else None
 
 
 class Session:
     """A running p2pd with its DHT node. `announced` are this node's addresses."""
 
-    def __init__(self, p2p: P2P, node: DHTNode, announced: tuple[str, ...]) -> None:
+    def __init__(self, p2p: P2P, node: DHTNode, announced: tuple[str, ...], listen: str) -> None:
         self.p2p = p2p
         self.node = node
         self.announced = announced
+        self._listen = listen
+
+    def endpoint(self) -> tuple[str, int]:
+        """Return the host and port at which this machine reaches a p2pd that listens for other machines."""
+        host, port = addresses.tcp_endpoint(self._listen)
+        return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port
 
     @property
     def pid(self) -> int:
@@ -103,53 +114,48 @@ class Session:
 
         The caller closes the writer, and must keep a reference while it reads: a collected writer closes the connection.
         """
-        reader, writer = await self.p2p._client.control.daemon_connector.open_connection()
-        try:
-            await write_pbmsg(writer, p2pd_pb2.Request(type=kind, **fields))
-            response = p2pd_pb2.Response()
-            await read_pbmsg_safe(reader, response)
-            raise_if_failed(response)
-        except BaseException:  # including cancellation: the connection must not leak
-            writer.close()
-            raise
+        _, reader, writer = await send_request(self.p2p, kind, **fields)
         return reader, writer
 
     async def dial(self, address: str, timeout_s: float) -> None:
         peer = PeerID.from_base58(addresses.peer_of(address))
         await asyncio.wait_for(self.p2p._client.connect(peer, [addresses.route_of(address)]), timeout_s)
 
+    async def disconnect(self, peer: str, timeout_s: float) -> None:
+        with contextlib.suppress(*NETWORK_ERRORS):
+            await asyncio.wait_for(self.p2p._client.disconnect(peer_bytes(peer)), timeout_s)
+
     async def close(self) -> None:
         self.node.is_alive = False
         for task in (self.node.cache_refresh_task, *self.p2p._client.control._handler_tasks.values()):
             if task is not None:
                 task.cancel()
-        await _end(self.p2p)
+        await end_daemon(self.p2p)
 
 
 async def launch(settings: Settings) -> Session:
     """Start p2pd and its DHT node. Raises PreflightFailed when the port is taken or the identity unusable."""
     _check_identity(settings)
-    if not settings.hidden:
-        _check_port(settings)
+    listen = _listen_addresses(settings)
     started: list[P2P] = []
     try:
-        p2p = await _start_relaying(settings, started)
-        return Session(p2p, await _start_dht(p2p, settings), await addresses_to_announce(p2p, settings))
+        p2p = await _start_relaying(settings, listen, started)
+        return Session(p2p, await _start_dht(p2p, settings), await addresses_to_announce(p2p, settings), listen[0])
     except BaseException as error:  # a cancellation too: no process may stay
         for p2p in started:
-            await asyncio.shield(_end(p2p))
+            await asyncio.shield(end_daemon(p2p))
         if isinstance(error, (*NETWORK_ERRORS, ValueError)):
             raise PreflightFailed(
-                f"can't start the network on {settings.listen}: {str(error)[:300]}. Check swarm.port and swarm.address"
+                f"can't start the network on {listen[0]}: {str(error)[:300]}. Check swarm.port and swarm.address"
             ) from None
         raise
 
 
-async def _start_relaying(settings: Settings, started: list[P2P]) -> P2P:
+async def _start_relaying(settings: Settings, listen: list[str], started: list[P2P]) -> P2P:
     """Start p2pd; on a public node, until its relay has our limits (see `relay`). `started` has the processes that run."""
     if not (settings.relay and settings.reachability == "public"):
-        return await _start(settings, started)
-    probe = await _daemon_class({}, (), started).create(
+        return await _start(settings, listen, started)
+    probe = await daemon_class({}, (), started).create(
         host_maddrs=[f"/{'ip6/::1' if ':' in settings.host else 'ip4/127.0.0.1'}/tcp/0"],
         dht_mode="client",
         nat_port_map=False,
@@ -157,25 +163,25 @@ async def _start_relaying(settings: Settings, started: list[P2P]) -> P2P:
         use_relay=False,
         startup_timeout=LAUNCH_TIMEOUT_S,
     )
-    p2p = await _start(settings, started)
+    p2p = await _start(settings, listen, started)
     for num_starts in range(1, MAX_STARTS):
         if not 0 < await relay.own_limit(p2p, probe) < relay.ENOUGH_BYTES:
             break
-        await _end(started[-1])
+        await end_daemon(started[-1])
         started.pop()
-        p2p = await _start(settings, started, has_one_thread=num_starts >= USUAL_STARTS)
+        p2p = await _start(settings, listen, started, has_one_thread=num_starts >= USUAL_STARTS)
     else:
         _log.warning("this node's relay may carry too little for weights; start the node again")
-    await _end(probe)
+    await end_daemon(probe)
     started.remove(probe)
     return p2p
 
 
-async def _start(settings: Settings, started: list[P2P], has_one_thread: bool = False) -> P2P:
+async def _start(settings: Settings, listen: list[str], started: list[P2P], has_one_thread: bool = False) -> P2P:
     command_prefix = ("/usr/bin/env", "GOMAXPROCS=1") if has_one_thread else ()
     flags = ("-pubsub=1", "-pubsubSignStrict=1", *relay.FLAGS)
-    return await _daemon_class({str(settings.identity_file): confine.READ}, flags, started, command_prefix).create(
-        host_maddrs=[settings.listen],
+    return await daemon_class({str(settings.identity_file): confine.READ}, flags, started, command_prefix).create(
+        host_maddrs=listen,
         announce_maddrs=[settings.address.rsplit("/p2p/", 1)[0]] if settings.address else None,
         force_reachability=settings.reachability,
         identity_path=str(settings.identity_file),
@@ -188,7 +194,7 @@ async def _start(settings: Settings, started: list[P2P], has_one_thread: bool = 
     )
 
 
-def _daemon_class(
+def daemon_class(
     files: Mapping[str, int], flags: Sequence[str], started: list[P2P], command_prefix: Sequence[str] = ()
 ) -> type[P2P]:
     """Return a class for one sandboxed p2pd that may use `files`. A subclass leaves hivemind's own `P2P` unchanged."""
@@ -252,7 +258,8 @@ async def addresses_to_announce(p2p: P2P, settings: Settings, *, latest: bool = 
     if settings.hidden:
         return tuple(address for address in valid if "/p2p-circuit" in address)
     public = [address for address in valid if not addresses.is_loopback(address)]
-    return tuple(valid if settings.loopback or not public else public)
+    chosen = valid if settings.loopback or not public else public
+    return tuple(sorted(chosen, key=lambda address: address.startswith("/ip6/")))
 
 
 def peer_bytes(peer: str) -> PeerID:
@@ -272,32 +279,78 @@ def _check_identity(settings: Settings) -> None:
         raise PreflightFailed(f"{settings.identity_file} holds another key than this node's. Restore the right file")
 
 
-def _has_public_address() -> bool:
-    """Whether this machine itself has an address on the internet, so that no router is between."""
+def own_host() -> str:
+    """Return the IPv4 address from which this machine sends to the internet; "" without a route."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect(("192.0.2.1", 9))  # sends nothing: the kernel only chooses the address to send from
         except OSError:
-            return False
-        return ip_address(probe.getsockname()[0]).is_global
+            return ""
+        return probe.getsockname()[0]
 
 
-def _check_port(settings: Settings) -> None:
-    """Check that the port is free. p2pd would silently share it with another p2pd of the same user."""
-    family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
+def _has_public_address() -> bool:
+    """Whether this machine itself has an address on the internet, so that no router is between."""
+    host = own_host()
+    return bool(host) and ip_address(host).is_global
+
+
+def hosts_of(host: str) -> tuple[str, ...]:
+    """Return the addresses to listen on for a value of `swarm.host`."""
+    if host != ALL_HOSTS:
+        return (host,)
+    return ("0.0.0.0", "::") if _has_ip6() else ("0.0.0.0",)
+
+
+def _has_ip6() -> bool:
+    try:
+        with socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as probe:
+            probe.bind(("::", 0))
+    except OSError:
+        return False
+    return True
+
+
+def _listen_addresses(settings: Settings) -> list[str]:
+    """Return where p2pd is to listen, with one port for IPv4 and IPv6. Raises PreflightFailed when it is taken.
+
+    p2pd would silently share a port with another p2pd of the same user.
+    """
+    if settings.hidden:
+        return ["/ip4/127.0.0.1/tcp/0"]  # p2pd wants some address, and tells peers
+    hosts = hosts_of(settings.host)
+    host = hosts[-1]  # a socket on "::" takes the port of IPv4 too
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if len(hosts) > 1:
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         try:
-            probe.bind((settings.host, settings.port))
+            probe.bind((host, settings.port))
             probe.listen(1)
         except OSError as error:
             raise PreflightFailed(
-                f"can't listen on {settings.host} port {settings.port}: {error.strerror}. "
+                f"can't listen on {' and '.join(hosts)} port {settings.port}: {error.strerror}. "
                 "Stop what uses it, or choose another: --set swarm.port=PORT (0: any free one)"
             ) from None
+        port = settings.port if settings.loopback else probe.getsockname()[1]
+    return [f"{addresses.host_part(each)}/tcp/{port}" for each in hosts]
 
 
-async def _end(p2p: P2P) -> None:
+async def send_request(p2p: P2P, kind: int, **fields: object) -> tuple[Any, asyncio.StreamReader, asyncio.StreamWriter]:
+    """Return p2pd's response to a request, and the connection, as `Session.request` describes."""
+    reader, writer = await p2p._client.control.daemon_connector.open_connection()
+    try:
+        await write_pbmsg(writer, p2pd_pb2.Request(type=kind, **fields))
+        response = p2pd_pb2.Response()
+        await read_pbmsg_safe(reader, response)
+        raise_if_failed(response)
+    except BaseException:  # including cancellation: the connection must not leak
+        writer.close()
+        raise
+    return response, reader, writer
+
+
+async def end_daemon(p2p: P2P) -> None:
     """Terminate p2pd, kill it if it lingers, remove its sockets, even when this is cancelled."""
     tasks = [p2p._reader_task, p2p._listen_task]
     if p2p._client is not None:

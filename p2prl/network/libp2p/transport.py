@@ -6,7 +6,8 @@ Handlers are kept here and registered again with each new p2pd (the libp2p daemo
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
 
 import asyncio
-from collections.abc import Callable, Sequence
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,27 +15,41 @@ from hivemind.dht.storage import DHTLocalStorage
 
 from p2prl.errors import PeerError, PreflightFailed, Unreachable
 from p2prl.network import addresses as address_text
+from p2prl.network import wire
 from p2prl.network.addresses import network_of
 from p2prl.network.libp2p import bootstrap, patches, watch
 from p2prl.network.libp2p.dht import Directory
+from p2prl.network.libp2p.ipfs.place import NO_NETWORK, MeetingPlace
 from p2prl.network.libp2p.pubsub import Topics
 from p2prl.network.libp2p.relay import Relays
 from p2prl.network.libp2p.rpc import Calls, Streams
-from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, Settings, addresses_to_announce, launch
-from p2prl.network.transport import JoinReport, StateHandler
+from p2prl.network.libp2p.session import (
+    NETWORK_ERRORS,
+    Session,
+    Settings,
+    addresses_to_announce,
+    hosts_of,
+    launch,
+    own_host,
+)
+from p2prl.network.meeting import Meeting, MeetingState
+from p2prl.network.transport import ALL_HOSTS, JoinReport, StateHandler, closing
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.identity import Identity
 
 MAX_KEPT_ADDRESSES = 32
+MAX_CARRIED_SWARMS = 32
 ROUTES_AT_ONCE = 16  # addresses parsed between two yields: p2pd has up to 512 connections, and parsing is slow
 LIST_PEERS_S = 5.0
 ROUTES_EVERY = 60  # address refreshes for each refresh of the DHT's routing table, which exchanges 75 kB
+_log = logging.getLogger(__name__)
 
 
 class Libp2pTransport:
     """One node's network. `prefix` is the swarm id in hex, which separates the calls, topics and records of swarms.
 
     `address`: a multiaddr to announce, "auto" to detect it, or "relay" to stay hidden behind relays.
+    `is_first`: see `Settings`. `ipfs_host`: where to listen for the IPFS network, if not on `host`.
     """
 
     def __init__(
@@ -42,18 +57,26 @@ class Libp2pTransport:
         identity: Identity,
         identity_file: Path,
         *,
-        host: str = "0.0.0.0",
+        host: str = ALL_HOSTS,
         port: int = 0,
         prefix: str,
         address: str = "auto",
         relay: bool = True,
+        is_first: bool = False,
+        ipfs_host: str = "",
     ) -> None:
         self.peer_id = identity.peer_id
         own = address_text.check(f"{address}/p2p/{self.peer_id}") if address.startswith("/") else ""
-        self._settings = Settings(identity, identity_file, host, port, own, address == "relay", relay)
+        self._settings = Settings(identity, identity_file, host, port, own, address == "relay", relay, is_first)
         self._may_change_port = port == 0
         self._session: Session | None = None
         self._announced: tuple[str, ...] = ()
+        self._confirmed = ""  # the address at which a peer has reached this node
+        self._own_host = ""  # this machine's address in its network when p2pd started
+        self._ipfs_host = ipfs_host or host
+        self._carried: dict[str, Topics] = {}  # by the prefix of other swarms, the last named at the end
+        self._meeting: Meeting | None = None
+        self._place: MeetingPlace | None = None
         self._stored: DHTLocalStorage | None = None
         self._routes: dict[str, str] = {}  # addresses of directly connected peers
         self._known_addresses = BoundedDict[str, str](MAX_KEPT_ADDRESSES)  # addresses that answered, by peer
@@ -72,7 +95,6 @@ class Libp2pTransport:
         self._directory = Directory(prefix, self._require_session)
         self._relays = Relays(lambda: self._session and self._session.p2p, self._dialled)
         self.serve = self._calls.methods.serve
-        self.stream = self._streams.stream
         self.serve_stream = self._streams.methods.serve
         self.publish = self._topics.publish
         self.subscribe = self._topics.subscribe
@@ -101,6 +123,7 @@ class Libp2pTransport:
             ),
             asyncio.create_task(watch.keep_fresh(lambda: self._session, self._refresh)),
         ]
+        await self.use_meeting(self._meeting)
 
     async def stop(self) -> None:
         tasks = self._tasks
@@ -109,28 +132,49 @@ class Libp2pTransport:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks, timeout=2.5)
+        await self._leave_place()
         await self._close()
 
     def addresses(self) -> Sequence[str]:
-        relayed = self._relays.addresses(self.peer_id) if self._settings.hidden else ()
-        return tuple(dict.fromkeys((*relayed, *self._announced)))
+        if self._settings.hidden:
+            return tuple(dict.fromkeys((*self._relays.addresses(self.peer_id), *self._announced)))
+        further = (self._confirmed,) if self._confirmed else self._relays.public_addresses(self.peer_id)
+        return tuple(dict.fromkeys((*self._announced, *further)))
+
+    def confirm(self, address: str) -> None:
+        self._confirmed = "" if self._settings.address else address
 
     async def call(self, peer: str, method: str, body: bytes, *, timeout_s: float = 5.0) -> bytes:
+        if self._place is not None and self._place.is_contact(peer):
+            return b"".join([item async for item in self._place.ask(peer, method, body, timeout_s)])
         try:
             return await self._calls.call(peer, method, body, timeout_s=timeout_s)
         except Unreachable:
             if self._uses_relays and self._session is not None:
                 self._relays.reach(peer)  # for the next call
+            if self._place is not None and peer not in self._routes:
+                self._place.reach(peer)
             raise
+
+    def stream(
+        self, peer: str, method: str, body: bytes, *, item_timeout_s: float = 10.0, max_bytes: int
+    ) -> AsyncGenerator[bytes, None]:
+        if self._place is not None and self._place.is_contact(peer):
+            return self._place.ask(peer, method, body, item_timeout_s)
+        return self._streams.stream(peer, method, body, item_timeout_s=item_timeout_s, max_bytes=max_bytes)
 
     async def join(self, addresses: Sequence[str]) -> list[JoinReport]:
         if self._session is None:
             return [JoinReport(text, error="our own network is down; it is being restarted") for text in addresses]
         reports = await bootstrap.join(self._session, addresses)
+        answered = [report.peer for report in reports if report.peer]
         for report in reports:
-            if report.peer:
+            relay, is_relayed, _ = report.address.partition("/p2p-circuit")
+            if report.peer and is_relayed:  # that relay may lead others to this node too
+                self._known_addresses[address_text.peer_of(relay)] = relay
+            if report.peer and not (is_relayed and report.peer in self._known_addresses):
                 self._known_addresses[report.peer] = report.address
-        if answered := [report.peer for report in reports if report.peer]:
+        if answered:
             await self._reserve(answered)
         return reports
 
@@ -138,17 +182,97 @@ class Libp2pTransport:
         error = await bootstrap.dial(self._require_session(), address)
         return JoinReport(address, error=error) if error else JoinReport(address, peer=address_text.peer_of(address))
 
+    async def carry(self, prefix: str, topics: Sequence[str]) -> None:
+        """Pass on another swarm's gossip without reading it. The swarm that was named longest ago makes room."""
+        carried = self._carried.pop(prefix, None) or Topics(prefix, self._require_session, lambda peer, error: None)
+        self._carried[prefix] = carried
+        for topic in topics:
+            carried.subscribe(topic, lambda peer, data: None)
+        if len(self._carried) > MAX_CARRIED_SWARMS:
+            await self._carried.pop(next(iter(self._carried))).detach()
+
+    async def use_meeting(self, meeting: Meeting | None) -> None:
+        if address_text.is_loopback(self._ipfs_host) or self._settings.hidden:
+            return  # neither may show its address to foreign nodes
+        self._meeting = meeting
+        before = self._place and self._place.meeting
+        if before and (not meeting or (meeting.secret, meeting.bootstrap) != (before.secret, before.bootstrap)):
+            await self._leave_place()
+        if meeting is not None and self._place is not None:
+            self._place.meeting = meeting
+        elif meeting is not None and self._tasks:
+            self._place = MeetingPlace(self, hosts_of(self._ipfs_host), meeting)
+
+    def meeting_state(self) -> MeetingState:
+        return MeetingState() if self._place is None else self._place.state()
+
+    async def meet(self) -> list[JoinReport]:
+        return [] if self._place is None else await self._place.meet()
+
+    async def browse(self, secret: bytes, limit: int) -> list[str]:
+        if self._place is None:
+            raise Unreachable(NO_NETWORK)
+        return await self._place.browse(secret, limit)
+
+    async def _leave_place(self) -> None:
+        place = self._place
+        self._place = None
+        if place is not None:
+            await place.close()
+
+    # -- for the meeting place: see `ipfs.place.Member` ----------------------------------------------------------------
+
+    def endpoint(self) -> tuple[str, int]:
+        return self._require_session().endpoint()
+
+    async def is_connected(self, peer: str) -> bool:
+        session = self._session
+        if session is None or peer not in await self.peers():
+            return False
+        if await bootstrap.ping(session, peer):
+            return True
+        # p2pd takes 40 s to notice a dead connection, and makes no new one until then.
+        await session.disconnect(peer, LIST_PEERS_S)
+        return False
+
+    async def join_tunnel(self, address: str) -> bool:
+        session = self._require_session()
+        peer = address_text.peer_of(address)
+        if self.is_relayed(peer):  # p2pd dials nobody whom it has any connection to
+            await session.disconnect(peer, LIST_PEERS_S)
+        await session.dial(address, bootstrap.DIAL_S)
+        if not await bootstrap.ping(session, peer):
+            return False
+        self._known_addresses[peer] = address  # it may relay for members who don't use the IPFS network
+        await bootstrap.fill_tables(session)
+        await self._reserve([peer])
+        return True
+
+    async def answer(self, peer: str, method: str, body: bytes) -> AsyncIterator[bytes]:
+        if call := self._calls.methods.get(method):
+            yield wire.decode_reply(await wire.handle_call(call, method, peer, body), "")
+        elif stream := self._streams.methods.get(method):
+            async with closing(wire.handle_stream(stream, method, peer, body)) as items:
+                async for item in items:
+                    yield item
+        else:
+            raise wire.unknown_method(method)
+
+    # -- connections --------------------------------------------------------------------------------------------------
+
     async def peers(self) -> frozenset[str]:
         try:
             connected = await asyncio.wait_for(self._require_session().p2p.list_peers(), LIST_PEERS_S)
         except (*NETWORK_ERRORS, Unreachable):
             return frozenset()
         routes: dict[str, str] = {}
+        tunnelled = self._place.tunnels.routes if self._place else {}  # these count as the other machine's address
         for number, info in enumerate(connected, 1):  # a direct connection counts before a relayed one
             if number % ROUTES_AT_ONCE == 0:
                 await asyncio.sleep(0)
             peer = str(info.peer_id)
-            routes[peer] = routes.get(peer) or next(filter(network_of, map(str, info.addrs)), "")
+            ends = (tunnelled.get(text, text) for text in map(str, info.addrs))
+            routes[peer] = routes.get(peer) or next(filter(network_of, ends), "")
         self._routes = routes
         return frozenset(routes)
 
@@ -172,7 +296,7 @@ class Libp2pTransport:
 
     async def _reserve(self, redialled: Sequence[str] = ()) -> None:
         """Stay reachable through relays, unless this node is known to be public."""
-        if self._uses_relays and self._settings.reachability != "public" and self._known_addresses:
+        if self._uses_relays and not self._settings.is_on_internet and self._known_addresses:
             await self._relays.renew(await self.peers(), redialled)
 
     def _require_session(self) -> Session:
@@ -181,11 +305,14 @@ class Libp2pTransport:
         return self._session
 
     async def _launch(self) -> Session:
+        self._own_host = own_host()
+        self._confirmed = ""
         session = await launch(self._settings)
         try:
             await self._calls.attach(session)
             await self._streams.attach(session)
-            await self._topics.attach(session)
+            for topics in (self._topics, *self._carried.values()):
+                await topics.attach(session)
         except BaseException as error:  # a cancellation too: no process may stay
             await asyncio.shield(session.close())
             if isinstance(error, NETWORK_ERRORS):
@@ -222,11 +349,16 @@ class Libp2pTransport:
         self._session = None
         if session is not None:
             await self._relays.stop()
-            await self._topics.detach()
+            for topics in (self._topics, *self._carried.values()):
+                await topics.detach()
             await session.close()
 
     async def _refresh(self) -> None:
-        if self._session is not None:
+        if self._session is not None and not self._settings.loopback and own_host() not in ("", self._own_host):
+            # p2pd looks for the router only at its start, and so would never open a port in this network.
+            _log.warning("this machine is in a new network, so the network process p2pd starts anew")
+            self._session.p2p._child.terminate()
+        elif self._session is not None:
             self._announced = await addresses_to_announce(self._session.p2p, self._settings, latest=True)
             await self._reserve()
             if self._num_refreshed % ROUTES_EVERY == ROUTES_EVERY - 1:

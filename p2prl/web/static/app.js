@@ -45,6 +45,7 @@ const state = {
   limits: null,
   usage: null,
   swarms: [],
+  found: null, // the swarms of the last search, or 'searching'
   example: null,
   reading: null,
   problem: '',
@@ -69,6 +70,7 @@ const state = {
 const actions = {
   show,
   send: (path, body) => send(path, body).catch(lost),
+  search: () => search().catch(lost),
   ask: (asked) => ask(asked).catch(lost),
   reload(change) {
     show(change);
@@ -98,6 +100,17 @@ async function send(path, body = {}) {
   if (reply.ok && path in LEFT) gone = LEFT[path].replace('p2prl', () => state.status.node.command);
   if (reply.ok) show({ status: await get('status'), limits: await get('limits') });
   return reply.ok;
+}
+
+async function search() {
+  show({ found: 'searching', mistake: {} });
+  try {
+    const reply = await fetch('/api/v1/search', { method: 'POST', body: '{}' });
+    const answer = await reply.json();
+    show(reply.ok ? { found: answer } : { mistake: { search: answer.error.message } });
+  } finally {
+    if (state.found === 'searching') show({ found: null });
+  }
 }
 
 async function login() {

@@ -22,11 +22,9 @@ const USES = {
   unused: ['bad', 'Your work is not being used.'],
   pending: ['dim', 'Your first rollouts are on their way.'],
 };
-const REACH = {
-  yes: 'It works from anywhere.',
-  no: 'From outside your network, it works only through other nodes that can be reached.',
-  unknown: 'Whether it works from outside your network is not known yet.',
-};
+const IPFS_QUESTION =
+  "Search the public IPFS network? Computers of strangers there then see this machine's IP address. Your node goes on " +
+  'using that network to meet members, until you run `invite --no-ipfs`.';
 const PAUSES = [
   ['1h', 'for an hour'],
   ['8h', 'for 8 hours'],
@@ -89,7 +87,7 @@ function header({ status, mistake, invite }, { send, show }) {
       <pre class="command">${command}</pre>
       <p class="dim">
         ${invite === 'copied' ? 'Copied.' : ''} A friend gets p2prl as you did, and runs this.
-        ${REACH[status.swarm.reachability]}
+        ${status.swarm.invite_scope}
       </p>
     </div>
   `;
@@ -252,7 +250,8 @@ function contribution({ status: { given, swarm, training }, credit, recipe }) {
   `;
 }
 
-function otherSwarm({ swarms, mistake, status }, { send }) {
+function otherSwarm({ swarms, found, mistake, status }, { send, search }) {
+  const hasAgreed = !['off', 'undecided'].includes(status.swarm.ipfs);
   const join = (event) => {
     event.preventDefault();
     send('join', { swarm: event.target.elements.swarm.value });
@@ -269,6 +268,30 @@ function otherSwarm({ swarms, mistake, status }, { send }) {
         </button>
       </form>
       ${refusal(mistake.join ?? mistake.stop)}
+      <p>
+        <button
+          id="search"
+          ?disabled=${found === 'searching'}
+          @click=${() => (hasAgreed || confirm(IPFS_QUESTION)) && search()}
+        >
+          Search for public swarms
+        </button>
+      </p>
+      ${refusal(mistake.search)} ${foundSwarms(found, send)}
     </section>
   `;
+}
+
+function foundSwarms(found, send) {
+  if (!found) return nothing;
+  if (found === 'searching') return html`<p class="dim">Searching the IPFS network, for at most a minute.</p>`;
+  if (!found.length) return html`<p class="dim">No public swarm is online.</p>`;
+  return found.map(
+    ({ name, task, state }) => html`
+      <p class="found">
+        <button @click=${() => send('join', { swarm: name })}>Join</button>
+        <b>${name}</b> ${task} <span class="dim">${state}</span>
+      </p>
+    `,
+  );
 }

@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe
+from p2prl.config import NodeConfig
 from p2prl.config.limits import Limits
 from p2prl.core.pause import read_limits
 from p2prl.node.overuse import recall
+from p2prl.peers.meeting import consent
 from p2prl.runtime.paths import Home
 from tests.factories import identity
 
@@ -27,7 +29,9 @@ if sys.stdin.isatty() and mode != "background":
 if mode == "unattended":
     consent.REPLY_S = 0
 join.recipe_exchange.known_recipe = lambda *_: text
-join.set_up(Home.locate(home), f"p2prl://{'ab' * 32}?peer=/ip4/127.0.0.1/tcp/1/p2p/%s", (), may_ask=mode != "yes")
+secret = "#ipfs=" + "cd" * 16 if "ipfs" in mode else ""
+invite = f"p2prl://{'ab' * 32}?peer=/ip4/127.0.0.1/tcp/1/p2p/%s{secret}"
+join.set_up(Home.locate(home), invite, ("swarm.host=auto",), may_ask="yes" not in mode)
 """
 
 
@@ -82,3 +86,14 @@ def test_silence_is_not_consent(tmp_path: Path) -> None:
         code, said = join(tmp_path, "", "unattended")
         assert code and "When may it work" in said and "--yes" in said
         assert not Home.locate(tmp_path).last_recipe.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("typed", "mode", "answer"), [("y\n\n", "ipfs", True), ("\n\n", "ipfs", False), ("", "ipfs yes", None)]
+)
+def test_ipfs_needs_a_yes_of_its_own(tmp_path: Path, typed: str, mode: str, answer: bool | None) -> None:
+    code, said = join(tmp_path, typed, mode)
+    assert code == 0 and consent(Home.locate(tmp_path), NodeConfig()) is answer, said
+    assert ("see this machine's IP address" in said) == (answer is not None)
+    assert ("IPFS network: used" in said) == bool(answer)

@@ -8,9 +8,12 @@ import pytest
 
 from p2prl import recipe
 from p2prl.errors import PeerError
+from p2prl.network.meeting import Meeting, public_secret
 from p2prl.node import swarm_news
 from p2prl.node.swarm_news import News, SwarmReply, ask_swarms, assess
+from p2prl.node.swarm_search import SEARCH_S, search_swarms
 from p2prl.peers.cards import VerifiedCard, read_card
+from p2prl.peers.meeting_loop import LISTING_METHOD
 from p2prl.records import Lease, Roster, RosterLearner
 from p2prl.runtime import codec
 from tests import factories
@@ -89,3 +92,39 @@ def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:
     assert host.is_online and host.step == 7
     assert "no reply" in silent.why and "no answer from this address" in gone.why
     assert took_s < 2.0
+
+
+def test_a_search_of_ipfs_shows_only_true_swarms_and_silent_entries_hide_no_known_one() -> None:
+    def signed(founder: int, **fields: Any) -> bytes:
+        return codec.sign_record(factories.card(addresses=(), meets_on_ipfs=True, **fields), identity(founder), SWARM)
+
+    async def search(entries: dict[str, bytes | None], known: list[VerifiedCard]) -> list[SwarmReply]:
+        network = MemoryNetwork(1)
+        for name, card in entries.items():
+
+            async def listing(peer: str, body: bytes, card: bytes | None = card) -> bytes:
+                return await asyncio.Future() if card is None else card
+
+            host = network.transport(name)
+            host.serve(LISTING_METHOD, listing)
+            host.serve(swarm_news.RECIPE, lambda peer, body: asyncio.sleep(0, TEXT.encode()))
+            host.serve(swarm_news.METHOD, lambda peer, body: asyncio.sleep(0, codec.encode(news())))
+            await host.start()
+            secret = public_secret(SWARM) if name == "true" else bytes(16)
+            await host.use_meeting(Meeting(secret=secret, bootstrap=(), announces=True, is_listed=True))
+        guest = network.transport("guest")
+        await guest.start()
+        began = asyncio.get_running_loop().time()
+        replies, failure = await search_swarms(guest, known, NOW)
+        assert not failure and asyncio.get_running_loop().time() - began <= SEARCH_S
+        return replies
+
+    def run(*arguments: Any) -> list[str]:
+        with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+            return [reply.listed.founder for reply in runner.run(search(*arguments))]
+
+    false = {"junk": b"junk", "silent": None, "forged": signed(2, is_listed=True), "unlisted": signed(0)}
+    assert run(false, []) == []
+    assert run(false | {"true": signed(0, is_listed=True)}, []) == [FOUNDER.peer_id]
+    flood = dict.fromkeys(f"flood {number}" for number in range(100))
+    assert run(flood | {"true": b""}, [read_card(signed(0), NOW)]) == [FOUNDER.peer_id]

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import ConfigError
-from p2prl.peers.invites import is_invite, parse_invite
+from p2prl.peers.invites import Invite, invite_text, is_invite, parse_invite
 
 PEER = "/ip4/127.0.0.1/tcp/4000/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
 SWARM = "ab" * 32
@@ -67,3 +67,21 @@ def test_a_relayed_address_stays_whole_and_a_shortened_invite_is_refused() -> No
     assert parse_invite(f"p2prl://{SWARM}?peer={relayed}.").peers == (relayed,)
     with pytest.raises(ConfigError):
         parse_invite(LINE[:-9] + "…")
+
+
+SECRET = bytes(range(16))
+
+
+@pytest.mark.parametrize("peers", [(), (PEER,)])
+@pytest.mark.parametrize("around", ["{}", "p2prl run '{}'", "Join {} and be fast", "<{}>."])
+def test_a_secret_survives_pasting_with_or_without_addresses(peers: tuple[str, ...], around: str) -> None:
+    invite = Invite(bytes.fromhex(SWARM), peers, SECRET)
+    assert parse_invite(around.format(invite_text(invite))) == invite
+    assert parse_invite(invite_text(invite).replace("#", "%23")) == invite
+
+
+def test_a_secret_is_only_appended_and_must_be_whole() -> None:
+    text = invite_text(Invite(bytes.fromhex(SWARM), (PEER, PEER), SECRET))
+    assert text == f"{LINE}#ipfs={SECRET.hex()}"
+    with pytest.raises(ConfigError, match="cut off"):
+        parse_invite(text[:-1])

@@ -44,7 +44,7 @@ def status(**over: object) -> s.Status:
             peers_relayed=1,
             reachability="direct",
             addresses=(f"/ip4/127.0.0.1/tcp/7001/p2p/{PEER}",),
-            invite="p2prl://sums",
+            invite=f"p2prl://{'7c1e' * 16}?peer=/ip4/127.0.0.1/tcp/7001/p2p/{PEER}",
         ),
         "state": s.StateStatus(now="working"),
         "policy": s.PolicyStatus(version="1.41.cafecafe", step=41, behind=1, staleness_p50=1.0, staleness_p95=3.0),
@@ -240,6 +240,10 @@ class Node:
 
     async def swarms(self) -> list[s.SwarmRow]:
         return [s.SwarmRow(name="sums@calm-eel", task=HOSTILE)]
+
+    async def search_swarms(self) -> list[s.SwarmRow]:
+        self.asked.append(("search",))
+        return [s.SwarmRow(name="words@calm-eel", task=HOSTILE, state="3 nodes, step 7")]
 
     async def join(self, swarm: str) -> None:
         if "@" not in swarm:

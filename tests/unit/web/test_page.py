@@ -308,6 +308,15 @@ async def test_another_swarm_is_chosen_and_this_one_left(page: Page) -> None:
         await page.press("#swarm input", "Enter")
         await expect(page.locator("[role=alert].bad")).to_have_count(0, timeout=SLOW_MS)
         assert node.node.asked[-1] == ("sums@calm-eel",)
+        page.once("dialog", lambda dialog: dialog.dismiss())
+        await page.click("#search")
+        page.once("dialog", lambda dialog: dialog.accept())
+        await page.click("#search")
+        await expect(page.locator(".found")).to_contain_text("3 nodes, step 7", timeout=SLOW_MS)
+        assert node.node.asked.count(("search",)) == 1, "only with consent"
+        async with page.expect_response("**/api/v1/join"):
+            await page.click(".found button")
+        assert node.node.asked[-1] == ("words@calm-eel",)
         async with page.expect_response("**/api/v1/stop"):
             page.once("dialog", lambda dialog: dialog.accept())
             await page.click("#leave")

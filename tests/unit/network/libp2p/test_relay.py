@@ -53,7 +53,7 @@ async def test_a_public_node_starts_p2pd_again_until_its_relay_carries_weights(
     try:
         other = await make(public)
         assert (
-            await relay.reserve(other._require_session().p2p, PeerID.from_base58(public.peer_id)) == limits[-1] == 2**32
+            await relay.reserve(other._require_session().p2p, PeerID.from_base58(public.peer_id)) == limits[-1] == 2**60
         )
         assert len(limits) > 1
     finally:

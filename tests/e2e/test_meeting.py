@@ -1,0 +1,258 @@
+"""Homes without an open port meet through a closed copy of the IPFS network, with the commands that users type."""
+
+import json
+import signal
+import subprocess
+import sys
+import time
+import zipfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from p2prl.api.client import Daemon
+from p2prl.peers.invites import Invite, invite_text, parse_invite
+from p2prl.runtime import fork_server
+from p2prl.runtime.paths import Home
+from tests.e2e.conftest import Running
+from tests.e2e.internet.world import KUBO_HOSTS, Line, Site, World
+from tests.factories import identity
+
+pytestmark = [pytest.mark.needs("root", "ip", "nsenter", "nft", "ipfs", "tcpdump"), pytest.mark.timeout(900)]
+P2PRL = (sys.executable, "-m", "p2prl")
+LINES = {
+    "routers keep ports": Line(),
+    "tcp only": Line(blocks_udp=True),
+    "cgnat": Line(has_cgnat=True),
+    "ipv6 behind a firewall": Line(randomises_ports=True, has_ip6=True),
+    "50 ms of delay": Line(delay_s=0.025),
+}
+Start = Callable[..., "Member"]
+
+
+class Member:
+    """A home at a site, and its node."""
+
+    def __init__(self, node: Running, site: Site) -> None:
+        self.node = node
+        self.site = site
+        node.status = partial(site.call, node.status)
+
+    def command(self, *args: str) -> list[str]:
+        return [*self.site.launcher, *P2PRL, "--home", str(self.node.home), *args]
+
+    def type(self, *args: str) -> subprocess.CompletedProcess[str]:
+        done = subprocess.run(
+            self.command(*args), capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        return done
+
+    def run(self, recipe: str, *args: str, program: tuple[str, ...] = P2PRL, host: str = "auto") -> "Member":
+        self.node.start("--set", f"swarm.host={host}", *args, recipe=recipe, launcher=(*self.site.launcher, *program))
+        return self
+
+    def invite(self, *args: str) -> str:
+        self.node.wait(lambda: self.node.status().get("swarm", {}).get("addresses"), "address")
+        return self.type("invite", *args).stdout.strip()
+
+    def num_trained(self) -> int:
+        return self.node.status().get("given", {}).get("trained", 0)
+
+    def wait_until_trained(self, deadline_s: float = 150.0) -> None:
+        before = self.num_trained()
+        self.node.wait(lambda: self.num_trained() > before, "trained groups", deadline_s)
+
+    def peers(self) -> list[dict]:
+        return json.loads(self.site.call(lambda: Daemon.find(Home.locate(self.node.home)).get("/api/v1/peers")))
+
+    def problem(self, code: str) -> dict[str, str]:
+        self.node.wait(lambda: code in self.node.health(), f"notice {code}")
+        return self.node.health()[code]
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    with ExitStack() as cleanup:
+        yield World(tmp_path_factory.mktemp("world"), cleanup)
+
+
+@pytest.fixture
+def member(world: World, make_node: Callable[[str], Running]) -> Start:
+    """Makes a home with a line of its own, or another one at a site."""
+    names = (f"member{number}" for number in range(100))
+
+    def make(at: Line | Site = LINES["routers keep ports"]) -> Member:
+        return Member(make_node(next(names)), world.home(at) if isinstance(at, Line) else at)
+
+    return make
+
+
+@contextmanager
+def capture(world: World, site: Site, file: Path, condition: str) -> Iterator[list[str]]:
+    """Capture the packets of a site that meet a condition. The list has a line for each, after the block."""
+    lines: list[str] = []
+    with file.open("w") as out:
+        command = [*world.inside(site.name), "tcpdump", "-nl", "--immediate-mode", "-i", "wan", condition]
+        with subprocess.Popen(command, stdout=out, stderr=subprocess.PIPE, text=True) as dump:
+            try:
+                assert dump.stderr and any("listening on" in line for line in dump.stderr)
+                yield lines
+            finally:
+                dump.send_signal(signal.SIGINT)
+    lines += filter(None, file.read_text().splitlines())
+
+
+TO_IPFS = " or ".join((*(f"net {hosts}" for hosts in KUBO_HOSTS), "port 53"))
+
+
+def friends(member: Start, line: Line) -> tuple[Member, Member, float]:
+    """Return a founder, a friend whose rollouts it has trained on, and the seconds since the friend pasted the invite."""
+    founder = member(line).run("addition", "--role", "learner")
+    invite = founder.invite("--ipfs")
+    pasted_at = time.monotonic()
+    friend = member(line).run(invite, "--ipfs", "--role", "rollout")
+    friend.wait_until_trained()
+    return founder, friend, time.monotonic() - pasted_at
+
+
+@pytest.mark.slow
+def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
+    world: World, member: Start, tmp_path: Path
+) -> None:
+    founder = member().run("addition", "--role", "learner")
+    with capture(world, founder.site, tmp_path / "before", TO_IPFS) as before_consent:
+        founder.invite()
+        plain = founder.type("invite")
+    assert before_consent == [] and "#" not in plain.stdout and "only in your own network" in plain.stderr
+    invite = parse_invite(founder.invite("--ipfs"))
+    friend, declined = member(), member(world.neighbour(founder.site))
+    with (
+        capture(world, friend.site, tmp_path / "friend", TO_IPFS) as with_consent,
+        capture(world, declined.site, tmp_path / "declined", TO_IPFS) as without_consent,
+    ):
+        friend.run(invite_text(Invite(invite.swarm_id, (), invite.secret)), "--ipfs", "--role", "rollout")
+        declined.run(invite_text(invite), "--no-ipfs", "--role", "relay")
+        friend.wait_until_trained()
+        declined.node.wait(lambda: declined.node.status().get("swarm", {}).get("peers_alive") == 2, "both members")
+    assert with_consent and without_consent == []
+    assert [peer["path"] for peer in founder.peers()] == ["direct", "direct"]
+    assert "#" not in declined.invite()
+    assert friend.node.health() == {} and "Traceback" not in founder.node.log + friend.node.log
+
+
+@pytest.mark.long
+def test_a_member_on_the_last_release_takes_the_invite_and_contacts_no_ipfs_node(
+    world: World, member: Start, tmp_path: Path
+) -> None:
+    founder, friend, _ = friends(member, Line())
+    with zipfile.ZipFile(Path(__file__).parents[1] / "releases" / "p2prl-0.4.0-py3-none-any.whl") as wheel:
+        wheel.extractall(tmp_path / "wheel")
+    unset = (f"-u{name}" for name in ("P2PRL_SWARM__IPFS_BOOTSTRAP", "P2PRL_SWARM__HOST", fork_server.SOCKET))
+    program = ("env", *unset, "PYTHONSAFEPATH=1", f"PYTHONPATH={tmp_path / 'wheel'}", *P2PRL)
+    old = member(world.neighbour(founder.site))
+    with capture(world, old.site, tmp_path / "old", TO_IPFS) as packets:
+        old.run(founder.invite(), "--role", "rollout", program=program, host="0.0.0.0").wait_until_trained()
+        old.node.wait(lambda: old.node.status()["swarm"]["peers_alive"] == 2, "both members")
+        founder.node.kill()  # it now tries every address that it has heard of
+        old.problem("no_peers")
+    assert packets == [] and "ipfs" not in old.node.status()["swarm"]
+
+
+@pytest.mark.long
+def test_three_homes_are_all_connected_directly(member: Start) -> None:
+    founder, friend, _ = friends(member, Line())
+    third = member().run(friend.invite(), "--ipfs", "--role", "rollout")
+    third.wait_until_trained()
+    for each in (founder, friend, third):
+        each.node.wait(
+            lambda each=each: [peer["path"] for peer in each.peers()] == ["direct"] * 2, "direct connections"
+        )
+
+
+@pytest.mark.long
+def test_a_newcomer_who_reaches_nobody_is_told_and_a_node_starts_without_ipfs(member: Start) -> None:
+    invite = member().run("addition", "--role", "learner").invite("--ipfs")
+    undecided = member().run(invite, "--yes", "--role", "rollout")
+    assert "--ipfs" in undecided.problem("no_peers")["fix"]
+    undecided.problem("no_learner")
+    assert "none_is_able" not in undecided.node.health()
+    undecided.type("invite", "--ipfs")
+    undecided.wait_until_trained()
+    silent = f"swarm.ipfs_bootstrap=['/ip4/50.61.99.2/tcp/4001/p2p/{identity(1).peer_id}']"
+    alone = member().run("addition", "--role", "learner", "--set", "swarm.ipfs=true", "--set", silent)
+    assert "ipfs_bootstrap" in alone.problem("ipfs_unreachable")["fix"]
+    assert "No node of the IPFS network answers" in alone.type("invite").stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("start", range(2))
+@pytest.mark.parametrize("line", LINES)
+def test_friends_meet_behind_each_kind_of_line(member: Start, line: str, start: int) -> None:
+    founder, _, seconds = friends(member, LINES[line])
+    print(f"{line}: trained {seconds:.0f} s after pasting the invite")
+    assert [peer["path"] for peer in founder.peers()] == ["direct"]
+
+
+@pytest.mark.long
+def test_friends_resume_after_both_addresses_change(world: World, member: Start) -> None:
+    founder, friend, _ = friends(member, Line())
+    changed_at = time.monotonic()
+    for each in (founder, friend):
+        world.renumber(each.site)
+    friend.node.wait(lambda: not friend.node.status()["swarm"]["peers_alive"], "loss of the founder")
+    friend.node.wait(lambda: friend.node.status()["swarm"]["peers_alive"], "founder", 240)
+    friend.wait_until_trained()
+    print(f"trained again {time.monotonic() - changed_at:.0f} s after the change")
+
+
+@pytest.mark.long
+def test_a_stranger_lists_a_public_swarm_and_joins_it(member: Start) -> None:
+    founder = member()
+    founder.type("swarm", "create", "addition", "--name", "sums", "--ipfs")
+    founder.run("sums", "--role", "learner")
+    worker = member().run(founder.invite(), "--ipfs", "--role", "rollout")
+    worker.wait_until_trained()
+    stranger = member()
+    assert json.loads(stranger.type("--json", "swarms", "--ipfs").stdout) == []
+    card = json.loads(founder.type("--json", "swarm", "card", "--list", "--task", "Adds numbers.").stdout)
+    assert card["addresses"] == []
+    found: list[dict] = []
+    founder.node.wait(lambda: found.extend(json.loads(stranger.type("--json", "swarms").stdout)) or found, "listing")
+    assert [(each["name"], each["task"], each["lives"]) for each in found] == [(card["name"], "Adds numbers.", True)]
+    assert found[0]["nodes"] >= 2 and found[0]["step"] > 0
+    began_at = time.monotonic()
+    stranger.run(card["name"], "--role", "rollout").wait_until_trained(240)
+    print(f"trained {time.monotonic() - began_at:.0f} s after `run`")
+    assert "IPFS network:" in stranger.node.log
+
+
+@pytest.mark.long
+def test_behind_routers_that_randomise_ports_both_are_advised_a_relay_which_works(world: World, member: Start) -> None:
+    line = Line(randomises_ports=True)
+    founder = member(line).run("addition", "--role", "learner")
+    friend = member(line).run(founder.invite("--ipfs"), "--ipfs", "--role", "rollout")
+    assert "your router chooses random ports" in founder.type("invite").stderr
+    for each in (friend, founder):
+        notice = each.problem("no_direct_connection")
+        assert "on both sides choose a random port" in notice["message"] and " relay`" in notice["fix"]
+    with subprocess.Popen(member(world.server()).command("relay"), stdout=subprocess.PIPE, text=True) as relay:
+        try:
+            assert relay.stdout
+            address = relay.stdout.readline().strip()
+            assert founder.node.end() == friend.node.end() == 0
+            founder.run("addition", "--role", "learner", "--join", address, "--no-ipfs")
+            founder.node.wait(
+                lambda: "p2p-circuit" in founder.node.status().get("swarm", {}).get("invite", ""), "relay"
+            )
+            assert "through a relay" in founder.type("invite").stderr
+            friend.run(founder.invite(), "--role", "rollout", "--no-ipfs").wait_until_trained()
+            friend.node.wait(lambda: friend.node.status()["policy"]["step"] >= 5, "later versions")
+            assert [peer["path"] for peer in founder.peers()] == ["relay"]
+            assert founder.node.health() == {}
+        finally:
+            relay.terminate()
+    assert relay.returncode == 0
