@@ -72,7 +72,8 @@ class StatusLoop:
         is_cut_off = "no_peers" in context.log.notices  # so it knows nothing of the swarm's machines
         hears_learner = any(infos[peer].can_learn for peer in live if peer in infos)
         if peers.is_absent(last) and not leadership.is_leader_online and not leadership.candidates():
-            text = "no learner is online, so the model stays as it is"
+            consenting = " that agreed to run this swarm's reward code" if context.recipe.has_reward_code else ""
+            text = f"no learner{consenting} is online, so the model stays as it is"
             owner = "the swarm's founder" if context.rosters.founder else f"the owner of {peers.name_of(last)}"
             fix = f"ask {owner} to start one. This node then goes on by itself; until then, a pause frees its memory"
             context.log.notice(NONE_IS_ABLE, text, fix)
