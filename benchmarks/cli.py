@@ -14,6 +14,7 @@ from benchmarks.speed.node import node
 from benchmarks.speed.rollout import rollout
 from benchmarks.speed.step import step
 from benchmarks.speed.version import version
+from benchmarks.speed.wear import wear
 from benchmarks.staleness.late_swarm import late_swarm
 from benchmarks.staleness.long_answers import long_answers
 from benchmarks.staleness.off_policy import off_policy
@@ -64,6 +65,7 @@ class Benchmarks(click.Group):
         thinning,
         tools,
         version,
+        wear,
         weights,
         workers,
         warm_start,

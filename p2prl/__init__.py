@@ -8,7 +8,7 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
     core/lineage.py      Lineage     the successor recipes of the run, and which one this home follows
     peers/store.py       Peers       live nodes and their directory records
     trust/store.py       Trust       each worker's standing: its reputation, audits and statistical tests
-    versions/store.py    Versions    manifests, the head, weights on disk
+    versions/store.py    Versions    manifests, the head, weights in memory and on disk
     leadership/store.py  Leadership  the leader, the standby, this node's votes
     groups/store.py      Groups      the state of every rollout group; its Outbox follows those made here
     node/contributors.py Contributors  each node's trained groups over the whole run
@@ -29,8 +29,9 @@ From a prompt to a new version:
     groups/store.py           admit       the group is saved for training
     groups/batch_selection.py choose      admitted groups form a batch
     learner/loop.py           _step       the batch is audited for forgeries, and goes to the trainer process
-    trainer/trainer.py        _train      one optimiser step (`step.py`, `objectives/`); the new weights as files
-    versions/store.py         publish     a signed manifest lists the groups; the next lease names the new head
+    trainer/trainer.py        _train      one optimiser step (`step.py`, `objectives/`); a snapshot of the weights
+    learner/publisher.py      _publish    the delta and a signed manifest reach the disk, while the next step runs
+    versions/store.py         adopt       the version is the new head, which the next lease names
 
 From a version to an engine:
 
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
     from p2prl.operations.results import Difference, Evaluation, Export, Successor
     from p2prl.telemetry.status import Status
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _EXPORTED = {  # imported at their first use, so that child processes and quick commands don't pay for them
     "p2prl.api.node": ("Node", "attach", "start"),

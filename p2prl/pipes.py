@@ -10,6 +10,7 @@ import signal
 import socket
 import struct
 import sys
+import threading
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -32,6 +33,7 @@ class BlockingPipe(Generic[T]):
 
     def __init__(self, sock: socket.socket, kind: Any) -> None:
         self._socket = sock
+        self._sending = threading.Lock()
         self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(kind)
 
     @classmethod
@@ -50,7 +52,8 @@ class BlockingPipe(Generic[T]):
 
     def send(self, record: object) -> None:
         try:
-            self._socket.sendall(_frame(record))
+            with self._sending:
+                self._socket.sendall(_frame(record))
         except OSError as error:
             raise PipeClosed(f"the daemon is gone: {error}") from None
 

@@ -13,6 +13,7 @@ from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.recipe import Recipe, find
 from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.runtime.database import Database, open_database
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.node_log import Write, write_line
 from p2prl.telemetry.status import Status
@@ -38,6 +39,7 @@ def make_stores(
     clock: Clock | None = None,
     config: NodeConfig | None = None,
     write: Write = write_line,
+    memory: MemoryFiles | None = None,
 ) -> Stores:
     """Open the home at `folder` as node `number` would."""
     key, network = factories.identity(number), network or MemoryNetwork(0)
@@ -51,7 +53,7 @@ def make_stores(
         lambda log, pause: network.transport(key.peer_id),
         write=write,
     )
-    return open_stores(context, database, base_path or folder / "base", b"bootboot")
+    return open_stores(context, database, base_path or folder / "base", b"bootboot", memory)
 
 
 def status_of(stores: Stores, last: dict[str, float] | None = None) -> Status:

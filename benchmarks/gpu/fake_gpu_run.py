@@ -1,6 +1,6 @@
 """One turn of engine and trainer on a fake GPU, for `bin/bench fake-gpu`. Prints each stage's bytes as a line of JSON.
 
-Files and probes need values, so they are left out here, and so is the search for changes within a chunk of the weights.
+Files and probes need values, so they are left out here.
 """
 
 import json
@@ -54,10 +54,6 @@ def group(prompt_tokens: int, completion_tokens: int) -> Group:
 
 
 def without_files(state: dict[str, torch.Tensor]) -> None:
-    def end_chunk(finder) -> None:
-        finder._waiting = []
-        finder._num_waiting = 0
-
     def write_payloads(path, payloads) -> bytes:
         for payload in payloads:
             payload.read()
@@ -72,9 +68,7 @@ def without_files(state: dict[str, torch.Tensor]) -> None:
         "trainer.model.lm_head._is_last": lambda *_: True,
         "trainer.model.policy.why_no_packing": lambda _: "",
         "trainer.model.policy.payload_of": lambda name, tensor: SimpleNamespace(read=tensor.cpu),
-        "trainer.model.policy.write_payloads": write_payloads,
-        "trainer.changes.ChangeFinder._end_chunk": end_chunk,
-        "trainer.trainer.store_version": lambda write, *_: StoredVersion(Path(), write(Path()), (), {}, ()),
+        "trainer.trainer.store_version": lambda write, *_: StoredVersion(Path(), write(Path(), write_payloads)),
     }
     for name, replacement in replacements.items():
         mock.patch(f"p2prl.{name}", replacement).start()

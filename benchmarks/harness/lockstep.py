@@ -6,6 +6,7 @@ diverge, because a difference in rounding may change a sampled token.
 
 import contextlib
 import itertools
+import sys
 import tempfile
 from collections import Counter
 from pathlib import Path
@@ -22,8 +23,10 @@ from p2prl.rollout.engine_client import child_environ, engine_child
 from p2prl.rollout.group_sampler import Origin, Sampler, make_group, next_batch
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
+from p2prl.versions.publish import write_contents
 
 TIMEOUT_S = 3600.0
 
@@ -57,6 +60,8 @@ class Lockstep:
         environ = child_environ(1) | protocol.ENVIRON
         self._trainer = Child("p2prl.trainer.process", (), protocol.Reply, environ=environ, stderr=log)
         self._group_ids = itertools.count()
+        self._memory = MemoryFiles(sys.maxsize)
+        self._stack.callback(self._memory.close)
 
     async def __aenter__(self):
         self._stack.push_async_callback(self.rollouts.stop)
@@ -119,14 +124,21 @@ class Lockstep:
             term=1,
             rho_on=1.0,  # a node measures this in its first few steps only; it is 1 in float32
             reward_range=rewards.nonzero_range(reward_range),
-            bases=(parent,) if publishes else (),
+        )
+        path = (
+            self._memory.create(Path(self.base.path).stat().st_size)
+            or self._folder / f"version {parent.version.step + 1}"
         )
         with self._stage("train and publish"):
-            report = (
-                await self._trainer.request(lambda number: protocol.Train(number, step), timeout_s=TIMEOUT_S)
-            ).report
+            train = self._trainer.request(lambda number: protocol.Train(number, step, str(path)), timeout_s=TIMEOUT_S)
+            report = (await train).report
+            if publishes:  # as a node's daemon does
+                written = write_contents(path, report.version.hash, self._folder / "blobs", (parent,), anchor=False)
+                report.metrics.update(written.metrics)
         self.head = DeltaBase(report.version, report.path)
-        if parent.path not in (self.base.path, report.path):
+        if Path(parent.path) in self._memory:
+            self._memory.free(Path(parent.path))
+        elif parent != self.base:
             Path(parent.path).unlink()
         return report.metrics | (rewards.step_metrics(groups, reward_range) if reward_range else {})
 

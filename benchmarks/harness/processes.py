@@ -67,10 +67,11 @@ class Processes:
         recipe: str = "addition",
         module: str = "p2prl",
         options: Sequence[str] = (),
+        python: str = sys.executable,
     ) -> subprocess.Popen:
         """Start `p2prl run` in the home `root/name`; `recipe` may be an invite."""
         home = self.root / name
-        command = [sys.executable, "-P", "-m", module, "--home", str(home), "run", recipe, "--role", role]
+        command = [python, "-P", "-m", module, "--home", str(home), "run", recipe, "--role", role]
         command += ["--parent-pipe", str(self._read_end), *options]
         for value in LOCAL:
             command += ["--set", value]

@@ -28,6 +28,7 @@ from p2prl.runtime.accelerator import cpu_dtypes
 from p2prl.trainer.protocol import ENVIRON
 
 CASES = {  # changes to smollm2-chain-sum
+    "small": {"sampling": {"group_size": 4}, "learner": {"groups_per_step": 2}},  # mostly a step's fixed costs
     "short": {},
     "long": {
         "environment": {"name": "reasoning_gym:gsm_symbolic", "params": {"score": "last_integer"}},
@@ -43,7 +44,7 @@ TRL_CONFIGURATIONS = {
 }
 TRIAL_GROUPS = 2  # of the trial that finds TRL's fastest configuration
 TARGETS = {"share_of_bound": 0.5, "times_trl": 3.0, "share_of_vllm": 0.75}
-SHORT_TARGETS = TARGETS | {"share_of_bound": 0.6}
+TARGETS_BY_CASE = {"small": dict.fromkeys(TARGETS), "short": TARGETS | {"share_of_bound": 0.6}, "long": TARGETS}
 HOW = {
     "share_of_bound": "the bound's seconds over a version's CPU seconds",
     "times_trl": "CPU seconds of a GRPOTrainer step over those of a version",
@@ -52,7 +53,7 @@ HOW = {
 
 
 @benchmark
-@click.option("--case", "cases", multiple=True, type=click.Choice(list(CASES)), help="May be repeated [both].")
+@click.option("--case", "cases", multiple=True, type=click.Choice(list(CASES)), help="May be repeated [all].")
 @click.option("--versions", default=1, show_default=True, type=click.IntRange(1), help="Timed versions of each case.")
 @click.option("--trl-python", default=sys.executable, metavar="PYTHON", help="One that has trl [this one].")
 @click.option("--trl", "configurations", multiple=True, type=click.Choice(list(TRL_CONFIGURATIONS)), help="[all]")
@@ -86,7 +87,7 @@ def version(report, cases, versions, trl_python, configurations, alone):
     figures = [
         Figure(name=f"{case}_{key}", value=result[key], unit="", how=HOW[key], target=target, at_least=True)
         for case, result in results.items()
-        for key, target in (SHORT_TARGETS if case == "short" else TARGETS).items()
+        for key, target in TARGETS_BY_CASE[case].items()
         if result.get(key)
     ]
     report.finish(figures, cases=results, matmul_flops=rates, cpu_dtypes=cpu_dtypes(), trl_trials=trials)
@@ -146,7 +147,7 @@ async def measure(report, recipe, num_versions):
                 await node.train([min(batch, key=lambda group: sum(completion_lengths([group])))], publishes=False)
                 await node.load()
                 node.cpu_s = timed
-            await node.train(batch)
+            metrics = await node.train(batch)
             await node.load()
             groups += batch
         prompts = await node.environment.prompts([group.prompt_index for group in groups])
@@ -156,10 +157,11 @@ async def measure(report, recipe, num_versions):
     shape = find_shape(recipe.model.source, report.home.models)
     plan = plan_node(NodeConfig.model_validate({"limits": {"threads": 1}}), recipe, shape)
     result = {
-        "planned_s": {"generate": plan.draw_s, "train": plan.learn_s},
+        "planned_s": {"generate": plan.draw_s, "train": plan.learn_s + plan.publish_s},
         "engine": groups[0].engine,
         "cpu_s": node.cpu_s.total() / num_versions,
         "stages_s": {name: seconds / num_versions for name, seconds in node.cpu_s.items()},
+        "last_step_s": {name: metrics[name] for name in ("gradient_s", "optim_s", "publish_s", "encode_s")},
         "distinct_tokens": num_tokens,
         "completion_tokens": {"min": min(lengths), "mean": sum(lengths) / len(lengths), "max": max(lengths)},
         "tokens_per_s": sum(lengths) / node.cpu_s["generate and score"],

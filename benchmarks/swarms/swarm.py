@@ -33,7 +33,7 @@ def swarm(report: Report, supply: float, workers: int, versions: int, uplink: fl
             name="busy_share",
             value=home["busy_share"],
             unit="",
-            how="the time in which the learner trains, writes a version or a checkpoint, or audits",
+            how="the time in which the learner trains, takes a snapshot or audits",
             reference=ideal["busy_share"],
             reference_how="the same without latency and limits on bandwidth",
             target=TARGET,

@@ -34,6 +34,7 @@ SCRIPTED_GROUP_BYTES = 400  # at least
 FLOPS = machine.LEARN_SHARE * next(card.flops for card in machine.KNOWN_GPUS if card.name == "RTX 4090")
 STEP_S = 6 * PARAMETERS * NUM_GROUPS * GROUP_TOKENS / FLOPS
 PUBLISH_S = machine.PUBLISH_S * STATE_BYTES / 1e9
+SNAPSHOT_S = machine.SNAPSHOT_S * STATE_BYTES / 1e9
 CHECKPOINT_S = machine.CHECKPOINT_BYTES * PARAMETERS / 1e9  # on a disk that writes 1 GB/s
 MBIT = 1e6 / 8
 STAY_S = 1200.0  # of a worker, on average
@@ -67,12 +68,13 @@ def home_swarm(num_workers: int, supply: float, uplink_mbit: float, seed: int) -
         engine_start_s=30.0,
         load_s=PUBLISH_S,  # to apply a delta and load the result
         step_s=STEP_S,
-        publish_s=PUBLISH_S,
+        publish_s=SNAPSHOT_S,
+        encode_s=PUBLISH_S,
         follow_s=CHECKPOINT_S,
         state_bytes=int(STATE_BYTES / SMALLER / 2) * 2,
         delta_bytes=int(DELTA_SHARE["full"] * STATE_BYTES / SMALLER),
     )
-    slowest_s = (STEP_S + PUBLISH_S) / NUM_GROUPS / supply * sum(speeds.values())
+    slowest_s = (STEP_S + SNAPSHOT_S) / NUM_GROUPS / supply * sum(speeds.values())
     paces = {node: replace(pace, group_s=slowest_s / speed) for node, speed in speeds.items()}
     return Scenario(
         num_nodes=num_workers + 1,
@@ -132,9 +134,9 @@ def measure(scenario: Scenario, num_versions: int, say: Say) -> dict[str, float]
         filled = fmean(len(each.group_ids) for each in manifests) / NUM_GROUPS
         return {
             "versions_per_hour": 3600 * num_versions * filled / span_s,
-            "busy_share": sum(shares.values()),
+            "busy_share": sum(shares.values()) - shares.get(protocol.Checkpoint, 0.0),  # those run beside a step
             "gradient_share": filled * num_versions * STEP_S / span_s,
-            "publishing_share": num_versions * PUBLISH_S / span_s,
+            "publishing_share": num_versions * SNAPSHOT_S / span_s,
             "audit_share": shares.get(protocol.Audit, 0.0),
             "checkpoint_share": shares.get(protocol.Checkpoint, 0.0),
             "staleness": fmean(each.metrics["age_mean"] for each in manifests),

@@ -1,11 +1,13 @@
 """Keep the version with the highest reward on held-out prompts, however old it gets.
 
 It is a hard link to the weights, with the reward in its name. Another link keeps the newest candidate while its scores come
-in.
+in. A version that is only in memory gets an empty file instead, whose name ends in `.unsaved`. Its deltas then stay on the
+disk, until it is written as one of the node's occasional full copies.
 
 The links are in the `states` folder of weight files, where no other file has such a name, so that nothing else deletes them.
 """
 
+import contextlib
 import math
 import os
 import re
@@ -19,7 +21,8 @@ if TYPE_CHECKING:
     from p2prl.evaluation.store import EvaluationStore
     from p2prl.versions.store import Versions
 
-NAME = re.compile(r"best-(-?\d\.\d{4}|-?\d\.\d{6}e[-+]\d+)-(\d+)\.(\d+)\.([0-9a-f]{64})")
+NAME = re.compile(r"best-(-?\d\.\d{4}|-?\d\.\d{6}e[-+]\d+)-(\d+)\.(\d+)\.([0-9a-f]{64})(?:\.unsaved)?")
+UNSAVED = ".unsaved"
 UNSCORED = -math.inf
 _UNSCORED_TEXT = "-1.0000"  # a reward of -1 is written -1.000000e+00
 
@@ -28,6 +31,11 @@ class Best(NamedTuple):
     reward: float
     version: Version
     path: Path
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether `path` has the weights."""
+        return self.path.suffix != UNSAVED
 
 
 class BestKeeper:
@@ -43,7 +51,8 @@ class BestKeeper:
         """Handle a new version of the chain that this node follows, and the score that came with it."""
         # A new roster (the founder's list of learners) may revoke versions.
         seen = self._store.results.newest, self._context.rosters.number
-        if seen != self._seen:
+        can_link = any(self._versions.files.is_saved(best.version.hash) for best in self._store.unsaved_best)
+        if seen != self._seen or can_link:
             self._seen = seen
             self.update()
         # The version is on the periodic evaluation schedule.
@@ -56,13 +65,14 @@ class BestKeeper:
         states = self._context.home.states
         newest = self._store.results.newest
         try:
-            kept = {best.version: best.path for best in _kept(states)}
+            self._settle()
+            kept: dict[Version, Path | None] = {best.version: best.path for best in _kept(states)}
             is_new = candidate is not None and candidate not in kept
-            if candidate is not None and is_new and candidate.step and versions.has_state(candidate):
-                kept[candidate] = versions.state_path(candidate)
-            for version in [kept_version for kept_version in kept if self._is_revoked(kept_version)]:
-                if NAME.fullmatch((path := kept.pop(version)).name):
-                    path.unlink()
+            if candidate is not None and is_new and candidate.step and not self._is_revoked(candidate):
+                if versions.files.is_saved(candidate.hash):
+                    kept[candidate] = versions.files.saved_path(candidate.hash)
+                elif versions.recoveries(candidate):
+                    kept[candidate] = None
             scored = max(
                 (kept_version for kept_version in kept if newest and kept_version.step == newest.step), default=None
             )
@@ -75,6 +85,18 @@ class BestKeeper:
                 keep_if_best(states, candidate, kept[candidate], UNSCORED, is_final=False)
         except OSError as error:
             self._context.log.warning("the best version is not kept", why=str(error)[:200])
+        self._store.read_unsaved_best()
+
+    def _settle(self) -> None:
+        """Drop revoked versions and those that can't be rebuilt any more, and link those that have been written."""
+        versions = self._versions
+        for best in _kept(self._context.home.states):
+            if self._is_revoked(best.version) or not (best.is_saved or versions.recoveries(best.version)):
+                best.path.unlink()
+            elif not best.is_saved and versions.files.is_saved(best.version.hash):
+                with contextlib.suppress(FileExistsError):  # after a crash at the next line
+                    os.link(versions.files.saved_path(best.version.hash), best.path.with_suffix(""))
+                best.path.unlink()
 
     def _is_revoked(self, version: Version) -> bool:
         manifest_id = self._versions.tree.find(version)
@@ -86,13 +108,24 @@ def find_best(states: Path) -> Best | None:
     return max((best for best in _kept(states) if best.reward != UNSCORED), default=None)
 
 
-def keep_if_best(states: Path, version: Version, weights: Path, reward: float, is_final: bool = True) -> None:
-    """Set a version's reward. Keep the best one, and the newest one until its reward is final. Raises OSError."""
-    path = states / f"best-{_as_text(reward)}-{version.term}.{version.step}.{version.hash.hex()}"
-    if before := [best.path for best in _kept(states) if best.version == version]:
-        before[0].rename(path)
+def find_unsaved(states: Path) -> list[Best]:
+    """Return the kept versions that exist only as deltas from another."""
+    return [best for best in _kept(states) if not best.is_saved]
+
+
+def keep_if_best(states: Path, version: Version, weights: Path | None, reward: float, is_final: bool = True) -> None:
+    """Set a version's reward. Keep the best one, and the newest one until its reward is final. Raises OSError.
+
+    `weights` is None for a version that is not on the disk in full.
+    """
+    name = f"best-{_as_text(reward)}-{version.term}.{version.step}.{version.hash.hex()}"
+    if before := [best for best in _kept(states) if best.version == version]:
+        before[0].path.rename(states / (name if before[0].is_saved else name + UNSAVED))
+    elif weights is None:
+        states.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (states / (name + UNSAVED)).touch()
     else:
-        os.link(weights, path)
+        os.link(weights, states / name)
     settled = sorted(_kept(states), key=lambda best: best.version)
     if not is_final or settled[-1].version != version:
         settled.pop()

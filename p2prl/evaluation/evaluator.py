@@ -94,13 +94,13 @@ class Evaluator:
     @asynccontextmanager
     async def average(self, job: EvaluationJob) -> AsyncIterator[tuple[Path, Version]]:
         """Give a file with the mean weights of the job's versions, and a name for an engine to load it under."""
-        path = self._versions.files.staged_state()
+        path = self._versions.files.stage(self._versions.max_bytes)
         last = job.head.version
         try:
             name = await asyncio.to_thread(write_average, [*map(self._versions.state_path, job.averaged)], path)
             yield path, Version(last.term, last.step, name)
         finally:
-            await asyncio.to_thread(path.unlink, missing_ok=True)
+            self._versions.files.unstage(path)
 
     def averaged(self, step: int, reward: float) -> None:
         """Record the reward of the averaged weights from `average`."""

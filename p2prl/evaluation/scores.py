@@ -73,7 +73,7 @@ class Scores:
 
     @property
     def kept(self) -> tuple[Hash, ...]:
-        """Hashes of the weights to keep on disk: those that due evaluations need, and the preferred version's."""
+        """Hashes of the weights to keep: those that due evaluations need, and the preferred version's."""
         due = [head.version for is_periodic, head in self._due.items() if self.is_scored_here or not is_periodic]
         if self.is_scored_here and self._recent:
             next_step = (self._recent[-1].step // self.every + 1) * self.every

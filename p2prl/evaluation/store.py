@@ -7,6 +7,7 @@ newest results to the manifests (signed version records) that this node publishe
 import math
 
 from p2prl.core.context import NodeContext
+from p2prl.evaluation.best import UNSCORED, Best, find_unsaved
 from p2prl.evaluation.results import Evaluations
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.records import Hash, Manifest
@@ -20,6 +21,8 @@ class EvaluationStore:
     def __init__(self, context: NodeContext, versions: Versions) -> None:
         self._me = context.me
         self._versions = versions
+        self._states = context.home.states
+        self.unsaved_best: list[Best] = find_unsaved(self._states)
         section = context.recipe.eval
         start = versions.base.step
         end = context.recipe.learner.last_version
@@ -31,10 +34,20 @@ class EvaluationStore:
         versions.subscribe(self._head_moved)
         versions.consult(pins=self._pins, metrics=lambda: self.results.metrics(self._me))
 
+    def read_unsaved_best(self) -> None:
+        """Look again which of the versions that are kept for their reward have no full copy."""
+        self.unsaved_best = find_unsaved(self._states)
+
     def _pins(self) -> Pins:
         scores = self.scores
         agreed_id = scores.agreed.head.manifest_id if scores.agreed else None
-        return Pins(states=scores.kept, preferred=scores.preferred, manifest_id=agreed_id)
+        return Pins(
+            states=scores.kept,
+            preferred=scores.preferred,
+            manifest_id=agreed_id,
+            recoverable=tuple(filter(None, (*(best.version for best in self.unsaved_best), scores.preferred))),
+            lasting=tuple(best.version for best in self.unsaved_best if best.reward != UNSCORED),
+        )
 
     def _head_moved(self, move: HeadMove) -> None:
         if move.head is not None and move.head.learner != self._me:

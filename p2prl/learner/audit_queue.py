@@ -57,7 +57,7 @@ class AuditQueue:
         self._due: set[Hash] = set()  # groups that were taken out of a batch before their audit
         self._postponed: dict[Hash, bool] = {}  # those that wait for a budget
         self._awaiting_weights: dict[Hash, tuple[Version, ...]] = {}  # those that wait for their weights
-        self._built: dict[Hash, contextlib.ExitStack] = {}  # those whose weights are kept on disk until their audit
+        self._built: dict[Hash, contextlib.ExitStack] = {}  # those whose weights are kept until their audit
         self._unrebuildable: set[Hash] = set()  # those whose weights could not be rebuilt
         self._advanced_at_step = -math.inf
         self._has_work = asyncio.Event()
@@ -71,8 +71,11 @@ class AuditQueue:
         """Whether a group was taken out of a batch, and is yet to be audited."""
         return group_id in self._due
 
-    def plan(self, batch: Mapping[Hash, Group]) -> tuple[dict[Hash, Group], dict[Hash, Group]]:
-        """Return the batch without the groups that must wait, and the groups to audit now. Call it until there are none."""
+    def plan(self, batch: Mapping[Hash, Group], seed: Hash = b"") -> tuple[dict[Hash, Group], dict[Hash, Group]]:
+        """Return the batch without the groups that must wait, and the groups to audit now. Call it until there are none.
+
+        `seed` decides whether this is a step with random audits; it is the head's id unless the step's parent is newer.
+        """
         if not self._context.recipe.sampling.is_verifiable:
             return dict(batch), {}
         if trusted := [
@@ -81,7 +84,7 @@ class AuditQueue:
             if not self._context.trust.standing(group.maker).is_restricted
         ]:
             self._usual_tokens = fmean(trusted)
-        due = self._verdicts.to_audit(batch, self._versions.head_id, self._availability_check(batch))
+        due = self._verdicts.to_audit(batch, seed or self._versions.head_id, self._availability_check(batch))
         due |= {group_id: group for group_id, group in batch.items() if group_id in self._due}
         due |= self._groups.load(self._waiting(self._built.keys() - due.keys()))
         audit_now: dict[Hash, Group] = {}
@@ -95,14 +98,14 @@ class AuditQueue:
         return {group_id: group for group_id, group in batch.items() if group_id not in deferred}, audit_now
 
     def states(self, audit: StepInput) -> tuple[DeltaBase, ...]:
-        """Return the weights on disk that sampled these groups, and others that may stand in for missing ones."""
+        """Return the weights that sampled these groups, and others that may stand in for missing ones."""
         versions = self._versions
         named = [version for group in audit.groups for version in group.versions]
         if not all(map(versions.has_state, named)):
             recent = itertools.islice(versions.history(), self._context.recipe.learner.max_age + 1)
             named += (manifest.version for _, manifest in recent)
-        on_disk = filter(versions.has_state, dict.fromkeys(named))
-        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in on_disk)
+        here = filter(versions.has_state, dict.fromkeys(named))
+        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here)
 
     def audited(
         self, batch: Mapping[Hash, Group], audit: StepInput, reply: Audited, took_s: float
@@ -186,7 +189,7 @@ class AuditQueue:
         return lambda version: version.hash in rebuildable
 
     async def _rebuild_next(self) -> bool:
-        """Rebuild the weights of the group that has waited longest, unless too many wait on disk for an audit already."""
+        """Rebuild the weights of the group that has waited longest, unless too many wait for an audit already."""
         versions = self._versions
         ready = (
             group_id for group_id, wanted in self._awaiting_weights.items() if all(map(versions.has_state, wanted))
@@ -213,6 +216,7 @@ class AuditQueue:
         max_age = self._context.recipe.learner.max_age
         if (
             versions.head.step - versions.base.step <= max_age + ROLL
+            or self._context.pause.current is not None
             or abs(versions.head.step - self._advanced_at_step) < ROLL // 2
         ):
             return False
@@ -226,8 +230,10 @@ class AuditQueue:
         versions = self._versions
         try:
             for version in itertools.filterfalse(versions.has_state, wanted):
+                memory = versions.files.memory
+                fits_memory = memory.used_bytes + versions.max_bytes <= memory.budget_bytes
                 free_bytes = shutil.disk_usage(self._context.home.states).free
-                if free_bytes < FREE_STATES * versions.max_bytes:
+                if not fits_memory and free_bytes < FREE_STATES * versions.max_bytes:
                     return False
                 await self._weights.rebuild(version)
         except (P2prlError, OSError) as error:

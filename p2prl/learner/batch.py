@@ -13,12 +13,12 @@ from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.leadership.demand import QuotaController
 from p2prl.learner.audit_queue import AuditQueue
+from p2prl.learner.publisher import MadeStep
 from p2prl.learner.screening import Screener, Selection
 from p2prl.network.limits import NEWCOMER_ONE_IN
-from p2prl.records import Group, Hash
+from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase
-from p2prl.versions.chain import publish_plan
 from p2prl.versions.store import Versions
 
 WORKERS_AT_ONCE = 256  # classified between two yields to the event loop
@@ -39,8 +39,16 @@ class Waiting(NamedTuple):
 
 class BatchBuilder:
     def __init__(
-        self, context: NodeContext, versions: Versions, groups: Groups, audits: AuditQueue, demand: QuotaController
+        self,
+        context: NodeContext,
+        versions: Versions,
+        groups: Groups,
+        audits: AuditQueue,
+        demand: QuotaController,
+        pending: Callable[[], MadeStep | None] = lambda: None,
     ) -> None:
+        """`pending` returns the step that is being published. The next one starts from it, and can't use its groups."""
+        self._pending = pending
         self._context = context
         self._versions = versions
         self._groups = groups
@@ -62,6 +70,23 @@ class BatchBuilder:
 
     def _is_restricted(self, worker: str) -> bool:
         return self._context.trust.standing(worker).is_restricted
+
+    @property
+    def parent(self) -> Version:
+        """The version that the next step starts from."""
+        pending = self._pending()
+        return self._versions.head if pending is None else pending.report.version
+
+    def _from_parent(self, age: int | None) -> int | None:
+        """Turn a staleness under the head into one under `parent`."""
+        return None if age is None else age + (self._pending() is not None)
+
+    def _unused(self) -> list[StoredGroup]:
+        rows = self._groups.to_train()
+        if (pending := self._pending()) is None:
+            return rows
+        used = {*pending.step.group_ids, *pending.screened_out}
+        return [row for row in rows if row.id not in used]
 
     async def choose(self) -> batch_selection.Choice:
         """Choose the groups of the next step, in a thread: thousands may be waiting."""
@@ -123,7 +148,7 @@ class BatchBuilder:
         return batch
 
     def state_before(self) -> DeltaBase | None:
-        """Return the weights of the head's parent, if they are on disk."""
+        """Return the weights of the head's parent, if they are here."""
         versions = self._versions
         if (head := versions.manifest(versions.head_id)) is None or not versions.has_state(head.parent):
             return None
@@ -131,7 +156,8 @@ class BatchBuilder:
 
     def ages(self, groups: Sequence[Group]) -> tuple[tuple[int, ...], ...]:
         """Return the ages of each group's versions."""
-        return tuple(tuple(self._versions.age_of(version) or 0 for version in group.versions) for group in groups)
+        age_of = self._versions.age_of
+        return tuple(tuple(self._from_parent(age_of(version)) or 0 for version in group.versions) for group in groups)
 
     def waits(self, group_ids: Sequence[Hash]) -> list[int]:
         """Return for each waiting group how many versions were published since it arrived here."""
@@ -146,21 +172,10 @@ class BatchBuilder:
 
         None is a new key's: nobody has audited its log-probs, which would set the size of all later steps.
         """
-        trusted = (row for row in self._groups.to_train() if not self._is_restricted(row.maker))
-        rows = (row for row in trusted if row.id not in chosen and self._versions.age_of(row.version) == 0)
+        trusted = (row for row in self._unused() if not self._is_restricted(row.maker))
+        rows = (row for row in trusted if row.id not in chosen and row.version == self.parent)
         wanted = itertools.islice(rows, max(0, RHO_ON_GROUPS - len(chosen)))
         return tuple(self._groups.load([row.id for row in wanted]).values())
-
-    def bases(self) -> tuple[tuple[DeltaBase, ...], bool]:
-        """Return the stored weights to compute the next version's deltas against, and whether to publish full weights too."""
-        versions = self._versions
-        head_path = self._versions.state_path(self._versions.head)
-        if not head_path.is_file():  # the cache may be deleted at any time
-            return (), True
-        history = (manifest for _, manifest in versions.history())
-        wanted = publish_plan.to_publish(history, versions.base, head_path.stat().st_size)
-        on_disk = [version for version in wanted.bases if versions.has_state(version)]
-        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in on_disk), wanted.anchor
 
     def usable(self) -> list[Hash]:
         """Return the waiting groups that are not too old."""
@@ -168,13 +183,16 @@ class BatchBuilder:
         return [row.id for row in self._groups.to_train() if self._groups.staleness(row) in valid_ages]
 
     async def waiting(self) -> Waiting:
-        rows = self._groups.to_train()
+        rows = self._unused()
         valid_ages = range(self._rules.max_age + 1)
         first_ages = {version: self._versions.age_of(version) for version in {row.version for row in rows}}
-        ages = {
+        under_head = {
             row.id: first_ages[row.version] if first_ages[row.version] in valid_ages else self._groups.staleness(row)
             for row in rows
         }
+        ages = {group_id: self._from_parent(age) for group_id, age in under_head.items()}
+        # A group that only the pending step makes too old is left alone, since that step may yet be discarded.
+        rows = [row for row in rows if ages[row.id] in valid_ages or under_head[row.id] not in valid_ages]
         rows = [row for row in rows if self._audits.may_choose(row.id) or ages[row.id] not in valid_ages]
         workers = list({row.maker for row in rows})
         new = set[str]()
@@ -190,7 +208,7 @@ class BatchBuilder:
         since = self._waiting_since = {
             row.id: known.get(row.id, now - max(0.0, unix - row.made_at)) for row in waiting.rows
         }
-        head_step = self._versions.head.step
+        head_step = self.parent.step
         self._first_seen = {row.id: self._first_seen.get(row.id, head_step) for row in waiting.rows}
         queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.new)
         # A key whose group grew too old keeps its turn: otherwise the most distant ones would come last every time.

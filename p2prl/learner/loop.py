@@ -4,8 +4,8 @@ The head is the newest version, a manifest a version's signed record, and the le
 head. Before a step, screening picks the surplus groups whose rewards vary most, and audits check that groups were really
 sampled from the policy. A committee of other learners may share the gradient's computation.
 
-A group is in one manifest of a chain. A version's files are in place before its lease is gossiped. A step whose
-parent is no longer the head is discarded. A group that makes steps fail is found and refused.
+A group is in one manifest of a chain. While `publisher.py` turns a step into a version, a single learner goes on with the
+next step, which is discarded if its parent does not become the head. A group that makes steps fail is found and refused.
 """
 
 import asyncio
@@ -14,6 +14,7 @@ import math
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 
@@ -37,10 +38,12 @@ from p2prl.learner.batch import BatchBuilder
 from p2prl.learner.committee.leader import Committee, with_partials
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.engine_check import EngineCheck
+from p2prl.learner.publisher import MadeStep, Publisher
 from p2prl.learner.screening import Selection
 from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
 from p2prl.records import Group, Hash, PartReceipt
+from p2prl.runtime import codec
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.text import quote
 from p2prl.step_records import StepInput, StepReport
@@ -96,6 +99,7 @@ STEP_TIMEOUT_S = 900.0
 PROGRESS_S = 60.0  # between two lines of progress in the log
 POLL_S = 0.1
 MIN_S = 1e-3
+OVERLAP_FROM = 0.01  # of a step's time: a publication that is quicker is awaited, which keeps the next batch fresher
 
 
 class LearnerLoop:
@@ -117,7 +121,6 @@ class LearnerLoop:
         self._context = context
         self._progress_due_at = 0.0
         self._versions = versions
-        self._weights = weights
         self._leadership = leadership
         self._groups = groups
         self._verdicts = verdicts
@@ -127,7 +130,7 @@ class LearnerLoop:
         self._member = member
         self._standby = standby
         self._gpu_lock = gpu_lock
-        self._loaded_id: bytes | None = None  # the manifest whose weights the trainer process has
+        self._loaded_id: bytes | None = None  # the manifest whose weights the trainer has, or has made a step from
         self._was_killed = False  # by the system
         self._suspects = Suspects()
         self._engines = EngineCheck()
@@ -135,22 +138,45 @@ class LearnerLoop:
         self._demand = QuotaController(context.recipe.learner, leadership.delays)
         self._audits = DelegatedAudits(context, versions, leadership, groups, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
-        self._batches = BatchBuilder(context, versions, groups, self.audit_queue, self._demand)
+        publisher = self._publisher = Publisher(
+            context, versions, weights, leadership, groups, committee.strikes, threads
+        )
+        self._batches = BatchBuilder(
+            context, versions, groups, self.audit_queue, self._demand, lambda: publisher.pending
+        )
+        self._checkpoints = standby.checkpoints
         self.last: dict[str, float] = {}  # metrics of our last step
 
     async def run(self) -> None:
         """Train, or stand by, until the node is paused by its user's limits."""
+        try:
+            await self._run()
+        finally:
+            await self._publisher.stop()
+            await self._checkpoints.stop()
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether a stop now would lose neither a step that is made, nor many steps' optimiser state."""
+        owes_checkpoint = self._checkpoints.is_owed and self._trainer.alive
+        return self._publisher.pending is None and not self._checkpoints.is_saving and not owes_checkpoint
+
+    async def _run(self) -> None:
         context = self._context
         leadership = self._leadership
         leadership.stand(False)  # not a candidate in elections for now
         self._versions.settle()  # saves the newest versions again, in case of an earlier crash
         self._loaded_id = None  # after a failure the state of the learner is unknown
         while context.pause.current is None or leadership.leads:
+            await self._publisher.finish(0 if leadership.leads else None)
+            if context.pause.draining and self._checkpoints.is_owed and self._trainer.alive:
+                await self._checkpoint_before_stop()
             helps = context.offers_to_help and leadership.is_in_committee(context.me)
             if not (helps or leadership.stands_by()):
                 # Every candidate must be able to lead: it starts its learner when it wins.
                 leadership.stand(context.can_learn)
                 if self._trainer.alive and not leadership.leads:
+                    await self._checkpoints.finish()
                     await self._trainer.stop()
                     self._loaded_id = None
                 await asyncio.sleep(POLL_S * 5)
@@ -160,7 +186,7 @@ class LearnerLoop:
                 if helps and loaded_id is not None:
                     self._member.report_late(loaded_id)
                 continue  # the head moved while the trainer was loading it
-            if context.pause.reason or self._versions.is_finished:
+            if context.pause.reason or context.recipe.learner.is_finished(self._batches.parent.step):
                 await asyncio.sleep(POLL_S)
             elif leadership.leads:
                 await self._step_when_full()
@@ -169,12 +195,19 @@ class LearnerLoop:
                     await self._audits.help(self._score)
                 await asyncio.sleep(POLL_S)
 
+    async def _checkpoint_before_stop(self) -> None:
+        await self._publisher.finish()
+        await self._prepare_trainer()  # takes back a step that was discarded
+        if self._checkpoints.is_owed:
+            await self._checkpoints.begin(self._request)
+
     async def _prepare_trainer(self) -> None:
         """Start the trainer process if none is running, and make it load the head's weights."""
         context = self._context
         versions = self._versions
         if not self._trainer.alive:
             self._loaded_id = None
+            self._checkpoints.optimiser_lost()
             await asyncio.to_thread(versions.files.sweep, os.getpid())  # temporary files of the previous process
             ready: protocol.Ready = await self._trainer.start(
                 protocol.Setup(
@@ -195,9 +228,13 @@ class LearnerLoop:
             self._was_killed = False
             self._log_notes(ready.notes)
         if self._loaded_id != versions.head_id or self._standby.copied:
+            await self._publisher.finish()
+            await versions.wait_for_weights()
             head_id = versions.head_id
             head = versions.head
             path = str(versions.state_path(head))
+            if versions.tree.link(head_id).learner != context.me:
+                self._checkpoints.optimiser_lost()
             with versions.reading(head):
                 steps, copied = await self._standby.steps_since(self._loaded_id)
                 async with self._gpu_lock.learn() if steps or copied else contextlib.nullcontext():
@@ -226,14 +263,11 @@ class LearnerLoop:
             return  # the head moved meanwhile
         self._groups.drop(choice.dropped, "too_old")
         if batch:
-            async with self._gpu_lock.learn():  # until the head is published: the engine goes on with it
-                passed = await self._audit(batch)
+            async with self._gpu_lock.learn():
+                passed = await self._audit(batch, self._audit_seed())
                 if passed.keys().isdisjoint(ids):
                     return
-                is_published = await self._step(passed, selection)
-            if is_published:
-                self._log_progress()
-                await self._checkpoint_when_due()
+                await self._step(passed, selection)
             self._batches.last_step_at = self._context.now()
             return
         if raised_quota := self._demand.after_wait(self._leadership.quota(), choice.wait_s, self._context.now()):
@@ -242,11 +276,16 @@ class LearnerLoop:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
 
-    async def _audit(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
+    def _audit_seed(self) -> Hash:
+        """Return a value that differs for each step, although two steps may begin under one head."""
+        head_id = self._versions.head_id
+        return head_id if self._publisher.pending is None else codec.content_hash(head_id)
+
+    async def _audit(self, batch: dict[Hash, Group], seed: Hash) -> dict[Hash, Group]:
         """Audit some groups of a batch; return those to train on. None are added: new keys could keep us auditing."""
         if self._loaded_id != self._versions.head_id:
             return {}  # the head moved during an audit, or the wait for the GPU
-        batch, due = self.audit_queue.plan(batch)
+        batch, due = self.audit_queue.plan(batch, seed)
         if not due:
             return batch
         groups = tuple(due.values())
@@ -254,7 +293,7 @@ class LearnerLoop:
             groups=groups,
             group_ids=tuple(due),
             ages=self._batches.ages(groups),
-            parent=self._versions.head,
+            parent=self._batches.parent,
             term=self._leadership.term,
             rho_on=0.0,
         )
@@ -266,7 +305,7 @@ class LearnerLoop:
             raise
         if isinstance(reply, protocol.Audited):
             batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
-            return await self._audit(batch)  # a suspicion makes more groups due
+            return await self._audit(batch, seed)  # a suspicion makes more groups due
         self._on_untrainable(reply, audit.group_ids)
         return {}
 
@@ -275,74 +314,91 @@ class LearnerLoop:
         with self._versions.reading(*(state.version for state in states)):
             return await self._request(lambda number: protocol.Audit(number, audit, states))
 
-    async def _step(self, passed: dict[Hash, Group], selection: Selection) -> bool:
-        """Train on the selected groups that passed the audits; return whether there is a new head."""
+    async def _step(self, passed: dict[Hash, Group], selection: Selection) -> None:
+        """Train on the selected groups that passed the audits, and begin to publish the result."""
         versions = self._versions
         leadership = self._leadership
-        parent_id = versions.head_id
         ids = tuple(group_id for group_id in selection.batch if group_id in passed)
         groups = tuple(passed[group_id] for group_id in ids)
-        ages = self._batches.ages(groups)
-        parent = versions.manifest(parent_id)
+        pending = self._publisher.pending
+        parent = versions.manifest(versions.head_id) if pending is None else pending.report
         fresh_ess = {} if parent is None else parent.fresh_ess
-        # On-policy groups, to measure their effective sample size (`rho_on`).
-        fresh = () if fresh_ess else self._batches.fresh(ids)
-        bases, anchor = self._batches.bases()  # versions to write deltas from; whether to publish the full weights too
         began = self._context.now()
-        head = versions.head
-        chances = self._groups.chances(ids, groups)  # the prompts' relative sampling probabilities
         range_before = rewards.range_to_continue(parent.metrics) if parent else None
         reward_range = rewards.next_range(range_before, groups) if self._context.recipe.has_reward_code else None
         step = StepInput(
             groups=groups,
             group_ids=ids,
-            ages=ages,
-            parent=head,
+            ages=self._batches.ages(groups),
+            parent=self._batches.parent,
             term=leadership.term,
             rho_on=0.0,  # to be measured
-            fresh=fresh,
-            bases=bases,
-            anchor=anchor,
+            fresh=() if fresh_ess else self._batches.fresh(ids),  # on-policy groups, to measure `rho_on` with
             fresh_ess=fresh_ess,
-            chances=chances,
+            chances=self._groups.chances(ids, groups),  # the prompts' relative sampling probabilities
             reward_range=rewards.nonzero_range(reward_range),
         )
-        try:
-            with versions.reading(*(base.version for base in bases)), self._stepping():
-                step, receipts, reply = await self._train(step)
-        except P2prlError:
-            self._suspects.failed(ids)
-            raise
-        if not isinstance(reply, protocol.Trained):
-            if reply is not None:
-                self._on_untrainable(reply, step.group_ids)
-            return False
-        sample = [
-            passed.get(selection.displaced.get(group_id, group_id), passed[group_id]) for group_id in step.group_ids
-        ]
-        self._log_notes(reply.notes)
-        report: StepReport = reply.report
-        if receipts:  # the learner only merged them
-            report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
-        if reward_range is not None:
-            report.metrics.update(rewards.step_metrics(sample, reward_range) | episode_metrics(sample))
-            report.metrics[rewards.PROVISIONAL] = float(rewards.is_provisional(range_before, groups))
-        elif selection.displaced:
-            report.metrics["reward_mean"] = fmean(
-                trajectory.reward for group in sample for trajectory in group.trajectories
-            )
-        self.last = report.metrics
-        if versions.head_id != parent_id or not leadership.leads or report.version.term != leadership.term:
-            self._loaded_id = None  # another head won meanwhile: the groups wait for the next step
-            self._weights.discard(report)
-            return False
-        self._publish(report, step, receipts, selection, sample)
+        snapshot = versions.files.stage(versions.max_bytes)
+        with contextlib.ExitStack() as unless_published:
+            unless_published.callback(versions.files.unstage, snapshot)
+            try:
+                with self._stepping():
+                    step, receipts, reply = await self._train(step, snapshot)
+            except P2prlError:
+                self._suspects.failed(ids)
+                raise
+            if not isinstance(reply, protocol.Trained):
+                if reply is not None:
+                    self._on_untrainable(reply, step.group_ids)
+                return
+            sample = [
+                passed.get(selection.displaced.get(group_id, group_id), passed[group_id]) for group_id in step.group_ids
+            ]
+            self._log_notes(reply.notes)
+            report: StepReport = reply.report
+            if receipts:  # the learner only merged them
+                report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
+            if reward_range is not None:
+                report.metrics.update(rewards.step_metrics(sample, reward_range) | episode_metrics(sample))
+                report.metrics[rewards.PROVISIONAL] = float(rewards.is_provisional(range_before, groups))
+            elif selection.displaced:
+                report.metrics["reward_mean"] = fmean(
+                    trajectory.reward for group in sample for trajectory in group.trajectories
+                )
+            self.last = report.metrics
+            await self._publisher.finish()  # of the parent
+            follows_head = self._loaded_id == versions.head_id and step.parent == versions.head
+            if not follows_head or not leadership.leads or report.version.term != leadership.term:
+                self._loaded_id = None  # another head won meanwhile: the groups wait for the next step
+                return
+            made = self._account(report, step, receipts, selection, sample)
+            self._publisher.begin(made, partial(self._on_publication_end, made))
+            unless_published.pop_all()
+        await self._after_step(made)
+
+    async def _after_step(self, made: MadeStep) -> None:
+        step = made.step
+        report = made.report
+        # Members of a committee need the new version for the next step.
+        is_shared = self._context.recipe.learner.committee > 1
+        await self._publisher.finish(None if is_shared else OVERLAP_FROM * report.wall_s)
+        if self._batches.parent != report.version:
+            return  # it was discarded
         await self._archive.keep(report, step)
         if (culprit := self._suspects.worked(step.group_ids)) is not None:
             self._refuse(culprit)
-        self._committee.suspicion.assess(step, receipts, report.log_ratios)
+        self._committee.suspicion.assess(step, made.receipts, report.log_ratios)
         self._check_engines(step, report)
-        return True
+        await self._checkpoints.after_step(report.version, self._request)
+
+    def _on_publication_end(self, made: MadeStep, is_published: bool) -> None:
+        if not is_published:
+            self._loaded_id = None
+            return
+        if self._loaded_id is not None:  # else the trainer has ended meanwhile
+            self._loaded_id = self._versions.head_id
+        self._committee.published(made.receipts, made.report.wall_s, made.report.metrics["wait_s"])
+        self._log_progress()
 
     @contextmanager
     def _stepping(self) -> Iterator[None]:
@@ -367,14 +423,18 @@ class LearnerLoop:
             "nodes with that engine should run `p2prl recipe check`, or set rollout.engine to another one",
         )
 
-    async def _train(self, step: StepInput):
+    async def _train(self, step: StepInput, snapshot: Path):
         """Return the step as made, its partial gradients' receipts, and the trainer's reply: None for a lost round."""
         if self._context.recipe.learner.committee == 1:
-            return step, (), await self._request(lambda number: protocol.Train(number, step))
+            copied = self._standby.in_memory
+            reply = await self._request(lambda number: protocol.Train(number, step, str(snapshot), copied))
+            if isinstance(reply, protocol.Trained):
+                self._standby.release_copy()
+            return step, (), reply
         partial_grads = await self._committee.gather(step, self._compute, self._check)
         while partial_grads:
             shared = with_partials(step, partial_grads)
-            reply = await self._request(lambda number, shared=shared: protocol.Train(number, shared))
+            reply = await self._request(lambda number, shared=shared: protocol.Train(number, shared, str(snapshot)))
             if not isinstance(reply, protocol.BadPartials):
                 return shared, tuple(partial_grad.receipt for partial_grad in partial_grads), reply
             partial_grads = self._committee.refuse(partial_grads, reply.found)
@@ -404,15 +464,15 @@ class LearnerLoop:
         if (group := self._groups.load([group_id]).get(group_id)) is not None:
             self._verdicts.refuse(group.maker, group_id, "breaks_step")
 
-    def _publish(
+    def _account(
         self,
         report: StepReport,
         step: StepInput,
         partial_grads: tuple[PartReceipt, ...],
         selection: Selection,
         sample: list[Group],
-    ) -> None:
-        """Publish a step as the new head. `sample` is the batch before screening, whose rewards are unbiased."""
+    ) -> MadeStep:
+        """Complete a step's metrics, and adjust the quota. `sample` is the batch before screening, with unbiased rewards."""
         context = self._context
         trained = [
             TrainedGroup(group_id, reward_mean(sampled), len(group.trajectories), group.maker)
@@ -431,21 +491,14 @@ class LearnerLoop:
         context.measures.trained(report, ages, context.unix())
         if not partial_grads:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
-        self._weights.register(report)
-        scaled = [rewards.normalised(group, step.reward_range) for group in sample]
-        difficulty = self._groups.difficulty(step.parent).after(scaled)
         waited = waited_s / max(report.wall_s, MIN_S)
         self._leadership.allow(
             self._demand.after_step(self._leadership.quota(), ages, waited, self._leadership.num_members)
         )
         report.metrics.update(self._leadership.quota().in_metrics())
-        self._versions.publish(
-            report, trained, self._leadership.votes, partial_grads, difficulty, self._committee.strikes(), screened_out
-        )
         self._batches.screener.published(selection)
-        self._loaded_id = self._versions.head_id
-        self._leadership.renew()
-        self._committee.published(partial_grads, report.wall_s, waited_s)
+        scaled = [rewards.normalised(group, step.reward_range) for group in sample]
+        return MadeStep(step, report, trained, scaled, partial_grads, screened_out)
 
     def _log_progress(self) -> None:
         context = self._context
@@ -459,12 +512,3 @@ class LearnerLoop:
         log = self._context.log
         for note in notes:
             (log.warning if note.is_warning else log.info)("learner", note=note.text)
-
-    async def _checkpoint_when_due(self) -> None:
-        if self._standby.is_checkpoint_due():
-            try:
-                self._standby.saved((await self._request(protocol.Checkpoint)).version)
-            except P2prlError as error:
-                if not self._trainer.alive:
-                    raise
-                self._context.log.error("no checkpoint", why=str(error)[:300])  # but the versions are published

@@ -32,7 +32,7 @@ class Selection(NamedTuple):
 
 
 class Screener:
-    """Keeps screening's state between steps. Only `published` changes it, since a step may fail or be discarded."""
+    """Keeps screening's state between steps. Only `published` changes it, since a step may fail."""
 
     def __init__(self, learner: LearnerSection) -> None:
         self._learner = learner

@@ -4,7 +4,8 @@ The head is the newest version. A committee is several learners that each comput
 
 With a committee, the standby copies one checkpoint and then replays every step from its partial gradients. It fetches them
 from the members that computed them, which spares the leader's uplink. Without a committee there are no partial gradients,
-so the standby copies checkpoints periodically, and loads the newest when it has to make a step.
+so the standby copies checkpoints periodically, and loads the newest when it has to make a step. Such copies stay in memory
+where there is room.
 
 Only the standby gets a checkpoint, and only if the connection can carry it within COPY_S. Without one, its optimiser state
 converges to the leader's as it replays steps.
@@ -14,6 +15,7 @@ import asyncio
 import itertools
 import math
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import msgspec
 
@@ -23,8 +25,10 @@ from p2prl.errors import PeerError, Unreachable
 from p2prl.groups import rewards
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
-from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, send, serve_partial
+from p2prl.learner.checkpoints import Checkpoints
+from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, receive_into, send, serve_partial
 from p2prl.learner.committee.member import CommitteeMember
+from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO, CHECKPOINT_VERSIONS
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.step_records import PartFile, StepInput
@@ -38,9 +42,6 @@ COPY_SHARE = 0.05  # of the time, at most, for copies of a single learner's chec
 COPY_AFTER = 4  # versions between two such copies
 YIELD_S = 1.0  # between the items of a partial gradient for the standby, while other uploads are more urgent
 MAX_YIELD_S = 30.0
-CHECKPOINT_SIZE_RATIO = (
-    6  # checkpoint size over weights size: fp32 master weights and two moments, against 2-byte weights
-)
 
 
 class Standby:
@@ -54,8 +55,8 @@ class Standby:
         self._groups = groups
         self._is_exact = True  # whether our learner has the leader's optimiser, as all have at version 0
         self.copied: Version | None = None  # a checkpoint that our learner has yet to load
-        self._saved: Version | None = None  # our newest checkpoint as leader
-        self._is_requested = False
+        self.checkpoints = Checkpoints(context, versions)  # ours, as leader
+        self.in_memory: protocol.CheckpointFile | None = None  # the newest copy, where it is not on the disk
         self._is_single_learner = context.recipe.learner.committee == 1
         self._newest: Version | None = None  # of the checkpoints that were copied
         self._urgent_at = -math.inf  # when bytes of a partial gradient went to the leader last
@@ -155,6 +156,7 @@ class Standby:
         asked_head = b""
         while True:
             await asyncio.sleep(ASK_S)
+            self._free_unneeded()
             leader = leadership.leader
             began = context.now()
             if not self._needs_copy() or leader in ("", context.me) or not leadership.stands_by():
@@ -178,6 +180,22 @@ class Standby:
                 context.now() + pause_s, began + self._is_single_learner * (context.now() - began) / COPY_SHARE
             )
 
+    def _free_unneeded(self) -> None:
+        is_paused = self._context.pause.current is not None
+        if is_paused or not self._leadership.leads:
+            self.checkpoints.release()
+        if (copy := self.in_memory) is not None:
+            is_old = self._versions.head.step - copy.manifest.version.step > protocol.MAX_BEHIND
+            if is_paused or (is_old and not self._leadership.stands_by()):
+                self.release_copy()
+
+    def release_copy(self) -> None:
+        """Free the copy in memory, once the trainer has loaded it or it is of no more use."""
+        if self.in_memory is not None:
+            self._versions.files.memory.free(Path(self.in_memory.path))
+            self._newest = None
+        self.in_memory = None
+
     def _needs_copy(self) -> bool:
         if not self._is_single_learner:
             return not (self._is_exact or self.copied)
@@ -199,28 +217,36 @@ class Standby:
         offered = codec.decode(reply, protocol.Manifest)
         if self._versions.age_of(offered.version) is None or offered.version.step > self._versions.head.step:
             return False  # the learner would make the steps up to a later checkpoint twice
-        data, manifest = protocol.checkpoint_paths(context.home.checkpoints, offered.version)
         items = context.transport.stream(leader, OPTIMISER, codec.encode(offered.version), max_bytes=max_bytes)
-        data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        await receive(items, leader, offered.data_hash, data)
-        await asyncio.to_thread(
-            manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(offered, data=data.name))
-        )
-        await asyncio.to_thread(protocol.prune, data.parent, context.config.storage.keep_checkpoints)
+        memory = self._versions.files.memory
+        if (path := memory.create(max_bytes) if self._is_single_learner else None) is not None:
+            try:
+                await receive_into(items, leader, offered.data_hash, path)
+            except BaseException:  # re-raised, a cancellation too
+                memory.free(path)
+                raise
+            if self._leadership.leads and self.in_memory is not None:  # the trainer may be loading the older copy
+                memory.free(path)
+                return False
+            self.release_copy()
+            self.in_memory = protocol.CheckpointFile(offered, str(path))
+        else:
+            await self._receive_to_disk(items, leader, offered)
         self._newest = offered.version
         self.copied = None if self._is_single_learner else offered.version
         context.log.info("copied the leader's optimiser", version=str(offered.version))
         return True
 
+    async def _receive_to_disk(self, items: AsyncIterator[bytes], leader: str, offered: protocol.Manifest) -> None:
+        data, manifest = protocol.checkpoint_paths(self._context.home.checkpoints, offered.version)
+        data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        await receive(items, leader, offered.data_hash, data)
+        await asyncio.to_thread(
+            manifest.write_bytes, msgspec.json.encode(msgspec.structs.replace(offered, data=data.name))
+        )
+        await asyncio.to_thread(protocol.prune, data.parent, self._context.config.storage.keep_checkpoints)
+
     # -- the leader -------------------------------------------------------------------------------------------------
-
-    def is_checkpoint_due(self) -> bool:
-        is_regular = self._versions.head.step % self._context.recipe.learner.checkpoint_every == 0
-        return is_regular or self._is_requested or self._versions.is_finished
-
-    def saved(self, version: Version) -> None:
-        self._saved = version
-        self._is_requested = False
 
     def _may_send_to(self, peer: str) -> bool:
         """Whether the peer is our standby, and our connection can afford to send it a checkpoint."""
@@ -233,25 +259,26 @@ class Standby:
 
     async def _on_checkpoint(self, peer: str, body: bytes) -> bytes:
         """Answer with the manifest of a recent checkpoint, or with b"" and write one after the next step."""
-        if not self._may_send_to(peer):
+        if not self._may_send_to(peer) or self.checkpoints.is_saving:
             return b""
-        recent = range(self._context.recipe.learner.checkpoint_every if self._is_single_learner else KEPT_STEPS // 2)
-        if self._saved is None or self._versions.age_of(self._saved) not in recent:
-            self._is_requested = True
+        interval = self._context.recipe.learner.checkpoint_every or CHECKPOINT_VERSIONS
+        recent = range(interval if self._is_single_learner else KEPT_STEPS // 2)
+        newest = self.checkpoints.newest
+        if newest is not None and newest.manifest.version.step == self._versions.head.step + 1:
+            return b""  # its version is being published
+        if newest is None or self._versions.age_of(newest.manifest.version) not in recent:
+            self.checkpoints.request()
             return b""
-        try:
-            data = await asyncio.to_thread(
-                protocol.checkpoint_paths(self._context.home.checkpoints, self._saved)[1].read_bytes
-            )
-            return codec.encode(msgspec.json.decode(data, type=protocol.Manifest))
-        except (OSError, msgspec.MsgspecError):
-            raise Unreachable("the checkpoint can't be read") from None
+        return codec.encode(newest.manifest)
 
-    def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
+    async def _serve(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
         if not self._may_send_to(peer):
             raise Unreachable("only the standby gets the optimiser")
-        if self._is_single_learner:
-            self._saved = None  # the next copy is of a new one
-        return send(
-            self._context, protocol.checkpoint_paths(self._context.home.checkpoints, codec.decode(body, Version))[0]
-        )
+        version = codec.decode(body, Version)
+        newest = self.checkpoints.newest
+        is_newest = newest is not None and newest.manifest.version == version
+        on_disk, _ = protocol.checkpoint_paths(self._context.home.checkpoints, version)
+        async for item in send(self._context, Path(newest.path) if newest and is_newest else on_disk):
+            if self._is_single_learner and self.checkpoints.newest is newest:
+                self.checkpoints.release()  # the file is open now, and the next copy is of a new one
+            yield item

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy
 
-from p2prl.models.state import BF16, Payload, copy_of, open_state, require_same_layout, write_payloads
+from p2prl.models.state import BF16, Payload, copy_of, fill_state, open_state, require_same_layout
 
 _SLICE = 2**16  # values at once
 
@@ -40,7 +40,7 @@ def write_average(states: Sequence[Path], target: Path) -> bytes:
 
             return Payload(entry.name, entry.shape, read)
 
-        return write_payloads(target, [mean(number) for number in range(len(entries))], durable=False)
+        return fill_state(target, [mean(number) for number in range(len(entries))])
 
 
 def _mean(contents: Iterable[bytes]) -> numpy.ndarray:

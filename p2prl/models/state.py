@@ -7,6 +7,7 @@ exactly once); the hash depends on names, types, shapes and bytes alone, never o
 stays bounded whatever the size of the file; the same tensors give the same file, byte for byte.
 """
 
+import errno
 import json
 import mmap
 import os
@@ -31,7 +32,6 @@ BF16 = "BF16"
 
 _DTYPE_BYTES = {"BOOL": 1, "U8": 1, "I8": 1, "F8_E4M3": 1, "F8_E5M2": 1, "I16": 2, "U16": 2, "F16": 2, BF16: 2}
 _DTYPE_BYTES |= {"I32": 4, "U32": 4, "F32": 4, "I64": 8, "U64": 8, "F64": 8}
-_CHUNK_BYTES = 4 * 2**20
 _DOMAIN = b"p2prl state 1\0"  # domain separator of the hash
 _METADATA = "__metadata__"
 _Size = Annotated[int, Meta(ge=0, le=2**62)]
@@ -177,8 +177,8 @@ def state_hash(path: Path) -> bytes:
         digest = blake3(_DOMAIN, max_threads=blake3.AUTO)
         for location in locations:
             digest.update(_frame(location.name, location.dtype, location.shape, location.end - location.begin))
-            for begin in range(location.begin, location.end, _CHUNK_BYTES):
-                digest.update(data[begin : min(location.end, begin + _CHUNK_BYTES)])
+            with memoryview(data)[location.begin : location.end] as content:
+                digest.update(content)
     return digest.digest()
 
 
@@ -203,27 +203,57 @@ def write_payloads(
 
     `metadata` is for other software; a version's file has none. Without `durable` the file may be lost in a power cut.
     """
-    ordered = sorted(payloads, key=lambda payload: payload.name)
-    assert all(first.name != second.name for first, second in pairwise(ordered)), "a tensor name appears twice"
-    header = _header(ordered, metadata or {})
-    digest = blake3(_DOMAIN, max_threads=blake3.AUTO)
     staged = path.with_name(f".{path.name}.{os.getpid()}.staged")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with staged.open("wb") as file:
-            file.write(struct.pack("<Q", len(header)) + header)
-            for payload in ordered:
-                content = payload.read().cast("B")
-                assert content.nbytes == payload.num_bytes, payload.name
-                digest.update(_frame(payload.name, payload.dtype, payload.shape, payload.num_bytes))
-                digest.update(content)
-                file.write(content)
+        name = _write(staged, payloads, metadata or {})
         (commit if durable else os.replace)(staged, path)
     except OSError as error:
-        raise StoreError(f"can't write the weights {path}: {error.strerror or error}; free some disk space") from error
+        raise _write_error(path, error) from error
     finally:
         staged.unlink(missing_ok=True)
+    return name
+
+
+def fill_state(path: Path, payloads: Sequence[Payload]) -> bytes:
+    """Like `write_payloads`, but straight into a file that nobody reads yet. It may be in memory, and is not synced."""
+    try:
+        return _write(path, payloads, {})
+    except OSError as error:
+        raise _write_error(path, error) from error
+
+
+def reserve(path: Path, num_bytes: int) -> None:
+    """Allocate a file's space, so that `fill_state` is quick and does not run out of it. Raises StoreError."""
+    try:
+        with open(path, "ab") as file:
+            if hasattr(os, "posix_fallocate"):  # macOS lacks it
+                os.posix_fallocate(file.fileno(), 0, num_bytes)
+    except OSError as error:
+        if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):  # a file system that can't do it
+            raise _write_error(path, error) from error
+
+
+def _write(path: Path, payloads: Sequence[Payload], metadata: Mapping[str, str]) -> bytes:
+    ordered = sorted(payloads, key=lambda payload: payload.name)
+    assert all(first.name != second.name for first, second in pairwise(ordered)), "a tensor name appears twice"
+    header = _header(ordered, metadata)
+    digest = blake3(_DOMAIN, max_threads=blake3.AUTO)
+    # Without O_TRUNC, which would give up the space that `reserve` allocated.
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        file.write(struct.pack("<Q", len(header)) + header)
+        for payload in ordered:
+            content = payload.read().cast("B")
+            assert content.nbytes == payload.num_bytes, payload.name
+            digest.update(_frame(payload.name, payload.dtype, payload.shape, payload.num_bytes))
+            digest.update(content)
+            file.write(content)
+        file.truncate()
     return digest.digest()
+
+
+def _write_error(path: Path, error: OSError) -> StoreError:
+    return StoreError(f"can't write the weights {path}: {error.strerror or error}; free some disk space")
 
 
 def hash_payloads(payloads: Sequence[Payload]) -> bytes:

@@ -101,7 +101,7 @@ def find_checkpoint(origin: StoredVersions, step: int) -> protocol.Manifest | No
     for path in sorted(origin.home.checkpoints.glob("*.json"), reverse=True):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             checkpoint = msgspec.json.decode(path.read_bytes(), type=protocol.Manifest)
-            if step - protocol.MAX_BEHIND <= checkpoint.version.step <= step:
+            if step - protocol.max_behind(origin.recipe.learner.checkpoint_every) <= checkpoint.version.step <= step:
                 return checkpoint
     return None
 

@@ -116,6 +116,8 @@ class Loops:
         supervisor.start("meeting", self.peers.meeting.search)
         supervisor.start("contribution", Contribution(self._stores).run)
         supervisor.start("weights", self.follower.run)
+        supervisor.start("copies", self.follower.copies.run)
+        supervisor.start("memory", self.follower.copies.free_during_pauses)
         supervisor.start("receive", self.exchange.run)
         supervisor.start("admission", self.admission.run)
         supervisor.start("election", leadership.run)
@@ -224,7 +226,9 @@ class Loops:
 
     @property
     def is_drained(self) -> bool:
-        """Whether a draining node has announced its current batch, or can't do so any more."""
+        """Whether a draining node has announced its current batch and version, or can't do so any more."""
+        if self.learner is not None and not self.learner.is_drained:
+            return False
         if self.rollout is None or self.rollout.waiting == "draining":
             return True
         health = self.supervisor.health.get("rollout")
@@ -240,6 +244,13 @@ class Loops:
             await service.stop()
         ports = self._ports
         await asyncio.gather(ports.engine.stop(), ports.learner.stop(), ports.environment.stop())
+
+    async def free_versions(self, *, saves_head: bool) -> None:
+        """Free the memory that holds versions, after `stop`."""
+        if saves_head:
+            await self.follower.copies.save_head()
+        self._stores.versions.free_unread()
+        self._stores.versions.files.memory.close()
 
     async def _watch_lag(self) -> None:
         await self.supervisor.watch_lag(self._stores.leadership.lags)

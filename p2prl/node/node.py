@@ -62,8 +62,9 @@ from p2prl.peers.loop import HELLO
 from p2prl.peers.meeting import known_secret, meeting_for
 from p2prl.peers.store import saved_addresses
 from p2prl.planning.demands import extra_demands
-from p2prl.planning.machine import MachinePlan, apply_plan, plan_node
-from p2prl.planning.resources import child_threads
+from p2prl.planning.hardware import free_memory
+from p2prl.planning.machine import MachinePlan, apply_plan, plan_node, spare_ram, total_memory
+from p2prl.planning.resources import child_threads, torchrun_world_size
 from p2prl.recipe import Recipe
 from p2prl.records import WIRE_SCHEMAS, Hello
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
@@ -75,6 +76,7 @@ from p2prl.runtime.database import Database, open_database
 from p2prl.runtime.heap import trim_heap
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.installer import installed_version
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.tempdir import TempFolder
 from p2prl.telemetry.events import EventBuffer
@@ -88,6 +90,7 @@ from p2prl.web.server import Server, listen, port_of, url_of
 
 DRAIN_S = 30.0
 TRIM_S = 30.0
+UNPLANNED_SHARE = 0.1  # of the RAM, for the versions of a model whose shape the plan does not know
 
 
 def make_children(
@@ -149,6 +152,7 @@ class Node:
         self._child_log = child_log
         self.stopping = asyncio.Event()
         self._drain_s = DRAIN_S
+        self._is_hurried = False  # whether it was told to stop twice
         self.failure: P2prlError | None = None
         threads = child_threads(self._context.config)
         has_gpu = accelerator_bytes() > 0
@@ -193,7 +197,8 @@ class Node:
     def stop(self, timeout_s: float = DRAIN_S) -> None:
         """Begin to drain; a second call ends the node at once."""
         self.is_switching &= not self.stopping.is_set()  # the owner's stop comes before a switch
-        self._drain_s = 0.0 if self._context.pause.draining else timeout_s
+        self._is_hurried = self._context.pause.draining
+        self._drain_s = 0.0 if self._is_hurried else timeout_s
         self._context.pause.drain()
         self.stopping.set()
 
@@ -309,6 +314,7 @@ class Node:
         await self.loops.stop()
         if says_goodbye:
             await self.loops.records.say_goodbye()
+        await self.loops.free_versions(saves_head=not self._is_hurried)
         self._child_log.close()
         await self._context.transport.stop()
         self._context.log.events.close()
@@ -366,7 +372,8 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             context.log.defer_notice("gpu_unused", *unused)
         # A successor may start from trained weights.
         start = context.home.start if recipe.start.step else model.weights
-        stores = open_stores(context, database, start)
+        memory = MemoryFiles(_memory_for_versions(config, plan), free_memory)
+        stores = open_stores(context, database, start, memory=memory)
         web_socket = listen(config.web.host, config.web.port)
         node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan)
         serve_data(context.transport, recipe, home)
@@ -449,6 +456,12 @@ def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:
         return plan_node(config, recipe, find_shape(recipe.model.source, home.models))
     except ConfigError:
         return None
+
+
+def _memory_for_versions(config: NodeConfig, plan: MachinePlan | None) -> int:
+    if plan is not None:
+        return spare_ram(plan, config.node.role)
+    return int(UNPLANNED_SHARE * total_memory()) if torchrun_world_size() == 1 else 0
 
 
 def extra_resources(config: NodeConfig, home: Home, agreed: Recipe, recipe: Recipe) -> str:

@@ -163,5 +163,6 @@ def _costs(home: Home, recipe: Recipe, pace: Pace | None) -> dict[str, str]:
     return {
         "Memory": f"Without a GPU, {footprint.memory_text}.",
         "Disk": f"{software} The model and the node's records take {footprint.disk_text}.",
+        "Wear on an SSD": f"On Linux, {footprint.wear_text}.",
         "Traffic": f"The model once, then {footprint.traffic}.",
     }

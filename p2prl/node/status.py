@@ -328,6 +328,7 @@ def weights_report(stores: Stores) -> status.WeightsReport:
         states=frozenset(versions.in_use),
         contents=frozenset(versions.transfers),
         pulled=versions.uploads.now(context.now()),
+        recoverable=versions.pins().recoverable,
     )
     manifests = [manifest for _, manifest in versions.history()]
     held = versions.files.held

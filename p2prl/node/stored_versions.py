@@ -6,6 +6,7 @@ weights. A run that changed its recipe spans several swarms, which form its line
 Invariants: the database is opened read-only; a manifest counts only under its own hash and with its learner's signature.
 """
 
+import json
 import math
 import os
 import re
@@ -26,11 +27,14 @@ from p2prl.recipe import Recipe, find, parse
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import swarm_key
+from p2prl.runtime.memory_files import memory_files_of
 from p2prl.runtime.paths import Home
 from p2prl.versions.chain.credit import Credit, credit_of, read_pruned_manifests
 from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sources_of
+from p2prl.versions.chain.recovery import find_recoveries
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
 from p2prl.versions.transfer.partial import content_path
+from p2prl.versions.weight_files import why_state_invalid
 
 MIN_FREE_BYTES = 2**20  # SQLite writes an index file even to read
 _NAME = re.compile("[0-9a-f]{64}")
@@ -153,9 +157,12 @@ class StoredVersions:
         if (
             (best := find_best(self.home.states))
             and best.version == version
+            and best.is_saved
             and (linked := _link_into(best.path, folder))
         ):
             return linked
+        if (copied := _copy_from_running_node(self.home, version, folder)) is not None:
+            return copied
         path = cheapest_path(version, self._deltas(), _hashes_in(self.home.states) | {self.base.hash})
         if path is None:
             raise StoreError(
@@ -173,17 +180,29 @@ class StoredVersions:
         deltas = [linked for file in files if (linked := _link_into(file, folder)) is not None]
         if state is None or len(deltas) < len(files):
             raise StoreError(f"the node has just deleted files that version {version.step} is made from; try again")
+        rebuilt = folder / f"rebuilt {version.hash.hex()}"
         try:
             for begin in range(0, len(deltas), delta.MAX_MERGED):
                 chunk = slice(begin, begin + delta.MAX_MERGED)
-                parent = state
-                state = folder / f"state {begin}"
-                delta.apply(parent, deltas[chunk], state, expected=path.sources[chunk][-1].version.hash)
+                delta.apply_into(state, deltas[chunk], rebuilt, expected=path.sources[chunk][-1].version.hash)
+                state = rebuilt
         except (BadRecord, OSError) as error:
             raise StoreError(
                 f"version {version.step} can't be made from the deltas here: {error}. See: p2prl weights verify"
             ) from error
         return state
+
+    def files_to_rebuild(self, *versions: Version) -> set[Path] | None:
+        """Return the files that these versions consist of; None if one of them can't be made from this disk."""
+        states = _hashes_in(self.home.states) | {self.base.hash}
+        recoveries = find_recoveries(versions, self.chain, states, _hashes_in(self.home.blobs))
+        if recoveries.keys() != set(versions):
+            return None
+        files = set[Path]()
+        for root, deltas in recoveries.values():
+            files.add(self.home.start if root.hash == self.base.hash else content_path(self.home.states, root.hash))
+            files.update(content_path(self.home.blobs, delta.content_hash) for delta in deltas)
+        return files
 
     def _start(self, folder: Path, base: Callable[[], Path]) -> Path:
         if not self.base.step:
@@ -287,6 +306,26 @@ def versions_of(home: Home, recipe: Recipe, text: str) -> StoredVersions:
 
 def _hashes_in(folder: Path) -> set[Hash]:
     return {bytes.fromhex(path.name) for path in folder.glob("??/*") if _NAME.fullmatch(path.name)}
+
+
+def _copy_from_running_node(home: Home, version: Version, folder: Path) -> Path | None:
+    """Copy a version that the home's node has in memory, which is much quicker than applying an hour of deltas."""
+    try:
+        pid = int(json.loads(home.node_file.read_bytes())["pid"])
+    except (OSError, ValueError, LookupError, TypeError):  # no node runs
+        return None
+    copy = folder / version.hash.hex()
+    for path in memory_files_of(pid):
+        try:
+            # Only the copy is checked for certain: the node may patch its file at any moment.
+            if not why_state_invalid(path, version.hash) and not why_state_invalid(
+                shutil.copyfile(path, copy), version.hash
+            ):
+                return copy
+        except OSError:
+            pass
+        copy.unlink(missing_ok=True)
+    return None
 
 
 def _link_into(path: Path, folder: Path, name: str = "") -> Path | None:

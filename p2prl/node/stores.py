@@ -12,6 +12,7 @@ from p2prl.leadership.store import Leadership
 from p2prl.node.contributors import Contributors
 from p2prl.peers.store import Peers
 from p2prl.runtime.database import Database
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.versions.restore import restore
 from p2prl.versions.store import Versions
 
@@ -30,10 +31,15 @@ class Stores:
     contributors: Contributors  # each node's trained groups over the whole run
 
 
-def open_stores(context: NodeContext, database: Database, base_path: Path, boot_id: bytes = b"") -> Stores:
-    """Restore the state of earlier runs. `base_path`: the weights that training starts from. Raises StoreError."""
+def open_stores(
+    context: NodeContext, database: Database, base_path: Path, boot_id: bytes = b"", memory: MemoryFiles | None = None
+) -> Stores:
+    """Restore the state of earlier runs. Raises StoreError.
+
+    `base_path` has the weights that training starts from. Without `memory`, every version is written to the disk.
+    """
     peers = Peers(context, database, boot_id or secrets.token_bytes(8))
-    versions = Versions(context, database, base_path)
+    versions = Versions(context, database, base_path, memory)
     restore(context, versions)
     leadership = Leadership(context, database, peers, versions)
     groups = Groups(context, database, versions)

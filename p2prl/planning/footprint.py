@@ -1,6 +1,6 @@
-"""Estimate a worker's memory, disk space and daily traffic. Pure.
+"""Estimate a node's memory, disk space, and daily traffic and writes. Pure.
 
-The question before a first join, `p2prl plan` and the public page all use this estimate. It rests on the swarm's recent
+The join question, `p2prl plan`, `swarm create` and the public page all use this estimate. It rests on the swarm's recent
 versions where there are any, and on the plan's guess otherwise.
 """
 
@@ -11,7 +11,18 @@ from typing import NamedTuple
 
 from p2prl.models.shape import Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine
-from p2prl.planning.machine import Hardware, MachinePlan, make_plan
+from p2prl.planning.machine import CPU_OVERHEAD, MIN_VERSION_S, Hardware, MachinePlan, make_plan, spare_ram
+from p2prl.planning.resources import (
+    CHECKPOINT_SIZE_RATIO,
+    CHECKPOINT_VERSIONS,
+    COPY_EVERY_S,
+    LEADER_STATES,
+    MAX_DELTAS,
+    MEMORY_STATES,
+    NUM_UPCOMING,
+    checkpoint_interval_s,
+    max_delta_bytes,
+)
 from p2prl.recipe import Recipe
 from p2prl.records import Manifest
 from p2prl.runtime import codec
@@ -25,7 +36,9 @@ CHATTER_BYTES_PER_S = 500  # each way: leases, pings, verdicts
 BREAK_FACTOR = 20  # a gap of so many typical ones between two versions is a break, such as a night without nodes
 EARLY_STEPS = 64
 USUAL_RAM_BYTES = 16 * 10**9
-KEPT_STATES = 4  # the newest version, two anchors and the best version
+KEPT_STATES = 4  # the newest version, two anchors and the best version, where none is in memory
+KEPT_COPIES = 2  # the same where they are: the copy that the newest version follows from, and the best version
+VERSION_WRITE_BYTES = 150_000  # that the database and the file system write for each version, in whole pages
 # What the database keeps, rounded from the limits of its tables.
 JOURNAL_BYTES = 5 * 10**6  # SQLite's write-ahead log, and empty tables
 MANIFEST_BYTES = 2000
@@ -77,10 +90,18 @@ class Footprint(NamedTuple):
     daily_growth_bytes: int  # of the records that prove its contribution
     daily_write_bytes: int
     traffic: Traffic
+    version_ram_bytes: int = 0  # for the newest version; 0 where each is written to the disk instead
 
     @property
     def memory_text(self) -> str:
-        return f"about {gigabytes(self.memory_bytes)} of {'GPU memory' if self.is_on_gpu else 'RAM'}"
+        if not self.is_on_gpu:
+            return f"about {gigabytes(self.memory_bytes)} of RAM"
+        ram_bytes = CPU_OVERHEAD + self.version_ram_bytes
+        return f"about {gigabytes(self.memory_bytes)} of GPU memory, and {gigabytes(ram_bytes)} of RAM"
+
+    @property
+    def wear_text(self) -> str:
+        return _wear_text(self.daily_write_bytes, is_in_memory=bool(self.version_ram_bytes))
 
     @property
     def disk_text(self) -> str:
@@ -89,6 +110,23 @@ class Footprint(NamedTuple):
         )
         pace = self.traffic.pace
         return amounts if pace.is_measured and not pace.is_early else f"{amounts} (a guess)"
+
+
+class LearnerFootprint(NamedTuple):
+    """What a node takes while it leads."""
+
+    memory_bytes: int  # of the trainer, on its device
+    version_ram_bytes: int  # for versions, at most; 0 where they are written to the disk instead
+    disk_bytes: int
+    daily_write_bytes: int
+
+    def __str__(self) -> str:
+        for_versions = f", up to {gigabytes(self.version_ram_bytes)} of RAM for versions" * bool(self.version_ram_bytes)
+        wear = _wear_text(self.daily_write_bytes, is_in_memory=bool(self.version_ram_bytes))
+        return (
+            f"{gigabytes(self.memory_bytes)} of memory for training{for_versions}, at least {_size(self.disk_bytes)} of "
+            f"disk space, and {wear}"
+        )
 
 
 def measured_pace(recent: Sequence[Manifest], num_nodes: int = 1) -> Pace | None:
@@ -138,15 +176,58 @@ def worker_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache
     rollouts_per_s = _own_groups(recipe, pace) * group_bytes / pace.version_s
     sample_bytes = min(HOUR_S * rollouts_per_s, SAMPLE_GROUPS * group_bytes, SAMPLE_BYTES)
     records = JOURNAL_BYTES + HOUR_S * manifests_per_s + max(sample_bytes, RECENT_S * rollouts_per_s)
-    weights = KEPT_STATES * plan.version_bytes + recipe.learner.max_age * pace.version_bytes
+    is_in_memory = spare_ram(plan, "rollout") >= plan.version_bytes
+    per_copy = _versions_per_copy(plan, pace, cache_bytes) if is_in_memory else 1
+    num_states = KEPT_COPIES if is_in_memory else KEPT_STATES
+    weights = num_states * plan.version_bytes + max(recipe.learner.max_age, per_copy) * pace.version_bytes
+    is_on_gpu = plan.hardware.machine.device == "cuda"
+    version_ram_bytes = plan.version_bytes * is_in_memory
     return Footprint(
-        memory_bytes=plan.engine_memory.total,
-        is_on_gpu=plan.hardware.machine.device == "cuda",
+        memory_bytes=plan.engine_memory.total + (0 if is_on_gpu else version_ram_bytes),
+        is_on_gpu=is_on_gpu,
         disk_bytes=plan.model_bytes + int(min(weights + records, max(cache_bytes, 2 * plan.version_bytes))),
         daily_growth_bytes=int(DAY_S * manifests_per_s),
-        daily_write_bytes=int(DAY_S / pace.version_s * (pace.version_bytes + plan.version_bytes)),
+        daily_write_bytes=_daily_version_writes(plan, pace, per_copy),
         traffic=daily_traffic(recipe, pace),
+        version_ram_bytes=version_ram_bytes,
     )
+
+
+def learner_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache_bytes: int) -> LearnerFootprint:
+    """Like `worker_footprint`. Without a measured pace, this machine is taken to make versions as fast as it can."""
+    if pace is None or not pace.is_measured:
+        pace = guessed_pace(plan)._replace(version_s=max(plan.learn_s, plan.publish_s, MIN_VERSION_S))
+    num_wanted = MEMORY_STATES + NUM_UPCOMING if recipe.sampling.is_verifiable else LEADER_STATES + recipe.eval.average
+    spare_bytes = spare_ram(plan, plan.role)
+    is_in_memory = spare_bytes >= LEADER_STATES * plan.version_bytes
+    checkpoint_bytes = CHECKPOINT_SIZE_RATIO * plan.version_bytes
+    checkpoint_s = recipe.learner.checkpoint_every * pace.version_s or max(
+        CHECKPOINT_VERSIONS * pace.version_s, checkpoint_interval_s(plan.version_bytes)
+    )
+    per_copy = _versions_per_copy(plan, pace, cache_bytes) if is_in_memory else 1
+    return LearnerFootprint(
+        memory_bytes=plan.learner_memory.total,
+        # A copy of the optimiser waits there while the standby downloads it.
+        version_ram_bytes=min(spare_bytes, num_wanted * plan.version_bytes + checkpoint_bytes) * is_in_memory,
+        disk_bytes=max(worker_footprint(recipe, plan, pace, cache_bytes).disk_bytes, plan.disk_bytes),
+        daily_write_bytes=_daily_version_writes(plan, pace, per_copy) + int(DAY_S / checkpoint_s * checkpoint_bytes),
+    )
+
+
+def _versions_per_copy(plan: MachinePlan, pace: Pace, cache_bytes: int) -> float:
+    """Return how many versions pass between two full copies on the disk."""
+    fitting = max_delta_bytes(plan.version_bytes, cache_bytes) / max(1, pace.version_bytes)
+    return max(1.0, min(COPY_EVERY_S / pace.version_s, MAX_DELTAS, fitting))
+
+
+def _daily_version_writes(plan: MachinePlan, pace: Pace, versions_per_copy: float) -> int:
+    per_version = pace.version_bytes + VERSION_WRITE_BYTES + plan.version_bytes / versions_per_copy
+    return int(DAY_S / pace.version_s * per_version)
+
+
+def _wear_text(daily_write_bytes: int, *, is_in_memory: bool) -> str:
+    cause = "" if is_in_memory else ", because this machine can't keep versions in RAM"
+    return f"about {gigabytes(daily_write_bytes)} written to the disk a day{cause}"
 
 
 def usual_plan(recipe: Recipe, shape: Shape) -> MachinePlan:

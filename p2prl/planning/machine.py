@@ -29,6 +29,7 @@ from p2prl.planning.trainer import (
     saturating_tokens,
 )
 from p2prl.recipe import Recipe
+from p2prl.runtime import memory_files
 from p2prl.runtime.accelerator import cpu_dtypes, first_gpu, gpus
 
 GPU_OVERHEAD = GIB
@@ -38,7 +39,8 @@ RAM_SHARE = 0.9  # of all RAM, that engine and learner may have on a machine wit
 CHECKPOINT_BYTES = 12  # per trained parameter: its float32 master weight and Adam's moments
 KEPT_CHECKPOINTS = 3
 BUS_BYTES = 10e9  # per second, between RAM and GPU
-PUBLISH_S = 4.0  # for each GB of a version: hashes and a delta, with two threads
+SNAPSHOT_S = 1.0  # for each GB of a version, in which the trainer copies and hashes it
+PUBLISH_S = 4.0  # the same for its delta, with two threads, while the trainer goes on
 USUAL_LEARNER_BYTES = 24 * 10**9  # an RTX 4090, whose pace the daily figures assume
 MIN_VERSION_S = 5.0
 Fitted = tuple[int, MemoryUse, MemoryUse, str]  # the result of `_fit_learner`
@@ -65,20 +67,21 @@ LEARN_SHARE = 0.15  # fraction of peak speed that training reaches
 SAMPLING_SHARE = 0.4  # the same for generation
 CPU_SHARE = 0.85  # the same for both on a CPU; this and the next two are measured with SmolLM2-135M
 HOST_S = 0.001  # that Python takes for each layer in a decoding step of transformers, unless the step is compiled
-CPU_OPTIMISER_S = 30e-9  # for each trained parameter, with one thread
+CPU_OPTIMISER_S = 12e-9  # for each trained parameter, with one thread
 USUAL_LENGTH = 0.7  # of a completion, as a share of its limit
 
 
 class Hardware(msgspec.Struct, frozen=True):
     """`machine`: the engine's device and its free memory. `ram_bytes`: usable RAM. `threads`: per child process.
 
-    `num_gpus`: how many GPUs the learner shards across.
+    `num_gpus`: how many GPUs the learner shards across. `has_memory_files`: whether versions can be kept in RAM.
     """
 
     machine: Machine
     ram_bytes: int
     threads: int = 1
     num_gpus: int = 1
+    has_memory_files: bool = True
 
     @property
     def speed(self) -> Speed:
@@ -116,6 +119,12 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     model_bytes: int = 0
     version_s: float = 0.0  # between versions, as the daily figures assume it: the pace of one RTX 4090 that learns
     daily_download_bytes: int = 0
+    publish_s: float = 0.0  # from a step's end until its version is announced; a learner with groups trains meanwhile
+
+    @property
+    def alone_s(self) -> float:
+        """Return the time of a version without other workers, whose groups would let training overlap with publishing."""
+        return self.draw_s + self.learn_s + self.publish_s
 
     @property
     def role(self) -> str:
@@ -138,7 +147,9 @@ def measure_machine(config: NodeConfig) -> Hardware:
         num_gpus = world_size
     elif config.learner.gpus != "all":
         num_gpus = 1
-    return Hardware(machine, int(RAM_SHARE * total_memory()), child_threads(config), num_gpus)
+    # Under torchrun, the trainer's processes on other machines read versions from a shared disk.
+    has_memory_files = memory_files.is_supported() and world_size == 1
+    return Hardware(machine, int(RAM_SHARE * total_memory()), child_threads(config), num_gpus, has_memory_files)
 
 
 def total_memory(cgroup: Path = CGROUP) -> int:
@@ -180,6 +191,19 @@ def apply_plan(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
     return changed("rollout", memory=plan.engine_limit) if plan.engine_limit and config.node.role == "full" else config
 
 
+def spare_ram(plan: MachinePlan, role: str) -> int:
+    """Return the RAM that the engine and the trainer of a node in this role leave for versions."""
+    if not plan.hardware.has_memory_files:
+        return 0
+    generates = role in ("full", "rollout") and not plan.no_engine
+    learns = role in ("full", "learner") and not plan.no_learner
+    if plan.hardware.machine.device == "cuda":
+        used = CPU_OVERHEAD * (generates + learns) + learns * plan.resting.total
+    else:
+        used = generates * plan.engine_memory.total + learns * plan.learner_memory.total
+    return max(0, plan.hardware.ram_bytes - used)
+
+
 def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | None = None) -> MachinePlan:
     """Plan for any hardware. `wish`: the engine settings that the node's config asks for."""
     wish = msgspec.structs.replace(
@@ -215,7 +239,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     turn_s = 2 * (offloaded.total + engine.weights_bytes) / BUS_BYTES if offloaded.total else 0.0
     learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware, pass_tokens) + turn_s
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
-    version_s = max(MIN_VERSION_S, _learn_s(recipe, shape, reference_hardware, pass_tokens))
+    publish_s = PUBLISH_S * version_bytes / 1e9
+    version_s = max(MIN_VERSION_S, publish_s, _learn_s(recipe, shape, reference_hardware, pass_tokens))
     delta_bytes = int(DELTA_SHARE[recipe.learner.training] * version_bytes)
     return MachinePlan(
         recipe=recipe.name,
@@ -244,6 +269,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         only_helps=only_helps,
         model_bytes=WEIGHT_BYTES * shape.size,
         version_s=version_s,
+        publish_s=publish_s,
         daily_download_bytes=int(86400 / version_s * delta_bytes),
     )
 
@@ -346,7 +372,7 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
 
 
 def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int) -> float:
-    """Estimate the time of one training step, including writing the new version."""
+    """Estimate the time of one training step, including the snapshot of its weights."""
     learner = recipe.learner
     # In forward passes, of 2 FLOPs per parameter and token. Backward costs two, or one with LoRA; checkpointing adds one.
     passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
@@ -360,4 +386,4 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
     if hardware.num_gpus > 1:  # each round of micro-batches gathers the weights twice and reduces the gradient once
         sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
         training_s += -(-_usual_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
-    return training_s + PUBLISH_S * WEIGHT_BYTES * num_trained(shape, learner) / 1e9
+    return training_s + SNAPSHOT_S * WEIGHT_BYTES * num_trained(shape, learner) / 1e9

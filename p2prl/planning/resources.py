@@ -8,6 +8,16 @@ from p2prl.config import NodeConfig
 MARGIN_BYTES = 16 * 2**20  # database, logs
 VERSIONS = 3  # space for a new version's full weights, a delta and a cumulative delta, which may be as large
 DELTA_SHARE = {"full": 0.013, "lora": 0.3}  # a weight delta's size relative to the version's, as measured with SmolLM2
+COPY_EVERY_S = 3600.0  # between two full copies of the weights on the disk
+MAX_DELTAS = 512  # after which a copy is written sooner; their manifests stay in memory
+MIN_DELTA_SHARE = 0.25  # of a version: so many bytes of deltas may follow a copy, however small the disk's budget is
+NUM_UPCOMING = 2  # versions that a leader needs memory for: one that it publishes, and the one that it trains meanwhile
+LEADER_STATES = NUM_UPCOMING + 3  # with the newest version, and the last two that were published in full
+MEMORY_STATES = 8  # versions in memory, beyond which none is cached for audits
+CHECKPOINT_SIZE_RATIO = 6  # a checkpoint's float32 master weights and two moments, against a version's 2-byte weights
+CHECKPOINT_VERSIONS = 20  # at least between two checkpoints that are paced by time
+CHECKPOINT_S = 600.0  # the same in seconds
+DAILY_CHECKPOINT_BYTES = 100 * 10**9  # at this rate, an SSD that is rated for 600 TB lasts 16 years
 
 
 def child_threads(config: NodeConfig) -> int:
@@ -18,6 +28,16 @@ def child_threads(config: NodeConfig) -> int:
 def min_free_bytes(version_bytes: int) -> int:
     """Return the disk space that must stay free for the next version's files."""
     return MARGIN_BYTES + VERSIONS * version_bytes
+
+
+def max_delta_bytes(version_bytes: int, budget_bytes: int) -> float:
+    """Return how many bytes of deltas may follow a full copy on the disk."""
+    return max(budget_bytes - version_bytes, MIN_DELTA_SHARE * version_bytes)
+
+
+def checkpoint_interval_s(version_bytes: int) -> float:
+    """Return the least time between two checkpoints of a recipe that paces them by time."""
+    return max(CHECKPOINT_S, 86400 * CHECKPOINT_SIZE_RATIO * version_bytes / DAILY_CHECKPOINT_BYTES)
 
 
 def torchrun_world_size(environ: Mapping[str, str] = os.environ) -> int:

@@ -19,12 +19,18 @@ LAST_REVISION_OF_0_3 = 2  # of the data reader and the graders
 
 def oldest_release(recipe: Recipe) -> str:
     """Return what `needs` should say; "" if 0.2.0, which introduced that key, is enough. It is never lowered."""
+    if _has_values_of_0_5(recipe):
+        return later_of(recipe.needs, "0.5.0")
     keys = set(_written_keys(recipe))
     if keys - KEYS_OF_0_1 - KEYS_OF_0_2 - KEYS_OF_0_3 or _has_values_of_0_4(recipe):
         return later_of(recipe.needs, "0.4.0")
     if keys & KEYS_OF_0_3 or _has_values_of_0_3(recipe):
         return later_of(recipe.needs, "0.3.0")
     return recipe.needs
+
+
+def _has_values_of_0_5(recipe: Recipe) -> bool:
+    return not recipe.learner.checkpoint_every
 
 
 def _has_values_of_0_4(recipe: Recipe) -> bool:

@@ -357,8 +357,9 @@ class LearnerSection(Section):
     """Peer ids that may lead; empty: every peer may."""
     founder: Annotated[str, Field(max_length=64)] = ""
     """Peer id of the founder's key, which says who may lead: `p2prl swarm create`. Empty: a swarm among friends."""
-    checkpoint_every: Annotated[int, Field(ge=1)] = 20
-    """Steps between checkpoints of the optimiser."""
+    checkpoint_every: Annotated[int, Field(ge=0)] = 20
+    """Steps between checkpoints of the optimiser. 0: at least 20 steps and 10 minutes, and so many more that checkpoints
+    write at most 100 GB a day."""
 
     @property
     def max_quota(self) -> int:
@@ -391,8 +392,8 @@ class EvalSection(Section):
     nodes: Annotated[int, Field(ge=0, le=15)] = 2
     """How many nodes evaluate such a version beside the leader."""
     average: Annotated[int, Field(ge=1, le=16)] = 1
-    """Experimental. Above 1, the leader also evaluates the mean weights of this many last versions, which it keeps on
-    disk."""
+    """Experimental. Above 1, the leader also evaluates the mean weights of this many last versions, which it keeps in
+    memory."""
     sets: Annotated[tuple[MixMember, ...], Field(max_length=4)] = ()
     """More tasks to evaluate on, each like a member of `environment.mix`, whose weight is not used."""
 

@@ -218,6 +218,7 @@ class RolloutLoop:
             async with self._loading:
                 await self._engine.sleep()
                 await self._gpu_lock.yield_to_trainer()
+                await self._versions.wait_for_weights()
                 await self._load(self._versions.head)
 
     async def _follow_head(self) -> None:
@@ -231,13 +232,13 @@ class RolloutLoop:
     async def _load_head(self) -> bool:
         """Return False where the head has to wait for the batches in progress."""
         async with self._loading:
-            head = self._versions.head
             if self._engine.alive and self._engine.version is not None:
-                if self._engine.version == head:
+                if self._engine.version == self._versions.head:
                     return True
                 if self._at_version_limit() or self._has_just_loaded():
                     return False
-            await self._load(head)
+            await self._versions.wait_for_weights()
+            await self._load(self._versions.head)
             return True
 
     def _at_version_limit(self) -> bool:
@@ -256,7 +257,7 @@ class RolloutLoop:
     async def _load(self, head: Version) -> None:
         self._num_loads += 1
         self._loaded_at = self._context.now()
-        with self._versions.reading(head):  # keeps its weights file on disk
+        with self._versions.reading(head):
             await self._engine.load(self._versions.state_path(head), head)
 
     async def _generate(self, num_groups: int) -> None:
@@ -338,10 +339,11 @@ class RolloutLoop:
         if (job := self._evaluator.due()) is None:
             return
         self.waiting = self.waiting and "evaluating"
-        with self._versions.reading(job.head.version, *job.averaged):
-            await self._evaluate(job)
+        with self._versions.reading(*job.averaged), contextlib.ExitStack() as pin:
+            pin.enter_context(self._versions.reading(job.head.version))
+            await self._evaluate(job, pin)
 
-    async def _evaluate(self, job: EvaluationJob) -> None:
+    async def _evaluate(self, job: EvaluationJob, pin: contextlib.ExitStack) -> None:
         log = self._context.log
         (head, is_cross_check, averaged) = job
         if head.version != self._engine.version:
@@ -350,6 +352,8 @@ class RolloutLoop:
             async with self._loading:  # all of it under one version
                 if head.version != self._engine.version:
                     await self._load(head.version)
+                if self._versions.files.is_in_memory(head.version.hash):
+                    pin.close()  # a worker makes the next version of that memory
                 scored = await self._held_out.score(is_cross_check)
             await self._held_out.check(scored)
         except P2prlError as error:

@@ -8,6 +8,7 @@ outside `transaction` autocommit.
 """
 
 import contextlib
+import os
 import sqlite3
 import threading
 from collections.abc import Iterator, Sequence
@@ -147,6 +148,19 @@ class Database:
             with contextlib.suppress(sqlite3.Error):
                 with contextlib.closing(sqlite3.connect(f"{self.path.resolve().as_uri()}?mode=rw", uri=True)) as second:
                     second.execute("PRAGMA wal_checkpoint(PASSIVE)")
+
+    def sync(self) -> None:
+        """Wait until all that was committed is on the disk. Call this from a thread: other statements run meanwhile."""
+        if self.path == MEMORY:
+            return
+        try:
+            # SQLite syncs the database itself at a checkpoint, and holds no lock on the log that closing it would drop.
+            with open(f"{self.path}-wal", "rb") as log:
+                os.fsync(log.fileno())
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise StoreError(f"can't write {self.path} to the disk: {error.strerror}; check the disk") from error
 
     def shrink(self) -> None:
         """Give free pages back to the file system. Not for use inside a transaction."""

@@ -1,13 +1,10 @@
 """AdamW, plain or schedule-free, with float32 master weights stored as the bf16 weight plus a 16-bit residual.
 
-A step is computed twice: as a preview to publish, and then in place. So a version that can't be stored changes nothing, and
-no second copy of the state is needed.
-
 A parameter costs 2 bytes here for the residual and 8 for Adam's moments. They are on `device`, which may be the CPU while
 the model is on a GPU; each step then copies them there and back in slices.
 
-Invariants: the parameters have bf16 values. `preview` gives exactly the bits that `step` leaves. A master weight is exact
-unless it lies halfway between two bf16 numbers, where it may be off by one unit in the last place.
+Invariants: the parameters have bf16 values. A master weight is exact unless it lies halfway between two bf16 numbers,
+where it may be off by one unit in the last place.
 """
 
 import math
@@ -68,6 +65,10 @@ class Optimiser:
         """Return a copy of a float32 master, on the parameter's device."""
         value = self._trained[name].detach()
         return _join(value, self._residuals[name].to(value.device))
+
+    def master_of(self, name: str, rounded: Tensor) -> Tensor:
+        """Like `master`, from a copy of the parameter. The parameter itself may be in use meanwhile."""
+        return _join(rounded, self._residuals[name].to(rounded.device))
 
     @torch.no_grad()
     def set_master(self, name: str, master: Tensor) -> None:
@@ -131,14 +132,6 @@ class Optimiser:
         return total / (1 - self._learner.betas[1] ** self.num_steps) if self.num_steps else 0.0
 
     @torch.no_grad()
-    def preview(self, name: str, gradient: Tensor, rate: Rate) -> Tensor:
-        """Return the parameter's bf16 value after a step, which is not made."""
-        result = torch.empty(gradient.shape, dtype=torch.bfloat16, device=gradient.device)
-        for chunk, master, _, _ in self._advance(name, gradient, rate, copies=True):
-            result.view(-1)[chunk] = master
-        return result
-
-    @torch.no_grad()
     def step(self, gradients: Mapping[str, Tensor], rate: Rate) -> None:
         """Make a step of all parameters. Where it fails half-way, the state is lost."""
         for name, gradient in gradients.items():
@@ -146,19 +139,17 @@ class Optimiser:
             residual = self._residuals[name].view(-1)
             if name not in self._averages:
                 self._averages[name] = (self._zeros(name), self._zeros(name))
-            for chunk, master, *moved in self._advance(name, gradient, rate, copies=False):
+            for chunk, master, *moved in self._advance(name, gradient, rate):
                 value[chunk], residual[chunk] = _split(master)
                 for average, new in zip(self._averages[name], moved, strict=True):
                     if average.device != new.device:
                         average.view(-1)[chunk] = new
         self.num_steps += 1
 
-    def _advance(
-        self, name: str, gradient: Tensor, rate: Rate, *, copies: bool
-    ) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
+    def _advance(self, name: str, gradient: Tensor, rate: Rate) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
         """Yield slices with the master and Adam's averages after the step, on the gradient's device.
 
-        Averages that lie on that device are updated in place, unless it `copies` them.
+        Averages that lie on that device are updated in place.
         """
         learner = self._learner
         device = gradient.device
@@ -169,11 +160,7 @@ class Optimiser:
         for begin in range(0, len(value), size):
             chunk = slice(begin, begin + size)
             master = _join(value[chunk], residual[chunk].to(device))
-            if name in self._averages:
-                mean, square = (average.view(-1)[chunk].to(device, copy=copies) for average in self._averages[name])
-            else:
-                mean = torch.zeros_like(master)
-                square = torch.zeros_like(master)
+            mean, square = (average.view(-1)[chunk].to(device) for average in self._averages[name])
             if self._is_schedule_free:
                 self._schedule_free(master, gradient[chunk], mean, square, rate)
             else:

@@ -7,11 +7,12 @@ for each, or works with those that torchrun started.
 """
 
 import os
+import select
 import signal
 import sys
 import tempfile
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import msgspec
@@ -32,11 +33,12 @@ from p2prl.trainer.objective_options import check_objective, recipe_objective
 from p2prl.trainer.parallel import cluster
 from p2prl.trainer.parallel.other_ranks import OtherRanks
 from p2prl.trainer.parallel.ranks import Ranks
-from p2prl.trainer.trainer import NO_MEMORY, Trainer, reply_to
+from p2prl.trainer.trainer import NO_MEMORY, Trainer, checkpoint_in_background, reply_to
 from p2prl.trainer.version_files import Folders
 
 _NICENESS = 5
 HEARTBEAT_S = 60.0
+IDLE_S = 30.0  # after a step, until its memory goes back to the system
 
 
 class _Heartbeat:
@@ -136,15 +138,26 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
     heartbeat = _Heartbeat(pipe)
     if not setup.rank:  # the ranks work in step, so the first one speaks for all
         learner.report_progress(heartbeat.progressed)
+
+    def send_unless_closed(reply: protocol.Reply) -> None:
+        with suppress(PipeClosed):  # the main thread notices that too
+            pipe.send(reply)
+
     while not isinstance(request := pipe.receive(), protocol.Stop):
         heartbeat.restart()
+        if isinstance(request, protocol.Checkpoint) and learner.can_overlap_checkpoint:
+            checkpoint_in_background(learner, request, send_unless_closed)
+            continue
         if others is not None:
             others.send(request)
         reply = reply_to(learner, request)
         if others is not None:
             others.check_replies(reply)
         pipe.send(reply)
-        trim_heap()
+        # The next step would have to fault all of its memory in again, which takes a sixth of a small one.
+        is_in_step = isinstance(request, protocol.Train | protocol.Compute | protocol.Check | protocol.Audit)
+        if not (is_in_step and select.select([pipe], [], [], IDLE_S)[0]):
+            trim_heap()
     return 0
 
 

@@ -59,11 +59,34 @@ class Follow(msgspec.Struct, frozen=True, tag=True):
     copied: Version | None = None
 
 
+class Manifest(msgspec.Struct, frozen=True):
+    """Describes an optimiser checkpoint, for the trainer that writes it and the daemon that copies it."""
+
+    rule: int
+    version: Version
+    data: Name  # of the file
+    data_hash: Name
+    saved_at: float
+
+
+class CheckpointFile(msgspec.Struct, frozen=True):
+    """A checkpoint and the path of its data, which may be in the daemon's memory."""
+
+    manifest: Manifest
+    path: str
+
+
 class Train(msgspec.Struct, frozen=True, tag=True):
-    """Make one optimiser step on the loaded version, which must be the step's parent."""
+    """Make one optimiser step on the loaded version, which must be the step's parent.
+
+    The trainer writes the new weights to `snapshot`, and the daemon publishes them. Without that path, the trainer stores
+    the version and the deltas that the step asks for. `copied` is a former leader's checkpoint, to take the optimiser from.
+    """
 
     id: int
     step: StepInput
+    snapshot: str = ""
+    copied: CheckpointFile | None = None
 
 
 class Compute(msgspec.Struct, frozen=True, tag=True):
@@ -95,9 +118,10 @@ class Audit(msgspec.Struct, frozen=True, tag=True):
 
 
 class Checkpoint(msgspec.Struct, frozen=True, tag=True):
-    """Write master weights and optimiser to disk."""
+    """Write master weights and optimiser to the disk, or only to `path`. Later requests may get their replies first."""
 
     id: int
+    path: str = ""
 
 
 class Stop(msgspec.Struct, frozen=True, tag=True):
@@ -180,6 +204,7 @@ class BadPartials(msgspec.Struct, frozen=True, tag=True):
 class Checkpointed(msgspec.Struct, frozen=True, tag=True):
     id: int
     version: Version
+    file: CheckpointFile | None = None  # from the first of several processes
 
 
 class Beat(msgspec.Struct, frozen=True, tag=True):
@@ -187,7 +212,10 @@ class Beat(msgspec.Struct, frozen=True, tag=True):
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True):
-    """The request with this id (-1: the start) failed and changed nothing; the process ends only after a failed start."""
+    """The request with this id (-1: the start) failed; the process ends only after a failed start.
+
+    It changed nothing, except that a `Follow` is needed after a step whose weights could not be written.
+    """
 
     id: int
     message: str
@@ -233,17 +261,12 @@ def gradient_bytes(num_values: int, share: float, bits: int) -> int:
 
 RULE = 1  # format version of checkpoints
 KEEP = 2  # checkpoints kept
-MAX_BEHIND = 100  # versions, after which a checkpoint's moments are of no more use
+MAX_BEHIND = 100  # versions, after which a checkpoint's momentum is of no more use
 
 
-class Manifest(msgspec.Struct, frozen=True):
-    """Describes an optimiser checkpoint, for the trainer that writes it and the daemon that copies it."""
-
-    rule: int
-    version: Version
-    data: Name  # of the file
-    data_hash: Name
-    saved_at: float
+def max_behind(checkpoint_every: int) -> float:
+    """Return how many versions old a checkpoint may be to be used. Those that are paced by time can be hours old."""
+    return MAX_BEHIND if checkpoint_every else math.inf
 
 
 def checkpoint_paths(folder: Path, version: Version) -> tuple[Path, Path]:

@@ -3,15 +3,19 @@
 Learners can share a step: each computes the partial gradient of a work unit (some of the groups), and the leader merges
 them. Fresh means on-policy, and `rho_on` is the effective sample size ratio of fresh data.
 
-Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit.
+Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit. The exception
+is a step whose weights can't be written: the policy then has no version until it follows one, and keeps its optimiser.
 """
 
 import contextlib
 import gc
 import itertools
 import math
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,15 +24,17 @@ from typing import TypeVar
 import torch
 
 from p2prl.errors import LearnerError, P2prlError
-from p2prl.planning.trainer import MicroBatchSize, saturating_tokens_for
+from p2prl.models.state import fill_state, reserve
+from p2prl.models.tensors import map_state
+from p2prl.planning.trainer import WEIGHT_BYTES, MicroBatchSize, saturating_tokens_for
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.accelerator import is_out_of_memory
-from p2prl.runtime.heap import trim_heap
+from p2prl.runtime.codec import ZERO_HASH
+from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.audits import check_sampling
-from p2prl.trainer.changes import ChangeFinder
 from p2prl.trainer.collate import BadGroups, Rows, collate
 from p2prl.trainer.fresh_ess import measure_rho_on
 from p2prl.trainer.metrics import PartialGradient, by_group, with_log_ratios
@@ -74,6 +80,10 @@ class Trainer:
         self.micro_batch_size = MicroBatchSize(checkpoints, policy.work_device.type, max_tokens)
         self._replayed_step = -math.inf  # step of the last version at which the optimiser was the leader's
         self._has_followed = False
+        self._parents = deque[Version](maxlen=2)  # of the last steps, which the daemon may yet discard
+        self._snapshot: dict[str, torch.Tensor] | None = None  # the file of the last step's weights, mapped
+        self._optimiser_is_free = threading.Event()  # cleared while a thread reads it for a checkpoint
+        self._optimiser_is_free.set()
         self._clip_note_at = 0  # no note on clipping before this step
 
     def report_progress(self, progressed: Callable[[], None]) -> None:
@@ -92,8 +102,8 @@ class Trainer:
                 return protocol.Followed(id, version, tuple(self._replay(steps, copied, Path(path), version)))
             case protocol.Follow(id, path, version):
                 return protocol.Followed(id, version, tuple(self._follow(Path(path), version)))
-            case protocol.Train(id, step):
-                return self._train(id, step)
+            case protocol.Train():
+                return self._train(request)
             case protocol.Compute(id, unit, path):
                 self._compute(unit, Path(path))
                 return protocol.Computed(id)
@@ -101,33 +111,75 @@ class Trainer:
                 return self._check(id, unit, Path(path), before)
             case protocol.Audit(id, step, states):
                 return self._audit(id, step, OldWeights(self._policy, states))
-            case protocol.Checkpoint(id):
-                checkpoint.save(self._policy, self._checkpoints, time.time(), self._keep_checkpoints)
-                return protocol.Checkpointed(id, self._policy.version)
+            case protocol.Checkpoint():
+                return self.begin_checkpoint(request)()
             case _:
                 raise LearnerError(f"the learner can't be asked for {type(request).__name__} now")
+
+    @property
+    def can_overlap_checkpoint(self) -> bool:
+        """Whether the function from `begin_checkpoint` may run in a thread, beside the next requests."""
+        return self._snapshot is not None
+
+    def begin_checkpoint(self, request: protocol.Checkpoint) -> Callable[[], protocol.Checkpointed]:
+        """Return a function that writes a checkpoint of the policy as it is now. It must be called."""
+        self._optimiser_is_free.wait()
+        version = self._policy.version
+        if version.hash == ZERO_HASH:
+            raise LearnerError("the learner holds no version; follow one first")
+        tensors = checkpoint.tensors_of(self._policy, self._snapshot)
+        is_read = self._optimiser_is_free = threading.Event()
+
+        def write() -> protocol.Checkpointed:
+            now = time.time()
+            try:
+                if self.ranks.number:  # the first process has all values, and writes them
+                    file = None
+                elif request.path:
+                    file = checkpoint.write(tensors, version, Path(request.path), now, is_read.set)
+                else:
+                    file = checkpoint.store(
+                        tensors, version, self._checkpoints, now, self._keep_checkpoints, is_read.set
+                    )
+            finally:
+                is_read.set()
+            return protocol.Checkpointed(request.id, version, file)
+
+        return write
+
+    def _before_change(self) -> None:
+        """Call this before the optimiser or the policy's version changes."""
+        self._optimiser_is_free.wait()
+        self._snapshot = None
 
     def _follow(self, path: Path, version: Version) -> list[Note]:
         """Load a version and return notes for the log."""
         loaded = self._policy.version
         if loaded == version:
             return []
+        self._before_change()
+        goes_back = version in self._parents  # after a step that was not published
+        self._parents.clear()
         restored, faults = checkpoint.restore_newest(self._policy, self._checkpoints, version)
         notes = _warnings(faults)
         if restored is not None:
             notes.append(Note(f"{version}: optimiser taken from the checkpoint"))
         else:
             is_near = 0 <= version.step - self._replayed_step <= checkpoint.MAX_BEHIND
-            self._policy.follow(path, version, keeps_optimiser=is_near)
+            self._policy.follow(path, version, keeps_optimiser=is_near or goes_back)
             self._policy.optimiser.skip_versions(loaded.step, version.step)
-            if not self._has_followed:  # after a restart an older checkpoint may still have useful moments
+            if (
+                not self._has_followed and not goes_back
+            ):  # after a restart an older checkpoint may still have useful moments
                 notes += self._restore_moments()
         # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
         self._has_followed |= not has_later_checkpoint(self._checkpoints, version)
         return notes
 
-    def _restore_moments(self) -> list[Note]:
-        older, faults = checkpoint.restore_moments(self._policy, self._checkpoints)
+    def _restore_moments(self, copied: protocol.CheckpointFile | None = None) -> list[Note]:
+        self._before_change()
+        max_behind = protocol.max_behind(self._recipe.learner.checkpoint_every)
+        older, faults = checkpoint.restore_moments(self._policy, self._checkpoints, max_behind, copied)
         notes = _warnings(faults)
         if older:
             notes.append(Note(f"{self._policy.version}: optimiser taken from the checkpoint of {older}"))
@@ -137,6 +189,8 @@ class Trainer:
         """Replay the leader's steps, to get its optimiser state. Where rounding differs, the published weights win."""
         policy = self._policy
         recipe = self._recipe
+        self._before_change()
+        self._parents.clear()
         notes = _warnings(checkpoint.restore_newest(policy, self._checkpoints, copied)[1]) if copied else []
         reached = policy.version.step
         try:
@@ -218,20 +272,28 @@ class Trainer:
             next(visit)
             return self._retry_on_oom(lambda recipe: partials.probe(self._policy, unit, recipe.learner))
 
-    def _train(self, number: int, step: StepInput) -> protocol.Trained:
+    def _train(self, request: protocol.Train) -> protocol.Trained:
         policy = self._policy
+        step = request.step
         timestamps = [time.perf_counter()]
         rows = self._rows(step)
-        restored = [] if policy.optimiser.num_steps else self._restore_moments()  # a copy from the last leader
+        is_warm = policy.optimiser.num_steps and request.copied is None
+        restored = [] if is_warm else self._restore_moments(request.copied)  # a copy from the last leader
         timestamps.append(time.perf_counter())
-        with policy.on_compute_device():
-            partial_grad, result, stored = self._step(rows, step, timestamps)
+        with contextlib.ExitStack() as stack:
+            snapshot = Path(request.snapshot) if request.snapshot else None
+            with self.ranks.sharing_errors():
+                if snapshot is not None and not self.ranks.number:
+                    snapshot = stack.enter_context(held_open(snapshot))
+            stack.enter_context(policy.on_compute_device())
+            partial_grad, result = self._step(rows, step, snapshot, timestamps)
+            stored = self._store(step, snapshot)
         policy.version = Version(step.term, step.parent.step + 1, stored.hash)
         timestamps.append(time.perf_counter())
         stages = zip(("batch_s", "gradient_s", "optim_s", "publish_s"), itertools.pairwise(timestamps), strict=True)
         report = StepReport(
             version=policy.version,
-            path=str(stored.path),
+            path=request.snapshot or str(stored.path),
             contents=stored.contents,
             rho_on=result.rho_on,
             metrics=result.metrics | {name: until - since for name, (since, until) in stages} | stored.metrics,
@@ -242,49 +304,59 @@ class Trainer:
             fresh_ess=result.fresh_ess,
         )
         notes = [Note(text) for text in (result.skipped, self._clip_note(result.metrics, policy.version.step)) if text]
-        return protocol.Trained(number, report, (*restored, *notes, *_warnings(stored.notes)))
+        return protocol.Trained(request.id, report, (*restored, *notes, *_warnings(stored.notes)))
 
     def _step(
-        self, rows: Rows, step: StepInput, timestamps: list[float]
-    ) -> tuple[PartialGradient, Step, StoredVersion]:
-        """Compute a gradient, publish what it leads to, then take the step.
-
-        Return the partial gradient without its tensors.
-        """
+        self, rows: Rows, step: StepInput, snapshot: Path | None, timestamps: list[float]
+    ) -> tuple[PartialGradient, Step]:
+        """Compute a gradient and take the step. Return the partial gradient without its tensors."""
+        policy = self._policy
         learner = self._recipe.learner
-        partial_grad = partials.merge_files(self._policy, step, learner) if step.parts else self._gradient(rows)
-        measure = partial(measure_rho_on, self._policy, step)
-        known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
+        with ThreadPoolExecutor(1) as pool:
+            reserving = pool.submit(self._reserve, snapshot)
+            partial_grad = partials.merge_files(policy, step, learner) if step.parts else self._gradient(rows)
+            measure = partial(measure_rho_on, policy, step)
+            known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
         # GPUs may round differently, and all must make the same step.
         rho_on, fresh_ess = self.ranks.from_rank_zero(known)
+        with self.ranks.sharing_errors():
+            reserving.result()
+        self._before_change()
         timestamps.append(time.perf_counter())
-        trim_heap()  # of activations, before the files of two versions are mapped
-        with self._policy.all_or_nothing():
-            result = apply_gradient(self._policy, partial_grad, self._recipe, rho_on)
-            timestamps.append(time.perf_counter())
-            stored = self._store(step)
-        return replace(partial_grad, gradient=[]), replace(result, fresh_ess=fresh_ess), stored
+        result = apply_gradient(policy, partial_grad, self._recipe, rho_on)
+        policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)  # until its weights are written
+        self._parents.append(step.parent)
+        timestamps.append(time.perf_counter())
+        return replace(partial_grad, gradient=[]), replace(result, fresh_ess=fresh_ess)
 
-    def _store(self, step: StepInput) -> StoredVersion:
-        """Write the version's files; of several processes the first does it, with values from all."""
+    def _reserve(self, snapshot: Path | None) -> None:
+        """Allocate the snapshot during the gradient, so that a full disk fails the step before it changes anything."""
+        if snapshot and not self.ranks.number:
+            reserve(snapshot, WEIGHT_BYTES * sum(map(math.prod, self._policy.shapes.values())))
+
+    def _store(self, step: StepInput, snapshot: Path | None) -> StoredVersion:
+        """Write the new weights; of several processes the first does it, with values from all. Raises LearnerError."""
         policy = self._policy
         stored = None
-        if policy.ranks.count > 1:  # a failure before the first value would leave the others waiting
+        try:
+            if (
+                policy.ranks.count > 1 and not snapshot
+            ):  # a failure before the first value would leave the others waiting
+                with policy.ranks.sharing_errors():
+                    self._folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
             with policy.ranks.sharing_errors():
-                self._folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with policy.ranks.sharing_errors():
-            if policy.ranks.number:
-                policy.write_weights(Path())
-            else:
-                write = policy.write_weights
-                arguments = (self._folders, step.bases, step.anchor, self._threads)
-                has_parent = not policy.adapters or policy.version.step > 0  # whose tensors are those of the version
-                # The finder sees only trained tensors, so it can't be used with fixed ones.
-                if has_parent and not policy.fixed and policy.device.type != "cpu":
-                    finder = ChangeFinder(policy.version.hash)
-                    stored = store_version(partial(write, on_tensor=finder.add), *arguments, finder.write)
+                if policy.ranks.number:
+                    policy.write_weights(Path())
+                elif snapshot:
+                    stored = StoredVersion(snapshot, policy.write_weights(snapshot, fill_state))
                 else:
-                    stored = store_version(write, *arguments)
+                    stored = store_version(policy.write_weights, self._folders, step.bases, step.anchor, self._threads)
+            if snapshot and policy.ranks.count == 1:
+                self._snapshot = map_state(snapshot)
+        except (P2prlError, OSError, MemoryError, torch.AcceleratorError):
+            raise
+        except Exception as error:  # it must not look like a fault of the batch, which changes nothing
+            raise LearnerError(f"the new weights can't be written: {error}") from error
         stored = policy.ranks.from_rank_zero(stored)
         assert stored is not None
         return stored
@@ -342,15 +414,23 @@ class Trainer:
 
 def reply_to(learner: Trainer, request: protocol.Request) -> protocol.Reply:
     """Handle a request; a failure is a reply too."""
-    reply = _reply_or_failure(learner, request)
+    reply = _reply_or_failure(request, partial(learner.handle, request))
     learner.release_gpu()  # only now, when the request's gradient and a failure's traceback are gone
     return reply
 
 
-def _reply_or_failure(learner: Trainer, request: protocol.Request) -> protocol.Reply:
+def checkpoint_in_background(
+    learner: Trainer, request: protocol.Checkpoint, send: Callable[[protocol.Reply], None]
+) -> None:
+    """Begin a checkpoint, and `send` its reply from a thread. The trainer serves further requests meanwhile."""
+    write = learner.begin_checkpoint(request)
+    threading.Thread(target=lambda: send(_reply_or_failure(request, write)), name="checkpoint", daemon=True).start()
+
+
+def _reply_or_failure(request: protocol.Request, handle: Callable[[], protocol.Reply]) -> protocol.Reply:
     number = getattr(request, "id", -1)
     try:
-        return learner.handle(request)
+        return handle()
     except BadGroups as error:
         return protocol.UntrainableBatch(number, str(error), error.ids)
     except partials.BadPartials as error:

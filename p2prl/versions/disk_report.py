@@ -81,7 +81,7 @@ def make_disk_report(
     roster: Roster | None = None,
 ) -> DiskReport:
     """Make the report. `chain`: the head and its ancestors; `beside`: other branches; `base`: the first version."""
-    garbage = find_garbage(chain, held, needs, beside)
+    garbage = find_garbage(chain, held, msgspec.structs.replace(needs, base=base.hash), beside)
     versions = tuple(_holding(manifest, chain[0].version, held, garbage, needs) for manifest in chain)
     on_chain = _names(chain)
     ahead = _names(beside) - _names(chain)
@@ -117,7 +117,7 @@ def _awaited(
     best = max((*chain[:1], *candidates), key=_order, default=None)
     if best is None or best in chain[:1]:
         return None
-    states = {*held.states, base.hash}
+    states = {*held.states, *held.memory, base.hash}
     path = cheapest_path(
         best.version, sources_of((*chain, *beside)), states, held.contents.keys(), parts=held.parts, start=base.step
     )

@@ -22,14 +22,13 @@ from p2prl.versions.weight_files import WeightStore, why_state_invalid
 
 
 def restore(context: NodeContext, versions: Versions) -> None:
-    """Restore the chain, with the best head whose weights are intact."""
+    """Restore the chain, with the best head whose weights are intact or can be rebuilt."""
     context.home.create()
     versions.files.open()
     num_unread = _restore_manifests(context, versions)
     _migrate_legacy_files(context, versions)
     _keep_files_of_unreadable_versions(context, versions, num_unread)
-    usable = [name for name, known in versions.known.items() if versions.has_state(known.manifest.version)]
-    versions.restore_head(_best_intact_head(context, versions, [codec.ZERO_HASH, *usable]))
+    versions.restore_head(_best_intact_head(context, versions))
 
 
 def _restore_manifests(context: NodeContext, versions: Versions) -> int:
@@ -88,7 +87,7 @@ def _migrate_legacy_files(context: NodeContext, versions: Versions) -> None:
     (states, contents) = _referenced_hashes(versions.manifests())
     ours = versions.files
     for name in states & on_disk.states.keys():
-        _move([(legacy.state_path(name), ours.state_path(name))])
+        _move([(legacy.state_path(name), ours.saved_path(name))])
         ours.found_state(name)
     for name in contents & on_disk.contents.keys():
         _move([(legacy.content_path(name), ours.content_path(name))])
@@ -110,16 +109,23 @@ def _move(pairs: Iterable[tuple[Path, Path]]) -> None:
             ) from error
 
 
-def _best_intact_head(context: NodeContext, versions: Versions, usable: list[bytes]) -> bytes:
-    """Return the best head whose weights are intact; corrupt ones are deleted, to be fetched or made again."""
-    while (head := versions.tree.best(usable)) != codec.ZERO_HASH:
-        version = versions.known[head].manifest.version
-        problem = why_state_invalid(versions.state_path(version), version.hash)
+def _best_intact_head(context: NodeContext, versions: Versions) -> bytes:
+    """Return the best head whose weights are intact; corrupt ones are deleted, to be fetched or made again.
+
+    The last run's head counts too if its deltas are here, as after a crash. The follower then rebuilds its weights.
+    """
+    last_head = versions.table.head()
+    while True:
+        usable = [name for name, known in versions.known.items() if versions.has_state(known.manifest.version)]
+        if (last := versions.manifest(last_head)) is not None and versions.recoveries(last.version):
+            usable.append(last_head)
+        head = versions.tree.best([codec.ZERO_HASH, *usable])
+        version = versions.tree.link(head).version
+        root = versions.recoveries(version)[version].root
+        problem = root.hash != versions.base.hash and why_state_invalid(versions.state_path(root), root.hash)
         if not problem:
             return head
-        text = f"the weights of version {version} were corrupt ({problem[:120]}) and were deleted"
+        text = f"the weights of version {root} were corrupt ({problem[:120]}) and were deleted"
         fix = "check the disk; the node rebuilds them or downloads them again"
         context.log.defer_notice("weights_corrupt", text, fix)
-        versions.files.drop_state(version.hash)
-        usable = [other for other in usable if versions.tree.link(other).version.hash != version.hash]
-    return head
+        versions.files.drop_state(root.hash)

@@ -1,4 +1,4 @@
-"""All policy versions that this node knows: their manifests (signed records), the head in use, the weights on disk.
+"""All policy versions that this node knows: their manifests (signed records), the head in use, and their weights.
 
 The head is the newest version, and its chain is the head with its ancestors. To follow a head is to download it. A state is
 a file of full weights, and an anchor a published state. The roster is the founder's signed list of learners, which can also
@@ -6,7 +6,8 @@ roll training back.
 
 This object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
 by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are
-here and verified. The part of the chain that plans and the page need is in memory; older manifests are on disk.
+here and verified, and the disk can rebuild them. They may be missing for a while afterwards: see `wait_for_weights`. The part
+of the chain that plans and the page need is in memory; older manifests are on disk.
 
 Of side branches, only the best are kept.
 """
@@ -31,11 +32,13 @@ from p2prl.records import Hash, Manifest, PartReceipt, Version
 from p2prl.runtime import codec
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.database import Database
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.step_records import StepReport
 from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import step_row
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, check_votes, make_manifest
+from p2prl.versions.chain.recovery import Recovery, find_recoveries
 from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.chain.tree import OrderKey, VersionTree, order_key
 from p2prl.versions.sync.candidates import HeadCandidates
@@ -98,13 +101,17 @@ def surplus(beside: Mapping[bytes, SideManifest], spared: AbstractSet[bytes]) ->
 
 
 def newest(
-    history: Sequence[tuple[bytes, Manifest]], sizes: Mapping[bytes, int], max_age: int, uploaded: AbstractSet[bytes]
+    history: Sequence[tuple[bytes, Manifest]],
+    sizes: Mapping[bytes, int],
+    max_age: int,
+    uploaded: AbstractSet[bytes],
+    from_step: float = math.inf,
 ) -> set[bytes]:
     """Return the manifests to keep of the head's chain, which `history` has with the newest first.
 
-    They reach back to the second newest anchor and to the files that peers download now, at least as far as ages and
-    settling need them, and have at most MAX_CHAIN_BYTES: a peer that downloads older files starts again with another
-    anchor.
+    They reach back to the second newest anchor, to the files that peers download now and to `from_step`, at least as far as
+    ages and settling need them. They have at most MAX_CHAIN_BYTES: a peer that downloads older files starts again with
+    another anchor.
     """
     since_uploaded = max(
         (n for n, (_, m) in enumerate(history) if any(c.content_hash in uploaded for c in m.contents)), default=-1
@@ -114,7 +121,7 @@ def newest(
     for number, (manifest_id, manifest) in enumerate(history):
         num_bytes += sizes.get(manifest_id, 0)
         is_enough = number > max(since_uploaded, max_age + SETTLED) and num_anchors >= retention.KEEP_ANCHORS
-        if is_enough or (kept and num_bytes > MAX_CHAIN_BYTES):
+        if (is_enough and manifest.version.step < from_step) or (kept and num_bytes > MAX_CHAIN_BYTES):
             break
         kept.add(manifest_id)
         num_anchors += publish_plan.has_anchor(manifest)
@@ -144,15 +151,22 @@ class HeadMove(NamedTuple):
 
 
 class Pins(NamedTuple):
-    """Files and manifests to keep in addition to the head's. `preferred` is downloaded if it is missing."""
+    """Files and manifests to keep in addition to the head's. `preferred` is downloaded if it is missing.
+
+    The disk must be able to rebuild the `recoverable` versions. Those that are also `lasting` get a full copy in time.
+    """
 
     states: tuple[Hash, ...] = ()
     preferred: Version | None = None
     manifest_id: Hash | None = None
+    recoverable: tuple[Version, ...] = ()
+    lasting: tuple[Version, ...] = ()
 
 
 class Versions:
-    def __init__(self, context: NodeContext, database: Database, base_path: Path) -> None:
+    def __init__(
+        self, context: NodeContext, database: Database, base_path: Path, memory: MemoryFiles | None = None
+    ) -> None:
         recipe = context.recipe
         self._context = context
         self._budget_bytes: int | None = None
@@ -166,7 +180,7 @@ class Versions:
         self.max_bytes = publish_plan.MAX_VERSION_BYTES
         if base_path.exists():
             self.max_bytes = max_content_bytes(base_path, None if self.base.step else lora_of(recipe.learner))
-        self.files = WeightStore(context.home.states, context.home.blobs)
+        self.files = WeightStore(context.home.states, context.home.blobs, memory)
         self.in_use: Counter[Hash] = Counter()  # states that are being read
         self.unread: frozenset[Hash] = frozenset()  # files of versions that another release made
         self.uploads = RecentUploads()
@@ -178,6 +192,7 @@ class Versions:
         self.candidates = HeadCandidates()
         self.news = asyncio.Event()  # set when there may be a head to follow or a file to fetch again
         self.adopted = asyncio.Event()  # set with each new head
+        self._has_weights = asyncio.Event()  # set when the head's weights have become available
         self._subscribers: list[Callable[[HeadMove], None]] = []
         self._pins: Callable[[], Pins] = Pins
         self._metrics: Callable[[], Mapping[str, float]] = dict
@@ -289,6 +304,7 @@ class Versions:
         for manifest in manifests[-16:]:
             self._context.log.events.publish("step", step_row(manifest))
         self.adopted.set()
+        self._has_weights.set()
         self.news.set()
 
     # -- for the owners of other state ------------------------------------------------------------------------------
@@ -314,6 +330,16 @@ class Versions:
         await self.adopted.wait()
         self.adopted.clear()
 
+    async def wait_for_weights(self) -> None:
+        """Return once the head's weights are here. The caller must begin `reading` them before it awaits anything else.
+
+        They are missing while a worker patches them into the next version, and until they are rebuilt after a pause or crash.
+        """
+        while not self.has_state(self.head):
+            self._has_weights.clear()
+            self.news.set()
+            await self._has_weights.wait()
+
     # -- for `restore` and `sync` -----------------------------------------------------------------------------------
 
     def restore_manifest(self, manifest_id: bytes, manifest: Manifest, signed: bytes, after: bytes) -> None:
@@ -323,6 +349,9 @@ class Versions:
 
     def restore_head(self, manifest_id: bytes) -> None:
         self.head_id = manifest_id
+
+    def rebuilt_head(self) -> None:
+        self._has_weights.set()
 
     def spare(self, files: AbstractSet[Hash]) -> None:
         """Never delete these files, which may be another release's."""
@@ -400,7 +429,7 @@ class Versions:
                 self.term_changes = [*self.term_changes[-99:], (term, self._context.unix())]
             self.table.save(manifest_id, signed, term, manifest.version.step, after)
 
-    def publish(
+    def sign(
         self,
         report: StepReport,
         groups: Sequence[TrainedGroup],
@@ -409,8 +438,8 @@ class Versions:
         difficulty: bytes = b"",
         strikes: tuple[str, ...] = (),
         screened_out: Sequence[Hash] = (),
-    ) -> None:
-        """Make a manifest for our own step, whose files are in place, and adopt it as the head."""
+    ) -> bytes:
+        """Make and keep a manifest for our own step from the head, whose files are in place. Return its id, to `adopt`."""
         parent = self.manifest(self.head_id)
         if parent is not None and (parent.version.term, parent.learner) == (report.version.term, self._context.me):
             votes = ()  # the first manifest of the term has them
@@ -434,7 +463,7 @@ class Versions:
         signed = context.sign_record(manifest)
         manifest_id = codec.signed_id(signed)
         self.keep(manifest_id, manifest, signed)
-        self.adopt(manifest_id)
+        return manifest_id
 
     def settle(self) -> None:
         """Save the newest versions again, in case a crash or a full disk left their records incomplete."""
@@ -451,7 +480,11 @@ class Versions:
         max_age = self._context.recipe.learner.max_age
         self.table.forget(self.tree.prune(self.head_id, max_age + SETTLED))
         sizes = {name: len(known.signed) for name, known in self.known.items()}
-        kept = newest(list(self.history()), sizes, max_age, self.uploads.now(self._context.now()))
+        history = list(self.history())
+        audited = [manifest.version for _, manifest in history[max_age : max_age + 1] if self.audits]
+        recoveries = self.recoveries(self.head, *self.pins().recoverable, *audited).values()
+        from_step = min((recovery.root.step for recovery in recoveries if recovery.deltas), default=math.inf)
+        kept = newest(history, sizes, max_age, self.uploads.now(self._context.now()), from_step)
         for name in list(self.known):
             if name not in self.tree or (name not in kept and self.tree.is_on_chain(self.head_id, name)):
                 del self.known[name]
@@ -491,9 +524,23 @@ class Versions:
     def has_state(self, version: Version) -> bool:
         return version.hash == self.base.hash or self.files.has_state(version.hash)
 
+    @property
+    def audits(self) -> bool:
+        """Whether this node may have to audit rollouts, for which it needs the weights of older versions."""
+        return self._context.recipe.sampling.is_verifiable and self._context.can_learn
+
+    def recoveries(self, *targets: Version) -> dict[Version, Recovery]:
+        """Return how the disk alone rebuilds each of these versions, where it can."""
+        held = self.files.held
+        return find_recoveries(targets, self.manifests(), {*held.states, self.base.hash}, held.contents)
+
+    def free_unread(self) -> None:
+        """Take all states out of memory that nobody is reading."""
+        self.files.free(self.files.held.memory.keys() - self.in_use.keys())
+
     @contextmanager
     def reading(self, *versions: Version) -> Iterator[None]:
-        """Keep the weights of these versions on disk during the block."""
+        """Keep the weights of these versions where they are during the block."""
         names = [version.hash for version in versions]
         self.in_use.update(names)
         try:

@@ -1,13 +1,15 @@
-"""The weight files on this node's disk, by hash: states (full weights) and contents (downloaded deltas and anchors).
+"""This node's weight files, by hash: states (full weights) and contents (downloaded deltas and anchors).
 
-An anchor is a published state. Contents and their partial downloads (parts) are in the `blobs` folder.
+An anchor is a published state. Contents and their partial downloads (parts) are on the disk, in the `blobs` folder. A state
+is in memory where there is room, on the disk, or in both places. Readers get a path, and need not know which.
 
-A file gets its name only after it was synced to the disk, so a named file is whole, even after a crash.
+A file on the disk gets its name only after it was synced, so a named file is whole, even after a crash.
 Half-written files are deleted at the start. Later damage is found when a file is used. Methods may block: call them in a
 thread. The list may be read from any thread.
 """
 
 import os
+import shutil
 from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
@@ -19,6 +21,7 @@ from blake3 import blake3
 from p2prl.errors import PeerError, StoreError
 from p2prl.models.state import state_hash
 from p2prl.records import Hash
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.versions.chain.contents import hash_file
 from p2prl.versions.chain.retention import DiskUsage, Garbage
 from p2prl.versions.transfer.partial import commit, part_bytes, part_paths, unfinished_downloads
@@ -34,11 +37,14 @@ def staged_path(folder: Path, kind: str) -> Path:
 
 
 class WeightStore:
-    """An index of the weight files on disk. Call `open` first."""
+    """An index of the weight files. Call `open` first. Without `memory`, every state is written to the disk."""
 
-    def __init__(self, states: Path, blobs: Path) -> None:
+    def __init__(self, states: Path, blobs: Path, memory: MemoryFiles | None = None) -> None:
         self._states = states
         self._blobs = blobs
+        self.memory = memory or MemoryFiles()
+        self._in_memory: dict[Hash, tuple[Path, int]] = {}  # the file of each state, and its size
+        self.spilled_bytes = 0  # of the states that went to the disk because memory had no room
         self._state_bytes: dict[Hash, int] = {}
         self._content_bytes: dict[Hash, int] = {}
         self._part_bytes: dict[Hash, int] = {}
@@ -74,36 +80,87 @@ class WeightStore:
 
     @property
     def held(self) -> DiskUsage:
-        return DiskUsage(dict(self._state_bytes), dict(self._content_bytes), dict(self._part_bytes))
+        in_memory = {name: num_bytes for name, (_, num_bytes) in dict(self._in_memory).items()}
+        return DiskUsage(dict(self._state_bytes), dict(self._content_bytes), dict(self._part_bytes), in_memory)
 
     def has_state(self, name: Hash) -> bool:
+        return self.is_in_memory(name) or self.is_saved(name)
+
+    def is_in_memory(self, name: Hash) -> bool:
+        return name in self._in_memory
+
+    def is_saved(self, name: Hash) -> bool:
+        """Whether the state is on the disk."""
         return name in self._state_bytes
 
     def has_content(self, name: Hash) -> bool:
         return name in self._content_bytes
 
     def state_path(self, name: Hash) -> Path:
+        """Return the path at which to read a state."""
+        in_memory = self._in_memory.get(name)
+        return self.saved_path(name) if in_memory is None else in_memory[0]
+
+    def saved_path(self, name: Hash) -> Path:
         return path_of(self._states, name)
 
     def content_path(self, name: Hash) -> Path:
         return path_of(self._blobs, name)
 
+    def stage(self, num_bytes: int) -> Path:
+        """Return where to write a state: in memory if there is room. `add_state` or `unstage` must follow."""
+        if (path := self.memory.create(num_bytes)) is not None:
+            return path
+        self.spilled_bytes += num_bytes
+        return self.staged_state()
+
     def staged_state(self) -> Path:
-        """Return a new path at which to write a state before it is verified."""
+        """Return a new path on the disk at which to write a state before it is verified."""
+        with self._as_store_error("keep"):
+            self._states.mkdir(mode=0o700, parents=True, exist_ok=True)
         return staged_path(self._states, f"state{next(self._numbers)}")
 
+    def restage(self, name: Hash) -> Path:
+        """Give up a state in memory, and return its file so that the next one is made of it. Nobody may be reading it."""
+        return self._in_memory.pop(name)[0]
+
+    def unstage(self, staged: Path) -> None:
+        """Delete a staged file that will not become a state."""
+        if staged in self.memory:
+            self.memory.free(staged)
+        elif staged.is_relative_to(self._states) or staged.is_relative_to(self._blobs):
+            self._unlink([staged])
+
     def add_state(self, staged: Path, name: Hash) -> None:
-        """Give a verified state its name. `staged` is removed even when that fails."""
+        """Give a verified state its name. `staged` is no longer the caller's, even when that fails."""
+        if staged in self.memory:
+            listed, _ = self._in_memory.setdefault(name, (staged, staged.stat().st_size))
+            if listed != staged:  # the state was there already, and may have readers
+                self.unstage(staged)
+            return
         try:
             with self._as_store_error("keep"):
-                commit(staged, self.state_path(name))
+                commit(staged, self.saved_path(name))
         finally:
-            staged.unlink(missing_ok=True)
+            self.unstage(staged)
         self.found_state(name)
+
+    def save_state(self, name: Hash) -> None:
+        """Copy a state from memory to the disk."""
+        staged = self.staged_state()
+        try:
+            with self._as_store_error("keep"):
+                shutil.copyfile(self.state_path(name), staged)
+            if why := why_state_invalid(staged, name):
+                raise StoreError(f"a copy of the weights in memory is wrong ({why}); check this machine's RAM and disk")
+        except StoreError:
+            self.unstage(staged)
+            raise
+        self.add_state(staged, name)
 
     def found_state(self, name: Hash) -> None:
         """List a state that another process may have written."""
-        _update_index(self._state_bytes, name, self.state_path(name))
+        _update_index(self._state_bytes, name, self.saved_path(name))
 
     def found_content(self, name: Hash) -> None:
         _update_index(self._content_bytes, name, self.content_path(name))
@@ -116,12 +173,32 @@ class WeightStore:
         if name not in self._content_bytes and (num_bytes := part_bytes(self._blobs, name)):
             self._part_bytes[name] = num_bytes
 
+    def forget_missing(self) -> None:
+        """Remove the files that another program has deleted from the list."""
+        for name in tuple(self._state_bytes):
+            self.found_state(name)
+        for name in tuple(self._content_bytes):
+            self.found_content(name)
+
     def forget_state(self, name: Hash) -> None:
-        """Remove a state from the list. Its file stays for its readers, until it is overwritten."""
-        self._state_bytes.pop(name, None)
+        """Remove the copy that readers get from the list. On the disk it stays for them, until it is overwritten."""
+        if self.is_in_memory(name):
+            self.free([name])
+        else:
+            self._state_bytes.pop(name, None)
 
     def drop_state(self, name: Hash) -> None:
-        self.collect(Garbage(frozenset({name}), frozenset()))
+        """Delete the copy that readers get."""
+        if self.is_in_memory(name):
+            self.free([name])
+        else:
+            self.collect(Garbage(frozenset({name}), frozenset()))
+
+    def free(self, names: Iterable[Hash]) -> None:
+        """Take states out of memory."""
+        for name in names:
+            if (in_memory := self._in_memory.pop(name, None)) is not None:
+                self.memory.free(in_memory[0])
 
     def drop_content(self, name: Hash) -> None:
         self.collect(Garbage(frozenset(), frozenset({name})))
@@ -134,12 +211,13 @@ class WeightStore:
 
     def collect(self, garbage: Garbage) -> None:
         """Delete files and remove them from the list. Raises StoreError only after trying all."""
+        self.free(garbage.memory)
         tables = (self._state_bytes, self._content_bytes, self._part_bytes)
         for table, names in zip(tables, (garbage.states, garbage.contents, garbage.parts), strict=True):
             for name in names:
                 table.pop(name, None)
         parts = [path for name in garbage.parts for path in part_paths(self._blobs, name)]
-        self._unlink([*map(self.state_path, garbage.states), *map(self.content_path, garbage.contents), *parts])
+        self._unlink([*map(self.saved_path, garbage.states), *map(self.content_path, garbage.contents), *parts])
 
     def _unlink(self, paths: Iterable[Path]) -> None:
         failures = []

@@ -143,8 +143,8 @@ class Siege:
         invented = [codec.content_hash(b"never made %d %d" % (parent.step, number)) for number in range(num_groups)]
         vote = life.context.sign_record(Vote(term, me, me, (me,)))
         versions.tree._max_batch = max(num_groups, GROUPS_PER_STEP)  # its own node checks nothing
-        life.loops.follower.weights.register(report)
-        versions.publish(report, [TrainedGroup(each, 1.0, 8, "") for each in invented], (vote,))
+        versions.files.found_state(report.version.hash)
+        versions.adopt(versions.sign(report, [TrainedGroup(each, 1.0, 8, "") for each in invented], (vote,)))
         return versions.head_id
 
     async def claim(self, life: Life, for_s: float = 5.0) -> None:

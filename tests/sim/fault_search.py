@@ -60,6 +60,9 @@ HISTORY = {  # tables without a `maxlen` that grow with the run, and their limit
     "_Steering._announced": 257,
     "WeightStore._content_bytes": 1024,
     "WeightStore._state_bytes": 1024,
+    "WeightStore._in_memory": 64,
+    "MemoryFiles._reserved_bytes": 64,
+    "MemoryFiles._retired": 16,
 }
 
 
@@ -130,9 +133,18 @@ def scenario_of(seed: int) -> Scenario:
         knows_workers=False,
         polls_rarely=is_long or source.random() < 0.5,
     )
+    scenario = _with_publishing(random.Random(f"publishing {seed}"), scenario)
     if source.random() < 0.6:
         return scenario
     return replace(scenario, learning=replace(learning, screening=4), knows_workers=source.random() < 0.5)
+
+
+def _with_publishing(source: random.Random, scenario: Scenario) -> Scenario:
+    """Let publishing take so long that most crashes of a leader fall into it, and leave some nodes short of memory."""
+    encode_s = source.choice((0.0, 0.5, 0.9)) * scenario.pace.step_s
+    return replace(
+        scenario, pace=replace(scenario.pace, encode_s=encode_s, memory_states=source.choice((0, 2, 64, 64)))
+    )
 
 
 def _bad_judges(source: random.Random, until: float) -> Iterator[BadJudge]:
@@ -216,6 +228,7 @@ class _Search:
         if not self._found:
             await self._check_growth()
         self._check_groups()
+        self._check_restarts()
         self._check_logs()
         self._check_tables()
         if not self._found and not await self._watch(lambda: not self._complaints(), self._patience_s):
@@ -381,6 +394,11 @@ class _Search:
                 self._broke(
                     "no group is lost", f"{group.hex()[:8]}, made by node {made.node} at {made.at:.0f} s, vanished"
                 )
+
+    def _check_restarts(self) -> None:
+        for place in self._swarm.places:
+            for lost in place.lost_heads:
+                self._broke("no version is lost", f"node {place.number} lost its head: {lost}")
 
     def _check_logs(self) -> None:
         """Nothing fails but for a bad disk, a bad judge or a wrong clock."""

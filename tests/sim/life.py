@@ -26,6 +26,7 @@ from p2prl.records import Group, GroupHeader, Hash, Hello
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.database import MEMORY, Database
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.runtime.paths import Home
 from p2prl.step_records import StepReport
 from p2prl.telemetry.events import EventBuffer
@@ -34,7 +35,7 @@ from p2prl.versions.chain.manifest import TrainedGroup
 from tests.sim.event_loop import context_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import BadJudge, Pace
-from tests.sim.scripted_ports import EngineScript, Gpu, LearnerScript, ScriptedChild, ScriptedEnvironment
+from tests.sim.scripted_ports import EngineScript, Gpu, LearnerScript, ScriptedChild, ScriptedEnvironment, base_weights
 from tests.sim.scripted_tools import ToolEnvironment
 from tests.sim.trace import Fault, GivenUp, Line, Made, Published, Recorder
 
@@ -91,6 +92,8 @@ class Place:
         self.pace: Pace | None = None  # instead of the world's
         self.is_disk_bad = False
         self.num_lives = 0
+        self.last_head = b"", b""  # the swarm and the manifest id with which the last life ended
+        self.lost_heads: list[str] = []  # those that a life did not start with
         self.past = Totals()  # of the lives that ended
         self.life: Life | None = None
 
@@ -158,9 +161,11 @@ class Life:
             events=EventBuffer(RING_EVENTS),
             write=self._log,
         )
-        self.stores = open_stores(self.context, place.database, start, boot)
-        self._observe()
         pace, gpu = place.pace or world.pace, Gpu()
+        memory = MemoryFiles(pace.memory_states * (len(base_weights(pace)) + 2**13))
+        self.stores = open_stores(self.context, place.database, start, boot, memory)
+        self._check_restored_head()
+        self._observe()
         if pace.speeds:
             speed = pace.speeds[place.number % len(pace.speeds)]
             pace = msgspec.structs.replace(pace, lot_group_s=pace.lot_group_s / speed)
@@ -179,6 +184,8 @@ class Life:
         self.loops = Loops(
             self.stores, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu, needs_consent=lambda *_: ""
         )
+        if pace.encode_s:
+            self._slow_down_publishing(pace.encode_s)
         self.fatal: P2prlError | None = None  # with which the daemon would end
         self._starting = asyncio.create_task(
             self._start(), name=f"start node {place.number}", context=context_of(place.peer)
@@ -187,6 +194,12 @@ class Life:
     def status(self) -> Status:
         return make_status(self.stores, self.loops, Rates())
 
+    def _check_restored_head(self) -> None:
+        swarm, head_id = self._place.last_head
+        versions = self.stores.versions
+        if swarm == self.context.swarm and (head_id not in versions.tree or versions.is_better(head_id)):
+            self._place.lost_heads.append(f"at {self.world.clock.monotonic():.0f} s it started with {versions.head}")
+
     def _observe(self) -> None:
         """Tell the recorder what really happens to groups and versions, and put the disk's faults into the weights' way."""
         recorder = self.world.recorder
@@ -194,10 +207,10 @@ class Life:
         number = self._place.number
         groups = self.stores.groups
         versions = self.stores.versions
-        made, give_up, publish, add_state = (
+        made, give_up, sign, add_state = (
             groups.add_own,
             groups.give_up,
-            versions.publish,
+            versions.sign,
             versions.files.add_state,
         )
 
@@ -216,28 +229,50 @@ class Life:
                 has_weights = all(map(versions.has_state, named))
                 recorder.given_up.append(GivenUp(now(), number, each, state, reason, versions.head, knows, has_weights))
 
-        def on_publish(report: StepReport, trained: Sequence[TrainedGroup], *args: Any, **options: Any) -> None:
+        def on_sign(report: StepReport, trained: Sequence[TrainedGroup], *args: Any, **options: Any) -> bytes:
             before = versions.head_id
             try:
-                publish(report, trained, *args, **options)
+                return sign(report, trained, *args, **options)
             finally:  # a failing disk leaves the version in memory
                 if (name := versions.tree.find(report.version)) and (manifest := versions.manifest(name)):
                     recorder.published[name] = Published(now(), number, before, manifest, tuple(trained))
 
         def on_add_state(staged: Path, name: Hash) -> None:
-            if self._place.is_disk_bad:
+            if self._place.is_disk_bad and staged not in versions.files.memory:
+                versions.files.unstage(staged)
                 raise StoreError("can't keep weights: the disk fails")
             add_state(staged, name)
 
         groups.add_own = on_made
         groups.give_up = on_give_up
-        versions.publish = on_publish  # pyright: ignore[reportAttributeAccessIssue]
+        versions.sign = on_sign  # pyright: ignore[reportAttributeAccessIssue]
         versions.files.add_state = on_add_state
+
+    def _slow_down_publishing(self, seconds: float) -> None:
+        """Let a leader's threads take time: half of it before the manifest is signed, and half while that is synced."""
+        weights = self.loops.follower.weights
+        start_learner, secure = self.loops._start_learner, weights.secure
+
+        def slowly(call):
+            async def delayed(*args):
+                if self.stores.leadership.leads:
+                    await asyncio.sleep(seconds / 2)
+                return await call(*args)
+
+            return delayed
+
+        def on_start_learner(exchange) -> None:
+            start_learner(exchange)
+            publisher = self.loops.learner._publisher
+            publisher._with_contents = slowly(publisher._with_contents)
+
+        self.loops._start_learner, weights.secure = on_start_learner, slowly(secure)
 
     async def kill(self) -> None:
         """At once, in the middle of whatever it does."""
         self.world.network.crash(self._place.peer)
         await self._end()
+        await self.loops.free_versions(saves_head=False)
 
     async def leave(self) -> None:
         """As on SIGTERM: the batch in hand is announced, then it stops."""
@@ -249,6 +284,7 @@ class Life:
             await asyncio.sleep(0.05)
         await self._end()
         await self.loops.records.say_goodbye()
+        await self.loops.free_versions(saves_head=True)
         await self.context.transport.stop()
 
     def freeze(self) -> None:
@@ -269,6 +305,8 @@ class Life:
         self._starting.cancel()
         await asyncio.gather(self._starting, return_exceptions=True)
         await self.loops.stop()
+        if not self._place.is_disk_bad:  # then a head may be in use that the disk refused
+            self._place.last_head = self.context.swarm, self.stores.versions.head_id
 
     async def _probe(self, address: str) -> Hello | None:
         return None  # nobody in a simulation runs a second node with the same key

@@ -12,10 +12,12 @@ from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.store import Groups
 from p2prl.groups.table import GroupTable
 from p2prl.groups.verdicts import Verdicts
+from p2prl.learner.batch import BatchBuilder
 from p2prl.peers.loop import PeersLoop
 from p2prl.telemetry.node_log import NodeLog
+from p2prl.versions.weight_files import WeightStore
 from tests.sim.fault_search import LIMIT_S, Result, check
-from tests.sim.scenarios import BadJudge, Cut, Learning, Pace, Scenario
+from tests.sim.scenarios import LEADER, BadJudge, Crash, Cut, Learning, Pace, Scenario
 
 _LEARNING = Learning(groups_per_step=4, longest_wait_s=4.0, max_age=256, max_in_flight=4)
 CALM = Scenario(3, LIMIT_S, 1, pace=Pace(step_s=2.0, generate_s=2.0), learning=_LEARNING, polls_rarely=True)
@@ -24,7 +26,9 @@ SPLIT = replace(CALM, num_nodes=4, num_learners=1, events=(Cut(15.0, (2, 3), 31.
 OUTAGE = replace(
     CALM, num_learners=1, learning=replace(_LEARNING, scorers=(0,)), events=(BadJudge(20.0, 60.0, fails_one_in=1),)
 )
-SCENARIOS = {"calm": CALM, "fork": FORK, "split": SPLIT, "outage": OUTAGE}  # each must pass without a planted bug
+CRASH = replace(CALM, pace=replace(CALM.pace, encode_s=1.8), events=(Crash(40.0, LEADER, 5.0), Crash(50.0, 2, 5.0)))
+# Each must pass without a planted bug.
+SCENARIOS = {"calm": CALM, "fork": FORK, "split": SPLIT, "outage": OUTAGE, "crash": CRASH}
 
 
 class Mutant(NamedTuple):
@@ -77,6 +81,11 @@ def _blame_the_worker(record: Callable, verdicts: Verdicts, worker: str, verdict
     record(verdicts, worker, replace(verdict, admitted=False, reason="wrong_reward"))
 
 
+def _forget_deltas(scan: Callable, files: WeightStore) -> None:
+    scan(files)
+    files._content_bytes.clear()
+
+
 _FALSE = "no group is given up for a false reason"
 MUTANTS = {
     "a list grows with each version": Mutant("bounded tables", "calm", Groups, "_head_moved", _remember_each_move),
@@ -92,6 +101,10 @@ MUTANTS = {
     ),
     "honest workers are blamed": Mutant(
         "no honest peer is blamed", "calm", Verdicts, "record_verdict", _blame_the_worker
+    ),
+    "a restart does not find the deltas": Mutant("no version is lost", "crash", WeightStore, "scan", _forget_deltas),
+    "a step reuses the groups of the one being published": Mutant(
+        "no loop fails", "crash", BatchBuilder, "_unused", lambda _, batches: batches._groups.to_train()
     ),
     "lost peers are not searched for": Mutant(
         "one head", "split", PeersLoop, "search", lambda *_: asyncio.sleep(LIMIT_S)

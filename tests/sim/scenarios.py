@@ -172,6 +172,8 @@ class Pace(msgspec.Struct, frozen=True):
     group_s: float = 0.0  # on top of `generate_s` for each group, one after the other
     publish_s: float = 0.0  # with any, a step takes this, and `step_s` times the share of a full batch that it has
     tool_s: float = 0.1  # the calls of one round
+    encode_s: float = 0.0  # from a step's end until its version is announced; the trainer goes on meanwhile
+    memory_states: int = 64  # versions that fit into a node's memory
 
 
 class Learning(msgspec.Struct, frozen=True):
@@ -183,6 +185,7 @@ class Learning(msgspec.Struct, frozen=True):
     max_age: int = 64
     max_in_flight: int = 2
     fill_step: bool = False
+    checkpoint_every: int = 20
     scorers: tuple[int, ...] = ()  # with any, the recipe has reward code, which these nodes agree to run
     is_dictated: bool = False  # verifiable sampling, with audits
     max_new_tokens: int = 5

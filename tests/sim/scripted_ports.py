@@ -29,7 +29,7 @@ from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
-from p2prl.models.state import Payload, open_state, write_payloads
+from p2prl.models.state import Payload, fill_state, open_state, write_payloads
 from p2prl.planning.engine import Plan
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Hash, Prompt, Version
@@ -39,7 +39,7 @@ from p2prl.step_records import StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
-from p2prl.trainer.version_files import Folders, store_version
+from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 from tests.sim.scenarios import BadJudge, Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
@@ -223,6 +223,8 @@ class LearnerScript:
     def begin(self, request: learning.Request) -> Callable[[], learning.Reply]:
         if isinstance(request, learning.Train | learning.Compute) and self._gpu.engine_awake:
             raise P2prlError("the engine has the GPU")
+        if isinstance(request, learning.Checkpoint):  # later requests run beside it
+            return partial(self._save, request, self._held, self._num_steps)
         return partial(self.answer, request)
 
     def answer(self, request: learning.Request) -> learning.Reply:
@@ -233,11 +235,11 @@ class LearnerScript:
                 self._repeat(steps, copied)
                 self._held, self._weights = version, read_version(Path(path))
                 return learning.Followed(id, version)
-            case learning.Train(id, step):
+            case learning.Train(id, step, snapshot, copied):
                 self._check_parent(step)
                 _check_parts(step)
-                self._num_steps = (self._num_steps or self._saved_steps()) + 1
-                report = self._train(step)
+                self._num_steps = (self._num_steps or self._saved_steps(copied)) + 1
+                report = self._train(step, snapshot)
                 self._held = report.version
                 return learning.Trained(id, report)
             case learning.Compute(id, unit, path):
@@ -256,9 +258,8 @@ class LearnerScript:
                 missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}
                 evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
                 return learning.Audited(id, tuple(evidence), tuple(missing))
-            case learning.Checkpoint(id):
-                self._save()
-                return learning.Checkpointed(id, self._held)
+            case learning.Checkpoint():
+                return self._save(request, self._held, self._num_steps)
             case _:
                 raise P2prlError(f"the learner can't be asked for {type(request).__name__} now")
 
@@ -272,16 +273,21 @@ class LearnerScript:
             _check_parts(step)
             self._num_steps += 1
 
-    def _saved_steps(self) -> int:
-        newest = max(self._checkpoints.glob("*.json"), default=None)
-        return int(newest.with_suffix(".safetensors").read_text()) if newest else 0
+    def _saved_steps(self, copied: protocol.CheckpointFile | None) -> int:
+        saved = {path.stem: path.with_suffix(".safetensors") for path in self._checkpoints.glob("*.json")}
+        if copied is not None:
+            saved[protocol.checkpoint_paths(self._checkpoints, copied.manifest.version)[0].stem] = Path(copied.path)
+        return int(saved[max(saved)].read_text()) if saved else 0
 
-    def _save(self) -> None:
-        data, path = protocol.checkpoint_paths(self._checkpoints, self._held)
-        data.parent.mkdir(parents=True, exist_ok=True)
-        data.write_text(str(self._num_steps))
-        manifest = protocol.Manifest(1, self._held, data.name, protocol.hash_of(data), 0.0)
-        path.write_bytes(msgspec.json.encode(manifest))
+    def _save(self, request: learning.Checkpoint, version: Version, num_steps: int) -> learning.Checkpointed:
+        on_disk, path = protocol.checkpoint_paths(self._checkpoints, version)
+        data = Path(request.path or on_disk)
+        on_disk.parent.mkdir(parents=True, exist_ok=True)
+        data.write_text(str(num_steps))
+        manifest = protocol.Manifest(1, version, on_disk.name, protocol.hash_of(data), 0.0)
+        if not request.path:
+            path.write_bytes(msgspec.json.encode(manifest))
+        return learning.Checkpointed(request.id, version, protocol.CheckpointFile(manifest, str(data)))
 
     def _evidence(self, group: Group, has_weights: bool) -> tuple[float, ...]:
         """Compare with what the scripted engine would have sampled. Under other weights, honest completions look odd too."""
@@ -299,15 +305,17 @@ class LearnerScript:
         if step.parent != self._held:
             raise P2prlError(f"the learner holds {self._held}, not the step's parent {step.parent}")
 
-    def _train(self, step: StepInput) -> StepReport:
+    def _train(self, step: StepInput, snapshot: str) -> StepReport:
         ages = [age for ages in step.ages for age in ages]
         rewards = [trajectory.reward for group in step.groups for trajectory in group.trajectories]
         self._weights = weights_of(self._weights, step.parent, step.term, step.group_ids)
         num_bytes = self._pace.delta_bytes
         self._weights = blake3(self._weights).digest(length=num_bytes) + self._weights[num_bytes:]
-        published = store_version(
-            lambda path: write_version(path, self._weights), self._folders, step.bases, step.anchor
-        )
+        write = partial(write_version, weights=self._weights)
+        if snapshot:
+            published = StoredVersion(Path(snapshot), write(Path(snapshot), write=fill_state))
+        else:
+            published = store_version(write, self._folders, step.bases, step.anchor)
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
         metrics["equal_reward_groups"] = sum(not group.has_advantage for group in step.groups)
         if step.parts or step.term > step.parent.term > 0:
@@ -361,9 +369,9 @@ def weights_of(before: bytes, parent: Version, term: int, group_ids: Sequence[Ha
     return bytes(after)
 
 
-def write_version(path: Path, weights: bytes) -> Hash:
+def write_version(path: Path, weights: bytes, write: Callable[..., Hash] = write_payloads) -> Hash:
     """A weights file of one tensor; its state hash."""
-    return write_payloads(path, [Payload("policy", (len(weights) // 2,), lambda: memoryview(weights))])
+    return write(path, [Payload("policy", (len(weights) // 2,), lambda: memoryview(weights))])
 
 
 def read_version(path: Path) -> bytes:

@@ -151,6 +151,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
         learner=LearnerSection(
             groups_per_step=numbers.groups_per_step,
             fill_step=numbers.fill_step,
+            checkpoint_every=numbers.checkpoint_every,
             longest_wait_s=numbers.longest_wait_s,
             max_age=numbers.max_age,
             max_in_flight=numbers.max_in_flight,
@@ -415,6 +416,7 @@ class Swarm:
                 self.start(0)
         context, versions = learners()[0].context, learners()[0].stores.versions
         assert context.rosters.newest is not None
+        await versions.wait_for_weights()
         shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
         recipe = successor_of(context.recipe, versions.head, learner={"learning_rate": 1e-4})
         signed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)

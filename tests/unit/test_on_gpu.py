@@ -101,7 +101,7 @@ def cycle(
         step = StepInput(groups, ids, ((0,),) * len(groups), policy.version, 1, 0.0, bases=bases)
         reply = learner.handle(protocol.Train(0, step))
         assert isinstance(reply, protocol.Trained)
-        for content in reply.report.contents[: len(bases)]:  # made of changes that were found on the device
+        for content in reply.report.contents[: len(bases)]:
             delta.apply(
                 WEIGHTS,
                 [content_path(folders.blobs, content.content_hash)],
@@ -122,8 +122,7 @@ def test_a_gpu_gives_what_the_cpu_gives(gpu: ProcessPoolExecutor, changes: dict[
     for name in ("loss", "grad_norm", "ess_ratio"):
         assert metrics[name] == pytest.approx(expected[name], rel=1e-3, abs=1e-6)
     large = {place.partition(":")[0] for place, num_bytes in copies.items() if num_bytes > SMALL_BYTES}
-    wanted = {"p2prl.models.tensors", *(["p2prl.trainer.changes"] if "learner" not in changes else [])}
-    assert large == wanted, f"more than the new version and its changes was copied: {copies}"
+    assert large == {"p2prl.models.tensors"}, f"more than the new version was copied: {copies}"
 
 
 @pytest.mark.parametrize("changes", [CHANGES["full"], CHANGES["lora"]], ids=["full", "lora"])

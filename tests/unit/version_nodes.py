@@ -17,6 +17,7 @@ from p2prl.records import Content, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.runtime.database import Database
+from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.step_records import DeltaBase
 from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.store import KnownManifest, Versions
@@ -84,7 +85,7 @@ class Swarm:
         self._databases: list[Database] = []
         self.learner = self.node(0)
 
-    def node(self, number: int, config: NodeConfig | None = None) -> Node:
+    def node(self, number: int, config: NodeConfig | None = None, memory: MemoryFiles | None = None) -> Node:
         """Each call with a number is another run of that node."""
         home = self.folder / f"n{number}"
         self._databases.append(database_of(home, self._clock))
@@ -97,6 +98,7 @@ class Swarm:
             network=self.network,
             clock=self._clock,
             config=config,
+            memory=memory,
             write=lambda level, event, values: None,
         )
         return Node(stores, Follower(stores.context, stores.peers, stores.versions, frozenset, tuple))

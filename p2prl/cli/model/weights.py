@@ -22,7 +22,7 @@ from p2prl.api.client import NodeFile, is_running
 from p2prl.cli.options import home_of, json_command, json_option, print_json, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError, HomeLocked, StoreError
-from p2prl.evaluation.best import find_best
+from p2prl.evaluation.best import find_best, find_unsaved
 from p2prl.operations.export import worse_than_start
 from p2prl.runtime.paths import Home
 
@@ -307,7 +307,8 @@ def _disk_report(versions: "StoredVersions", store: "WeightStore") -> "DiskRepor
     from p2prl.versions.chain.retention import RetentionRules
     from p2prl.versions.disk_report import make_disk_report
 
-    retention = RetentionRules(versions.recipe.learner.max_age, _limit_bytes(versions.home))
+    unsaved = tuple(best.version for best in find_unsaved(versions.home.states))
+    retention = RetentionRules(versions.recipe.learner.max_age, _limit_bytes(versions.home), recoverable=unsaved)
     # The signed list of learners, which may order a rollback to an older version.
     roster = Rosters(versions.recipe, versions.home.roster, SystemClock()).newest
     return make_disk_report(

@@ -15,6 +15,8 @@ from p2prl.errors import ConfigError
 from p2prl.operations.gpus import Fit, hypothetical_hardware, learns
 from p2prl.planning.footprint import (
     Footprint,
+    LearnerFootprint,
+    learner_footprint,
     measured_pace,
     worker_footprint,
 )
@@ -67,7 +69,9 @@ def plan(
         machine_plan = plan_node(settings, chosen, shape)
     recent = () if model else versions_of(home, chosen, "").chain[-RECENT_VERSIONS:]
     num_workers = len({worker for manifest in recent for worker in manifest.makers})
-    use = worker_footprint(chosen, machine_plan, measured_pace(recent, num_workers - 1), settings.storage.cache)
+    pace = measured_pace(recent, num_workers - 1)
+    use = worker_footprint(chosen, machine_plan, pace, settings.storage.cache)
+    as_learner = learner_footprint(chosen, machine_plan, pace, settings.storage.cache)
     traffic = use.traffic
     if wants_json(ctx, as_json):
         footprint = {
@@ -78,11 +82,14 @@ def plan(
             "daily_write_bytes": use.daily_write_bytes,
             "worker_disk_bytes": use.disk_bytes,
             "daily_disk_growth_bytes": use.daily_growth_bytes,
+            "worker_version_ram_bytes": use.version_ram_bytes,
+            "learner_version_ram_bytes": as_learner.version_ram_bytes,
+            "learner_daily_write_bytes": as_learner.daily_write_bytes,
         }
         print_json({"schema": 1, "role": machine_plan.role} | msgspec.to_builtins(machine_plan) | footprint)
     else:
         echo(plan_text(machine_plan))
-        echo(_footprint_text(machine_plan, use))
+        echo(_footprint_text(machine_plan, use, as_learner))
 
 
 def plan_text(plan: "MachinePlan") -> str:
@@ -124,21 +131,26 @@ def plan_text(plan: "MachinePlan") -> str:
         lines.append(f"without help, generating the rollouts of one version takes about {format_duration(plan.draw_s)}")
     if plan.learn_s:
         lines.append(f"learning from them takes about {format_duration(plan.learn_s)}")
+        lines.append(f"publishing takes about {format_duration(plan.publish_s)}, while the next step may already run")
     if plan.draw_s or plan.learn_s:
         lines.append("these times assume short prompts, and completions of about two thirds of the token limit")
     return "\n".join(lines)
 
 
-def _footprint_text(plan: "MachinePlan", use: Footprint) -> str:
+def _footprint_text(plan: "MachinePlan", use: Footprint, as_learner: LearnerFootprint) -> str:
     traffic = use.traffic
     lines = [
         f"a new version is a download of about {size(traffic.pace.version_bytes)}, and of {size(plan.version_bytes)} after "
         "a pause",
         f"a worker's disk needs {use.disk_text}",
-        f"a learner's disk needs at least {size(max(use.disk_bytes, plan.disk_bytes))}",
+        f"a worker's memory is {use.memory_text}",
         f"a worker's traffic is {traffic}",
-        f"at that pace, its disk writes {size(use.daily_write_bytes)} a day",
+        f"at that pace, it has {use.wear_text}",
     ]
+    if plan.no_learner:
+        lines.append(f"a learner's disk needs at least {size(as_learner.disk_bytes)}")
+    else:
+        lines.append(f"as a learner, this machine needs {as_learner}")
     return "\n".join(lines)
 
 
@@ -157,8 +169,7 @@ def fit_text(fitted: Fit) -> str:
     for gpu, plan in fitted.plans:
         ability = "too small for this model" if plan.no_engine else "generates rollouts"
         if learns(plan):
-            # `draw_s` is the time to generate one step's rollouts, and `learn_s` the time to train on them.
-            time = f"alone it takes about {rough_duration(max(1.0, plan.draw_s + plan.learn_s))} for a version"
+            time = f"alone it takes about {rough_duration(max(1.0, plan.alone_s))} for a version"
             ability = "can train the model" if plan.no_engine else f"generates rollouts and can train; {time}"
         lines.append(f"  {gpu.number} x {gpu.name}: {ability}")
     if fitted.num_learners == 1:
@@ -190,7 +201,7 @@ def gpus_table(recipe: "Recipe") -> str:
             for gpu in KNOWN_GPUS:
                 plan = make_plan(variant, shape, hypothetical_hardware(f"{gpu.memory_bytes}"))
                 names = {
-                    "full": f"all, {rough_duration(plan.draw_s + plan.learn_s)}",
+                    "full": f"all, {rough_duration(plan.alone_s)}",
                     "rollout": "rollouts",
                     "relay": "no",
                 }

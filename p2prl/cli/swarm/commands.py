@@ -5,6 +5,7 @@ where a running node finds it. It can also be exported as text, so that the foun
 The home is the node's data directory.
 """
 
+import os
 import re
 import shlex
 import time
@@ -13,8 +14,10 @@ from pathlib import Path
 import click
 import msgspec
 
+from p2prl import config
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
+from p2prl.cli.swarm.consent import describe_learner_use
 from p2prl.cli.swarm.founder import (
     DAY_S,
     days_option,
@@ -103,7 +106,8 @@ def create(
         f"  your name:      {unique_name(new_recipe.learner.founder)}    (members see it before they join)\n"
         f"  your key:       {shlex.quote(str(founded.key))}\n"
         "Back up that key file. Whoever has it controls the swarm, and a lost key can't be replaced.\n"
-        f"{describe_learners(new_recipe, founded.rosters)}"
+        f"{describe_learners(new_recipe, founded.rosters)}\n"
+        f"{describe_learner_use(new_recipe, home, config.load(home.config_file, os.environ)[0])}"
     )
     echo(advise_on_reach(home, outside, ipfs))
 

@@ -14,7 +14,7 @@ from p2prl.core.pause import read_limits, report, save_limits
 from p2prl.errors import ConfigError, HubUnreachable
 from p2prl.models.shape import find_shape
 from p2prl.node.overuse import Told, remember
-from p2prl.planning.footprint import Pace, daily_traffic, guessed_pace, worker_footprint
+from p2prl.planning.footprint import Pace, daily_traffic, guessed_pace, learner_footprint, worker_footprint
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
@@ -54,6 +54,17 @@ def announce_resource_use(
     echo(f"To change when it works: {home.command} limits --help", err=True)
 
 
+def describe_learner_use(recipe: Recipe, home: Home, settings: NodeConfig) -> str:
+    """Tell a founder what training will take of this machine."""
+    try:
+        plan = plan_node(settings, recipe, find_shape(recipe.model.source, home.models))
+    except (ConfigError, HubUnreachable):
+        return f"To see what training takes of this machine: {home.command} plan {recipe.name}"
+    if plan.no_learner:
+        return f"This machine is too small to train the model: {plan.no_learner}."
+    return f"While it trains, this machine needs {learner_footprint(recipe, plan, None, settings.storage.cache)}."
+
+
 def describe_use(
     recipe: Recipe, settings: NodeConfig, plan: MachinePlan | None, pace: Pace | None, current: Limits
 ) -> str:
@@ -68,12 +79,10 @@ def describe_use(
         footprint = worker_footprint(recipe, plan, pace, settings.storage.cache)
         rows["memory"] = footprint.memory_text if role in ("full", "rollout") else "about 0.2 GB of RAM"
         rows["disk"] = footprint.disk_text
-        rows["wear on an SSD"] = f"{size(footprint.daily_write_bytes)} written a day, most of it deleted again"
+        rows["wear on an SSD"] = footprint.wear_text
         if role in ("full", "learner") and not plan.no_learner:  # `no_learner`: why this machine can't train
-            rows["if it also trains"] = (
-                f"{size(plan.learner_memory.total)} of memory, and at least "
-                f"{size(max(footprint.disk_bytes, plan.disk_bytes))} of disk space. It trains only if the founder chooses it"
-            )
+            as_learner = learner_footprint(recipe, plan, pace, settings.storage.cache)
+            rows["if it also trains"] = f"{as_learner}. It trains only if the founder chooses it"
     model = "the model" if plan is None else f"{size(plan.model_bytes)} for the model"
     rows["traffic"] = "not known yet" if pace is None else f"{model}, then {daily_traffic(recipe, pace)}"
     rows["works"] = describe_limits(current)

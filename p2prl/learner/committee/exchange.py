@@ -84,13 +84,25 @@ async def receive(items: AsyncIterator[bytes], peer: str, digest: str, path: Pat
     """Write a stream to `path` if it has this hash. Raises PeerError."""
     staged = path.with_name(f"{peer}-{path.name}")
     try:
-        with staged.open("wb", buffering=0) as file:
-            async for item in items:
-                await asyncio.to_thread(file.write, item)
-        if await asyncio.to_thread(hash_of, staged) != digest:
-            raise BadRecord("sent another file than it named", peer=peer)
+        await receive_into(items, peer, digest, staged)
         staged.rename(path)
     except OSError as error:
-        raise Unreachable(f"its file can't be stored here: {error.strerror}", peer=peer) from None
+        raise _not_stored(error, peer) from None
     finally:
         staged.unlink(missing_ok=True)
+
+
+async def receive_into(items: AsyncIterator[bytes], peer: str, digest: str, path: Path) -> None:
+    """Like `receive`, but straight into a file, which is useless after a failure. It may be in memory."""
+    try:
+        with path.open("wb", buffering=0) as file:
+            async for item in items:
+                await asyncio.to_thread(file.write, item)
+        if await asyncio.to_thread(hash_of, path) != digest:
+            raise BadRecord("sent another file than it named", peer=peer)
+    except OSError as error:
+        raise _not_stored(error, peer) from None
+
+
+def _not_stored(error: OSError, peer: str) -> Unreachable:
+    return Unreachable(f"its file can't be stored here: {error.strerror}", peer=peer)

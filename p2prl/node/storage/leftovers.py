@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, StoreError
+from p2prl.evaluation.best import find_unsaved
 from p2prl.node.storage.account import compile_caches, files_under, measure_home, weight_folders
 from p2prl.node.stored_versions import StoredVersions, read_versions
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
-from p2prl.versions.transfer.partial import content_path
 
 COMPILED_SHARE = 0.2  # of the limit
 IN_USE_S = 3600.0  # a command may still be using a folder that changed so recently
@@ -49,15 +49,16 @@ def of_other_recipes(home: Home, recipe: Recipe) -> list[Leftover]:
         if other.root_id not in chosen:
             chosen[other.root_id] = Lineage(other, home).chosen()
         current = chosen[other.root_id]
-        last = content_path(folders.states, versions.head.hash)
-        if versions.chain and not last.is_file():
-            continue  # the last version may have to be rebuilt from the other files
-        # The best version is a file at the top of the folder.
-        older = (path for path in folders.states.glob("??/*") if path != last)
-        paths = (*older, folders.blobs, folders.parts, folders.checkpoints)
+        unsaved = (best.version for best in find_unsaved(folders.states))
+        needed = versions.files_to_rebuild(*([versions.head] if versions.chain else []), *unsaved)
+        if needed is None:
+            continue  # the node may yet repair the last version from the other files
+        # A best version with a full copy is a file at the top of the folder.
+        files = (*folders.states.glob("??/*"), *folders.blobs.glob("??/*"))
+        paths = (*(path for path in files if path not in needed), folders.parts, folders.checkpoints)
         what = f"checkpoints and older versions of {other.name} (swarm {folders.swarm[:8]}); its last and best one stay"
         if current and current[0].parent.generation > other.parent.generation:
-            start = (folders.start.parent,) if versions.chain else ()
+            start = (folders.start.parent,) if versions.chain and folders.start not in needed else ()
             of_replaced.append(Leftover(what, (*paths, *start, folders.data, folders.evaluated)))
         else:
             of_stopped.append(Leftover(what, paths))

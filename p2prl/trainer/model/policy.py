@@ -13,7 +13,7 @@ import inspect
 import math
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -124,8 +124,6 @@ class Policy:
         if lora is not None:
             self._reset_adapters()
             self.merge_adapters()
-        self._pending_step: tuple[Gradient, Rate] | None = None  # a step that waits for the end of `all_or_nothing`
-        self._defers_step = False
 
     def _passes_probe(self, shortcut: str, probe: Callable[[torch.nn.Module], str]) -> bool:
         if fault := probe(self.module):
@@ -260,55 +258,24 @@ class Policy:
         self._halves.to(device)
         self.shards.train(self._trained)
 
-    @contextlib.contextmanager
-    def all_or_nothing(self) -> Iterator[None]:
-        """Make the step that `apply` asks for only at the end of the `with` block, and not at all when the block fails.
-
-        Until then `write_weights` writes what the step will give.
-        """
-        self._defers_step = True
-        try:
-            yield
-            step = self._pending_step
-            self._pending_step = None
-        finally:
-            self._defers_step = False
-            self._pending_step = None
-        if step is not None:
-            self._step(*step)
-
-    def write_weights(
-        self, path: Path, on_tensor: Callable[[Tensor, Tensor], None] = lambda before, after: None
-    ) -> bytes:
-        """Write the version's file, with all weights or only the adapters, and return its state hash.
-
-        `on_tensor` is called with each trained tensor before and after the pending step.
-        """
-        gradients, rate = self._pending_step or ([], Rate(0.0))
-        by_name = dict(zip(self._trained, gradients, strict=False))
+    def write_weights(self, path: Path, write: Callable[[Path, Sequence[Payload]], bytes] = write_payloads) -> bytes:
+        """Write the version's file, with all weights or only the adapters, and return its state hash."""
         ranks = self.ranks
 
-        def changes() -> Iterator[tuple[Tensor, Tensor]]:
-            for name, value in sorted(self._trained.items()):  # in the order of the file
+        def values() -> Iterator[Tensor]:
+            for _, value in sorted(self._trained.items()):  # in the order of the file
                 with ranks.in_lockstep():
-                    before = ranks.whole(ranks.own(value), value.shape)
-                    after = (
-                        ranks.whole(self.optimiser.preview(name, by_name[name], rate), value.shape)
-                        if by_name
-                        else before
-                    )
-                yield before, after
+                    whole = ranks.whole(ranks.own(value), value.shape)
+                yield whole
 
         def read(name: str) -> memoryview:
-            before, after = next(remaining)
-            on_tensor(before, after)
-            return payload_of(name, after).read()
+            return payload_of(name, next(remaining)).read()
 
-        remaining = changes()
+        remaining = values()
         try:
             payloads = [Payload(name, shape, partial(read, name)) for name, shape in self.shapes.items()]
             payloads += [exact_payload(name, value) for name, value in self.fixed.items()]
-            return write_payloads(path, payloads) if ranks.number == 0 else b""
+            return write(path, payloads) if ranks.number == 0 else b""
         finally:
             if ranks.count > 1:  # the other processes wait for our part of each value, whatever becomes of the file
                 deque(remaining, maxlen=0)
@@ -369,12 +336,6 @@ class Policy:
     def apply(self, gradient: Gradient, learning_rate: float) -> None:
         """Make one optimiser step of the master weights with this learning rate, and round them."""
         rate = Rate(learning_rate, self.version.step)
-        if self._defers_step:
-            self._pending_step = gradient, rate
-        else:
-            self._step(gradient, rate)
-
-    def _step(self, gradient: Gradient, rate: Rate) -> None:
         gradients = dict(zip(self._trained, gradient, strict=True))
         try:
             self.optimiser.step(gradients, rate)

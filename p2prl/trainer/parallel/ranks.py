@@ -179,7 +179,7 @@ class _LocalShards(Mapping[str, Tensor]):
 
 
 class SharedOptimiser(Optimiser):
-    """The optimiser of this process's shards. Gradients and previews are such shards; master weights and moments are whole.
+    """The optimiser of this process's shards. Gradients are such shards; master weights and moments are whole.
 
     All processes must ask for those two, and only the first one gets `moments`.
     """

@@ -1,4 +1,4 @@
-"""Choose the weight files to delete, so that the cache fits its budget. Pure.
+"""Choose the weight files to delete, so that the disk and the memory each fit their budget. Pure.
 
 A manifest is the signed record of a version. The head is the newest version, and its chain is the head with its ancestors.
 Versions on other branches are "beside" the chain.
@@ -6,8 +6,9 @@ Versions on other branches are "beside" the chain.
 A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
 anchor (a published state). Files are named by their hash, so versions with the same weights share one.
 
-The head's state and files in use are never garbage; everything else that is kept fits the budget. Learners also need old
-weights for audits, which score a rollout under the version that sampled it, to detect forged ones.
+The head's state, the files on the disk that rebuild it, and files in use are never garbage; everything else that is kept
+fits the budget. Learners also need old weights for audits, which score a rollout under the version that sampled it, to
+detect forged ones.
 """
 
 import itertools
@@ -16,8 +17,10 @@ from collections.abc import Set as AbstractSet
 
 import msgspec
 
+from p2prl.planning.resources import MEMORY_STATES, NUM_UPCOMING
 from p2prl.records import Hash, Manifest, Version
 from p2prl.versions.chain.publish_plan import ANCHOR, has_anchor
+from p2prl.versions.chain.recovery import find_recoveries
 from p2prl.versions.chain.tree import BASE_ID
 
 KEEP_ANCHORS = 2
@@ -26,27 +29,39 @@ OLD_ANCHOR_ROOM = 2.5  # states of budget needed to keep an old anchor for a pee
 
 
 class DiskUsage(msgspec.Struct, frozen=True):
-    """Bytes on the disk by name: states, contents, and `parts` of contents whose download has not ended."""
+    """Bytes on the disk by name: states, contents, and `parts` of contents whose download has not ended.
+
+    `memory` has the states that are in RAM.
+    """
 
     states: Mapping[Hash, int]
     contents: Mapping[Hash, int]
     parts: Mapping[Hash, int] = {}
+    memory: Mapping[Hash, int] = {}
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of a state; 0 while there is none."""
+        return max((*self.states.values(), *self.memory.values()), default=0)
 
 
 class Garbage(msgspec.Struct, frozen=True):
     states: frozenset[Hash]
     contents: frozenset[Hash]
     parts: frozenset[Hash] = frozenset()
+    memory: frozenset[Hash] = frozenset()
 
     def without(self, spared: AbstractSet[Hash]) -> "Garbage":
-        return Garbage(self.states - spared, self.contents - spared, self.parts - spared)
+        return Garbage(self.states - spared, self.contents - spared, self.parts - spared, self.memory)
 
 
 class RetentionRules(msgspec.Struct, frozen=True):
     """`max_age` in versions is the recipe's, `budget` in bytes the owner's.
 
     `states` are being read, `contents` are being downloaded or applied, and peers are downloading `pulled` from us.
-    `audits`: this node audits rollouts, or may have to at any moment.
+    `audits`: this node audits rollouts, or may have to at any moment. `base` is the first version's hash, whose state is
+    always there. The `recoverable` versions must remain so from the disk, like the head. With `keeps_history`, memory holds
+    older states too, within `memory_budget` bytes.
     """
 
     max_age: int
@@ -55,12 +70,18 @@ class RetentionRules(msgspec.Struct, frozen=True):
     contents: frozenset[Hash] = frozenset()
     pulled: frozenset[Hash] = frozenset()
     audits: bool = False
+    base: Hash = b""
+    recoverable: tuple[Version, ...] = ()
+    keeps_history: bool = False
+    memory_budget: int = 0
 
 
 KeepPriority = tuple[int, int]  # importance and step: the lowest goes first when the budget is too small
 # Importance, lowest first: states cached for audits, old files, the files that audits rebuild from, files that peers need,
 # partial downloads, and files that are never deleted.
 AUDIT_CACHE, OLD, AUDIT_BASE, PULLED, PART, ALWAYS = range(6)
+MEMORY_CACHE_BYTES = 2**24  # audits may cache more than MEMORY_STATES within this size
+MAX_MEMORY_FILES = 32  # each takes a file descriptor
 NUM_RECENT = 4  # versions under which most audited groups were sampled
 
 
@@ -71,7 +92,7 @@ def find_garbage(
 
     These are kept, the most important first:
 
-    * the head's state, and files in use;
+    * the head's state or the files that rebuild it, and files in use;
     * downloads for versions beside the chain, as one may be the next head;
     * an anchor that peers are downloading from us, or else the newest one, and all deltas since then;
     * for audits, one state from before the last `max_age` versions and the deltas since, from which any of them is rebuilt;
@@ -85,7 +106,8 @@ def find_garbage(
     audit has rebuilt for a moment don't displace the files that they were rebuilt from.
     """
     ranks: dict[tuple[str, Hash], KeepPriority] = {}
-    on_chain = list(_on_chain(list(chain), held, rules))
+    chain = list(chain)
+    on_chain = [*_on_chain(chain, held, rules), *_for_recovery(chain, held, rules, beside)]
     for kind, name, rank in (*_used(rules), *_beside(beside), *on_chain):
         ranks[kind, name] = max(rank, ranks.get((kind, name), rank))
     tables: dict[str, Mapping[Hash, int]] = {"state": held.states, "content": held.contents, "part": held.parts}
@@ -97,7 +119,40 @@ def find_garbage(
         if total - temporary_bytes * (ranks[key][0] >= AUDIT_BASE) <= rules.budget or ranks[key][0] == ALWAYS:
             break
         total -= kept.pop(key)
-    return Garbage(*(frozenset(name for name in table if (kind, name) not in kept) for kind, table in tables.items()))
+    on_disk = (frozenset(name for name in table if (kind, name) not in kept) for kind, table in tables.items())
+    return Garbage(*on_disk, memory=_unneeded_in_memory(chain, held, rules))
+
+
+def _unneeded_in_memory(chain: Sequence[Manifest], held: DiskUsage, rules: RetentionRules) -> frozenset[Hash]:
+    """A worker needs the head alone. A learner keeps the states that it would keep on a disk without memory."""
+    head = chain[0].version.hash if chain else rules.base
+    if not held.memory or head not in {*held.memory, *held.states, rules.base}:
+        return frozenset()  # the head may be rebuilt from one of them
+    ranks: dict[Hash, KeepPriority] = {}
+    if rules.keeps_history:
+        everywhere = DiskUsage({**held.states, **held.memory}, held.contents)
+        for kind, name, rank in _on_chain(
+            chain, everywhere, msgspec.structs.replace(rules, budget=rules.memory_budget)
+        ):
+            if kind == "state" and name not in held.states:
+                ranks[name] = max(rank, ranks.get(name, rank))
+    ranks |= dict.fromkeys((head, *rules.states), (ALWAYS, 0))
+    kept = sorted(ranks.keys() & held.memory.keys(), key=lambda name: (ranks[name], name), reverse=True)
+    cache_bytes = max(MEMORY_STATES * held.state_bytes, MEMORY_CACHE_BYTES)
+    max_kept = min(cache_bytes, rules.memory_budget - NUM_UPCOMING * held.state_bytes) // held.state_bytes
+    while kept and len(kept) > min(max_kept, MAX_MEMORY_FILES) and ranks[kept[-1]][0] == AUDIT_CACHE:
+        kept.pop()
+    return frozenset(held.memory.keys() - kept)
+
+
+def _for_recovery(
+    chain: Sequence[Manifest], held: DiskUsage, rules: RetentionRules, beside: Sequence[Manifest]
+) -> Iterator[tuple[str, Hash, KeepPriority]]:
+    targets = (*(manifest.version for manifest in chain[:1]), *rules.recoverable)
+    for recovery in find_recoveries(targets, (*chain, *beside), {*held.states, rules.base}, held.contents).values():
+        yield "state", recovery.root.hash, (ALWAYS, 0)
+        for delta in recovery.deltas:
+            yield "content", delta.content_hash, (ALWAYS, 0)
 
 
 def _used(rules: RetentionRules) -> Iterator[tuple[str, Hash, KeepPriority]]:
@@ -126,7 +181,7 @@ def _on_chain(
     yield "state", chain[0].version.hash, (ALWAYS, 0)
     if rules.audits:
         yield from _for_audits(chain, held, rules.max_age)
-    state_bytes = max(held.states.values(), default=0)
+    state_bytes = held.state_bytes
     delta_bytes_since = list(
         itertools.accumulate((manifest.contents[0].content_bytes for manifest in chain), initial=0)
     )
@@ -134,9 +189,8 @@ def _on_chain(
         {content.kind for content in manifest.contents if content.content_hash in rules.pulled} for manifest in chain
     ]
     last_pulled = max((number for number, kinds in enumerate(pulled) if kinds), default=-1)
-    anchors = [
-        number for number, manifest in enumerate(chain) if has_anchor(manifest) and manifest.version.hash in held.states
-    ]
+    published = [number for number, manifest in enumerate(chain) if has_anchor(manifest)]
+    anchors = [number for number in published if chain[number].version.hash in held.states]
     pulled_anchors = [number for number in anchors if ANCHOR in pulled[number]]
     pulled_anchors = [
         n
@@ -147,7 +201,7 @@ def _on_chain(
         version = chain[number].version
         if delta_bytes_since[number] <= state_bytes or number in pulled_anchors:
             yield "state", version.hash, (PULLED if number in (pulled_anchors or anchors[:1]) else OLD, version.step)
-    oldest = anchors[KEEP_ANCHORS - 1] if len(anchors) >= KEEP_ANCHORS else len(chain)
+    oldest = published[KEEP_ANCHORS - 1] if len(published) >= KEEP_ANCHORS else len(chain)
     for number, manifest in enumerate(chain):
         step = manifest.version.step
         is_linked = number <= oldest and delta_bytes_since[number] <= state_bytes
@@ -177,8 +231,8 @@ def _for_audits(chain: Sequence[Manifest], held: DiskUsage, max_age: int) -> Ite
 
 
 def rebuildable(manifests: Iterable[Manifest], held: DiskUsage, base: Version) -> set[Hash]:
-    """Return the states that are on the disk, or follow from those by deltas on the disk."""
-    states = {base.hash, *held.states}
+    """Return the states that are here, or follow from those by deltas on the disk."""
+    states = {base.hash, *held.states, *held.memory}
     for manifest in sorted(manifests, key=lambda manifest: manifest.version.step):
         deltas = (content for content in manifest.contents if content.content_hash in held.contents)
         if any(content.base is not None and content.base.hash in states for content in deltas):

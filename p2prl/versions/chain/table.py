@@ -210,6 +210,15 @@ class ManifestTable:
         self._flush()
         self._database.run("INSERT OR REPLACE INTO marks VALUES (?, ?)", (swarm_key("head", self._swarm), manifest_id))
 
+    def head(self) -> bytes:
+        """Return the id that `save_head` saved last, or b""."""
+        rows = self._database.run(HEAD, (swarm_key("head", self._swarm),))
+        return bytes(rows[0][0]) if rows else b""
+
+    def sync(self) -> None:
+        """Wait until the saved manifests would survive a power cut. Blocks: call it in a thread."""
+        self._database.sync()
+
     def checkpoints(self) -> dict[str, bytes]:
         """Return the checkpoints (learners' signed statements of which chain is theirs), by signer."""
         rows = self._database.run("SELECT value FROM marks WHERE name = ?", (swarm_key("signed_chain", self._swarm),))

@@ -41,6 +41,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 MAX_MERGED = 16  # deltas to apply at once: each has a frame in memory and an open file
 _WAITING_PER_THREAD = 4
+_WRONG_RESULT = "the delta gives a different state than its header says; fetch it from another peer"
 
 
 class DeltaInfo(msgspec.Struct, frozen=True):
@@ -105,6 +106,23 @@ def apply(
 
     Raises DeltaError as soon as the result is no longer wanted (`is_wanted`).
     """
+    with _atomic_write(out) as file:
+        apply_into(parent, deltas, Path(file.name), expected=expected, threads=threads, is_wanted=is_wanted)
+
+
+def apply_into(
+    parent: Path,
+    deltas: Sequence[Path],
+    out: Path,
+    *,
+    expected: bytes,
+    threads: int = 1,
+    is_wanted: Callable[[], bool] = lambda: True,
+) -> None:
+    """Like `apply`, but straight into an empty file, which is useless after a failure.
+
+    `out` may also be `parent` itself, if p2prl wrote that file. Then the weights take no further memory.
+    """
     headers = [read_header(delta) for delta in deltas]
     _require_chain(headers, expected)
     ends = [verified_bytes(delta) for delta in deltas]
@@ -130,12 +148,17 @@ def apply(
             _write_at(file.fileno(), content, len(head) + chunk.offset)
 
         head = _state_header(tensors)
-        with _atomic_write(out) as file:
-            _write_at(file.fileno(), memoryview(head), 0)
-            with closing(_parallel_map(write_child, zip(chunks, *changes, strict=True), threads)) as done:
-                deque(done, maxlen=0)
-            if state_hash(Path(file.name)) != expected:
-                raise BadRecord(_wrong_result(parent, headers[0]))
+        is_in_place = out == parent
+        assert not is_in_place or data[: len(head)] == head, "only a file with p2prl's layout is patched in place"
+        try:
+            with open(os.open(out, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
+                _write_at(file.fileno(), memoryview(head), 0)
+                with closing(_parallel_map(write_child, zip(chunks, *changes, strict=True), threads)) as done:
+                    deque(done, maxlen=0)
+        except OSError as error:
+            raise StoreError(f"can't write {out}: {error.strerror or error}; free some disk space") from error
+    if state_hash(out) != expected:
+        raise BadRecord(_WRONG_RESULT if is_in_place else _wrong_result(parent, headers[0]))
 
 
 # -- checks ---------------------------------------------------------------------------------------------------------
@@ -172,7 +195,7 @@ def _require_chain(headers: Sequence[Header], expected: bytes) -> None:
 def _wrong_result(parent: Path, header: Header) -> str:
     if state_hash(parent) != header.parent:
         return f"the delta starts from state {header.parent.hex()[:16]}, not from the state here; fetch an anchor"
-    return "the delta gives a different state than its header says; fetch it from another peer"
+    return _WRONG_RESULT
 
 
 # -- states ---------------------------------------------------------------------------------------------------------

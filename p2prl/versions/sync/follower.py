@@ -4,7 +4,7 @@ A head is the newest version of a chain, a manifest a version's signed record, a
 names its head. The roster is the founder's signed list of learners, and the committee the learners that share a step's
 gradient. Milestones are the few old manifests that all nodes keep.
 
-A head is adopted only when its whole chain was checked and its weights verified; the old head stays in use until then.
+A head is adopted only when its whole chain was checked and its weights verified; the engine keeps the old head until then.
 Waits end for lack of progress, and a new head of the leader interrupts a slow download from another peer.
 
 If versions come faster than the connection can carry them, the node adopts what it has reached about once a minute and
@@ -25,12 +25,15 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, StoreError, Unreachable
 from p2prl.peers.store import Peers
 from p2prl.records import Version
+from p2prl.runtime.codec import ZERO_HASH
 from p2prl.versions.chain.credit import credits_peer, decode_stored_manifest, short_peer_hash
 from p2prl.versions.chain.manifest import is_quick
+from p2prl.versions.chain.retention import rebuildable
 from p2prl.versions.chain.table import Journal, Row
 from p2prl.versions.chain.tree import TreeNode
 from p2prl.versions.store import SETTLED, Versions, is_milestone
 from p2prl.versions.sync.candidates import NEWEST, NUM_ASKS, REPEAT_S, Candidate
+from p2prl.versions.sync.copies import FullCopies
 from p2prl.versions.sync.manifests import FAILED_S, MAX_NEAR, ManifestExchange
 from p2prl.versions.sync.weights import Holders, WeightsFetcher
 
@@ -126,7 +129,8 @@ class Follower:
         self._peers = peers
         self._versions = versions
         self.manifests = ManifestExchange(context, versions, validators)
-        self.weights = WeightsFetcher(context, versions)
+        self.weights = WeightsFetcher(context, versions, lambda: context.me in validators())
+        self.copies = FullCopies(context, versions, self.weights)
         self.history = History(context, versions)
         self.committee = committee  # tags of its members, in order of rank
         self._turn_at = -math.inf
@@ -149,6 +153,8 @@ class Follower:
         now = self._context.now
         versions.settle()
         await self._rebuild_best()
+        if not self._context.pause.saves_traffic:
+            await self._rebuild_head()
         while True:
             await self.manifests.chain_check.sign_when_due()
             await self._collect_garbage()
@@ -157,14 +163,19 @@ class Follower:
             versions.news.clear()
             if self._context.pause.saves_traffic:
                 await asyncio.sleep(POLL_S)
+                if not versions.has_state(versions.head):
+                    versions.news.set()  # it is rebuilt when the pause ends
                 continue
             candidate = versions.candidates.next(versions.leader, now())
             if candidate is None:
+                await self._rebuild_head()
                 await self._repair()
                 continue
             versions.news.set()  # there may be more
             if candidate.manifest_id != versions.head_id:
                 await self._try_candidate(candidate)
+            if not self._context.pause.saves_traffic:
+                await self._rebuild_head()  # only now: a newer head would have made that needless
 
     async def _try_candidate(self, candidate: Candidate) -> None:
         context = self._context
@@ -207,7 +218,10 @@ class Follower:
             manifest_id = self._next_stop(final_id)
             is_large = self._peers.num_members() > FAN_OUT + 1  # else a search for holders spares the leader
             first = next(iter(holders()), "") if is_large else ""
-            await self.weights.obtain(versions.tree.link(manifest_id).version, holders, first)
+            version = versions.tree.link(manifest_id).version
+            await self.weights.obtain(version, holders, first, replaces_head=True)
+            with versions.applying():
+                await self.weights.secure(version)
         if versions.is_better(manifest_id):
             if versions.head == versions.base:
                 self._joined_at = versions.tree.link(manifest_id).version.step
@@ -379,10 +393,35 @@ class Follower:
             return
         try:
             await self.weights.obtain(version, tuple)  # `tuple()`: no peers to download from
-            versions.adopt(best)
+            await self.weights.secure(version)
+            if versions.is_better(best):
+                versions.adopt(best)
         except PeerError as error:
             text = "can't rebuild the newest version from the deltas on this disk; it will be downloaded"
             self._context.log.warning(text, why=str(error)[:200])
+
+    async def _rebuild_head(self) -> None:
+        """Rebuild the head's weights if they are missing. If that fails, go back to the best version that can be built."""
+        versions = self._versions
+        log = self._context.log
+        failed = set[bytes]()
+        wanted = versions.head_id
+        while not versions.has_state(versions.head):
+            version = versions.tree.link(wanted).version
+            num_deltas = len(path.sources) if (path := self.weights.plan(version)) else 0
+            log.info("rebuilding a version from the disk", version=str(version), deltas=num_deltas)
+            try:
+                await self.weights.obtain(version, lambda: self._holders(versions.leader))
+            except PeerError as error:
+                log.warning("can't rebuild a version; going back to an older one", why=str(error)[:200])
+                failed.add(wanted)
+                here = rebuildable(versions.manifests(), versions.files.held, versions.base)
+                usable = (name for name, known in versions.known.items() if known.manifest.version.hash in here)
+                wanted = versions.tree.best({ZERO_HASH, *usable} - failed)
+                continue
+            if wanted != versions.head_id:
+                versions.adopt(wanted)
+        versions.rebuilt_head()
 
     async def _collect_garbage(self) -> None:
         """Delete files that the new head made useless. Not for use while a head is followed."""

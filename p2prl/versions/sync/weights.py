@@ -6,10 +6,15 @@ A source is a content with the version that it gives, and a path is a sequence o
 A state is used only when its hash is the version's. When a content has the right hash and gives a wrong state, its
 publisher is blamed and the content is never used again. When a path fails, the next cheapest is tried, also after an
 interruption; a partial file reduces the cost of its path. Large files are read and written in threads, without torch.
+
+A worker patches the head's state into the next one, so that it holds a single copy of the weights in memory.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from threading import Event
 from typing import NoReturn
@@ -18,136 +23,19 @@ from blake3 import blake3
 
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
-from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError, Unreachable
+from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.step_records import StepReport
 from p2prl.versions.chain import download_plan, publish_plan, retention
 from p2prl.versions.chain.download_plan import WeightSource
-from p2prl.versions.deltas import delta
+from p2prl.versions.chain.recovery import Recovery
 from p2prl.versions.store import Versions
+from p2prl.versions.sync.applier import Applier
 from p2prl.versions.sync.serve import ServedFiles
 from p2prl.versions.transfer.piece_scheduler import PATIENCE_S
 from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
-from p2prl.versions.weight_files import WeightStore, why_content_invalid, why_state_invalid
-
-MAX_REWRITES = 4  # limits the work of one pass, in multiples of all weights: even a small delta can change them all
-
-
-class Applier:
-    """Applies deltas to a state, several in one pass, and finds the cause when that fails. Blocking: call it in a thread.
-
-    Intermediate states are deleted. A damaged file of ours is deleted and no peer is blamed; otherwise `refuse` bars the
-    first source that gives a wrong result, and raises BadRecord. `made` is called before a state gets a new file.
-    """
-
-    def __init__(
-        self,
-        files: WeightStore,
-        base: Version,
-        base_path: Path,
-        refuse: Callable[[WeightSource, str], NoReturn],
-        made: Callable[[Hash], None],
-    ) -> None:
-        self._files = files
-        self._base = base
-        self._base_path = base_path
-        self._refuse = refuse
-        self._made = made
-
-    def apply(self, base: Version, sources: Sequence[WeightSource], is_wanted: Callable[[], bool]) -> None:
-        """Apply all deltas until the result is no longer wanted (`is_wanted`). Raises PeerError or StoreError."""
-
-        def merge(base: Version, sources: Sequence[WeightSource]) -> None:
-            try:
-                self._merge(base, sources, is_wanted)
-            except (BadRecord, StoreError) as error:
-                self._find_fault(base, sources, error, is_wanted)
-
-        self._walk(base, self._passes(sources), merge)
-
-    def _state_path(self, version: Version) -> Path:
-        return self._base_path if version.hash == self._base.hash else self._files.state_path(version.hash)
-
-    def _merge(self, base: Version, sources: Sequence[WeightSource], is_wanted: Callable[[], bool]) -> None:
-        """Apply all deltas in one pass."""
-        target = sources[-1].version
-        staged = self._files.staged_state()
-        paths = [self._files.content_path(source.content.content_hash) for source in sources]
-        try:
-            delta.apply(self._state_path(base), paths, staged, expected=target.hash, is_wanted=is_wanted)
-            self._made(target.hash)
-            self._files.add_state(staged, target.hash)
-        except OSError as error:
-            raise StoreError(f"can't write version {target}: {error.strerror or error}; free some space") from error
-        finally:
-            staged.unlink(missing_ok=True)
-
-    def _walk(self, base: Version, passes: Iterable[Sequence[WeightSource]], merge: Callable[..., None]) -> None:
-        """Make one pass after the other, and delete the states between them."""
-        is_between = False
-        for sources in passes:
-            target = sources[-1].version
-            was_here = self._files.has_state(target.hash)
-            merge(base, sources)
-            if base.hash != target.hash:
-                if is_between:
-                    self._files.drop_state(base.hash)
-                is_between = not was_here
-            base = target
-
-    def _passes(self, sources: Sequence[WeightSource]) -> Iterable[Sequence[WeightSource]]:
-        begin = 0
-        rewrites = 0.0
-        for end, source in enumerate(sources):
-            more = self._rewrites(source)
-            if end > begin and (rewrites + more > MAX_REWRITES or end - begin == delta.MAX_MERGED):
-                yield sources[begin:end]
-                begin = end
-                rewrites = 0.0
-            rewrites += more
-        yield sources[begin:]
-
-    def _rewrites(self, source: WeightSource) -> float:
-        """Share of the weights that a delta claims to change; `delta.apply` refuses one that changes more."""
-        try:
-            header = delta.read_header(self._files.content_path(source.content.content_hash))
-        except (BadRecord, StoreError):
-            return 1.0  # applying it will find the cause
-        return header.num_changed / max(1, header.num_parameters)
-
-    def _find_fault(
-        self, base: Version, sources: Sequence[WeightSource], error: P2prlError, is_wanted: Callable[[], bool]
-    ) -> NoReturn:
-        """Raise the cause: a lost or damaged file of ours, our disk, or the delta that gives a wrong result."""
-
-        def merge(base: Version, sources: Sequence[WeightSource]) -> None:
-            try:
-                self._merge(base, sources, is_wanted)
-            except BadRecord as why:
-                self._refuse(sources[0], str(why))
-
-        damaged = self._drop_damaged(base, sources)
-        if damaged:
-            raise Unreachable(f"{damaged} was lost or damaged on this disk and is downloaded again")
-        if isinstance(error, BadRecord):
-            self._walk(base, ([source] for source in sources), merge)
-        raise error
-
-    def _drop_damaged(self, base: Version, sources: Sequence[WeightSource]) -> str:
-        """Delete the first file whose contents don't match its name, and return a description of it."""
-        if why_state_invalid(self._state_path(base), base.hash):
-            if base.hash == self._base.hash:
-                raise StoreError(f"the model {self._base_path} was changed or damaged; delete it and start again")
-            self._files.drop_state(base.hash)
-            return f"the state of version {base}"
-        for source in sources:
-            name = source.content.content_hash
-            if why_content_invalid(self._files.content_path(name), name):
-                self._files.drop_content(name)
-                return f"a delta to version {source.version}"
-        return ""
-
+from p2prl.versions.weight_files import why_content_invalid, why_state_invalid
 
 Holders = Callable[[], Sequence[str]]
 
@@ -158,18 +46,25 @@ UNSERVED_S = 60.0  # for which no path uses a content that no peer served
 OLD_S = 1.0  # until a content of an earlier version is given up, when all peers have said that they lack it
 LEG_S = 60.0  # download time after which a node adopts the version that it has reached
 MIN_TIMED_S = 2.0  # a shorter download says little about the connection
+READERS_S = 60.0  # for which a worker waits for the readers of the head's state, before it takes a second copy
+POLL_S = 0.05
 MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor and at most as many bytes of deltas
 
 
 class WeightsFetcher:
-    def __init__(self, context: NodeContext, versions: Versions) -> None:
+    def __init__(
+        self, context: NodeContext, versions: Versions, is_validator: Callable[[], bool] = lambda: False
+    ) -> None:
+        """`is_validator` tells whether this node leads or stands by."""
         self._context = context
+        self._is_validator = is_validator
         self._versions = versions
         self._files = versions.files
         self._max_path_bytes = MAX_STATES * versions.max_bytes
         self._bad = BoundedDict[download_plan.SourceId, None](MAX_BAD)  # sources that gave a wrong result
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
         self._in_progress: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
+        self._publishing = Counter[Hash]()  # contents of our own step, until it is the head
         self._bytes_per_s = 0.0  # of the last download; 0: it was quick
         self.served = ServedFiles(context, versions)
         base_path = versions.state_path(versions.base)
@@ -178,21 +73,31 @@ class WeightsFetcher:
             clock=context.clock, blame=context.log.blame, partials=self.served.partials, running=versions.transfers
         )
 
+    @property
+    def keeps_history(self) -> bool:
+        """Whether this node needs older states: to make deltas, serve anchors, evaluate or audit."""
+        return self._versions.audits or self._is_validator()
+
     # -- fetching ---------------------------------------------------------------------------------------------------
 
     def plan(self, target: Version, unserved: frozenset[Hash] = frozenset()) -> download_plan.Path | None:
         """Return the cheapest path from the files here. Contents in `unserved` are not used."""
         held = self._files.held
         sources = download_plan.sources_of(self._versions.manifests())
-        states = {*held.states, self._versions.base.hash}
+        states = {*held.states, *held.memory, self._versions.base.hash}
         contents = held.contents.keys()
         start = self._versions.base.step
         return download_plan.cheapest_path(
             target, sources, states, contents, unserved, self._bad.keys(), held.parts, start
         )
 
-    async def obtain(self, target: Version, holders: Holders, first_peer: str = "") -> None:
-        """Fetch and build a version's weights, taking small files from `first_peer`. Raises the last path's PeerError."""
+    async def obtain(
+        self, target: Version, holders: Holders, first_peer: str = "", *, replaces_head: bool = False
+    ) -> None:
+        """Fetch and build a version's weights, taking small files from `first_peer`. Raises the last path's PeerError.
+
+        With `replaces_head`, the head's state may be used up, also by an attempt that fails.
+        """
         failures: list[PeerError] = []
         if self._served_path(target) is None:
             self._unserved.clear()  # perhaps it was our network that failed
@@ -204,7 +109,7 @@ class WeightsFetcher:
                 failures.append(Unreachable(f"{what}, more than {MAX_STATES} times the size of a state"))
                 break
             try:
-                await self._walk(path, holders, "" if failures else first_peer)
+                await self._walk(path, holders, "" if failures else first_peer, replaces_head)
                 return
             except PeerError as error:
                 self._context.measures.not_applied(error.code)
@@ -226,7 +131,7 @@ class WeightsFetcher:
         unserved = frozenset(self._unserved)
         return self.plan(target, unserved | older) or self.plan(target, unserved)
 
-    async def _walk(self, path: download_plan.Path, holders: Holders, first_peer: str) -> None:
+    async def _walk(self, path: download_plan.Path, holders: Holders, first_peer: str, replaces_head: bool) -> None:
         sources = path.sources
         base = path.base
         self._in_progress = frozenset(source.content.content_hash for source in sources)
@@ -237,20 +142,37 @@ class WeightsFetcher:
                 took_s = self._context.now() - began
                 self._bytes_per_s = path.num_bytes / took_s if took_s >= MIN_TIMED_S else 0.0
                 with self._versions.applying():
-                    await self._build(base, sources)
+                    await self._build(base, sources, replaces_head)
         finally:
             for name in self._in_progress:  # also files that were completed during a cancellation
                 self._files.found_content(name)
             self._in_progress = frozenset()
 
-    async def _build(self, base: Version | None, sources: Sequence[WeightSource]) -> None:
+    async def _build(self, base: Version | None, sources: Sequence[WeightSource], replaces_head: bool) -> None:
         if sources and base is None:
             await asyncio.to_thread(self._install_anchor, sources[0])
             base = sources[0].version
             sources = sources[1:]
         if sources:
             assert base is not None, "a path begins at a state or an anchor"
-            await self._apply(base, sources)
+            if replaces_head and await self._may_patch(base, sources):
+                await self._apply(base, sources, self._files.restage(base.hash), is_in_place=True)
+            else:
+                if replaces_head and not self.keeps_history:  # such as after a downloaded anchor
+                    self._versions.free_unread()
+                await self._apply(base, sources, self._files.stage(self._versions.max_bytes))
+
+    async def _may_patch(self, base: Version, sources: Sequence[WeightSource]) -> bool:
+        """Wait until only this path needs the state of `base`; return whether it may be changed in place."""
+        if self.keeps_history:
+            return False
+        num_own = 1 + sum(source.version.hash == base.hash for source in sources)  # pins, by `_walk`
+        deadline = self._context.now() + READERS_S
+        while self._files.is_in_memory(base.hash) and self._context.now() < deadline:
+            if self._versions.in_use[base.hash] <= num_own:
+                return True
+            await asyncio.sleep(POLL_S)
+        return False
 
     async def _fetch(self, sources: Sequence[WeightSource], holders: Holders, first_peer: str = "") -> None:
         context = self._context
@@ -293,7 +215,42 @@ class WeightsFetcher:
             raise Unreachable(f"version {target} can't be rebuilt from the files here")
         if path.sources:
             with self._versions.reading(path.base, *(source.version for source in path.sources)):
-                await self._apply(path.base, path.sources)
+                await self._apply(path.base, path.sources, self._files.stage(self._versions.max_bytes))
+
+    async def save(self, target: Version) -> None:
+        """Write a version's full weights to the disk, from memory or else from its deltas. Raises P2prlError."""
+        with self._versions.reading(target):
+            if self._files.is_in_memory(target.hash):
+                await asyncio.to_thread(self._files.save_state, target.hash)
+                return
+            path = self.plan(target)
+            if path is None or path.num_bytes or path.base is None:
+                raise Unreachable(f"version {target} can't be rebuilt from the files here")
+            if path.sources:
+                with self._versions.reading(path.base):
+                    await self._apply(path.base, path.sources, self._files.staged_state())
+
+    async def secure(self, version: Version) -> None:
+        """Make sure that a version, whose manifest and weights are here, survives a power cut. Raises StoreError."""
+        versions = self._versions
+        files = self._files
+        recovery = versions.recoveries(version).get(version)
+
+        def secure() -> None:
+            is_whole = recovery is not None and all(path.exists() for path in self._paths_of(recovery))
+            if not is_whole and files.is_in_memory(version.hash):
+                files.forget_missing()  # the cache may be deleted at any time
+                files.save_state(version.hash)
+            versions.table.sync()
+
+        with versions.reading(version):
+            await asyncio.to_thread(secure)
+
+    def _paths_of(self, recovery: Recovery) -> Iterator[Path]:
+        if recovery.root.hash != self._versions.base.hash:
+            yield self._files.saved_path(recovery.root.hash)
+        for delta in recovery.deltas:
+            yield self._files.content_path(delta.content_hash)
 
     def next_stop(self, target: Version) -> Version:
         """Return `target`, or on a slow connection the version on the way there that takes about LEG_S to download."""
@@ -341,11 +298,16 @@ class WeightsFetcher:
         self._files.found_content(content.content_hash)  # unlists it, since the file was moved
         self.served.is_anchor(content.content_hash, source.version.hash)
 
-    async def _apply(self, base: Version, sources: Sequence[WeightSource]) -> None:
+    async def _apply(
+        self, base: Version, sources: Sequence[WeightSource], staged: Path, *, is_in_place: bool = False
+    ) -> None:
         began = self._context.now()
         is_over = Event()
+        work = partial(self._applier.patch, staged) if is_in_place else partial(self._applier.apply, staged, base)
+        thread = asyncio.create_task(asyncio.to_thread(work, sources, lambda: not is_over.is_set()), name="apply")
+        thread.add_done_callback(lambda done: done.cancelled() or done.exception())  # read, even after a cancellation
         try:
-            await asyncio.to_thread(self._applier.apply, base, sources, lambda: not is_over.is_set())
+            await asyncio.shield(thread)  # only the thread frees `staged`, so it must run
         finally:
             is_over.set()
         self._context.measures.applied(self._context.now() - began)
@@ -372,14 +334,20 @@ class WeightsFetcher:
 
     # -- our own files, and old files -------------------------------------------------------------------------------
 
-    def register(self, report: StepReport) -> None:
-        """Register the files that our learner wrote."""
-        self._files.found_state(report.version.hash)
+    @contextmanager
+    def publishing(self, report: StepReport) -> Iterator[None]:
+        """Register the contents of our own step, and keep them during the block."""
+        names = [content.content_hash for content in report.contents]
         for content in report.contents:
             if content.kind == publish_plan.ANCHOR:
                 self.served.is_anchor(content.content_hash, report.version.hash)
             else:
                 self._files.found_content(content.content_hash)
+        self._publishing.update(names)
+        try:
+            yield
+        finally:
+            self._publishing -= Counter(names)
 
     def discard(self, report: StepReport) -> None:
         """Delete the files of a step that did not become a version, except files that a known version needs."""
@@ -406,14 +374,18 @@ class WeightsFetcher:
             context.recipe.learner.max_age,
             versions.budget_bytes,
             states=frozenset((*versions.in_use, *pins.states)),
-            contents=self._in_progress,
+            contents=self._in_progress.union(self._publishing),
             pulled=versions.uploads.now(context.now()),
-            audits=context.recipe.sampling.is_verifiable and context.can_learn,
+            audits=versions.audits,
+            base=versions.base.hash,
+            recoverable=pins.recoverable,
+            keeps_history=self.keeps_history,
+            memory_budget=self._files.memory.budget_bytes,
         )
         # `unread` files may belong to another release.
         garbage = retention.find_garbage(history, self._files.held, rules, pending).without(versions.unread)
         named = {content.content_hash for manifest in (*history, *pending) for content in manifest.contents}
-        self.served.forget_all_but(named)
+        self.served.forget_all_but(named.union(self._publishing))
         await asyncio.to_thread(self._drop, garbage, pending)
 
     def _drop(self, garbage: retention.Garbage, pending: Sequence[Manifest]) -> None:

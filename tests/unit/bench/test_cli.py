@@ -30,6 +30,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "swarm",
         "thinning",
         "tools",
+        "wear",
         "weights",
         "warm-start",
         "workers",

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
@@ -225,7 +226,7 @@ def test_a_node_keeps_the_page_up_to_date_and_says_when_it_cannot(tmp_path, monk
 
 @pytest.mark.parametrize(
     ("starter", "objective", "needs"),
-    [("addition", presets.DEFAULT_OBJECTIVE, "0.3.0"), ("smollm2-chain-sum", presets.HUB_OBJECTIVE, "0.4.0")],
+    [("addition", presets.DEFAULT_OBJECTIVE, "0.3.0"), ("smollm2-chain-sum", presets.HUB_OBJECTIVE, "0.5.0")],
 )
 def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter, objective, needs) -> None:
     said = p2prl(tmp_path, "create", starter, "--name", "sums").output
@@ -234,6 +235,8 @@ def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter
     assert founded.learner.max_age == presets.MAX_AGE
     assert f'needs = "{needs}"' in text
     assert f"Current defaults replace these settings of {starter}" in said
+    if starter == "addition":  # the other model's size is known only where its files are
+        assert re.search(r"While it trains, this machine needs .*RAM.*disk.* a day", said)
 
 
 def test_a_swarm_from_an_own_recipe_keeps_its_settings(tmp_path: Path) -> None:

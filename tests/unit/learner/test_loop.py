@@ -42,9 +42,9 @@ def loop_of(stores: Stores) -> LearnerLoop:
         stores.leadership,
         stores.groups,
         Verdicts(stores.context, stores.leadership, stores.groups),
+        SimpleNamespace(strikes=tuple),
         nothing,
-        nothing,
-        nothing,
+        SimpleNamespace(checkpoints=None, in_memory=None),
         nothing,
         1,
         GpuLock(),
@@ -144,7 +144,7 @@ def test_a_version_is_sent_as_deltas_from_what_is_here(swarm: Swarm) -> None:
     versions, loop = swarm.learner.versions, loop_of(swarm.learner.stores)
 
     def wanted() -> tuple[list[int], bool]:
-        bases, anchor = loop._batches.bases()
+        bases, anchor = loop._publisher._bases()
         assert all(base.path == str(versions.state_path(base.version)) for base in bases)
         return [base.version.step for base in bases], anchor
 

@@ -13,8 +13,8 @@ from p2prl.evaluation.best import find_best, keep_if_best
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import state_hash
 from p2prl.node.storage.account import measure_home
-from p2prl.node.storage.keeper import OVER_LIMIT, StorageKeeper, version_budget
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.keeper import OVER_LIMIT, WEAR, WEAR_ROUNDS, StorageKeeper, version_budget
+from p2prl.node.stored_versions import read_versions, versions_of
 from p2prl.runtime import children
 from p2prl.runtime.identity import Identity
 from p2prl.versions.transfer.partial import content_path
@@ -118,6 +118,44 @@ async def test_other_files_shrink_the_budget_of_versions_but_not_below_what_audi
     assert 5 * STATE < stores.versions.budget_bytes < 6 * STATE
     assert version_budget(limit_bytes=100, other_bytes=500, state_bytes=10) == 40
     assert version_budget(limit_bytes=100, other_bytes=500, state_bytes=50) == 100
+
+
+async def test_with_adapters_the_least_budget_is_counted_in_adapters_and_not_in_base_models(home):
+    put(home.datasets / "mine.jsonl", 6 * STATE)
+    stores, _ = await tidied(home, 10 * STATE)
+    assert stores.versions.budget_bytes >= 4 * STATE
+    stores.versions.max_bytes = STATE // 100
+    await StorageKeeper(stores.context, stores.versions).tidy()
+    assert stores.versions.budget_bytes < 3 * STATE
+
+
+async def test_the_owner_is_told_what_it_costs_when_versions_find_no_room_in_memory(home):
+    database = database_of(home.state.parent)
+    stores = make_stores(home.state.parent, database, recipe=RECIPE, base_path=WEIGHTS)
+    keeper = StorageKeeper(stores.context, stores.versions)
+    await keeper.tidy()
+    assert WEAR not in stores.context.log.notices
+    stores.versions.files.spilled_bytes += 10**9
+    await keeper.tidy()
+    assert "about 288.0 GB a day" in stores.context.log.notices[WEAR].message
+    for _ in range(WEAR_ROUNDS):
+        await keeper.tidy()
+    assert WEAR not in stores.context.log.notices
+    database.close()
+
+
+async def test_a_best_version_without_a_full_copy_outlasts_any_limit(home, tmp_path):
+    chain = add_versions(home, 5, (5,), deltas=True)
+    keep_if_best(home.states, chain[1].version, None, 0.9)
+    assert p2prl(home, "weights", "gc", "--json").exit_code == 0
+    continued(home, *SLOWER)
+    start_node(home)
+    await tidied(home, STATE)
+    best = find_best(home.states)
+    assert (
+        state_hash(versions_of(home, RECIPE, TEXT).weights_file(best.version, tmp_path, lambda: WEIGHTS))
+        == best.version.hash
+    )
 
 
 async def test_output_is_rotated_while_a_process_writes_it(home, monkeypatch):

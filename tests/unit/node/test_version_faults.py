@@ -12,7 +12,7 @@ from p2prl.errors import BadRecord, StoreError
 from p2prl.records import Content, Version
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
-from p2prl.versions.sync import weights
+from p2prl.versions.sync import applier
 from p2prl.versions.transfer.partial import PartialFile, unfinished_downloads
 from p2prl.versions.weight_files import path_of
 from tests.sim.scripted_ports import write_version
@@ -26,13 +26,13 @@ Passes = list[int]
 def passes(monkeypatch: pytest.MonkeyPatch) -> Passes:
     """How many deltas were applied at once, pass by pass."""
     made: Passes = []
-    real = delta.apply
+    real = delta.apply_into
 
     def counted(parent: Path, deltas: list[Path], *args: object, **more: object) -> None:
         made.append(len(deltas))
         real(parent, deltas, *args, **more)  # pyright: ignore
 
-    monkeypatch.setattr("p2prl.versions.deltas.delta.apply", counted)
+    monkeypatch.setattr("p2prl.versions.deltas.delta.apply_into", counted)
     return made
 
 
@@ -75,21 +75,21 @@ async def test_a_delta_bomb_is_a_pass_of_its_own(swarm: Swarm, passes: Passes, m
     assert all(swarm.content(step).content_bytes < 0.02 * 2 * NUM_WORDS for step in range(2, 11))
     node = await newcomer(swarm)
     await obtain(swarm, node, 10)
-    assert max(passes) <= weights.MAX_REWRITES and holds(swarm, node, 10)
+    assert max(passes) <= applier.MAX_REWRITES and holds(swarm, node, 10)
     assert node.steps() == [1, 10], "the anchor, and the version"
 
 
-async def test_a_pass_that_nobody_waits_for_stops_and_the_next_attempt_goes_on(
+async def test_a_pass_that_nobody_waits_for_stops_and_the_next_attempt_succeeds(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(delta, "MAX_MERGED", 2)
     swarm.grow(6)
     node = await newcomer(swarm)
-    applying, go_on, real, ended = threading.Event(), threading.Event(), delta.apply, threading.Event()
+    applying, go_on, real, ended = threading.Event(), threading.Event(), delta.apply_into, threading.Event()
     failures: list[BaseException] = []
 
     def slow(parent: Path, deltas: list[Path], *args: object, **more: object) -> None:
-        if node.steps():  # the second pass
+        if parent.name.endswith(".staged"):  # the second pass
             applying.set()
             assert go_on.wait(30)
         try:
@@ -100,21 +100,19 @@ async def test_a_pass_that_nobody_waits_for_stops_and_the_next_attempt_goes_on(
             raise
 
     with monkeypatch.context() as patch:
-        patch.setattr("p2prl.versions.deltas.delta.apply", slow)
+        patch.setattr("p2prl.versions.deltas.delta.apply_into", slow)
         task = asyncio.create_task(obtain(swarm, node, 6))
         await asyncio.to_thread(applying.wait, 30)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         go_on.set()
         assert await asyncio.to_thread(ended.wait, 30)
-    assert "no longer wanted" in str(failures[0]) and node.steps() == [2]
-    path = node.fetcher.plan(swarm.version(6))
-    assert path is not None and path.base == swarm.version(2)
+    assert "no longer wanted" in str(failures[0]) and node.steps() == []
     await obtain(swarm, node, 6)
     assert holds(swarm, node, 6) and not list(node.context.home.states.glob("*.staged"))
 
 
-async def test_finding_the_wrong_delta_of_a_long_path_leaves_one_state(swarm: Swarm) -> None:
+async def test_finding_the_wrong_delta_of_a_long_path_leaves_no_file_behind(swarm: Swarm) -> None:
     def lying(step: int, parent: Version, version: Version, contents: list[Content]) -> list[Content]:
         """Leads, it says, to the version; it doesn't."""
         if step != 8:
@@ -135,7 +133,8 @@ async def test_finding_the_wrong_delta_of_a_long_path_leaves_one_state(swarm: Sw
     with pytest.raises(BadRecord, match="gives a different state"):
         await obtain(swarm, node, 8)
     assert [way[0] for way in node.fetcher._bad] == [swarm.content(8).content_hash]
-    assert node.steps() == [7] and state_files(node) == 1, "the last good one may be gone on from"
+    assert state_files(node) == 0
+    assert node.fetcher.plan(swarm.version(7)).num_bytes == 0, "the good deltas stay"
 
 
 @pytest.mark.parametrize("damage", ["rotted", "gone"])

@@ -61,9 +61,8 @@ def counted(shape: Shape, recipe: Recipe, plan: Plan, path: Path, ranks: Ranks |
         for _ in range(2):
             live.peak = live.now
             part = compute_gradient(policy, collate(step, 64), recipe)
-            with policy.all_or_nothing():
-                apply_gradient(policy, part, recipe, 1.0)
-                policy.write_weights(path)
+            apply_gradient(policy, part, recipe, 1.0)
+            policy.write_weights(path)
             del part
     return live.peak
 

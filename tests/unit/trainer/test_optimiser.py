@@ -36,13 +36,11 @@ def test_steps_are_those_of_torch(monkeypatch: pytest.MonkeyPatch, dtype: torch.
         gradients = draw(seed)
         for name, master in masters.items():
             master.grad = gradients[name].clone()
-        previews = {name: mine.preview(name, gradient, Rate(1e-3)) for name, gradient in gradients.items()}
         mine.step(gradients, Rate(1e-3))
         theirs.step()
         for name, master in masters.items():
             torch.testing.assert_close(mine.master(name), master.detach(), rtol=1e-6, atol=1e-9)
-            assert torch.equal(trained[name].detach().bfloat16(), previews[name])
-            assert torch.equal(mine.master(name).bfloat16(), previews[name])
+            assert torch.equal(mine.master(name).bfloat16(), trained[name].detach().bfloat16())
 
 
 @pytest.mark.parametrize("first", [0, 200], ids=["from the start", "after a loss of the state"])
@@ -60,10 +58,9 @@ def test_schedule_free_steps_are_those_of_the_papers_three_sequences(
         fast = fast - rate.learning_rate * (scaled + 0.1 * between)
         mean = mean + (fast - mean) / (first + count)
         between = 0.9 * mean + 0.1 * fast
-        preview = mine.preview("matrix", gradients["matrix"], rate)
         mine.step(gradients, rate)
         torch.testing.assert_close(mine.master("matrix").double(), between, rtol=0, atol=3e-6)
-        assert torch.equal(trained["matrix"].detach(), preview)
+        assert torch.equal(trained["matrix"].detach(), mine.master("matrix").bfloat16())
 
 
 def test_a_schedule_free_step_at_a_rate_of_0_stands_still() -> None:

@@ -81,7 +81,7 @@ def test_a_child_trains_writes_versions_follows_and_checkpoints(policy, recipe, 
 
         refused = ask(protocol.Train(2, tools.make_step(policy, 1, 2)))
         assert isinstance(refused, protocol.Failed) and "follow" in refused.message
-        assert ask(protocol.Checkpoint(3)) == protocol.Checkpointed(3, second.version)
+        assert ask(protocol.Checkpoint(3)).file.manifest.version == second.version
         elsewhere = Version(2, 1, second.version.hash)
         assert ask(protocol.Follow(4, second.path, elsewhere)) == protocol.Followed(4, elsewhere)
         assert "checkpoint" in ask(protocol.Follow(5, second.path, second.version)).notes[0].text
@@ -303,7 +303,9 @@ def test_a_long_step_sends_a_heartbeat_for_its_micro_batches(policy, recipe, too
     monkeypatch.setattr(learner_process, "HEARTBEAT_S", 0.0, raising=False)
     requests = iter([protocol.Train(1, tools.make_step(policy, 16, 2)), protocol.Stop()])
     sent = []
-    pipe = SimpleNamespace(receive=lambda: next(requests), send=sent.append)
-    learner_process.serve(pipe, msgspec.structs.replace(setup_of(recipe, tmp_path), pass_tokens=32, num_ranks=1), None)
+    setup = msgspec.structs.replace(setup_of(recipe, tmp_path), pass_tokens=32, num_ranks=1)
+    with open(os.devnull) as readable:
+        pipe = SimpleNamespace(receive=lambda: next(requests), send=sent.append, fileno=readable.fileno)
+        learner_process.serve(pipe, setup, None)
     assert isinstance(sent[-1], protocol.Trained)
     assert sum(type(each).__name__ in NOTICES for each in sent) >= 4

@@ -153,7 +153,8 @@ async def test_a_state_is_read_once_for_all_the_anchors_that_manifests_name_of_i
 async def test_our_own_state_is_not_read_for_its_anchor(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     swarm.grow(1, anchors=[1])
     learner, manifest = swarm.learner, swarm.manifests[0][2]
-    learner.fetcher.register(StepReport(manifest.version, "", manifest.contents, 1.0, {}, 1, 1, 1.0, ()))
+    with learner.fetcher.publishing(StepReport(manifest.version, "", manifest.contents, 1.0, {}, 1, 1, 1.0, ())):
+        pass
     monkeypatch.setattr("p2prl.versions.sync.serve.hash_file", lambda path: pytest.fail("it was read"))
     found = learner.fetcher.served.find(swarm.content(1, "anchor").content_hash)
     assert found == learner.versions.state_path(swarm.version(1))

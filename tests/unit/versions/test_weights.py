@@ -226,8 +226,8 @@ async def test_a_full_disk_is_ours_to_say(swarm: Swarm, monkeypatch: pytest.Monk
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr("p2prl.versions.deltas.delta.apply", full)
-        with pytest.raises(StoreError, match="No space left on device; free some space"):
+        patch.setattr("p2prl.versions.deltas.delta._write_at", full)
+        with pytest.raises(StoreError, match="No space left on device; free some disk space"):
             await obtain(swarm, node, 1)
     assert node.context.log.faults.of(swarm.learner.context.me) == 0
     await obtain(swarm, node, 1)
@@ -239,14 +239,14 @@ async def test_whoever_is_cut_short_while_it_applies_leaves_nothing_wrong(
 ) -> None:
     swarm.grow(2)
     node = await swarm.newcomer(1)
-    applying, go_on, real = threading.Event(), threading.Event(), delta.apply
+    applying, go_on, real = threading.Event(), threading.Event(), delta.apply_into
 
     def slow(*args: object, **more: object) -> None:
         applying.set()
         assert go_on.wait(30)
         real(*args, **more)  # pyright: ignore
 
-    monkeypatch.setattr("p2prl.versions.deltas.delta.apply", slow)
+    monkeypatch.setattr("p2prl.versions.deltas.delta.apply_into", slow)
     task = asyncio.create_task(obtain(swarm, node, 2))
     await asyncio.to_thread(applying.wait, 30)
     task.cancel()

@@ -1,0 +1,103 @@
+"""Write a version's full weights to the disk now and then, and free the memory that holds versions during a pause.
+
+`chain/recovery.py` decides when a copy is due. The head is the newest version.
+"""
+
+import asyncio
+
+from p2prl.core.context import NodeContext
+from p2prl.errors import P2prlError
+from p2prl.planning.resources import COPY_EVERY_S
+from p2prl.records import Version
+from p2prl.versions.chain.publish_plan import has_anchor
+from p2prl.versions.chain.recovery import is_copy_urgent, next_copy
+from p2prl.versions.store import Versions
+from p2prl.versions.sync.weights import WeightsFetcher
+
+NOTICE = "copy_failed"
+PAUSED_POLL_S = 1.0
+QUICK_DELTAS = 8  # so many are applied in about the time that an engine takes to start
+
+
+class FullCopies:
+    def __init__(self, context: NodeContext, versions: Versions, weights: WeightsFetcher) -> None:
+        self._context = context
+        self._versions = versions
+        self._weights = weights
+        self._copied_at = context.now()  # in the future after a copy that was written ahead of its time
+        self._root: Version | None = None  # the copy that the head was last found to follow from
+        self._moved = asyncio.Event()
+        versions.subscribe(lambda _: self._moved.set())
+
+    async def run(self) -> None:
+        """With each new head, write the copies that are due."""
+        log = self._context.log
+        while True:
+            await self._moved.wait()
+            self._moved.clear()
+            try:
+                while (version := self._due()) is not None:
+                    await self._weights.save(version)
+                    self._count_copy()
+                log.clear(NOTICE)
+            except P2prlError as error:  # no version is lost, as its deltas stay
+                fix = "free some disk space and check the disk; the node tries again with each version"
+                log.notice(NOTICE, f"a full copy of the weights can't be written: {error}", fix)
+
+    def _due(self) -> Version | None:
+        versions = self._versions
+        head = versions.head
+        manifest = versions.manifest(versions.head_id)
+        if manifest is None or self._context.pause.disk_full:
+            return None
+        lasting = versions.pins().lasting
+        recoveries = versions.recoveries(head, *lasting)
+        recovery = recoveries.get(head)
+        if recovery is not None and recovery.root != self._root:  # such as an anchor that was downloaded
+            self._root = recovery.root
+            self._count_copy()
+        unsaved = {version for version, each in recoveries.items() if each.deltas}
+        due = next_copy(
+            head,
+            is_anchor=has_anchor(manifest),
+            is_urgent=is_copy_urgent(recovery, versions.max_bytes, versions.budget_bytes),
+            since_copy_s=self._context.now() - self._copied_at,
+            lasting=[version for version in lasting if version in unsaved],
+        )
+        return None if due == head and not self._needs_saving(head) else due
+
+    def _count_copy(self) -> None:
+        self._copied_at = max(self._copied_at, self._context.now())
+
+    def _needs_saving(self, version: Version) -> bool:
+        files = self._versions.files
+        return files.is_in_memory(version.hash) and not files.is_saved(version.hash)
+
+    async def free_during_pauses(self) -> None:
+        """Free all versions in memory while the node is paused. The follower rebuilds the head afterwards."""
+        pause = self._context.pause
+        while True:
+            await pause.until(is_paused=True)
+            await self._save_ahead()
+            self._versions.free_unread()
+            await asyncio.sleep(PAUSED_POLL_S)
+
+    async def _save_ahead(self) -> None:
+        """Write the next regular copy now, if rebuilding the head after the pause would take long."""
+        head = self._versions.head
+        if not self._needs_saving(head) or self._context.now() < self._copied_at:
+            return
+        recovery = self._versions.recoveries(head).get(head)
+        if recovery is not None and len(recovery.deltas) > QUICK_DELTAS:
+            self._copied_at += COPY_EVERY_S
+            await self.save_head()
+
+    async def save_head(self) -> None:
+        """Write the head, so that neither the next start nor an export has to rebuild it."""
+        if self._needs_saving(head := self._versions.head):
+            try:
+                await self._weights.save(head)
+            except P2prlError as error:
+                self._context.log.warning(
+                    "the newest version will have to be rebuilt from deltas", why=str(error)[:200]
+                )

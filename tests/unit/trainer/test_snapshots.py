@@ -1,0 +1,106 @@
+"""A node's trainer leaves snapshots to publish, takes steps back, and writes checkpoints beside its next request."""
+
+import threading
+from pathlib import Path
+
+import msgspec
+import pytest
+import torch
+
+from p2prl.models.state import state_hash
+from p2prl.runtime.memory_files import MemoryFiles
+from p2prl.trainer import checkpoint, protocol
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.trainer import Trainer, checkpoint_in_background, reply_to
+from p2prl.trainer.version_files import Folders
+
+
+@pytest.fixture
+def memory():
+    files = MemoryFiles(2**30)
+    yield files
+    files.close()
+
+
+def trainer_of(recipe, policy, folder):
+    return Trainer(recipe, policy, Folders(folder / "states", folder / "blobs"), folder / "checkpoints")
+
+
+def train(trainer, policy, tools, path, seed=1, copied=None):
+    return reply_to(trainer, protocol.Train(seed, tools.make_step(policy, 4, seed), str(path), copied))
+
+
+def state_of(policy):
+    moments = [value for state in policy.optimiser.moments.values() for value in state.values()]
+    return [value.clone() for value in (*policy.masters.values(), *moments)]
+
+
+def test_a_snapshot_is_the_version_that_the_trainer_would_have_stored(recipe, policy, tools, tmp_path, memory):
+    step = tools.make_step(policy, 4, 1)
+    other = trainer_of(recipe, Policy.load(recipe, tmp_path), tmp_path / "other")
+    stored = other.handle(protocol.Train(1, step)).report
+    path = memory.create(1)
+    report = trainer_of(recipe, policy, tmp_path).handle(protocol.Train(1, step, str(path))).report
+    assert report.version == stored.version and path.read_bytes() == Path(stored.path).read_bytes()
+    assert not (tmp_path / "states").exists() and not (tmp_path / "blobs").exists()
+
+
+def test_no_room_for_the_snapshot_fails_the_step_before_it_changes_anything(recipe, policy, tools, tmp_path):
+    before, version = state_of(policy), policy.version
+    assert isinstance(train(trainer_of(recipe, policy, tmp_path), policy, tools, "/dev/full"), protocol.Failed)
+    assert policy.version == version and all(map(torch.equal, before, state_of(policy)))
+
+
+def test_going_back_from_discarded_steps_keeps_the_optimiser(recipe, policy, tools, tmp_path):
+    trainer = trainer_of(recipe, policy, tmp_path)
+    published, *_ = (train(trainer, policy, tools, tmp_path / f"{seed}", seed).report for seed in (1, 2, 3))
+    trainer.handle(protocol.Follow(4, published.path, published.version))
+    assert policy.write_weights(tmp_path / "again") == published.version.hash
+    assert policy.optimiser.num_steps == 3
+
+
+def test_a_checkpoint_beside_the_next_step_has_the_state_from_before_it(
+    recipe, policy, tools, tmp_path, memory, monkeypatch
+):
+    trainer = trainer_of(recipe, policy, tmp_path)
+    first = train(trainer, policy, tools, memory.create(1)).report
+    expected = state_of(policy)
+    next_step = tools.make_step(policy, 4, 2)
+    is_computing, has_replied, replies = threading.Event(), threading.Event(), []
+    fill_state = checkpoint.fill_state
+    monkeypatch.setattr(checkpoint, "fill_state", lambda *args: is_computing.wait(60) and fill_state(*args))
+    trainer.report_progress(is_computing.set)
+    assert trainer.can_overlap_checkpoint
+    request = protocol.Checkpoint(5, str(memory.create(1)))
+    checkpoint_in_background(trainer, request, lambda reply: (replies.append(reply), has_replied.set()))
+    second = trainer.handle(protocol.Train(6, next_step, str(memory.create(1)))).report
+    assert has_replied.wait(60) and second.version.step == 2 and not (tmp_path / "checkpoints").exists()
+
+    standby = Policy.load(recipe, tmp_path)
+    standby.follow(Path(first.path), first.version)
+    assert checkpoint.restore_moments(standby, tmp_path / "none", copied=replies[0].file) == (first.version, [])
+    restored = state_of(standby)
+    assert len(restored) == len(expected) and all(map(torch.equal, expected, restored))
+
+
+def test_a_damaged_copy_is_passed_over(recipe, policy, tools, tmp_path, memory):
+    trainer = trainer_of(recipe, policy, tmp_path)
+    train(trainer, policy, tools, memory.create(1))
+    path = memory.create(1)
+    copied = trainer.handle(protocol.Checkpoint(2, str(path))).file
+    path.write_bytes(b"other")
+    reply = train(trainer, policy, tools, tmp_path / "next", 3, copied)
+    assert state_hash(tmp_path / "next") == reply.report.version.hash
+    assert any("can't be used" in note.text and note.is_warning for note in reply.notes)
+
+
+def test_an_old_checkpoint_gives_a_paced_recipe_its_second_moments_alone(recipe, policy, tools, tmp_path):
+    train(trainer_of(recipe, policy, tmp_path), policy, tools, tmp_path / "first")
+    checkpoint.save(policy, tmp_path / "saved", 0.0)
+    squares = policy.optimiser.second_moment_sum()
+    later = Policy.load(recipe, tmp_path)
+    later.follow(tmp_path / "first", msgspec.structs.replace(policy.version, step=protocol.MAX_BEHIND + 2))
+    assert checkpoint.restore_moments(later, tmp_path / "saved", protocol.max_behind(20))[0] is None
+    assert checkpoint.restore_moments(later, tmp_path / "saved", protocol.max_behind(0))[0] == policy.version
+    assert later.optimiser.second_moment_sum() == squares > 0
+    assert not any(state["exp_avg"].any() for state in later.optimiser.moments.values())
