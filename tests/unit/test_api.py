@@ -120,7 +120,7 @@ def test_an_attached_node_is_read_and_left_running(tmp_path, capsys):
     with served_in_thread(tmp_path) as served:
         with p2prl.attach(tmp_path) as node:
             assert node.wait_for_version(42).node.name == "quiet-otter"
-            assert node.invite().startswith("p2prl://7c1e") and len(node.peers()) == 2
+            assert node.invite().startswith("p2prl://7c1e") and len(node.peers()) == 3
             with pytest.raises(TimeoutError, match="no version 43"):
                 node.wait_for_version(43, timeout_s=0.0)
         with pytest.raises(p2prl.P2prlError, match="attach"):
