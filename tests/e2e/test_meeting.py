@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+import urllib.request
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -46,7 +47,12 @@ class Member:
 
     def type(self, *args: str) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
-            self.command(*args), capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False
+            self.command(*args),
+            cwd=self.node.home.parent,
+            capture_output=True,
+            text=True,
+            stdin=subprocess.DEVNULL,
+            check=False,
         )
         assert done.returncode == 0, done.stderr
         return done
@@ -198,7 +204,7 @@ def test_friends_meet_behind_each_kind_of_line(member: Start, line: str, start: 
 
 
 @pytest.mark.long
-def test_friends_resume_after_both_addresses_change(world: World, member: Start) -> None:
+def test_friends_resume_after_both_addresses_change_and_go_on_without_ipfs(world: World, member: Start) -> None:
     founder, friend, _ = friends(member, Line())
     changed_at = time.monotonic()
     for each in (founder, friend):
@@ -207,6 +213,28 @@ def test_friends_resume_after_both_addresses_change(world: World, member: Start)
     friend.node.wait(lambda: friend.node.status()["swarm"]["peers_alive"], "founder", 240)
     friend.wait_until_trained()
     print(f"trained again {time.monotonic() - changed_at:.0f} s after the change")
+    for each in (founder, friend):
+        world.run(each.site.edge, f"ip route add blackhole {KUBO_HOSTS[0]}")
+    for each in (founder, friend):
+        each.problem("ipfs_unreachable")
+    friend.wait_until_trained()
+
+
+@pytest.mark.long
+def test_a_friend_gets_the_recipe_and_its_data_through_ipfs(member: Start, tmp_path: Path) -> None:
+    founder = member()
+    rows = (
+        json.dumps({"question": f"{a}+{b}=", "answer": str(a + b)[::-1]}) for a in range(10, 50) for b in range(10, 40)
+    )
+    (tmp_path / "sums.jsonl").write_text("\n".join(rows))
+    founder.type("recipe", "new", "sums", "--model", "builtin:addition", "--data", str(tmp_path / "sums.jsonl"))
+    founder.run(str(tmp_path / "sums.toml"), "--role", "learner")
+    invite = founder.invite("--ipfs")
+    pasted_at = time.monotonic()
+    friend = member().run(invite, "--ipfs", "--role", "rollout")
+    friend.node.wait(lambda: friend.node.status().get("given", {}).get("admitted"), "admitted groups", 240)
+    print(f"groups admitted {time.monotonic() - pasted_at:.0f} s after pasting the invite")
+    assert "no_direct_connection" not in founder.node.log + friend.node.log
 
 
 @pytest.mark.long
@@ -224,6 +252,13 @@ def test_a_stranger_lists_a_public_swarm_and_joins_it(member: Start) -> None:
     founder.node.wait(lambda: found.extend(json.loads(stranger.type("--json", "swarms").stdout)) or found, "listing")
     assert [(each["name"], each["task"], each["lives"]) for each in found] == [(card["name"], "Adds numbers.", True)]
     assert found[0]["nodes"] >= 2 and found[0]["step"] > 0
+    search = urllib.request.Request(
+        json.loads(Home.locate(worker.node.home).node_file.read_text())["url"].rstrip("/") + "/api/v1/search",
+        data=b"{}",
+        headers={"Authorization": f"Bearer {Home.locate(worker.node.home).token.read_text().strip()}"},
+    )
+    on_page = json.loads(worker.site.call(lambda: urllib.request.urlopen(search, timeout=90).read()))
+    assert [each["name"] for each in on_page] == [card["name"]] and "step" in on_page[0]["state"]
     began_at = time.monotonic()
     stranger.run(card["name"], "--role", "rollout").wait_until_trained(240)
     print(f"trained {time.monotonic() - began_at:.0f} s after `run`")

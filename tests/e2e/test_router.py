@@ -135,6 +135,18 @@ def test_the_router_opens_a_port_keeps_it_open_and_closes_it_when_the_node_ends(
         world.stdin.close()
 
 
+def test_a_founder_that_starts_before_its_network_opens_a_port_and_relays_any_amount(network: Network) -> None:
+    network.run("home", "ip", "addr", "flush", "dev", "wire")
+    with network.peer("home", name="first") as founder:
+        assert founder.stdout and "127.0.0.1" in founder.stdout.readline()
+        network.run("home", "sh", "-c", f"ip addr add {HOME}/24 dev wire; ip route add default via {ROUTER}")
+        address = founder.stdout.readline().strip()
+        assert OUTSIDE in address and network.lease_ends()
+        with network.peer("world", address, name="limit") as member:
+            assert member.stdout and member.stdout.readline()
+            assert int(member.stdout.readline()) > 2**50
+
+
 @pytest.mark.long  # p2pd waits for three minutes before it takes the first relay that it finds
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("network", [True], indirect=True, ids=["two routers"])

@@ -40,8 +40,7 @@ MAX_KNOCKS = 64  # incoming streams whose caller has proved nothing yet, or asks
 MAX_SEARCHES = 4  # for single members, at a time
 MAX_REMEMBERED = 1024
 MAX_ANSWER_BYTES = 96 * 2**10  # a relay ends a connection after 128 KiB
-NUM_PUNCHES = 2  # the first one fails if either daemon does not know its public address yet
-PUNCH_S = 12.0
+PUNCH_S = (4.0, 8.0, 12.0)  # for each attempt. One fails at once while either daemon does not know its public address
 POLL_S = 0.5
 CALLER_POLL_S = 1.0
 CALLER_S = 40.0  # after which a caller that has not come through has failed
@@ -186,11 +185,11 @@ class MeetingPlace:
             theirs = await self._introduce(stream, is_caller=True)
         await daemon.protect(peer)
         await self._dial(theirs)
-        for attempt in range(NUM_PUNCHES):
+        for attempt, patience_s in enumerate(PUNCH_S):
             if attempt:  # the callee begins to punch when a relayed connection arrives
                 await daemon.disconnect(peer)
                 await daemon.connect(peer, routes)
-            deadline = time.monotonic() + PUNCH_S
+            deadline = time.monotonic() + patience_s
             while time.monotonic() < deadline:
                 # One side may have an open port. A member's relay counts only if the punch fails.
                 if await self._member.is_connected(theirs.peer_id) and not self._member.is_relayed(theirs.peer_id):

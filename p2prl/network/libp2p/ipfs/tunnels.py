@@ -11,10 +11,11 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from p2prl.errors import Unreachable
-from p2prl.network.addresses import host_part
+from p2prl.network.addresses import host_part, network_of
 from p2prl.network.libp2p.ipfs.daemon import Stream
 
 MAX_TUNNELS = 96  # fewer than the connections that the IPFS daemon keeps
+MAX_OF_NETWORK = 16  # so that one stranger can't take them all
 CHUNK_BYTES = 256 * 2**10
 LOCALHOST = "127.0.0.1"
 
@@ -30,7 +31,8 @@ class Tunnels:
         """Raise Unreachable unless the stream may become a tunnel."""
         if not stream.route:
             raise Unreachable("a relay of the IPFS network carries no swarm's traffic")
-        if len(self.routes) >= MAX_TUNNELS:
+        networks = [network_of(route) for route in self.routes.values()]
+        if len(networks) >= MAX_TUNNELS or networks.count(network_of(stream.route)) >= MAX_OF_NETWORK:
             raise Unreachable("this node has as many tunnels as it can keep")
 
     async def lead_in(self, stream: Stream, host: str, port: int) -> None:

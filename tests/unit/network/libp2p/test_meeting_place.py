@@ -4,6 +4,8 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import closing
+from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pytest
@@ -14,6 +16,7 @@ from p2prl.network.libp2p import session
 from p2prl.network.libp2p.ipfs import visits
 from p2prl.network.libp2p.ipfs.daemon import IpfsDaemon, Stream
 from p2prl.network.libp2p.ipfs.place import MeetingPlace
+from p2prl.network.libp2p.ipfs.tunnels import MAX_OF_NETWORK, Tunnels
 from p2prl.network.libp2p.ipfs.visits import Introduction, Purpose
 from p2prl.network.libp2p.transport import Libp2pTransport
 from p2prl.network.meeting import LISTING, Meeting, proof
@@ -138,6 +141,17 @@ async def test_no_tunnel_leads_through_a_relay(scene: Scene) -> None:
     stream = await scene.caller.open(scene.callee, visits.PROTOCOL)
     with closing(stream.writer), pytest.raises(Unreachable, match="relay"):
         await scene.place.tunnels.lead_in(Stream(stream.peer, "", stream.reader, stream.writer), "127.0.0.1", 9)
+
+
+def test_one_network_has_only_some_of_the_tunnels() -> None:
+    def stream_from(host: str) -> Any:
+        return SimpleNamespace(route=f"/ip4/{host}/udp/1/quic-v1")
+
+    tunnels = Tunnels(asyncio.create_task)
+    tunnels.routes = {str(number): stream_from(f"50.60.70.{number}").route for number in range(MAX_OF_NETWORK)}
+    tunnels.check(stream_from("50.60.71.1"))
+    with pytest.raises(Unreachable):
+        tunnels.check(stream_from("50.60.70.99"))
 
 
 async def test_a_transport_on_loopback_never_starts_an_ipfs_daemon(tmp_path) -> None:
