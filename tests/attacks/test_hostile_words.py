@@ -40,9 +40,10 @@ def card(founder: int, **words: str) -> VerifiedCard:
 def test_29_no_word_of_a_card_makes_its_founder_one_that_the_user_knows() -> None:
     false = card(THIEF, model=f"(ok) {unique_name(factories.identity(ADA).peer_id)}", task="<script>alert(1)</script>")
     found = [SwarmReply(each, num_learners=1, is_led=True) for each in (card(ADA), false)]
-    _, ada, thief = swarms_text(found, frozenset({found[0].listed.founder}), NOW).splitlines()
+    _, ada, thief, *notes = swarms_text(found, frozenset({found[0].listed.founder}), NOW).splitlines()
     assert ada.split()[:3] == ["sums", "(ok)", unique_name(found[0].listed.founder)]
     assert thief.split()[:2] == ["sums", unique_name(false.founder)]
+    assert notes[-1] == "sums: its task is '<script>alert(1)</script>'", "a founder's words are quoted"
     for words in ({"task": "\x1b[2J(ok)"}, {"name": "sums (ok)"}, {"model": "\u202eko"}):
         with pytest.raises(PeerError):
             card(THIEF, **words)

@@ -75,6 +75,10 @@ class Member:
     def peers(self) -> list[dict]:
         return json.loads(self.site.call(lambda: Daemon.find(Home.locate(self.node.home)).get("/api/v1/peers")))
 
+    def wait_for_paths(self, *paths: str) -> None:
+        """The node lists its connections every ten seconds."""
+        self.node.wait(lambda: tuple(peer["path"] for peer in self.peers()) == paths, f"connections {paths}")
+
     def problem(self, code: str) -> dict[str, str]:
         self.node.wait(lambda: code in self.node.health(), f"notice {code}")
         return self.node.health()[code]
@@ -145,7 +149,7 @@ def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
         friend.wait_until_trained()
         declined.node.wait(lambda: declined.node.status().get("swarm", {}).get("peers_alive") == 2, "both members")
     assert with_consent and without_consent == []
-    assert [peer["path"] for peer in founder.peers()] == ["direct", "direct"]
+    founder.wait_for_paths("direct", "direct")
     assert "#" not in declined.invite()
     assert friend.node.health() == {} and "Traceback" not in founder.node.log + friend.node.log
 
@@ -174,9 +178,7 @@ def test_three_homes_are_all_connected_directly(member: Start) -> None:
     third = member().run(friend.invite(), "--ipfs", "--role", "rollout")
     third.wait_until_trained()
     for each in (founder, friend, third):
-        each.node.wait(
-            lambda each=each: [peer["path"] for peer in each.peers()] == ["direct"] * 2, "direct connections"
-        )
+        each.wait_for_paths("direct", "direct")
 
 
 @pytest.mark.long
@@ -200,7 +202,7 @@ def test_a_newcomer_who_reaches_nobody_is_told_and_a_node_starts_without_ipfs(me
 def test_friends_meet_behind_each_kind_of_line(member: Start, line: str, start: int) -> None:
     founder, _, seconds = friends(member, LINES[line])
     print(f"{line}: trained {seconds:.0f} s after pasting the invite")
-    assert [peer["path"] for peer in founder.peers()] == ["direct"]
+    founder.wait_for_paths("direct")
 
 
 @pytest.mark.long
@@ -286,7 +288,7 @@ def test_behind_routers_that_randomise_ports_both_are_advised_a_relay_which_work
             assert "through a relay" in founder.type("invite").stderr
             friend.run(founder.invite(), "--role", "rollout", "--no-ipfs").wait_until_trained()
             friend.node.wait(lambda: friend.node.status()["policy"]["step"] >= 5, "later versions")
-            assert [peer["path"] for peer in founder.peers()] == ["relay"]
+            founder.wait_for_paths("relay")
             assert founder.node.health() == {}
         finally:
             relay.terminate()

@@ -26,7 +26,7 @@ from p2prl.peers.meeting import consent, meeting_for, why_never
 from p2prl.runtime.identity import Identity, unique_name
 from p2prl.runtime.paths import Home
 from p2prl.runtime.tempdir import TempFolder
-from p2prl.runtime.text import truncate
+from p2prl.runtime.text import quote, truncate
 
 MAX_ASKED = 32
 DOWNLOAD_S = 10.0
@@ -180,7 +180,10 @@ def swarms_text(results: list[SwarmReply], known: frozenset[str], now: float) ->
             size(card.memory_bytes) if card.memory_bytes else "-",
         ))  # fmt: skip
     text = table(("NAME", "FOUNDER", "MODEL", "NODES", "REWARD", "LAST VERSION", "YOU NEED"), rows, right=(3, 4))
-    notes = [f"{swarm.listed.card.name}: {state(swarm) or swarm.listed.card.task}" for swarm in results]
+    notes = [
+        f"{swarm.listed.card.name}: {state(swarm) or f'its task is {quote(swarm.listed.card.task)}'}"
+        for swarm in results
+    ]
     return "\n".join([text, *([""] if notes else []), *notes])
 
 

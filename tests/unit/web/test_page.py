@@ -219,7 +219,7 @@ async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
             await expect(page.get_by_text(text, exact=True)).to_be_in_viewport()
         await page.get_by_role("button", name="Invite").click()
         await expect(page.locator("#invite")).to_contain_text("Copied")
-        assert await page.evaluate("navigator.clipboard.readText()") == "p2prl run 'p2prl://sums'"
+        assert await page.evaluate("navigator.clipboard.readText()") == f"p2prl run '{node.node.status.swarm.invite}'"
 
         await page.click("nav a[href='#peers']")
         first = page.locator("#peers tbody tr").first.locator("td")
