@@ -1,12 +1,14 @@
 """Real nodes under faults drawn from a seed: in the end there is one chain, and no group was lost or trained on twice.
 
 Every 15 seconds one node loses its daemon, one of its children or all of them, its machine hangs, its disk is full or its
-clock is moved by a minute. The test prints the longest time without a version, which depends on the machine.
+clock is moved by a minute, or the leader is killed while it publishes. The test prints the longest time without a
+version, which depends on the machine.
 """
 
 import contextlib
 import itertools
 import random
+import signal
 import sqlite3
 import sys
 import threading
@@ -26,18 +28,34 @@ from p2prl.runtime.paths import Home
 SEED = 7
 NUM_NODES = 5
 DISK_MIB = 400
-CLOCK = """
-import os, sys, time
-file, real = sys.argv.pop(1), time.time
-time.time = lambda: real() + (60.0 if os.path.exists(file) else 0.0)
+# Runs a node whose clock is ahead while the file `clock` exists, and which a file can have killed while it publishes.
+LAUNCHER = """
+import os, pathlib, sys, time
+folder, real = pathlib.Path(sys.argv.pop(1)), time.time
+time.time = lambda: real() + (60.0 if os.path.exists(folder / "clock") else 0.0)
 from p2prl.cli.main import main
+from p2prl.learner import publisher
+from p2prl.versions.store import Versions
+
+def crashing(function, stage):
+    def call(*args):
+        result = function(*args)
+        if (folder / f"crash after {stage}").exists():
+            os.kill(os.getpid(), 9)
+        return result
+    return call
+
+publisher.write_contents = crashing(publisher.write_contents, "encoding")
+Versions.sign = crashing(Versions.sign, "signing")
+publisher.Leadership.renew = crashing(publisher.Leadership.renew, "announcing")
 main()
 """
+STAGES = ("encoding", "signing", "announcing")
 EVERY_S = 15.0
 DOWN_S = (3.0, 8.0)
 SETTLE_S = 300.0
 READ_EVERY = 256  # versions: nodes forget old manifests
-FAULTS = ("kill daemon", "kill child", "kill all", "hang", "disk full", "clock moved")
+FAULTS = ("kill daemon", "kill child", "kill all", "hang", "disk full", "clock moved", "kill while publishing")
 
 
 class Machine:
@@ -47,7 +65,19 @@ class Machine:
         self.node, self.disk, self.moved = node, disk, disk.path / "clock"
 
     def start(self, *args: str) -> None:
-        self.node.start(*args, launcher=(sys.executable, "-c", CLOCK, str(self.moved)))
+        self.node.start(*args, launcher=(sys.executable, "-c", LAUNCHER, str(self.disk.path)))
+
+    def leads(self) -> bool:
+        return self.node.status().get("swarm", {}).get("role") == "leader"
+
+    def kill_after(self, stage: str) -> list[psutil.Process]:
+        """Have the node killed when it next publishes a version. Return the children that it had."""
+        left = self.node.descendants()
+        order = self.disk.path / f"crash after {stage}"
+        order.touch()
+        assert self.node.process.wait(SETTLE_S) == -signal.SIGKILL
+        order.unlink()
+        return left
 
 
 def address(node) -> str:
@@ -81,7 +111,7 @@ def suffer(fault: str, machine: Machine, others: Sequence[Machine], draw: random
         time.sleep(draw.uniform(*DOWN_S))
         machine.moved.unlink()
         return []
-    left = node.kill()
+    left = machine.kill_after(draw.choice(STAGES)) if fault == "kill while publishing" else node.kill()
     if fault == "kill all":
         _each(left, "kill")
     time.sleep(draw.uniform(*DOWN_S))
@@ -116,10 +146,14 @@ def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, second
     ends_at = next_at + seconds
     while next_at < ends_at:
         time.sleep(max(0.0, next_at - time.monotonic()))
-        machine = draw.choice(machines)
+        fault, machine = next(faults), draw.choice(machines)
+        if fault == "kill while publishing":
+            newest = progress.newest
+            nodes[0].wait(lambda newest=newest: agree(nodes, newest), "one leader", SETTLE_S)
+            machine = next(filter(Machine.leads, machines))
         if machine.node.step() > max((version.step for version in seen), default=0) + READ_EVERY:
             seen |= {manifest.version: manifest for manifest in chain_of(machine.node)}
-        left += suffer(next(faults), machine, [other for other in machines if other is not machine], draw)
+        left += suffer(fault, machine, [other for other in machines if other is not machine], draw)
         next_at = max(next_at + EVERY_S, time.monotonic())
     newest = progress.stop()
     nodes[0].wait(lambda: agree(nodes, newest), f"one leader and a version after {newest} on all nodes", SETTLE_S)
@@ -132,28 +166,49 @@ def test_one_chain_outlives_every_fault(make_node, small_disk, wait_gone, second
     check_chains(nodes, newest, earlier=seen.values())
 
 
+@pytest.mark.slow
+def test_a_lone_leader_that_is_killed_while_it_publishes_goes_on_from_its_disk(
+    make_node, small_disk, wait_gone
+) -> None:
+    disk = small_disk(DISK_MIB)
+    machine = Machine(make_node("node", disk.path / "home"), disk)
+    node = machine.node
+    chain: Sequence[Manifest] = ()
+    for stage in (*STAGES, None):
+        machine.start()
+        node.wait(lambda last=len(chain): node.step() > last + 2, "new versions")
+        announced = node.step()
+        if stage:
+            wait_gone(machine.kill_after(stage))
+        else:
+            assert node.end() == 0
+        before, chain = chain, chain_of(node)
+        assert len(chain) >= announced and list(chain[: len(before)]) == list(before)
+    check_chains([node], len(chain) - 1)
+
+
 class Progress(threading.Thread):
     """Watches the newest version of all nodes."""
 
     def __init__(self, nodes: Sequence[Any]) -> None:
         super().__init__(daemon=True)
         self._nodes, self._ended = nodes, threading.Event()
-        self._newest, self._moved_at, self._longest_s = 0, time.monotonic(), 0.0
+        self.newest, self._moved_at, self._longest_s = 0, time.monotonic(), 0.0
 
     def run(self) -> None:
         while not self._ended.wait(0.5):
             newest = max(node.step() for node in self._nodes)  # 0 of a node that is not up again
-            if newest > self._newest:
+            if newest > self.newest:
                 self._longest_s = max(self._longest_s, time.monotonic() - self._moved_at)
-                self._newest, self._moved_at = newest, time.monotonic()
+                self.newest, self._moved_at = newest, time.monotonic()
 
     def stop(self) -> int:
         """Return the newest version."""
         self._ended.set()
         self.join()
         longest_s = max(self._longest_s, time.monotonic() - self._moved_at)
-        print(f"{self._newest} versions; the longest time without one was {longest_s:.0f} s")
-        return self._newest
+        print(f"{self.newest} versions; the longest time without one was {longest_s:.0f} s")
+        return self.newest
 
 
 def chain_of(node: Any) -> Sequence[Manifest]:
