@@ -57,7 +57,7 @@ def test_a_service_is_told_once_and_never_asked(tmp_path: Path) -> None:
     code, said = join(tmp_path, None)
     assert code == 0 and "When may it work" not in said, said
     assert all(
-        words in said for words in ("processor threads", "of RAM", "written a day", "a guess", "around the clock")
+        words in said for words in ("processor threads", "of RAM", "the disk a day", "a guess", "around the clock")
     )
     assert recall(Home.locate(tmp_path), recipe.parse(TEXT, "a")).daily_traffic > 10**8
     assert "What it takes" not in join(tmp_path, None)[1]
