@@ -47,7 +47,7 @@ class Run(msgspec.Struct, frozen=True):
     delta_bytes: int  # of all versions
     written_bytes: dict[str, int]  # by node
     peak_bytes: dict[str, int]
-    outside_gradient_s: float  # the median time of a version in which the leader computed no gradient
+    outside_gradient_s: float  # the median time of a version in which the leader neither computed a gradient nor lacked groups
     stages_s: dict[str, float]  # medians
     standby_copies: int
 
@@ -57,7 +57,7 @@ class Run(msgspec.Struct, frozen=True):
 @click.option("--baseline", metavar="PYTHON", help="One that has an earlier release of p2prl, to compare with.")
 @click.option("--raw", type=click.Path(path_type=Path), help="Add the runs to this file.")
 def wear(report: Report, versions: int, baseline: str | None, raw: Path | None) -> None:
-    """Disk writes, memory and the learner's pause, for three real nodes with SmolLM2-135M. About 5 minutes a release."""
+    """Disk writes, memory and the learner's pause, for three real nodes with SmolLM2-135M. About 10 minutes a release."""
     before = run_swarm(report, baseline, versions, checkpoint_every=20) if baseline else None
     now = run_swarm(report, sys.executable, versions, presets.CHECKPOINT_EVERY)
     runs = [run for run in (before, now) if run is not None]
@@ -96,7 +96,7 @@ def figures(now: Run, before: Run | None) -> Iterator[Figure]:
         name="pause",
         value=now.outside_gradient_s - optimiser_s,
         unit="s",
-        how="the median time from the optimiser's step to the next gradient, waiting for groups included",
+        how="the median time from the optimiser's step to the next gradient, without waiting for groups",
         reference=reference,
         reference_how=reference_how,
         target=reference and reference / 4,
@@ -135,7 +135,10 @@ def run_swarm(report: Report, python: str, num_versions: int, checkpoint_every: 
                 "the lead changed during the run, so the nodes can't be compared; run it on a quieter machine"
             )
     timed = chain[WARM_UP:]
-    outside = (after.published_at - each.published_at - after.metrics["gradient_s"] for each, after in pairwise(timed))
+    outside = (
+        after.published_at - each.published_at - after.metrics["gradient_s"] - after.metrics["wait_s"]
+        for each, after in pairwise(timed)
+    )
     return Run(
         release=release,
         versions=len(chain),
@@ -170,7 +173,7 @@ def _watch(report: Report, processes: Processes, nodes: dict[str, subprocess.Pop
         for _ in range(10):
             peaks |= Counter({name: memory_bytes(tree) for name, tree in trees.items()})
             time.sleep(LOOK_S)
-        if (newest := leader.status().policy.step) > step:
+        if (newest := leader.status().training.step) > step:
             step = newest
             moved_at = time.monotonic()
             report.say(f"version {step} of {num_versions}")
