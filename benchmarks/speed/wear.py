@@ -47,7 +47,7 @@ class Run(msgspec.Struct, frozen=True):
     delta_bytes: int  # of all versions
     written_bytes: dict[str, int]  # by node
     peak_bytes: dict[str, int]
-    outside_gradient_s: float  # the median time of a version in which the leader neither computed a gradient nor lacked groups
+    outside_gradient_s: float  # a version's median time, without its gradient and the wait for groups
     stages_s: dict[str, float]  # medians
     standby_copies: int
 

@@ -117,6 +117,7 @@ class Loops:
         supervisor.start("contribution", Contribution(self._stores).run)
         supervisor.start("weights", self.follower.run)
         supervisor.start("copies", self.follower.copies.run)
+        supervisor.start("anchors", self.follower.copies.restore_anchors)
         supervisor.start("memory", self.follower.copies.free_during_pauses)
         supervisor.start("receive", self.exchange.run)
         supervisor.start("admission", self.admission.run)
@@ -248,7 +249,7 @@ class Loops:
     async def free_versions(self, *, saves_head: bool) -> None:
         """Free the memory that holds versions, after `stop`."""
         if saves_head:
-            await self.follower.copies.save_head()
+            await self.follower.copies.save_before_stop()
         self._stores.versions.free_unread()
         self._stores.versions.files.memory.close()
 

@@ -38,7 +38,7 @@ from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import step_row
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, check_votes, make_manifest
-from p2prl.versions.chain.recovery import Recovery, find_recoveries
+from p2prl.versions.chain.recovery import Recovery, find_recoveries, find_spare
 from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.chain.tree import OrderKey, VersionTree, order_key
 from p2prl.versions.sync.candidates import HeadCandidates
@@ -482,8 +482,10 @@ class Versions:
         sizes = {name: len(known.signed) for name, known in self.known.items()}
         history = list(self.history())
         audited = [manifest.version for _, manifest in history[max_age : max_age + 1] if self.audits]
-        recoveries = self.recoveries(self.head, *self.pins().recoverable, *audited).values()
-        from_step = min((recovery.root.step for recovery in recoveries if recovery.deltas), default=math.inf)
+        held = self.files.held
+        spare = find_spare(self.head, self.manifests(), {*held.states, self.base.hash}, held.contents)
+        recoveries = (*self.recoveries(self.head, *self.pins().recoverable, *audited).values(), spare)
+        from_step = min((each.root.step for each in recoveries if each and each.deltas), default=math.inf)
         kept = newest(history, sizes, max_age, self.uploads.now(self._context.now()), from_step)
         for name in list(self.known):
             if name not in self.tree or (name not in kept and self.tree.is_on_chain(self.head_id, name)):

@@ -5,7 +5,7 @@ start. A copy for each version would wear out an SSD within months, and without 
 """
 
 from collections import deque
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from p2prl.planning.resources import COPY_EVERY_S, MAX_DELTAS, max_delta_bytes
@@ -34,6 +34,14 @@ def find_recoveries(
         published[manifest.version] = (*published.get(manifest.version, ()), *manifest.contents)
     found = {target: _search(target, published, states, contents) for target in targets}
     return {target: recovery for target, recovery in found.items() if recovery is not None}
+
+
+def find_spare(
+    head: Version, manifests: Sequence[Manifest], states: Set[Hash], contents: Container[Hash]
+) -> Recovery | None:
+    """Return how the head could be rebuilt if the state that its shortest way starts from were damaged."""
+    first = find_recoveries([head], manifests, states, contents).get(head)
+    return first and find_recoveries([head], manifests, states - {first.root.hash}, contents).get(head)
 
 
 def _search(

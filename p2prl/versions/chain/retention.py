@@ -20,7 +20,7 @@ import msgspec
 from p2prl.planning.resources import MEMORY_STATES, NUM_UPCOMING
 from p2prl.records import Hash, Manifest, Version
 from p2prl.versions.chain.publish_plan import ANCHOR, has_anchor
-from p2prl.versions.chain.recovery import find_recoveries
+from p2prl.versions.chain.recovery import Recovery, find_recoveries, find_spare
 from p2prl.versions.chain.tree import BASE_ID
 
 KEEP_ANCHORS = 2
@@ -61,7 +61,8 @@ class RetentionRules(msgspec.Struct, frozen=True):
     `states` are being read, `contents` are being downloaded or applied, and peers are downloading `pulled` from us.
     `audits`: this node audits rollouts, or may have to at any moment. `base` is the first version's hash, whose state is
     always there. The `recoverable` versions must remain so from the disk, like the head. With `keeps_history`, memory holds
-    older states too, within `memory_budget` bytes.
+    older states too, within `memory_budget` bytes. With `keeps_spare`, the disk holds a second way to a head that lives in
+    memory, from the copy before the last.
     """
 
     max_age: int
@@ -73,6 +74,7 @@ class RetentionRules(msgspec.Struct, frozen=True):
     base: Hash = b""
     recoverable: tuple[Version, ...] = ()
     keeps_history: bool = False
+    keeps_spare: bool = False
     memory_budget: int = 0
 
 
@@ -97,7 +99,7 @@ def find_garbage(
     * an anchor that peers are downloading from us, or else the newest one, and all deltas since then;
     * for audits, one state from before the last `max_age` versions and the deltas since, from which any of them is rebuilt;
     * the newest KEEP_ANCHORS anchors and the deltas since, unless these are larger than a state; deltas of the last
-      `max_age` versions; contents and anchors beside the chain;
+      `max_age` versions; contents and anchors beside the chain; a learner's spare copy and the deltas since;
     * for audits, the states of the last `max_age` versions: the newest few, then evenly spaced ones, so that rebuilding is
       quick.
 
@@ -149,10 +151,18 @@ def _for_recovery(
     chain: Sequence[Manifest], held: DiskUsage, rules: RetentionRules, beside: Sequence[Manifest]
 ) -> Iterator[tuple[str, Hash, KeepPriority]]:
     targets = (*(manifest.version for manifest in chain[:1]), *rules.recoverable)
-    for recovery in find_recoveries(targets, (*chain, *beside), {*held.states, rules.base}, held.contents).values():
-        yield "state", recovery.root.hash, (ALWAYS, 0)
-        for delta in recovery.deltas:
-            yield "content", delta.content_hash, (ALWAYS, 0)
+    states = {*held.states, rules.base}
+    for recovery in find_recoveries(targets, (*chain, *beside), states, held.contents).values():
+        yield from _files_of(recovery, (ALWAYS, 0))
+    is_in_memory = chain and chain[0].version.hash in held.memory
+    if rules.keeps_spare and is_in_memory and (spare := find_spare(chain[0].version, chain, states, held.contents)):
+        yield from _files_of(spare, (OLD, spare.root.step))
+
+
+def _files_of(recovery: Recovery, rank: KeepPriority) -> Iterator[tuple[str, Hash, KeepPriority]]:
+    yield "state", recovery.root.hash, rank
+    for delta in recovery.deltas:
+        yield "content", delta.content_hash, rank
 
 
 def _used(rules: RetentionRules) -> Iterator[tuple[str, Hash, KeepPriority]]:

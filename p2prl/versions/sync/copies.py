@@ -1,6 +1,7 @@
 """Write a version's full weights to the disk now and then, and free the memory that holds versions during a pause.
 
-`chain/recovery.py` decides when a copy is due. The head is the newest version.
+`chain/recovery.py` decides when a copy is due. The head is the newest version, and an anchor is a version that newcomers
+can download in full.
 """
 
 import asyncio
@@ -16,6 +17,7 @@ from p2prl.versions.sync.weights import WeightsFetcher
 
 NOTICE = "copy_failed"
 PAUSED_POLL_S = 1.0
+ANCHOR_POLL_S = 5.0
 QUICK_DELTAS = 8  # so many are applied in about the time that an engine takes to start
 
 
@@ -79,7 +81,8 @@ class FullCopies:
         while True:
             await pause.until(is_paused=True)
             await self._save_ahead()
-            self._versions.free_unread()
+            if pause.current is not None:
+                self._versions.free_unread()
             await asyncio.sleep(PAUSED_POLL_S)
 
     async def _save_ahead(self) -> None:
@@ -90,14 +93,43 @@ class FullCopies:
         recovery = self._versions.recoveries(head).get(head)
         if recovery is not None and len(recovery.deltas) > QUICK_DELTAS:
             self._copied_at += COPY_EVERY_S
-            await self.save_head()
+            await self._save(head, self._newest_anchor())
 
-    async def save_head(self) -> None:
-        """Write the head, so that neither the next start nor an export has to rebuild it."""
-        if self._needs_saving(head := self._versions.head):
-            try:
-                await self._weights.save(head)
-            except P2prlError as error:
-                self._context.log.warning(
-                    "the newest version will have to be rebuilt from deltas", why=str(error)[:200]
-                )
+    async def save_before_stop(self) -> None:
+        """Write the newest version, so that neither the next start nor an export has to rebuild it."""
+        await self._weights.finish_applying()
+        versions = self._versions
+        # The stop may have come after the head was patched into the next version, and before that was adopted.
+        built = (name for name, known in versions.known.items() if versions.has_state(known.manifest.version))
+        newest = versions.tree.link(versions.tree.best((versions.head_id, *built))).version
+        await self._save(newest, self._newest_anchor())
+
+    async def _save(self, *wanted: Version) -> None:
+        try:
+            for version in filter(self._needs_saving, wanted):
+                await self._weights.save(version)
+        except P2prlError as error:
+            self._context.log.warning("a version will have to be rebuilt from deltas", why=str(error)[:200])
+
+    def _newest_anchor(self) -> Version:
+        anchors = (manifest.version for _, manifest in self._versions.history() if has_anchor(manifest))
+        return next(anchors, self._versions.base)
+
+    async def restore_anchors(self) -> None:
+        """Rebuild the newest anchor if a crash or a pause took it out of memory: a newcomer may have no other way in."""
+        versions = self._versions
+        tried: Version | None = None  # only once, since there may be no room to keep it
+        while True:
+            await asyncio.sleep(ANCHOR_POLL_S)
+            if self._context.pause.current is not None:
+                tried = None
+                continue
+            anchor = self._newest_anchor()
+            if anchor == tried or versions.has_state(anchor):
+                continue
+            if self._weights.keeps_history and versions.has_state(versions.head):
+                tried = anchor
+                try:
+                    await self._weights.rebuild(anchor)
+                except P2prlError as error:
+                    self._context.log.debug("the newest anchor can't be rebuilt", why=str(error)[:200])

@@ -419,8 +419,9 @@ class Follower:
                 usable = (name for name, known in versions.known.items() if known.manifest.version.hash in here)
                 wanted = versions.tree.best({ZERO_HASH, *usable} - failed)
                 continue
-            if wanted != versions.head_id:
+            if failed and not versions.has_state(versions.head):
                 versions.adopt(wanted)
+            wanted = versions.head_id  # this node's publisher may have moved it meanwhile
         versions.rebuilt_head()
 
     async def _collect_garbage(self) -> None:

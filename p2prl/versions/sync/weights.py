@@ -65,6 +65,7 @@ class WeightsFetcher:
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
         self._in_progress: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
         self._publishing = Counter[Hash]()  # contents of our own step, until it is the head
+        self._applying: set[asyncio.Task[None]] = set()  # threads, which outlive a cancellation
         self._bytes_per_s = 0.0  # of the last download; 0: it was quick
         self.served = ServedFiles(context, versions)
         base_path = versions.state_path(versions.base)
@@ -306,11 +307,18 @@ class WeightsFetcher:
         work = partial(self._applier.patch, staged) if is_in_place else partial(self._applier.apply, staged, base)
         thread = asyncio.create_task(asyncio.to_thread(work, sources, lambda: not is_over.is_set()), name="apply")
         thread.add_done_callback(lambda done: done.cancelled() or done.exception())  # read, even after a cancellation
+        self._applying.add(thread)
+        thread.add_done_callback(self._applying.discard)
         try:
             await asyncio.shield(thread)  # only the thread frees `staged`, so it must run
         finally:
             is_over.set()
         self._context.measures.applied(self._context.now() - began)
+
+    async def finish_applying(self) -> None:
+        """Wait for the threads of cancelled calls, which may yet leave a state."""
+        if self._applying:
+            await asyncio.wait(self._applying)
 
     def _refuse(self, source: WeightSource, why: str) -> NoReturn:
         """Blame the publisher: the file has the right hash and gives the wrong weights. Raises BadRecord."""
@@ -380,6 +388,7 @@ class WeightsFetcher:
             base=versions.base.hash,
             recoverable=pins.recoverable,
             keeps_history=self.keeps_history,
+            keeps_spare=context.can_learn,
             memory_budget=self._files.memory.budget_bytes,
         )
         # `unread` files may belong to another release.

@@ -2,16 +2,21 @@
 
 import asyncio
 import shutil
+import threading
 
 import pytest
 
+from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord
 from p2prl.node.stored_versions import versions_of
 from p2prl.planning.resources import COPY_EVERY_S, MAX_DELTAS
 from p2prl.records import Content
 from p2prl.runtime.memory_files import MemoryFiles
+from p2prl.versions.chain.download_plan import WeightSource
 from p2prl.versions.chain.recovery import ANCHOR_WAIT_S, Recovery, is_copy_urgent, next_copy
 from p2prl.versions.deltas import delta
+from p2prl.versions.sync import copies
+from p2prl.versions.sync.weights import WeightsFetcher
 from tests import factories
 from tests.unit.version_nodes import NUM_WORDS, holds
 
@@ -100,6 +105,74 @@ async def test_a_damaged_delta_costs_a_lone_node_only_the_versions_after_it(swar
     path.write_bytes(path.read_bytes()[::-1])
     await asyncio.wait_for(node.follower._rebuild_head(), 60)
     assert node.versions.head == swarm.version(4) and holds(swarm, node, 4)
+
+
+async def test_a_damaged_copy_is_replaced_from_the_one_before_it(swarm, start):
+    swarm.grow(30, anchors=[10, 20, 25, 28])
+    node = await start()
+    for step in (3, 5, 26):
+        await follow_each(swarm, node, step)
+        await node.fetcher.save(swarm.version(step))
+    await follow_each(swarm, node, 30)
+    assert node.steps() == [5, 26]
+    node.versions.files.saved_path(swarm.version(26).hash).write_bytes(b"damaged")
+    node = await start()
+    await swarm.learner.context.transport.stop()
+    await node.follower._rebuild_head()
+    assert node.versions.head == swarm.version(30) and holds(swarm, node, 30)
+
+
+async def test_a_stop_in_the_middle_of_a_patch_still_writes_a_copy(swarm, start, monkeypatch):
+    swarm.grow(3)
+    node = await start()
+    await follow_each(swarm, node, 2)
+    has_begun, may_end, apply_into = threading.Event(), threading.Event(), delta.apply_into
+
+    def held_up(*args, **options):
+        has_begun.set()
+        may_end.wait(30)
+        apply_into(*args, **options)
+
+    monkeypatch.setattr(delta, "apply_into", held_up)
+    following = asyncio.create_task(follow(swarm, node, 3))
+    await asyncio.to_thread(has_begun.wait, 30)
+    await end_tasks([following])
+    asyncio.get_running_loop().call_soon(may_end.set)
+    await node.follower.copies.save_before_stop()
+    assert node.steps() == [3] and holds(swarm, await start(), 3)
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_a_newcomer_gets_an_anchor_from_a_leader_that_has_restarted(swarm, start, monkeypatch, has_crashed):
+    monkeypatch.setattr(WeightsFetcher, "keeps_history", True)
+    monkeypatch.setattr(copies, "ANCHOR_POLL_S", 0.0)
+    swarm.grow(12, anchors=[10])
+    node = await start()
+    await follow_each(swarm, node, 12)
+    if not has_crashed:
+        await node.follower.copies.save_before_stop()
+        assert node.steps() == [10, 12]
+    node = await start()
+    await swarm.learner.context.transport.stop()
+    await node.follower._rebuild_head()
+    if has_crashed:
+        is_rebuilt, rebuild = asyncio.Event(), node.fetcher.rebuild
+
+        async def watched(version):
+            await rebuild(version)
+            is_rebuilt.set()
+
+        node.fetcher.rebuild = watched
+        restoring = asyncio.create_task(node.follower.copies.restore_anchors())
+        await asyncio.wait_for(is_rebuilt.wait(), 30)
+        await end_tasks([restoring])
+    newcomer = swarm.node(2)
+    await newcomer.context.transport.start()
+    await newcomer.context.transport.join(node.context.transport.addresses())
+    swarm.teach(newcomer)
+    anchor = WeightSource(swarm.version(10), swarm.content(10, "anchor"), node.context.me)
+    await newcomer.fetcher._fetch([anchor], lambda: (node.context.me,))
+    assert swarm.content(10, "anchor").content_hash in newcomer.contents()
 
 
 async def test_a_flipped_bit_in_memory_is_found_and_blames_nobody(swarm, start):
