@@ -97,6 +97,12 @@ def is_loopback(text: str) -> bool:
         return False
 
 
+def needs_ip6(addresses: Iterable[str]) -> bool:
+    """Whether a node with these addresses can be reached from the internet by IPv6 alone."""
+    public = list(filter(is_public, addresses))
+    return bool(public) and all(address.startswith("/ip6/") for address in public)
+
+
 def is_public(text: str) -> bool:
     """Whether an address leads to a host on the internet, as far as its text says."""
     host = host_of(text)

@@ -9,6 +9,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import ConfigError
 from p2prl.network.addresses import is_public, peer_of
 from p2prl.peers.cards import MAX_ADDRESSES, Cards, read_card, swarm_card
+from p2prl.peers.meeting import consent
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
 
@@ -45,6 +46,15 @@ def renew_card(context: NodeContext) -> bool:
     """Sign the card again with this node's new addresses, or warn where the founder's key is not in this home."""
     listed = swarm_card(context.home, context.recipe, context.unix())
     addresses = listed and current_addresses(listed.card.addresses, context.transport.addresses(), context.me)
+    if (
+        listed is not None
+        and not addresses
+        and context.home.founder.exists()
+        and not consent(context.home, context.config)
+    ):
+        fix = f"run `{context.home.command} invite --ipfs`, or sign a card with addresses: {context.home.command} swarm card"
+        context.log.notice(NOTICE, "the swarm's card leads only to the IPFS network, which this node does not use", fix)
+        return False
     if listed is None or addresses == listed.card.addresses:
         context.log.clear(NOTICE)
         return False

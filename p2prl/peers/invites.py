@@ -40,7 +40,11 @@ def joined_recipe(home: Home, swarm: bytes) -> Path:
 
 def is_guest(home: Home, swarms: Iterable[bytes]) -> bool:
     """Whether the user joined a run, given the ids of its recipes, as opposed to starting it."""
-    return any(joined_recipe(home, swarm).exists() for swarm in swarms)
+    # Earlier releases left only the recipe. On macOS, where both folders are one, every recipe that has run is there.
+    tells_apart = home.config != home.state
+    return any(
+        home.of(swarm).joined.exists() or (tells_apart and joined_recipe(home, swarm).exists()) for swarm in swarms
+    )
 
 
 def is_invite(text: str) -> bool:
@@ -52,7 +56,9 @@ def unwrap(pasted: str) -> str:
     """Return the invite without what chats and mails put around and into it: quotes, words, line breaks, escapes."""
     # "Cf": invisible formatting characters.
     visible = "".join(char for char in pasted if unicodedata.category(char) != "Cf")
-    joined = re.sub(r"\n[\s>]*|\s|\\", "", visible).replace("&amp;", "&").replace("%23ipfs", "#ipfs")
+    joined = re.sub(r"\n[\s>]*|\s|\\", "", visible).replace("&amp;", "&")
+    joined = re.sub(r"(?:#|%23|&#35;|&#x23;)ipfs(?:=|%3D|&#61;|&#x3D;)", SECRET_MARK, joined, flags=re.IGNORECASE)
+    joined = re.sub(r"#(?:ipfs|ipf|ip|i)['\"]?$", SECRET_MARK, joined)  # cut off, which `parse_invite` says
     match = re.search(rf"{SCHEME}([\w/:.?=&%-]*)", joined, re.IGNORECASE | re.ASCII)
     if match is None:
         return pasted

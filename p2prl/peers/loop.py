@@ -200,11 +200,17 @@ class PeersLoop:
         if failed:
             others = f", nor at {len(failed) - 1} more addresses" if len(failed) > 1 else ""
             text = f"no peer answers at {failed[0].address} ({failed[0].error}){others}"
-        if self.meeting.meeting is not None:
+        have_left = {member.peer_id for member in self._peers.members() if member.left_at is not None}
+        if failed and all(_peer_of(report.address) in have_left for report in failed):
+            text = "the other members have stopped their nodes"
+            fix = "this node goes on by itself when one of them starts again"
+        elif self.meeting.meeting is not None:
             if not self.meeting.failure:
                 return  # the first search is under way
             text = "this node reaches no member of its swarm, at a known address or through the IPFS network"
             fix = "p2prl keeps trying; check that another member's node runs, and uses IPFS"
+            if not context.rosters.founder:  # each invite with a secret leads only to those who have that secret
+                fix += ", and that one of you joined with an invite that the other made with --ipfs"
         elif self.meeting.state == "undecided" and known_secret(context.home, context.recipe):
             fix += f". If the others meet through the IPFS network: {context.home.command} invite --ipfs"
         context.log.notice("no_peers", text, fix)

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import ConfigError, PeerError
-from p2prl.network.addresses import LAN, check, host_part, is_loopback, is_public, tcp_endpoint
+from p2prl.network.addresses import LAN, check, host_part, is_loopback, is_public, needs_ip6, tcp_endpoint
 from p2prl.network.meeting import MeetingState
 from p2prl.network.transport import Transport
 from p2prl.peers.store import Peers
@@ -95,7 +95,7 @@ def where_invite_works(addresses: Sequence[str], reachability: str, meeting: Mee
     direct = [address for address in public if "/p2p-circuit" not in address]
     if addresses and all(map(is_loopback, addresses)):
         return "It works on this machine only."
-    if direct and reachability == "yes":
+    if direct and reachability == "yes" and not needs_ip6(direct):
         return "It works from everywhere: a peer outside has reached your node."
     if len(direct) < len(public):
         return "It works from everywhere, through a relay."
@@ -113,7 +113,7 @@ def where_invite_works(addresses: Sequence[str], reachability: str, meeting: Mee
         text = "It works only in your own network, since your node knows no public address of its own."
     elif reachability == "no":
         text = "It may work only in your own network: a peer outside could not reach your node."
-    elif all(address.startswith("/ip6/") for address in direct):
+    elif needs_ip6(direct):
         text = "It works in your own network. From outside it needs IPv6, and a router that lets the port in."
     else:
         text = "It holds a public address, which no peer outside has tried yet. A firewall may block it."

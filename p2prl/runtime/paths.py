@@ -165,6 +165,11 @@ class Home:
         return self.state / "meeting-secrets" / self.swarm
 
     @property
+    def joined(self) -> Path:
+        """An empty file, which says that the user joined this swarm and did not begin it."""
+        return self.state / "joined" / self.swarm
+
+    @property
     def relay_key(self) -> Path:
         """The identity of `p2prl relay`."""
         return self.state / "relay.key"

@@ -245,7 +245,7 @@ class _Runner:
         node.control.title = title_of(setup.text)
         node.control.list_swarms = partial(list_swarms, home)
         node.control.search = partial(search_swarms, home, setup.settings)
-        node.control.check_swarm = partial(check_swarm, home)
+        node.control.check_swarm = partial(check_swarm, home, setup.settings)
         node.loops.succession.failure = self._failure
         node.on_started = partial(self._on_started, setup, node)
         _introduce(home, node)

@@ -28,14 +28,17 @@ def invite(ctx: click.Context, ipfs: bool | None, as_json: bool) -> None:
 
     If the node is still starting, this waits for it. If others may be unable to reach it, this offers the IPFS network.
     """
+    from p2prl.network.addresses import needs_ip6
+
     home = home_of(ctx)
     node = _started_node(home)
     swarm = node.status().swarm
+    is_reachable = swarm.reachability == "yes" and not needs_ip6(swarm.addresses)
     if ipfs is not None:
         from p2prl.peers.meeting import save_consent
 
         save_consent(home, ipfs)
-    elif swarm.ipfs == "undecided" and swarm.reachability != "yes" and not wants_json(ctx, as_json):
+    elif swarm.ipfs == "undecided" and not is_reachable and not wants_json(ctx, as_json):
         ipfs = ask(home, TO_BE_FOUND) or None
     _await_ipfs(node, ipfs)
     text = node.invite()

@@ -33,9 +33,10 @@ from p2prl.network.transport import Transport
 from p2prl.operations.new_home import create_home
 from p2prl.operations.restart import last_run, restart_warning, same_successor
 from p2prl.peers import recipe_exchange
+from p2prl.peers.cards import Cards, choose
 from p2prl.peers.invites import Invite, is_invite, joined_recipe, parse_invite
 from p2prl.peers.lineage_exchange import fetch_lineage
-from p2prl.peers.meeting import consent, keep_secret, meeting_for, save_consent, why_never
+from p2prl.peers.meeting import consent, keep_secret, known_secret, meeting_for, save_consent, why_never
 from p2prl.peers.reach import MAX_ASKED, describe_reach
 from p2prl.planning.footprint import Pace
 from p2prl.recipe import Recipe
@@ -148,10 +149,21 @@ def search_swarms(home: Home, settings: NodeConfig) -> list[SwarmRow]:
     return [SwarmRow(name=swarm.listed.name, task=swarm.listed.card.task, state=progress(swarm)) for swarm in online]
 
 
-def check_swarm(home: Home, name: str) -> None:
-    """Raise ConfigError where `name` is no invite, swarm or recipe."""
-    if find_join_target(home, name) is None:
+def check_swarm(home: Home, settings: NodeConfig, name: str) -> None:
+    """Raise ConfigError where `name` is no invite, swarm or recipe, or where joining needs an answer about IPFS first."""
+    if (target := find_join_target(home, name)) is None:
         choose_recipe(home, name)
+        return
+    invite = target.invite
+    agrees = consent(home, settings)
+    if not invite.secret or agrees or any(map(is_public, invite.peers)) or (invite.peers and agrees is False):
+        return
+    remedy = f"To agree, run `{home.command} invite --ipfs`, and join again"
+    if why := why_never(settings):
+        remedy = f"It is off here, since {why}"
+    elif invite.peers:
+        remedy += ". If the swarm is in your own network, --no-ipfs does too"
+    raise ConfigError(f"this swarm meets through the IPFS network, whose nodes see your IP address. {remedy}")
 
 
 def find_join_target(home: Home, name: str, settings: NodeConfig | None = None) -> JoinTarget | None:
@@ -160,14 +172,16 @@ def find_join_target(home: Home, name: str, settings: NodeConfig | None = None) 
         return JoinTarget(parse_invite(name))
     if "@" in name and not Path(name).is_file():
         from p2prl.cli.swarm.swarms import known_cards
-        from p2prl.peers.cards import choose
 
         listed = choose(known_cards(home), name)
     elif not name and not home.last_recipe.is_file() and sys.stdin.isatty() and sys.stderr.isatty():
         listed = _ask_user(home, settings or NodeConfig())
     else:
         return None
-    return listed and JoinTarget(Invite(listed.swarm, listed.card.addresses, listed.secret), listed.founder)
+    if listed is None:
+        return None
+    Cards(home.cards).add(listed)  # among the user's own, which no flood of other cards displaces
+    return JoinTarget(Invite(listed.swarm, listed.card.addresses, listed.secret), listed.founder)
 
 
 def _ask_user(home: Home, settings: NodeConfig):
@@ -222,9 +236,24 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
     if current.swarm_id != recipe.swarm_id:
         lineage.choose(current.swarm_id, by_owner=True)
     if invite.secret and not recipe.learner.founder:
-        keep_secret(home, recipe, invite.secret)
+        _take_secret(home, recipe, invite.secret)
+    replace_file(home.of(invite.swarm_id).joined, b"")
     path.write_text(fetched.text, "utf-8")
     return str(path)
+
+
+def _take_secret(home: Home, recipe: Recipe, secret: bytes) -> None:
+    """Meet by an invite's secret from now on. Swarms with the same recipe share an id, so the home may have had another."""
+    if (before := known_secret(home, recipe)) and before != secret:
+        file = home.of(recipe.root_id).meeting_secret
+        previous = file.with_suffix(".previous")
+        replace_file(previous, before)
+        echo(
+            f"! This invite has another secret than this home had for {recipe.name}, so your earlier invites no longer lead "
+            f"here through IPFS. To undo that, rename {previous} to {file.name}",
+            err=True,
+        )
+    keep_secret(home, recipe, secret)
 
 
 def _settle_ipfs(home: Home, invite: Invite, settings: NodeConfig, *, may_ask: bool) -> None:

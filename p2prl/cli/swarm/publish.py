@@ -17,7 +17,7 @@ from p2prl.cli.render import echo
 from p2prl.cli.swarm.founder import DAY_S, days_option, find_public_recipe, key_option, recipe_option
 from p2prl.cli.swarm.ipfs import TO_BE_FOUND, offer_ipfs
 from p2prl.errors import ConfigError, NoDaemon, PeerError
-from p2prl.network.addresses import check, is_public
+from p2prl.network.addresses import check, is_public, needs_ip6
 from p2prl.node.public_page import WRITE_S, Nodes, Site, nodes_of, site_file, write_page
 from p2prl.operations.signing import founder_key
 from p2prl.peers.cards import MAX_ADDRESSES, Card, Cards, read_card, swarm_card
@@ -29,6 +29,7 @@ from p2prl.telemetry.status import Status, SwarmStatus
 
 CHECKOUT = Path(__file__).parents[3]
 REPOSITORY = re.compile(r"https://[\w.-]+(:\d+)?/[\w./~%+-]+")  # no user, password or query: it is published
+IPFS_ADVICE = "To be found without an open port, run `p2prl invite --ipfs`, and sign the card again."
 PORT_ADVICE = "Open the node's TCP port in your router or firewall, and set swarm.address to your public address."
 
 
@@ -98,8 +99,9 @@ def card(
         listing = "`p2prl swarms --ipfs` lists it while your node runs" if is_listed else "To list it there, add --list"
         echo(f"It works through the IPFS network, whatever your address. {listing}.", err=True)
     elif not any(map(is_public, record.addresses)):
-        remedy = "To be found without an open port, run `p2prl invite --ipfs`, and sign the card again."
-        echo(f"All its addresses are in your own network, so nobody outside can join with it. {remedy}", err=True)
+        echo(f"All its addresses are in your own network, so nobody outside can join with it. {IPFS_ADVICE}", err=True)
+    elif needs_ip6(record.addresses):
+        echo(f"It works only for those with IPv6, and only if your router lets the port in. {IPFS_ADVICE}", err=True)
     elif status.reachability == "no":
         echo(f"A peer outside could not reach these addresses, so strangers can't join. {PORT_ADVICE}", err=True)
     elif status.reachability == "unknown":

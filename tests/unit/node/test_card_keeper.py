@@ -6,6 +6,7 @@ from p2prl import recipe
 from p2prl.node.card_keeper import NOTICE, current_addresses, renew_card
 from p2prl.peers.cards import Cards, read_card, swarm_card
 from p2prl.peers.loop import PeersLoop
+from p2prl.peers.meeting import save_consent
 from p2prl.peers.record_exchange import RecordExchange
 from p2prl.runtime import codec
 from tests import factories
@@ -48,6 +49,16 @@ def test_the_card_is_signed_again_where_the_key_is_and_else_there_is_a_notice(op
     assert renew_card(context) and NOTICE not in context.log.notices
     listed = swarm_card(context.home, PUBLIC, 0.0)
     assert listed and listed.card.addresses == context.transport.addresses() and not renew_card(context)
+
+
+def test_a_founder_is_told_when_the_card_leads_to_a_network_that_the_node_has_left(open_node_stores) -> None:
+    context = open_node_stores(recipe=PUBLIC).context
+    card = factories.card(addresses=(), meets_on_ipfs=True, expires_at=2**40)
+    Cards(context.home.passed_cards).add(read_card(codec.sign_record(card, FOUNDER, PUBLIC.root_id), 0.0))
+    FOUNDER.save(context.home.founder)
+    for agrees in (False, True):
+        save_consent(context.home, agrees)
+        assert not renew_card(context) and (NOTICE in context.log.notices) != agrees
 
 
 async def test_a_node_without_peers_dials_its_card(open_node_stores) -> None:

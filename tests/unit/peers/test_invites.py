@@ -77,11 +77,13 @@ SECRET = bytes(range(16))
 def test_a_secret_survives_pasting_with_or_without_addresses(peers: tuple[str, ...], around: str) -> None:
     invite = Invite(bytes.fromhex(SWARM), peers, SECRET)
     assert parse_invite(around.format(invite_text(invite))) == invite
-    assert parse_invite(invite_text(invite).replace("#", "%23")) == invite
+    for escaped in ("%23ipfs=", "%23ipfs%3D", "&#35;ipfs="):
+        assert parse_invite(invite_text(invite).replace("#ipfs=", escaped)) == invite
 
 
 def test_a_secret_is_only_appended_and_must_be_whole() -> None:
     text = invite_text(Invite(bytes.fromhex(SWARM), (PEER, PEER), SECRET))
     assert text == f"{LINE}#ipfs={SECRET.hex()}"
-    with pytest.raises(ConfigError, match="cut off"):
-        parse_invite(text[:-1])
+    for cut in (text[:-1], f"{LINE}#ip"):
+        with pytest.raises(ConfigError, match="cut off"):
+            parse_invite(cut)

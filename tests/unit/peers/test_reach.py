@@ -107,6 +107,7 @@ HOME, PUBLIC, IP6 = "/ip4/192.168.1.2/tcp/1/p2p/me", "/ip4/50.60.70.1/tcp/1/p2p/
         ([HOME, PUBLIC], "unknown", MeetingState(), "no peer outside has tried"),
         ([HOME, PUBLIC], "no", MeetingState(), "could not reach"),
         ([HOME, IP6], "unknown", MeetingState(), "needs IPv6"),
+        ([HOME, IP6], "yes", MeetingState(), "needs IPv6"),
         ([HOME, f"{PUBLIC}/p2p-circuit/p2p/me"], "no", MeetingState(), "through a relay"),
         ([HOME], "no", MeetingState(now="announced"), "from other networks too"),
         ([HOME], "no", MeetingState(now="announced", randomises_ports=True), "need a relay"),
