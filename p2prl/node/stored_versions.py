@@ -31,6 +31,7 @@ from p2prl.runtime.memory_files import memory_files_of
 from p2prl.runtime.paths import Home
 from p2prl.versions.chain.credit import Credit, credit_of, read_pruned_manifests
 from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sources_of
+from p2prl.versions.chain.publish_plan import changes_nothing
 from p2prl.versions.chain.recovery import find_recoveries
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
 from p2prl.versions.transfer.partial import content_path
@@ -271,7 +272,11 @@ class StoredVersions:
         """Return the deltas on the disk, by the version that they give."""
         here = _hashes_in(self.home.blobs)
         return {
-            version: [each for each in sources if each.content.base and each.content.content_hash in here]
+            version: [
+                each
+                for each in sources
+                if each.content.base and (each.content.content_hash in here or changes_nothing(each.content, version))
+            ]
             for version, sources in sources_of(self.chain).items()
         }
 

@@ -13,7 +13,7 @@ from collections.abc import Set as AbstractSet
 import msgspec
 
 from p2prl.records import Content, Hash, Manifest, Version
-from p2prl.versions.chain.publish_plan import ANCHOR
+from p2prl.versions.chain.publish_plan import ANCHOR, changes_nothing
 from p2prl.versions.chain.retention import KEEP_ANCHORS
 
 SourceId = tuple[Hash, Hash, bytes]
@@ -94,6 +94,11 @@ def cheapest_path(
         for source in version_sources:
             content = source.content
             name = source.content.content_hash
+            if changes_nothing(content, version):
+                heapq.heappush(
+                    queue, (num_bytes, num_sources, next(tie_breaker), content.base, linked, num_newer, is_deleted)
+                )
+                continue
             if name in unserved or source.id in bad_sources:
                 continue
             is_here = name in contents or name in parts

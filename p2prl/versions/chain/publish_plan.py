@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import msgspec
 
 from p2prl.errors import BadRecord
-from p2prl.records import Manifest, Version
+from p2prl.records import Content, Manifest, Version
 from p2prl.versions.chain.contents import check_content
 
 ANCHOR = "anchor"
@@ -42,6 +42,11 @@ def check(manifest: Manifest, max_bytes: int = MAX_VERSION_BYTES) -> None:
             raise BadRecord(f"{name} announces {error}", peer=learner) from None
     if len({content.content_hash for content in manifest.contents}) != len(manifest.contents):
         raise BadRecord(f"{name} lists one content twice", peer=learner)
+
+
+def changes_nothing(content: Content, version: Version) -> bool:
+    """Whether this is the delta of a step that left the weights as they were, so that nobody needs its file."""
+    return content.base is not None and content.base.hash == version.hash
 
 
 def has_anchor(manifest: Manifest) -> bool:

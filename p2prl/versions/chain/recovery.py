@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from p2prl.planning.resources import COPY_EVERY_S, MAX_DELTAS, max_delta_bytes
 from p2prl.records import Content, Hash, Manifest, Version
+from p2prl.versions.chain.publish_plan import changes_nothing
 
 ANCHOR_WAIT_S = 900.0  # a copy that is due waits so long for an anchor, since peers can download that from this node
 
@@ -56,11 +57,13 @@ def _search(
             deltas = []
             link = onward[version]
             while link is not None:
-                deltas.append(link[0])
+                if not changes_nothing(*link):
+                    deltas.append(link[0])
                 link = onward[link[1]]
             return Recovery(version, tuple(deltas))
         for content in published.get(version, ()):
-            if content.base is not None and content.base not in onward and content.content_hash in contents:
+            is_usable = content.content_hash in contents or changes_nothing(content, version)
+            if content.base is not None and content.base not in onward and is_usable:
                 onward[content.base] = content, version
                 queue.append(content.base)
     return None

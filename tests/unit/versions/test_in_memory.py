@@ -8,6 +8,7 @@ import pytest
 
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord
+from p2prl.models.state import state_hash
 from p2prl.node.stored_versions import versions_of
 from p2prl.planning.resources import COPY_EVERY_S, MAX_DELTAS
 from p2prl.records import Content
@@ -18,6 +19,7 @@ from p2prl.versions.deltas import delta
 from p2prl.versions.sync import copies
 from p2prl.versions.sync.weights import WeightsFetcher
 from tests import factories
+from tests.unit import version_nodes
 from tests.unit.version_nodes import NUM_WORDS, holds
 
 STATE_BYTES = 2 * NUM_WORDS
@@ -64,6 +66,21 @@ async def test_a_worker_holds_one_copy_in_memory_and_writes_only_deltas(swarm, s
     assert holds(swarm, node, 20) and node.versions.state_path(node.versions.head) == path
     assert node.versions.files.held.memory.keys() == {swarm.version(20).hash}
     assert node.steps() == [] and not list(node.context.home.states.rglob("*"))
+
+
+async def test_a_step_that_changes_nothing_costs_no_copy(swarm, start, monkeypatch, tmp_path):
+    words = version_nodes.words
+    monkeypatch.setattr(version_nodes, "words", lambda step: words({3: 2, 6: 5}.get(step, step)))
+    swarm.grow(6)
+    node = await start()
+    await follow_each(swarm, node, 6)
+    assert node.steps() == []
+    node = await start()
+    await swarm.learner.context.transport.stop()
+    await node.follower._rebuild_head()
+    assert node.versions.head == swarm.version(6) and holds(swarm, node, 6)
+    stored = versions_of(node.context.home, swarm.recipe, "")
+    assert state_hash(stored.weights_file(stored.head, tmp_path, lambda: swarm.folder / "base")) == stored.head.hash
 
 
 async def test_a_version_that_is_being_read_is_not_patched(swarm, start):
