@@ -2,7 +2,7 @@
 
 A leader, its standby and a worker train SmolLM2-135M in full, in small steps. Writes are the kernel's count for a node's
 processes, from start to stop. Memory is their anonymous memory plus their files in RAM. An earlier release runs the same
-swarm first, as the reference.
+swarm afterwards, as the reference.
 """
 
 import contextlib
@@ -58,12 +58,13 @@ class Run(msgspec.Struct, frozen=True):
 @click.option("--raw", type=click.Path(path_type=Path), help="Add the runs to this file.")
 def wear(report: Report, versions: int, baseline: str | None, raw: Path | None) -> None:
     """Disk writes, memory and the learner's pause, for three real nodes with SmolLM2-135M. About 10 minutes a release."""
-    before = run_swarm(report, baseline, versions, checkpoint_every=20) if baseline else None
-    now = run_swarm(report, sys.executable, versions, presets.CHECKPOINT_EVERY)
-    runs = [run for run in (before, now) if run is not None]
-    for run in runs if raw else ():
-        add_line(raw, run)
-    report.finish(list(figures(now, before)), runs=runs)
+    runs: list[Run] = []
+    for python, checkpoint_every in ((sys.executable, presets.CHECKPOINT_EVERY), (baseline, 20)):
+        if python:
+            runs.append(run_swarm(report, python, versions, checkpoint_every))
+            if raw:
+                add_line(raw, runs[-1])
+    report.finish(list(figures(runs[0], runs[1] if baseline else None)), runs=runs)
 
 
 def figures(now: Run, before: Run | None) -> Iterator[Figure]:
@@ -127,8 +128,8 @@ def run_swarm(report: Report, python: str, num_versions: int, checkpoint_every: 
             joined = _invite_of(processes, "leader") if nodes else str(recipe)
             nodes[name] = processes.daemon(name, role, recipe=joined, options=["--yes"], python=python)
         peaks = _watch(report, processes, nodes, num_versions)
+        chain = read_versions(Home.locate(processes.root / "leader")).chain  # a stop removes the home
         written = {name: _stop(nodes[name]) for name in reversed(nodes)}
-        chain = read_versions(Home.locate(processes.root / "leader")).chain
         logs = {name: (processes.root / f"{name}.log").read_text(errors="replace") for name in nodes}
         if any(manifest.learner != chain[0].learner for manifest in chain):
             raise P2prlError(
