@@ -38,7 +38,7 @@ EARLY_STEPS = 64
 USUAL_RAM_BYTES = 16 * 10**9
 KEPT_STATES = 4  # the newest version, two anchors and the best version, where none is in memory
 KEPT_COPIES = 2  # the same where they are: the copy that the newest version follows from, and the best version
-VERSION_WRITE_BYTES = 150_000  # that the database and the file system write for each version, in whole pages
+VERSION_WRITE_BYTES = 200_000  # that the database and the file system write for each version, in whole pages
 # What the database keeps, rounded from the limits of its tables.
 JOURNAL_BYTES = 5 * 10**6  # SQLite's write-ahead log, and empty tables
 MANIFEST_BYTES = 2000

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from p2prl.errors import StoreError
 from p2prl.evaluation.best import find_best
 from p2prl.planning.resources import CHECKPOINT_S, COPY_EVERY_S
+from p2prl.trust.audits import Audits
 from p2prl.versions.weight_files import WeightStore
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import play
@@ -155,3 +156,17 @@ def test_paced_checkpoints_are_rare_but_a_failover_and_a_stop_keep_the_optimiser
         assert successor.stores.versions.files.is_saved(successor.stores.versions.head.hash)
 
     play(replace(SWARM, learning=replace(LEARNING, checkpoint_every=0)), program)
+
+
+def test_random_audits_go_on_while_steps_overlap_with_publishing(monkeypatch):
+    audited = []
+    record = Audits.audited
+    monkeypatch.setattr(Audits, "audited", lambda *args: audited.append(args[2]) or record(*args))
+
+    async def program(swarm):
+        await reach(swarm, 120)
+        return [group.id for version in swarm.chain()[20:] for group in version.groups]
+
+    learning = replace(LEARNING, is_dictated=True)
+    after_probation = play(replace(SWARM, num_nodes=2, num_learners=1, learning=learning), program)
+    assert 0 < len(set(after_probation) & set(audited)) < len(after_probation) / 5
