@@ -138,12 +138,13 @@ class Publisher:
         name = report.version.hash
         state = versions.files.state_path(name)
         bases, is_anchor = self._bases()
+        began = self._context.now()  # by the node's clock, so that a simulation repeats exactly
         with versions.reading(*(base.version for base in bases)):
             blobs = self._context.home.blobs
             written = await asyncio.to_thread(write_contents, state, name, blobs, bases, is_anchor, self._threads)
         for note in written.notes:
             self._context.log.warning("learner", note=note)
-        report.metrics.update(written.metrics)
+        report.metrics.update(written.metrics, encode_s=self._context.now() - began)
         return msgspec.structs.replace(report, path=str(state), contents=written.contents)
 
     def _bases(self) -> tuple[tuple[DeltaBase, ...], bool]:

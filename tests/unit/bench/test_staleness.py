@@ -115,7 +115,7 @@ def test_a_key_changes_with_what_changes_the_result_and_with_nothing_else() -> N
 @pytest.mark.slow
 def test_the_command_itself_stays_free_of_torch() -> None:
     script = (
-        "import sys; import benchmarks.cli, benchmarks.staleness.staleness_summary; "
+        "import sys, benchmarks.cli; from benchmarks.staleness import staleness_summary; "
         "staleness_summary.paired_loss([(1.0, 1.0), (1.0, 0.9)]); "
         "print([name for name in ('torch', 'transformers', 'hivemind') if name in sys.modules])"
     )
