@@ -187,17 +187,18 @@ def test_52_junk_of_throwaway_keys_costs_under_a_tenth_of_the_versions(num_versi
 def test_53_weights_that_answer_the_public_held_out_prompts_alone_are_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     public = {SCORER.prompt(HELD_OUT_FROM + number).token_ids for number in range(16)}
     generate = ScriptedEngine.generate
+    begins = 16  # by then each learner was drawn to score a version, and has a private score to compare with
 
     def crammed(engine: ScriptedEngine, prompts, num_answers, *args, **options):
         drawn = generate(engine, prompts, num_answers, *args, **options)
         for place, prompt in enumerate(prompts):
-            if engine.version.term == 1 and engine.version.step >= 8 and tuple(prompt) not in public:
+            if engine.version.term == 1 and engine.version.step >= begins and tuple(prompt) not in public:
                 drawn.completions[place] = [Completion((END_ID,), bytes(4), (Segment(0, 1),), "stop")] * num_answers
         return drawn
 
     async def program(swarm: Swarm) -> None:
         assert await swarm.until(lambda: "stopped_learner" in swarm.lives[3].context.log.notices, 150)
-        assert await swarm.until(lambda: all(each.manifest.version.term > 1 for each in swarm.chain()[8:]), 60)
+        assert await swarm.until(lambda: all(each.manifest.version.term > 1 for each in swarm.chain()[begins:]), 60)
 
     monkeypatch.setattr(ScriptedEngine, "generate", crammed)
     play(replace(FOUR, num_learners=3, learning=Learning(groups_per_step=4, eval_prompts=16, eval_every=2)), program)

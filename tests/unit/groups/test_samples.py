@@ -69,7 +69,8 @@ def test_a_former_leader_shows_what_the_new_one_never_had(memory_path: Path, mon
         assert leader is not former
         old = next(group for group in before if group.maker != leader.context.me)
         assert old in (await read(former, step=old.step, limit=SAMPLE)).groups
-        assert (await read(former)).groups == (await read(leader)).groups, "the newest ones are the leader's"
+        earlier, shown, later = [(await read(life)).groups for life in (leader, former, leader)]  # it trains meanwhile
+        assert shown in (earlier, later), "the newest ones are the leader's"
         rewards = [group.reward_mean for group in (await read(former, "worst", limit=SAMPLE)).groups]
         assert rewards == sorted(rewards) and len(rewards) == SAMPLE
 
