@@ -5,10 +5,8 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 from unittest.mock import Mock
 
 import msgspec
@@ -25,6 +23,7 @@ from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import process as learner_process
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.trainer import NO_MEMORY, Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 from p2prl.versions.chain.contents import content_of
@@ -171,17 +170,6 @@ def fail_in_forward(policy: Policy, error: Exception) -> None:
     handle = policy.module.register_forward_hook(broken)
 
 
-def fail_in_the_optimiser(policy: Policy, error: Exception) -> None:
-    usual = policy.optimiser.preview
-
-    def broken(*given: Any) -> None:
-        usual(*given)
-        policy.optimiser.preview = usual
-        raise error
-
-    policy.optimiser.preview = broken
-
-
 def fail_on_disk(policy: Policy, error: Exception) -> None:
     usual = policy.write_weights
 
@@ -195,19 +183,15 @@ def fail_on_disk(policy: Policy, error: Exception) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("fail", "error", "kind", "says"),
+    ("error", "says"),
     [
-        (fail_in_forward, IndexError("index out of range"), protocol.UntrainableBatch, "IndexError: index out"),
-        (fail_in_forward, RuntimeError("shapes don't fit"), protocol.UntrainableBatch, "RuntimeError: shapes"),
-        (fail_in_the_optimiser, torch.OutOfMemoryError("CUDA out of memory"), protocol.Failed, NO_MEMORY),
-        (fail_in_the_optimiser, ValueError("odd"), protocol.UntrainableBatch, "ValueError: odd"),
-        (fail_on_disk, StoreError("the disk is full"), protocol.Failed, "StoreError: the disk is full"),
-        (fail_on_disk, OSError(28, "No space left"), protocol.Failed, "free some space"),
+        (IndexError("index out of range"), "IndexError: index out"),
+        (RuntimeError("shapes don't fit"), "RuntimeError: shapes"),
     ],
 )
 @pytest.mark.parametrize("has_moments", [False, True])
-def test_a_step_that_fails_leaves_no_trace(
-    learner, policy, recipe, tools, tmp_path, fail: Callable, error: Exception, kind: type, says: str, has_moments: bool
+def test_a_gradient_that_fails_leaves_no_trace(
+    learner, policy, recipe, tools, tmp_path, error: Exception, says: str, has_moments: bool
 ) -> None:
     """Weights, moments and rate stay bit for bit, and the next step gives what it gives without the failure."""
     other = Policy.load(recipe, tmp_path / "models")
@@ -221,13 +205,39 @@ def test_a_step_that_fails_leaves_no_trace(
     if has_moments:
         train_both(1)
     step, before, files = next_step(policy, tools, 2), snapshot(policy), set(tmp_path.rglob("*"))
-    fail(policy, error)
+    fail_in_forward(policy, error)
     reply = reply_to(learner, protocol.Train(5, step))
-    assert isinstance(reply, kind) and reply.id == 5 and says in reply.message
+    assert isinstance(reply, protocol.UntrainableBatch) and reply.id == 5 and says in reply.message
     assert same(snapshot(policy), before) and policy.version == step.parent
     assert all(value.grad is None for value in policy.module.parameters())
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and path not in files]
     train_both(3)
+
+
+def test_a_failure_within_the_optimiser_ends_the_process(learner, policy, tools) -> None:
+    policy.optimiser.step = Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory"))
+    with pytest.raises(PartialStepError, match="out of memory"):
+        reply_to(learner, protocol.Train(5, next_step(policy, tools, 1)))
+
+
+@pytest.mark.parametrize(
+    ("error", "says"),
+    [
+        (StoreError("the disk is full"), "StoreError: the disk is full"),
+        (OSError(28, "No space left"), "free some space"),
+        (ValueError("odd"), "can't be written"),
+    ],
+)
+def test_a_step_that_cannot_be_written_blames_no_group_and_is_taken_back(learner, policy, tools, tmp_path, error, says):
+    parent = reply_to(learner, protocol.Train(1, next_step(policy, tools, 1))).report
+    step, files = next_step(policy, tools, 2), set(tmp_path.rglob("*"))
+    fail_on_disk(policy, error)
+    reply = reply_to(learner, protocol.Train(5, step))
+    assert isinstance(reply, protocol.Failed) and says in reply.message
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and path not in files]
+    learner.handle(protocol.Follow(6, parent.path, parent.version))
+    assert policy.write_weights(tmp_path / "again") == parent.version.hash
+    assert isinstance(reply_to(learner, protocol.Train(7, step)), protocol.Trained)
 
 
 def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(learner, policy, recipe, tools) -> None:
