@@ -9,7 +9,7 @@ import pytest
 from p2prl.runtime import memory_files
 from p2prl.runtime.memory_files import RESERVE_BYTES, MemoryFiles, held_open, memory_files_of
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has them")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memfd_create exists only on Linux")
 
 
 @pytest.fixture
