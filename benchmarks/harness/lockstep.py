@@ -77,7 +77,8 @@ class Lockstep:
     async def start_trainer(self, recipe):
         """Begin at version 0 with a recipe that may have another objective or learning rate."""
         await self._trainer.stop()
-        self._reward_range = None
+        self._scale = {}  # the metrics that state the reward range
+        self._is_steady = recipe.learner.steady
         folders = (str(self._folder / name) for name in ("states", "blobs", "checkpoints"))
         setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self._home.models), *folders, threads=1)
         await self._trainer.start(setup, timeout_s=TIMEOUT_S)
@@ -112,10 +113,9 @@ class Lockstep:
     async def train(self, groups, publishes=True):
         """Make the next version, with its delta if it `publishes`, and return the step's metrics."""
         parent = self.head
-        reward_range = None
         if self.recipe.has_reward_code:
-            reward_range = rewards.next_range(self._reward_range, groups)
-            self._reward_range = None if rewards.is_provisional(self._reward_range, groups) else reward_range
+            self._scale = rewards.range_metrics(self._scale, groups, is_steady=self._is_steady)
+        reward_range = rewards.range_in(self._scale)
         step = StepInput(
             groups=tuple(groups),
             group_ids=tuple(next(self._group_ids).to_bytes(32) for _ in groups),

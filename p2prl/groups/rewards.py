@@ -6,6 +6,9 @@ recent steps. Training is then invariant to scaling or shifting all rewards.
 
 A reward far outside the range is an outlier. It is clipped and leaves the range alone, which would otherwise shrink all
 advantages for hundreds of steps. Where several groups have such rewards, the range follows them by a few widths a step.
+
+Once a task is solved, rewards differ only by small terms such as a length penalty, and the range would close on those. With
+`learner.steady` it stops at a minimum width, which is half of the widest range that the run has kept up.
 """
 
 import heapq
@@ -22,6 +25,9 @@ from p2prl.step_records import FUNCTION_REWARD, REWARD_HIGH, REWARD_LOW, REWARD_
 
 FORGETTING = 0.01  # how far a bound moves towards the step's own lowest or highest reward
 PROVISIONAL = "reward_range_provisional"  # a metric: the range rests on a single reward, so the next step starts anew
+MIN_WIDTH = "reward_min_width"  # a metric: the range shrinks no further
+MIN_WIDTH_SHARE = 0.5  # above 1 / (1 + REWARD_REACH), so that no reward of the widest range becomes an outlier
+MIN_WIDTH_GROWTH = 1.05  # a step; slow, so that a few steps with wild rewards don't widen the range for good
 Range = tuple[float, float]
 
 
@@ -58,7 +64,22 @@ def range_to_continue(metrics: Mapping[str, float]) -> Range | None:
     return None if metrics.get(PROVISIONAL) else range_in(metrics)
 
 
-def next_range(before: Range | None, groups: Sequence[Group]) -> Range:
+def range_metrics(before: Mapping[str, float], groups: Sequence[Group], *, is_steady: bool) -> dict[str, float]:
+    """Return the metrics that state the range of a step with these groups, from the metrics of its parent."""
+    range_before = range_to_continue(before)
+    min_width = _next_min_width(before.get(MIN_WIDTH, 0.0), groups) if is_steady else 0.0
+    low, high = next_range(range_before, groups, min_width)
+    metrics = {REWARD_LOW: low, REWARD_HIGH: high, PROVISIONAL: float(is_provisional(range_before, groups))}
+    return metrics | ({MIN_WIDTH: min_width} if is_steady else {})
+
+
+def _next_min_width(before: float, groups: Sequence[Group]) -> float:
+    low, high = _confirmed_range(groups)
+    wanted = MIN_WIDTH_SHARE * max(0.0, high - low)
+    return max(before, min(wanted, MIN_WIDTH_GROWTH * before)) if 0 < before <= 1e18 else wanted
+
+
+def next_range(before: Range | None, groups: Sequence[Group], min_width: float = 0.0) -> Range:
     """Return the range of a step with these groups. It has no width while all rewards have been equal."""
     rewards = [reward for group in groups for reward in _rewards(group)]
     if is_provisional(before, groups):
@@ -71,7 +92,8 @@ def next_range(before: Range | None, groups: Sequence[Group]) -> Range:
     usual += [max(floor, min(bound, ceiling)) for bound in confirmed]
     low = min(usual)
     high = max(usual)
-    return min(low, before[0] + FORGETTING * (low - before[0])), max(high, before[1] + FORGETTING * (high - before[1]))
+    share = FORGETTING if before[1] - before[0] > min_width else 0.0
+    return min(low, before[0] + share * (low - before[0])), max(high, before[1] + share * (high - before[1]))
 
 
 def is_provisional(before: Range | None, groups: Sequence[Group]) -> bool:

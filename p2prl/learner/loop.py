@@ -324,8 +324,11 @@ class LearnerLoop:
         parent = versions.manifest(versions.head_id) if pending is None else pending.report
         fresh_ess = {} if parent is None else parent.fresh_ess
         began = self._context.now()
-        range_before = rewards.range_to_continue(parent.metrics) if parent else None
-        reward_range = rewards.next_range(range_before, groups) if self._context.recipe.has_reward_code else None
+        recipe = self._context.recipe
+        scale = {}
+        if recipe.has_reward_code:
+            scale = rewards.range_metrics(parent.metrics if parent else {}, groups, is_steady=recipe.learner.steady)
+        reward_range = rewards.range_in(scale)
         step = StepInput(
             groups=groups,
             group_ids=ids,
@@ -359,8 +362,7 @@ class LearnerLoop:
             if receipts:  # the learner only merged them
                 report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
             if reward_range is not None:
-                report.metrics.update(rewards.step_metrics(sample, reward_range) | episode_metrics(sample))
-                report.metrics[rewards.PROVISIONAL] = float(rewards.is_provisional(range_before, groups))
+                report.metrics.update(rewards.step_metrics(sample, reward_range) | episode_metrics(sample) | scale)
             elif selection.displaced:
                 report.metrics["reward_mean"] = fmean(
                     trajectory.reward for group in sample for trajectory in group.trajectories

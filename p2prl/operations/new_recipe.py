@@ -285,8 +285,9 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
     if request.system is not None:
         set_values(document, {"environment.system": request.system})
     set_values(document, request.settings)
-    if isinstance(learner := document.get("learner"), dict) and learner.get("screening") == 1:
-        del learner["screening"]  # it is the default, and older releases refuse a key that they don't know
+    for key, default in (("screening", 1), ("steady", False)):
+        if isinstance(learner := document.get("learner"), dict) and learner.get(key) == default:
+            del learner[key]  # older releases refuse a key that they don't know
     recipe_of(document, str(request.path))  # a wrong key is refused before the model is downloaded
 
 

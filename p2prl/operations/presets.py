@@ -78,6 +78,8 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         return values
     values["learner.max_age"] = presets.MAX_AGE
     values["learner.screening"] = presets.SCREENING if is_tiny else presets.HUB_SCREENING
+    values["learner.relative_grad_norm"] = presets.RELATIVE_GRAD_NORM
+    values["learner.steady"] = True
     if not is_tiny:
         values["learner.checkpoint_every"] = presets.CHECKPOINT_EVERY
     if objective := _objective_preset(source, settings):

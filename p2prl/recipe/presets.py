@@ -27,6 +27,7 @@ SCREENING = 4  # groups generated per group trained on; most of the gain comes b
 HUB_SCREENING = 1  # on real models screening has shown no gain, and its surplus makes groups wait
 COMPUTE = "auto"  # precision for a Hub model with one learner; several check each other more strictly in float32
 CHECKPOINT_EVERY = 0  # paced by time: a large model's checkpoints every few steps would wear out an SSD
+RELATIVE_GRAD_NORM = 2.0  # above 1, so that the usual norm can rise again
 TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
 # A user's own data needs room for worked answers. Evaluating those is expensive, so evaluations are smaller and rarer.
 OWN_DATA_TOKENS = 256

@@ -334,7 +334,11 @@ class LearnerSection(Section):
     max_grad_norm: Annotated[float, Field(gt=0)] = 1.0
     """Clip gradients to this norm."""
     relative_grad_norm: Annotated[float, Field(ge=0)] = 1.0
-    """Clip gradients to this many times their usual norm too, which follows from Adam's second moments; 0: don't."""
+    """Clip gradients to this many times their usual norm too, which follows from Adam's second moments; 0: don't. Up to
+    1, that norm can only fall, so `p2prl recipe new` writes 2."""
+    steady: bool = False
+    """Keep the scales of a long run from shrinking: a batch without a gradient makes no optimiser step, and the range of
+    reward functions has a floor. `p2prl recipe new` writes true."""
     compute: Literal["float32", "bfloat16", "auto"] = "float32"
     """The forward pass's precision. auto: bfloat16 where the hardware has it. Master weights are always float32."""
     training: Literal["full", "lora"] = "full"

@@ -217,7 +217,8 @@ def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
     skipped = _reason_to_skip(partial_grad, rho, norm)
-    if skipped:
+    is_empty = learner.steady and not norm  # it would lower Adam's second moments, and the relative clip with them
+    if skipped or is_empty:
         rate = 0.0
     else:
         policy.apply([value.mul_(factor / divisor) for value in partial_grad.gradient], rate)

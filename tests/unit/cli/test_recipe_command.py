@@ -111,7 +111,7 @@ def test_new_does_not_thin_adapters_unless_asked(tmp_path: Path, given: tuple[st
 
 def test_new_writes_the_newest_schema_and_keeps_what_an_older_recipe_means(tmp_path: Path) -> None:
     older = changed(tmp_path, "schema = 5", "schema = 3")
-    for origin, rules in ((str(older), (0.5, False, 0.0)), ("addition", (0.5, True, 1.0))):
+    for origin, rules in ((str(older), (0.5, False, 0.0)), ("addition", (0.5, True, 2.0))):
         path = tmp_path / f"{rules[1]}.toml"
         result = p2prl(tmp_path, "new", "mine", "--from", origin, "--out", str(path))
         assert result.exit_code == 0, result.output
@@ -151,7 +151,7 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
 
-FOR_VOLUNTEERS = {"max_age": 256, "screening": 4}
+FOR_VOLUNTEERS = {"relative_grad_norm": 2.0, "steady": True, "max_age": 256, "screening": 4}
 
 
 def made_from(folder: Path, origin: str, *given: str) -> Path:
@@ -182,10 +182,11 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
     assert "near = 0.02" not in path.read_text()
 
 
-def test_only_a_recipe_with_screening_needs_the_release_that_brought_it(tmp_path: Path) -> None:
-    assert recipe.load(made_from(tmp_path, "addition")).needs == "0.3.0"
-    path = made_from(tmp_path, "addition", "learner.screening=1")
-    assert not recipe.load(path).needs and "screening" not in path.read_text()
+def test_a_recipe_needs_only_the_release_that_brought_its_rules(tmp_path: Path) -> None:
+    assert recipe.load(made_from(tmp_path, "addition")).needs == "0.5.0"
+    assert recipe.load(made_from(tmp_path, "addition", "learner.steady=false")).needs == "0.3.0"
+    path = made_from(tmp_path, "addition", "learner.screening=1", "learner.steady=false")
+    assert not recipe.load(path).needs and "screening" not in path.read_text() and "steady" not in path.read_text()
 
 
 def test_a_renamed_starter_gets_the_same_defaults_and_an_edited_one_is_told_that_it_does_not(tmp_path: Path) -> None:

@@ -54,6 +54,7 @@ def test_a_new_key_counts_only_where_it_is_used(schema, key):
         ("environment.params.revision = 3", "0.4.0"),
         ('objective.name = "gepo_regress"', "0.4.0"),
         ("learner.checkpoint_every = 0", "0.5.0"),
+        ("learner.steady = true", "0.5.0"),
         ('needs = "0.4.0"\nlearner.screening = 2', "0.4.0"),
     ],
 )

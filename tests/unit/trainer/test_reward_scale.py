@@ -68,6 +68,35 @@ def test_the_range_follows_rewards_that_several_groups_earn():
     assert found == (0.0, 10.0)
 
 
+def widths(steps, is_steady=True):
+    metrics = {}
+    for groups in steps:
+        metrics = rewards.range_metrics(metrics, groups, is_steady=is_steady)
+        yield metrics["reward_high"] - metrics["reward_low"]
+
+
+MIXED = groups_with((1.0, 0.0), (0.99, 0.0))
+SOLVED = groups_with((1.0, 0.99), (1.0, 0.99))  # but for a length penalty
+
+
+@pytest.mark.parametrize(("is_steady", "narrowest"), [(True, 0.5), (False, 0.01)])
+def test_a_steady_range_does_not_close_on_a_length_penalty(is_steady, narrowest):
+    steps = [MIXED, *[SOLVED] * 150, *([SOLVED] * 9 + [SOLVED + MIXED[:1]]) * 200]
+    found = list(widths(steps, is_steady))
+    assert min(found) == pytest.approx(narrowest, rel=0.02)
+    assert (found[-1] == 1.0) == is_steady, "a lone failure restores the range"
+
+
+def test_the_floor_rises_with_a_task_whose_first_rewards_were_noise():
+    noise = groups_with((0.0, 0.01), (0.0, 0.01))
+    assert min(list(widths([noise, *[MIXED] * 100, *[SOLVED] * 1000]))[100:]) > 0.45
+
+
+def test_a_few_steps_with_wild_rewards_leave_little_trace():
+    wild = groups_with((0.0, 1e6), (0.0, 1e6))
+    assert list(widths([MIXED, *[wild] * 10, *[MIXED] * 2000]))[-1] == pytest.approx(1.0, abs=0.02)
+
+
 def test_a_lone_first_reward_counts_in_full_but_sets_no_lasting_range():
     groups = groups_with((0.0, 1e6), (0.0, 0.0))
     assert rewards.next_range((0.0, 0.0), groups) == (0.0, 1e6)

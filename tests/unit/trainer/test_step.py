@@ -4,12 +4,13 @@ import pytest
 import torch
 
 from p2prl.objectives.ess import EssState
-from p2prl.recipe import Recipe
+from p2prl.recipe import Recipe, presets
 from p2prl.recipe.sections import LoraSection
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import PartialGradient, by_group, merge
 from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.optimiser import Optimiser
 from p2prl.trainer.step import apply_gradient, compute_gradient
 
 
@@ -219,6 +220,16 @@ def test_a_batch_with_ten_times_the_usual_gradient_is_held_back(
     policy.write_weights(tmp_path / "weights")
     policy.follow(tmp_path / "weights", policy.version)  # as a new learner does
     assert push(policy, recipe, 0.1)[0]["grad_multiplier"] == 1.0
+
+
+@pytest.mark.parametrize("is_steady", [True, False])
+def test_the_usual_norm_of_a_steady_recipe_outlasts_batches_without_a_gradient(policy, recipe, is_steady) -> None:
+    rules = {"relative_grad_norm": presets.RELATIVE_GRAD_NORM, "steady": is_steady, "betas": (0.5, 0.5)}
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=rules)})
+    policy.optimiser = Optimiser(policy.optimiser._trained, recipe.learner, policy.device)
+    for norm in [0.001] * 10 + [0.01, 0.0, 0.0, 0.0] * 8:
+        push(policy, recipe, norm)
+    assert (push(policy, recipe, 0.01)[0]["grad_multiplier"] == 1.0) == is_steady
 
 
 def test_the_first_gradient_after_none_at_all_still_trains(policy, recipe) -> None:
