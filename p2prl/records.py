@@ -367,6 +367,7 @@ class PeerInfo(Wire, frozen=True):
     uplink: Count = 0  # bytes a second to the internet, measured or the user's cap; 0: not known
     can_help: bool = False  # as a member of a committee, which needs less memory than a leader
     leaves: bool = False  # this is its goodbye: the run with this boot id ends
+    num_setbacks: Count = 0  # how often it has lately failed at a learner's duties; see `core.fitness`
 
 
 class Hello(Wire, frozen=True):

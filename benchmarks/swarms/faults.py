@@ -60,7 +60,7 @@ def faults(
     mutants: bool,
     as_json: bool,
 ) -> None:
-    """Run swarms through crashes, partitions, sleep, wrong clocks, bad disks and failing reward code.
+    """Run swarms through crashes, partitions, sleep, wrong clocks, bad disks, and failing trainers, graders and judges.
 
     The exit code is 1 if an invariant breaks. A scenario that is saved in tests/sim/regressions is a test.
     """

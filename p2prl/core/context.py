@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2prl.config import NodeConfig
+from p2prl.core.fitness import Fitness
 from p2prl.core.lineage import Lineage
 from p2prl.core.pause import Pause
 from p2prl.core.roster import Rosters
@@ -43,6 +44,7 @@ class NodeContext:
     lineage: Lineage  # the recipes that this run has had
     home: Home
     pause: Pause
+    fitness: Fitness  # whether this machine can do a learner's duties
     measures: Measures  # updates the Prometheus metrics
     may_score: bool = True  # false where the recipe has reward code that the owner has not agreed to run
 
@@ -138,6 +140,7 @@ def make_context(
         lineage=Lineage(recipe, home),
         home=home,
         pause=pause,
+        fitness=Fitness(clock),
         measures=Measures(metrics or Metrics()),
         may_score=may_score(recipe, home),
     )

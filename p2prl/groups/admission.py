@@ -64,6 +64,7 @@ REASONS: dict[str, str] = {
     "undrawn": "Its completions were not sampled by the recipe's random numbers, or not with the log-probs that it reports.",
     "undrawn_maker": "Its worker does not sample by the recipe's random numbers, or reports false log-probs.",
     "breaks_step": "A training step with this group fails.",
+    "learner_failed": "The leader can't train on it, as for lack of memory. That is no fault of its worker.",
     "quarantined": "Too many groups of its worker were refused here lately; its groups are taken again in a few hours.",
 }
 

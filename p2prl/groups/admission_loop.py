@@ -4,7 +4,7 @@ A manifest is the signed record of a policy version. A worker is quarantined for
 
 A group is admitted only when it passes the rules of `admission` and the environment gives the same rewards here. A bad group
 costs its worker's reputation and never ends the loop. A group gets one verdict, and none while this node is too far behind to
-tell.
+tell, or while its own environment fails.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from p2prl.errors import P2prlError, PeerError, StoreError
 from p2prl.groups import admission
 from p2prl.groups.episodes.records import wrong_receipt
 from p2prl.groups.prompt_assignment import prompt_index
-from p2prl.groups.store import Groups
+from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Verdict, Version
 from p2prl.runtime import codec
@@ -111,6 +111,7 @@ class AdmissionLoop:
         self._unknown = UnknownVersions(context, learn)
         self._awaiting_manifests: dict[asyncio.Task, None] = {}
         self._arrived: asyncio.Queue[ArrivedGroup] = asyncio.Queue(MAX_ARRIVED)
+        self._control: Group | None = None  # an admitted group, whose rewards a working environment gives again
 
     def _lottery(self, worker: str, version: Version, counter: int) -> int:
         """Return the index of the prompt that is assigned to the worker's group with this counter."""
@@ -178,20 +179,44 @@ class AdmissionLoop:
             elif reason:
                 self._refuse(arrived, admission.refusal(signed.id, reason))
             else:
-                self._verdicts.record_counter(signed.signer, signed.record.counter, signed.record.versions[0].step)
                 examined.append(arrived)
         if not examined:
             return
         try:
-            results = await self._environment.score_groups([arrived.signed.record for arrived in examined])
-            await self._conclude(examined, results)
+            await self._conclude(examined, await self._score([arrived.signed.record for arrived in examined]))
         except P2prlError as error:  # the environment failed, or the disk
             self._groups.allow_repull([arrived.signed.id for arrived in examined])
             if isinstance(error, StoreError):
                 raise
+            self._context.fitness.failed("check groups", str(error))
             self._context.log.warning("groups could not be validated; they will be pulled again", why=str(error)[:200])
             return
+        self._context.fitness.worked("check groups")
         self._context.trust.save_reputations()
+
+    async def _score(self, groups: Sequence[Group]) -> list[ScoringResult]:
+        """Compute the groups' rewards. Raises P2prlError if the environment fails.
+
+        A grader that lacks memory or time gives 0, as if the worker had lied. So a group that fails is scored again, between
+        two scorings of the control.
+        """
+        results = list(await self._environment.score_groups(groups))
+        failed = [number for number, group in enumerate(groups) if not _passes(group, results[number])]
+        if failed:
+            await self._check_environment()
+            again = await self._environment.score_groups([groups[number] for number in failed])
+            await self._check_environment()
+            for number, result in zip(failed, again, strict=True):
+                results[number] = result
+        return results
+
+    async def _check_environment(self) -> None:
+        if (control := self._control) is not None:
+            (result,) = await self._environment.score_groups([control])
+            if not _passes(control, result):
+                raise P2prlError(
+                    f"the environment no longer gives the rewards of an earlier group: {result.details[0]}"
+                )
 
     def _is_behind(self, group: Group) -> bool:
         """Whether this node has yet to sync to the group's versions, so that it can't judge their staleness."""
@@ -205,14 +230,21 @@ class AdmissionLoop:
             await asyncio.sleep(0)  # saving a large group takes a moment too
             await self._groups.make_room()  # flushes the database's write-ahead log when due
             signed = arrived.signed
+            self._verdicts.record_counter(signed.signer, signed.record.counter, signed.record.versions[0].step)
             verdict = admission.conclude(signed.record, signed.id, result)
             if reason := admission.already_here(signed.record, signed.id, self._lookups):  # earlier in this batch
                 verdict = admission.refusal(signed.id, reason)
             if verdict.admitted:
                 self._groups.admit(signed.record, signed.id, arrived.data)
                 self._notify(arrived, verdict)
+                self._keep_as_control(signed.record)
             else:
                 self._refuse(arrived, verdict)
+
+    def _keep_as_control(self, group: Group) -> None:
+        """Prefer the newest group with a reward, since a failing grader gives 0 too."""
+        if self._control is None or reward_mean(group) or not reward_mean(self._control):
+            self._control = group
 
     def _refuse(self, arrived: ArrivedGroup, verdict: Verdict) -> None:
         if verdict.reason != "duplicate":
@@ -223,3 +255,7 @@ class AdmissionLoop:
         lag_s = self._context.unix() - arrived.signed.record.made_at
         self._context.measures.record_verdict(verdict.admitted, verdict.reason, lag_s)
         self._verdicts.record_verdict(arrived.signed.signer, verdict)
+
+
+def _passes(group: Group, result: ScoringResult) -> bool:
+    return admission.conclude(group, codec.ZERO_HASH, result).admitted

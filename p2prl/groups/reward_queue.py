@@ -237,9 +237,11 @@ class ScoringLoop:
             scores = unscored(len(item.completions), 0, str(error))
         if not scores.is_unscored:
             self._breaker.succeeded()
+            self._context.fitness.worked("score")
             self._known_good = item
         elif scores.failure:
             self._breaker.failed()
+            self._context.fitness.failed("score", scores.failure)
         return scores
 
     def _report(self, scores: GroupScores) -> None:

@@ -237,14 +237,16 @@ class Leadership:
         return lease.head if lease is not None and is_followed and lease.head.step > head.step else head
 
     def candidates(self) -> tuple[str, ...]:
-        """Return the live peers that may lead, by rank."""
+        """Return the live peers that may lead: those with the fewest setbacks first, and else by rank."""
         live = self._peers.live()
         rosters = self._context.rosters
-        state = self._peers.num_changes, rosters.learners(), self._context.pause.current is None
+        is_paused = self._context.pause.current is not None
+        state = self._peers.num_changes, rosters.learners(), is_paused, self._context.fitness.num_setbacks
         if self._ranked[0] != state:  # asked many times a second, changes every few seconds
             infos = self._peers.infos() | {self._context.me: self._peers.describe(self._versions.head)}
             allowed = {peer: info for peer, info in infos.items() if rosters.may_learn(peer)}
-            self._ranked = state, rank(allowed, self._context.swarm, self._token_bytes)
+            ranked = rank(allowed, self._context.swarm, self._token_bytes)
+            self._ranked = state, tuple(sorted(ranked, key=lambda peer: allowed[peer].num_setbacks))
         return tuple(peer for peer in self._ranked[1] if peer in live)
 
     def stands_by(self) -> bool:
@@ -392,16 +394,22 @@ class Leadership:
         context = self._context
         versions = self._versions
         live = self._peers.live()
+        is_able = context.can_learn and versions.is_head_valid and self._can_start and not context.pause.reason
         return ballot.Facts(
             live=frozenset(peer for peer in live if context.rosters.may_learn(peer)),
             eligible=self.candidates(),
             head=versions.head,
             num_groups=versions.num_groups if versions.is_head_valid else -1,
-            can_lead=context.can_learn and versions.is_head_valid and self._can_start and not context.pause.reason,
+            can_lead=is_able and not self._gives_way(),
             manifest_id=versions.head_id,
             lag_s=self.lag_s,
             proven=versions.is_of(versions.head_id, self.term, self.leader),
         )
+
+    def _gives_way(self) -> bool:
+        """Whether this node keeps failing at a learner's duties, and another could lead instead."""
+        context = self._context
+        return context.fitness.should_step_down and any(peer != context.me for peer in self.candidates())
 
     def _decide(self, event: ballot.Event) -> tuple[ballot.Action, ...]:
         self._election, actions = election.decide(self._election, event, self._context.now())
@@ -427,6 +435,8 @@ class Leadership:
                 self.votes = votes
             case ballot.Renew(term, sequence, resigns):
                 self._renew(term, sequence, resigns)
+            case ballot.StepDown() if self._gives_way():
+                self._context.log.warning("this node leaves the lead to another", why=self._context.fitness.why)
             case _:
                 pass
 

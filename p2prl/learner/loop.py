@@ -6,13 +6,14 @@ sampled from the policy. A committee of other learners may share the gradient's 
 
 A group is in one manifest of a chain. While `publisher.py` turns a step into a version, a single learner goes on with the
 next step, which is discarded if its parent does not become the head. A group that makes steps fail is found and refused.
+Its worker is blamed only if the trainer failed on its data, and not for lack of memory or disk space.
 """
 
 import asyncio
 import contextlib
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ import msgspec
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
-from p2prl.errors import P2prlError
+from p2prl.errors import LearnerError, P2prlError
 from p2prl.groups import batch_selection, rewards
 from p2prl.groups.episodes.records import episode_metrics
 from p2prl.groups.outcomes import QUEUE_S
@@ -42,6 +43,7 @@ from p2prl.learner.publisher import MadeStep, Publisher
 from p2prl.learner.screening import Selection
 from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
+from p2prl.learner.suspects import Suspects
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
 from p2prl.runtime.children import ChildDied
@@ -51,49 +53,6 @@ from p2prl.trainer import protocol
 from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
-
-
-class Suspects:
-    """Finds the group that makes steps fail, so that one message never stops a swarm. No I/O.
-
-    A batch that fails twice is halved until one group is left. That group is refused only after the next step without it has
-    worked. If that step fails too, the fault is this machine's, and no worker is blamed.
-    """
-
-    def __init__(self) -> None:
-        self._failed: frozenset[Hash] = frozenset()  # the batch that failed last
-        self._under_test: tuple[Hash, ...] = ()
-        self._accused: Hash | None = None
-
-    def batch(self, chosen: Sequence[Hash]) -> tuple[Hash, ...]:
-        """Return the groups to train on instead of `chosen`, which has all groups that can still be trained on."""
-        tested = tuple(group_id for group_id in self._under_test if group_id in chosen)
-        if tested:
-            return tested[: max(1, len(tested) // 2)]
-        return tuple(group_id for group_id in chosen if group_id != self._accused)
-
-    def failed(self, batch: Sequence[Hash]) -> None:
-        """Note that training on `batch` failed."""
-        if self._accused is not None:
-            self.__init__()  # it fails without the accused group too
-        elif self._under_test and len(batch) == 1:
-            self._accused = batch[0]
-            self._under_test = ()
-        elif self._under_test:
-            self._under_test = tuple(batch)
-        else:
-            again = tuple(group_id for group_id in batch if group_id in self._failed)
-            self._under_test = again
-            self._failed = frozenset(batch)
-
-    def worked(self, batch: Sequence[Hash]) -> Hash | None:
-        """Note that training on `batch` worked; return the group that is now proven to break steps."""
-        accused = self._accused
-        self._accused = None
-        self._under_test = tuple(group_id for group_id in self._under_test if group_id not in batch)
-        self._failed = self._failed - frozenset(batch)
-        return accused
-
 
 STEP_TIMEOUT_S = 900.0
 PROGRESS_S = 60.0  # between two lines of progress in the log
@@ -133,6 +92,7 @@ class LearnerLoop:
         self._loaded_id: bytes | None = None  # the manifest whose weights the trainer has, or has made a step from
         self._was_killed = False  # by the system
         self._suspects = Suspects()
+        self._refusal = ""  # for a group that the last failure proves to be at fault
         self._engines = EngineCheck()
         self._archive = Archive(context)
         self._demand = QuotaController(context.recipe.learner, leadership.delays)
@@ -151,6 +111,9 @@ class LearnerLoop:
         """Train, or stand by, until the node is paused by its user's limits."""
         try:
             await self._run()
+        except Exception as error:
+            self._context.fitness.failed("train", str(error))
+            raise
         finally:
             await self._publisher.stop()
             await self._checkpoints.stop()
@@ -166,6 +129,7 @@ class LearnerLoop:
         leadership = self._leadership
         leadership.stand(False)  # not a candidate in elections for now
         self._versions.settle()  # saves the newest versions again, in case of an earlier crash
+        leadership.stand(leadership.leads and self._trainer.alive)  # one failed step does not end a term
         self._loaded_id = None  # after a failure the state of the learner is unknown
         while context.pause.current is None or leadership.leads:
             await self._publisher.finish(0 if leadership.leads else None)
@@ -254,7 +218,9 @@ class LearnerLoop:
         choice = await self._batches.choose()
         selection = self._batches.screen(choice.batch, self.audit_queue.is_due)
         chosen = self._audits.in_step = await self._committee.inherit(selection.batch, self._batches.usable)
-        if (ids := self._suspects.batch(chosen)) != selection.batch:
+        rows = (await self._batches.waiting()).rows if chosen and self._suspects.is_searching else []
+        waiting = [row.id for row in rows if row.id not in choice.dropped]
+        if (ids := self._suspects.batch(chosen, waiting)) != selection.batch:
             selection = Selection(ids)
         # Groups that screening displaced are audited too: they earn their workers batch slots, and count in the mean
         # reward.
@@ -301,7 +267,7 @@ class LearnerLoop:
         try:
             reply = await self._score(audit)
         except P2prlError:
-            self._suspects.failed(audit.group_ids)
+            self._on_failure(audit.group_ids, "learner_failed")
             raise
         if isinstance(reply, protocol.Audited):
             batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
@@ -348,7 +314,7 @@ class LearnerLoop:
                 with self._stepping():
                     step, receipts, reply = await self._train(step, snapshot)
             except P2prlError:
-                self._suspects.failed(ids)
+                self._on_failure(ids, "learner_failed")
                 raise
             if not isinstance(reply, protocol.Trained):
                 if reply is not None:
@@ -387,8 +353,8 @@ class LearnerLoop:
         if self._batches.parent != report.version:
             return  # it was discarded
         await self._archive.keep(report, step)
-        if (culprit := self._suspects.worked(step.group_ids)) is not None:
-            self._refuse(culprit)
+        for culprit in self._suspects.worked(step.group_ids):
+            self._refuse(culprit, self._refusal)
         self._committee.suspicion.assess(step, made.receipts, report.log_ratios)
         self._check_engines(step, report)
         await self._checkpoints.after_step(report.version, self._request)
@@ -397,6 +363,7 @@ class LearnerLoop:
         if not is_published:
             self._loaded_id = None
             return
+        self._context.fitness.worked("train")
         if self._loaded_id is not None:  # else the trainer has ended meanwhile
             self._loaded_id = self._versions.head_id
         self._committee.published(made.receipts, made.report.wall_s, made.report.metrics["wait_s"])
@@ -443,6 +410,16 @@ class LearnerLoop:
         return step, (), None
 
     async def _check(self, unit: StepInput) -> protocol.Reply:
+        """Check a member's partial gradient. A failure counts against it only if this node can compute that unit."""
+        reply = await self._compare(unit)
+        if not isinstance(reply, protocol.UntrainableBatch):
+            return reply
+        own = msgspec.structs.replace(unit, parts=())
+        if await self._member.gradient_file(self._versions.head_id, own, self._compute) is None:
+            raise LearnerError(f"a partial gradient can't be checked: {reply.message}")
+        return await self._compare(unit)
+
+    async def _compare(self, unit: StepInput) -> protocol.Reply:
         before = self._batches.state_before()
         with self._versions.reading(*([before.version] if before else [])):
             return await self._request(lambda number: protocol.Check(number, unit, unit.parts[0].path, before))
@@ -458,13 +435,21 @@ class LearnerLoop:
         """Refuse the groups that the learner names. If it names none, later steps search for the group at fault."""
         self._context.log.warning("a batch can't be trained on", why=reply.message[:200])
         for group_id in reply.bad_groups:
-            self._refuse(group_id)
-        if not reply.bad_groups:
-            self._suspects.failed(ids)
+            self._refuse(group_id, "breaks_step")
+        if reply.bad_groups:
+            return
+        self._on_failure(ids, "breaks_step")
+        if self._context.fitness.keeps_failing("train"):  # the supervisor backs off, and the status says why
+            raise LearnerError(f"no batch can be trained on: {reply.message}")
+        self._context.fitness.failed("train", reply.message)
 
-    def _refuse(self, group_id: Hash) -> None:
+    def _on_failure(self, ids: tuple[Hash, ...], refusal: str) -> None:
+        self._suspects.failed(ids)
+        self._refusal = refusal
+
+    def _refuse(self, group_id: Hash, reason: str) -> None:
         if (group := self._groups.load([group_id]).get(group_id)) is not None:
-            self._verdicts.refuse(group.maker, group_id, "breaks_step")
+            self._verdicts.refuse(group.maker, group_id, reason)
 
     def _account(
         self,

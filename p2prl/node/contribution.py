@@ -39,6 +39,7 @@ REMEDIES = {
     "weights_gone": "nothing is wrong here; if it lasts, the founder should raise the learners' storage.cache",
     "unknown_version": "it ends by itself once this node follows the leader's versions",
     "unscored": "nothing is wrong here: the founder's reward code fails",
+    "learner_failed": "nothing is wrong here: the leader's owner should look at its log",
     "wrong_precision": "set rollout.dtype to a precision that the recipe takes",
 }
 

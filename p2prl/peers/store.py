@@ -188,6 +188,7 @@ class Peers:
             learn_speed=context.measures.learn_speed,
             uplink=context.transport.uplink,
             can_help=context.offers_to_help and context.pause.current is None,
+            num_setbacks=context.fitness.num_setbacks,
         )
 
     def hello(self) -> Hello:

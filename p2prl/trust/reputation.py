@@ -25,7 +25,16 @@ MAX_PEERS = 4096
 # Reasons for refusal (see `admission.REASONS`), by their weight.
 # Honest peers have late groups, races and forks; and quarantine must not prolong itself.
 INNOCENT = frozenset(
-    {"too_old", "unknown_version", "weights_gone", "duplicate", "quarantined", "unscored", "unknown_host"}
+    {
+        "too_old",
+        "unknown_version",
+        "weights_gone",
+        "duplicate",
+        "quarantined",
+        "unscored",
+        "unknown_host",
+        "learner_failed",
+    }
 )
 # Only a dishonest or broken node causes these: wrong rewards, prompts that it was not assigned.
 GRAVE = frozenset({"wrong_reward", "wrong_prompt", "bad_lottery", "counter_reused", "wrong_maker", "undrawn"})

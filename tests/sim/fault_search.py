@@ -31,18 +31,21 @@ from tests.sim.scenarios import (
     Join,
     LearnersDown,
     Learning,
+    OwnFault,
     Pace,
     Scenario,
     Skew,
     Sleep,
     SlowBatch,
 )
+from tests.sim.scripted_ports import OWN_FAULT
 from tests.sim.swarm import Swarm, play
 
 LONG_EVERY = 32  # seeds; these have faults of half an hour to two hours
 LIMIT_S = 1e6
 HEAL_S = 90.0  # and HEAL_VERSIONS, from the last fault to one head. A failed loop starts again within a minute
 HEAL_VERSIONS = 6
+HANDOVER_S = 120.0  # on top of those, for each broken learner that may get the lead before a healthy one
 TURN_VERSIONS = 80  # in which every worker must be trained on
 SMALL_CACHE_BYTES = 300_000  # for 8 states, so that audits rebuild old ones
 LOOK_S = 5.0
@@ -112,6 +115,7 @@ def scenario_of(seed: int) -> Scenario:
         events.append(Continue(round(source.uniform(20.0, at), 1)))
     if learning.scorers:
         events += _bad_judges(random.Random(f"judge {seed}"), at)
+    events += _own_faults(random.Random(f"own {seed}"), at, num_learners or num_nodes, bool(learning.scorers))
     if is_long:
         events += [SlowBatch(100.0, num_nodes - 1, 1800.0), Sleep(200.0, source.choice((LEADER, 1)), 7200.0)]
     scenario = Scenario(
@@ -150,6 +154,14 @@ def _with_publishing(source: random.Random, scenario: Scenario) -> Scenario:
 def _bad_judges(source: random.Random, until: float) -> Iterator[BadJudge]:
     for call_s, fails_one_in in source.sample(((2.0, 0), (20.0, 0), (0.0, 1), (10.0, 1), (0.0, 3)), 2):
         yield BadJudge(round(source.uniform(10.0, until), 1), round(source.uniform(10, 150), 1), call_s, fails_one_in)
+
+
+def _own_faults(source: random.Random, until: float, num_learners: int, has_judge: bool) -> Iterator[OwnFault]:
+    kinds = ("memory", "driver", "start", "judge", "judge") if has_judge else ("memory", "driver", "start", "grader")
+    for _ in range(source.choice((0, 1, 1, 2))):
+        node = source.choice((LEADER, LEADER, source.randrange(num_learners)))
+        for_s = source.uniform(*source.choice(((1, 30), (30, 150), (30, 150), (300, 600))))
+        yield OwnFault(round(source.uniform(10.0, until + 60), 1), node, round(for_s, 1), source.choice(kinds))
 
 
 def _fault(source: random.Random, at: float, num_nodes: int, is_long: bool, before: list[Event]) -> Event:
@@ -215,6 +227,9 @@ class _Search:
         self._version_s = swarm.scenario.pace.step_s + swarm.scenario.learning.longest_wait_s
         self._found: dict[str, Violation] = {}
         self._healthy: dict[int, tuple[Life, float]] = {}  # since when each node says "health good"
+        self._able_since = (
+            0.0  # since when one learner is healthy, and no fault but those of other machines is under way
+        )
 
     async def run(self) -> Result:
         swarm = self._swarm
@@ -266,6 +281,7 @@ class _Search:
             if self._swarm.now > ends_at:
                 return False
             await asyncio.sleep(max(LOOK_S, self._scenario.pace.step_s))
+            self._check_handover()
             self._healthy = {number: each for number, each in self._healthy.items() if number in self._swarm.lives}
             for number, life in self._swarm.lives.items():
                 self._check_peers(number, life)
@@ -293,6 +309,16 @@ class _Search:
             and len(leaders) == 1
             and all(best.tree.is_on_chain(best.head_id, head) for head in heads)
         )
+
+    def _check_handover(self) -> None:
+        swarm = self._swarm
+        learners = [swarm.places[number] for number, life in swarm.lives.items() if life.context.can_learn]
+        num_broken = sum(bool(place.own_faults) for place in learners)
+        if not swarm.has_only_own_faults or num_broken == len(learners):
+            self._able_since = swarm.now
+        since = max([self._able_since, *(version.at for version in swarm.recorder.published.values())])
+        if swarm.now - since > HEAL_S + HEAL_VERSIONS * self._version_s + num_broken * HANDOVER_S:
+            self._broke("one healthy learner makes versions", f"none from {since:.0f} s to {swarm.now:.0f} s")
 
     def _check_peers(self, number: int, life: Life) -> None:
         for place in self._swarm.places:
@@ -401,7 +427,7 @@ class _Search:
                 self._broke("no version is lost", f"node {place.number} lost its head: {lost}")
 
     def _check_logs(self) -> None:
-        """Nothing fails but for a bad disk, a bad judge or a wrong clock."""
+        """Nothing fails but for a bad disk, a bad judge, a machine's own fault or a wrong clock."""
         events = self._scenario.events
         disks = [(event.at, event.at + event.for_s + 1) for event in events if isinstance(event, BadDisk)]
         outages = [
@@ -412,7 +438,8 @@ class _Search:
             text = f"{line.event} {line.values}"
             is_disk = any(begin <= line.at <= end for begin, end in disks) and "disk" in text
             is_judge = "the reward code fails" in text and any(begin <= line.at <= end for begin, end in outages)
-            if line.level == "error" and not is_disk and not is_judge and not (has_skew and "this clock is" in text):
+            is_clock = has_skew and "this clock is" in text
+            if line.level == "error" and not (is_disk or is_judge or is_clock or OWN_FAULT in text):
                 self._broke("no loop fails", f"{line.at:.0f} s: node {line.node}: {text[:300]}")
             if line.event.startswith("nobody can get") and not any(
                 isinstance(each, Cut) and each.one_way for each in events

@@ -34,7 +34,7 @@ from p2prl.telemetry.status import Status
 from p2prl.versions.chain.manifest import TrainedGroup
 from tests.sim.event_loop import context_of
 from tests.sim.memory_transport import MemoryNetwork
-from tests.sim.scenarios import BadJudge, Pace
+from tests.sim.scenarios import BadJudge, OwnFaultKind, Pace
 from tests.sim.scripted_ports import EngineScript, Gpu, LearnerScript, ScriptedChild, ScriptedEnvironment, base_weights
 from tests.sim.scripted_tools import ToolEnvironment
 from tests.sim.trace import Fault, GivenUp, Line, Made, Published, Recorder
@@ -91,6 +91,7 @@ class Place:
         self.clock = NodeClock(world.clock)
         self.pace: Pace | None = None  # instead of the world's
         self.is_disk_bad = False
+        self.own_faults: list[OwnFaultKind] = []  # those that are under way
         self.num_lives = 0
         self.last_head = b"", b""  # the swarm and the manifest id with which the last life ended
         self.lost_heads: list[str] = []  # those that a life did not start with
@@ -180,6 +181,7 @@ class Life:
         if recipe.has_tools:
             self.environment = ToolEnvironment(pace, recipe)
         self.environment.bad_judges = world.bad_judges
+        self.environment.own_faults = self.learner.own_faults = place.own_faults
         ports = Ports(self.engine, self.learner, self.environment)
         self.loops = Loops(
             self.stores, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu, needs_consent=lambda *_: ""

@@ -8,16 +8,19 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from p2prl.core.fitness import Fitness
+from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.store import Groups
 from p2prl.groups.table import GroupTable
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.batch import BatchBuilder
+from p2prl.learner.suspects import Suspects
 from p2prl.peers.loop import PeersLoop
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.versions.weight_files import WeightStore
 from tests.sim.fault_search import LIMIT_S, Result, check
-from tests.sim.scenarios import LEADER, BadJudge, Crash, Cut, Learning, Pace, Scenario
+from tests.sim.scenarios import LEADER, BadJudge, Crash, Cut, Learning, OwnFault, Pace, Scenario
 
 _LEARNING = Learning(groups_per_step=4, longest_wait_s=4.0, max_age=256, max_in_flight=4)
 CALM = Scenario(3, LIMIT_S, 1, pace=Pace(step_s=2.0, generate_s=2.0), learning=_LEARNING, polls_rarely=True)
@@ -27,8 +30,15 @@ OUTAGE = replace(
     CALM, num_learners=1, learning=replace(_LEARNING, scorers=(0,)), events=(BadJudge(20.0, 60.0, fails_one_in=1),)
 )
 CRASH = replace(CALM, pace=replace(CALM.pace, encode_s=1.8), events=(Crash(40.0, LEADER, 5.0), Crash(50.0, 2, 5.0)))
+_TWO_LEARNERS = replace(CALM, num_learners=2, pace=Pace(step_s=5.0, generate_s=5.0))
+BROKEN_JUDGE = replace(
+    _TWO_LEARNERS, learning=replace(_LEARNING, scorers=(0, 1)), events=(OwnFault(30.0, LEADER, 330.0, "judge"),)
+)
+BROKEN_GRADER = replace(_TWO_LEARNERS, events=(OwnFault(30.0, LEADER, 20.0, "grader"),))
+BROKEN_DRIVER = replace(_TWO_LEARNERS, num_learners=1, events=(OwnFault(30.0, LEADER, 90.0, "driver"),))
 # Each must pass without a planted bug.
 SCENARIOS = {"calm": CALM, "fork": FORK, "split": SPLIT, "outage": OUTAGE, "crash": CRASH}
+SCENARIOS |= {"judge": BROKEN_JUDGE, "grader": BROKEN_GRADER, "driver": BROKEN_DRIVER}
 
 
 class Mutant(NamedTuple):
@@ -81,6 +91,11 @@ def _blame_the_worker(record: Callable, verdicts: Verdicts, worker: str, verdict
     record(verdicts, worker, replace(verdict, admitted=False, reason="wrong_reward"))
 
 
+def _convict_at_once(worked: Callable, suspects: Suspects, batch: Any) -> list[bytes]:
+    worked(suspects, batch)
+    return list(suspects._strikes)
+
+
 def _forget_deltas(scan: Callable, files: WeightStore) -> None:
     scan(files)
     files._content_bytes.clear()
@@ -102,6 +117,13 @@ MUTANTS = {
     "honest workers are blamed": Mutant(
         "no honest peer is blamed", "calm", Verdicts, "record_verdict", _blame_the_worker
     ),
+    "a failing grader is believed": Mutant(
+        "no honest peer is blamed", "grader", AdmissionLoop, "_check_environment", lambda *_: asyncio.sleep(0)
+    ),
+    "the end of an outage convicts a group": Mutant(
+        "no honest peer is blamed", "driver", Suspects, "worked", _convict_at_once
+    ),
+    "a broken leader stays": Mutant("one healthy learner makes versions", "judge", Fitness, "failed", lambda *_: None),
     "a restart does not find the deltas": Mutant("no version is lost", "crash", WeightStore, "scan", _forget_deltas),
     "a step reuses the groups of the one being published": Mutant(
         "no loop fails", "crash", BatchBuilder, "_unused", lambda _, batches: batches._groups.to_train()

@@ -147,8 +147,24 @@ class BadJudge(msgspec.Struct, frozen=True, tag=True):
         return self.fails_one_in > 0 and prompt_index % self.fails_one_in == 0
 
 
+OwnFaultKind = Literal["memory", "driver", "start", "judge", "grader"]
+
+
+class OwnFault(msgspec.Struct, frozen=True, tag=True):
+    """A part of one machine fails.
+
+    memory: the trainer runs out of it. driver: it raises on every batch. start: it dies, and does not start. judge: the
+    reward code raises, also at the end of an episode. grader: the environment gives peers' groups 0.
+    """
+
+    at: float
+    node: int
+    for_s: float
+    kind: OwnFaultKind
+
+
 # Faults that end by themselves.
-Passing = Continue | Crash | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown | BadJudge
+Passing = Continue | Crash | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown | BadJudge | OwnFault
 Event = Kill | Restart | Join | Leave | Partition | Silence | Rest | Heal | Passing
 
 

@@ -22,7 +22,7 @@ from p2prl.config import RewardSection
 from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnItem, scoring_item_of
 from p2prl.environments.protocol import Environment
-from p2prl.environments.scorer import PromptRules, Scorer
+from p2prl.environments.scorer import PromptRules, Scorer, zero_rewards
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import P2prlError
 from p2prl.founder_code.totals import GroupScores, combine, unscored
@@ -34,19 +34,20 @@ from p2prl.planning.engine import Plan
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Hash, Prompt, Version
 from p2prl.rollout import messages as drawing
-from p2prl.runtime.children import ChildDied
+from p2prl.runtime.children import NO_MEMORY, ChildDied
 from p2prl.step_records import StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
-from tests.sim.scenarios import BadJudge, Pace
+from tests.sim.scenarios import BadJudge, OwnFaultKind, Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
 WEIGHTS_BYTES = 2**15  # enough that a delta is small beside it
 NUM_CHANGED = 16  # words that a step changes, at most
 USUAL_TOKENS = 4  # of a completion, for which `Pace.step_s` holds
 FORWARD_SHARE = 1 / 3  # of the time to train on the same tokens
+OWN_FAULT = "this machine fails"  # in the messages of errors that an `OwnFault` causes
 _PART = struct.Struct("<32sd")  # its groups, and when the work on it began
 T = TypeVar("T")
 
@@ -62,6 +63,7 @@ class ScriptedChild:
         self.busy_s = defaultdict[type, float](float)  # by the kind of request, of those that are answered
         self.delay_s = 0.0  # of the next batch of rollouts
         self.is_disk_bad: Callable[[], bool] = lambda: False
+        self.own_faults: Sequence[OwnFaultKind] = ()
         self._running = asyncio.Event()
         self._running.set()
 
@@ -80,6 +82,7 @@ class ScriptedChild:
         self._script = None
         script = self.open(setup)
         await self._spend(script.start_s, timeout_s)
+        self._check_alive()
         self._script = script
         if script.notice is not None:
             self.on_notice(script.notice)
@@ -97,7 +100,18 @@ class ScriptedChild:
         self.busy_s[type(request)] += takes_s
         if isinstance(request, learning.Train | learning.Compute | learning.Checkpoint) and self.is_disk_bad():
             raise P2prlError("can't write to the disk")
+        self._check_alive()
+        if isinstance(request, learning.Train | learning.Compute | learning.Check | learning.Audit):
+            if "memory" in self.own_faults:
+                raise P2prlError(f"{OWN_FAULT}: {NO_MEMORY}")
+            if "driver" in self.own_faults:
+                return learning.UntrainableBatch(request.id, f"{OWN_FAULT}: RuntimeError")
         return finish()
+
+    def _check_alive(self) -> None:
+        if "start" in self.own_faults:
+            self._script = None
+            raise ChildDied(f"{OWN_FAULT}: {self._name} ended")
 
     async def stop(self, patience_s: float | None = None) -> None:
         self._script = None
@@ -389,6 +403,7 @@ class ScriptedEnvironment:
         self._grader = Scorer(environment, tokenizer, _unlimited)
         self.num_scored = 0
         self.bad_judges: Sequence[BadJudge] = ()
+        self.own_faults: Sequence[OwnFaultKind] = ()
         self._tokenizer, self._environment = tokenizer, environment
         self.ready: Ready | None = None
 
@@ -408,7 +423,10 @@ class ScriptedEnvironment:
         return self._scorer.texts(parts)
 
     async def score_groups(self, groups: Sequence[Group]) -> tuple[ScoringResult, ...]:
-        return await self.score_items(tuple(map(scoring_item_of, groups)))
+        results = await self.score_items(tuple(map(scoring_item_of, groups)))
+        if "grader" in self.own_faults:
+            return tuple(zero_rewards(len(group.trajectories), OWN_FAULT) for group in groups)
+        return results
 
     async def score_items(self, items: tuple[ScoringItem, ...]) -> tuple[ScoringResult, ...]:
         await asyncio.sleep(self._pace.judge_s)
@@ -420,6 +438,8 @@ class ScriptedEnvironment:
         """Stand in for reward code that pays -5 or 15."""
         await asyncio.sleep(self._pace.judge_s + sum(fault.call_s for fault in self.bad_judges))
         self.num_scored += 1
+        if "judge" in self.own_faults:
+            return unscored(len(item.completions), 1, f"{OWN_FAULT}: f raised OSError: 401")
         if any(fault.fails(item.index) for fault in self.bad_judges):
             return unscored(len(item.completions), 1, "f raised OSError: 503")
         values = [(20 * reward - 5,) for reward in self._grader.check(item).rewards]

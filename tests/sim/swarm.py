@@ -275,6 +275,11 @@ class Swarm:
         """Whether no fault that ends by itself is under way."""
         return not self._tasks
 
+    @property
+    def has_only_own_faults(self) -> bool:
+        """Whether all faults under way are failures of single machines' parts, and there is one."""
+        return 0 < len(self._tasks) == sum(len(place.own_faults) for place in self.places)
+
     def leader(self) -> int | None:
         leaderships = ((life.stores.leadership, number) for number, life in self.lives.items())
         return max(((each.term, number) for each, number in leaderships if each.leads), default=(0, None))[1]
@@ -358,6 +363,11 @@ class Swarm:
                 self.world.bad_judges.append(fault)
                 await asyncio.sleep(for_s)
                 self.world.bad_judges.remove(fault)
+            case scenarios.OwnFault(_, node, for_s, kind):
+                place = self._place(node)
+                place.own_faults.append(kind)
+                await asyncio.sleep(for_s)
+                place.own_faults.remove(kind)
             case scenarios.Continue():
                 await self._continue()
             case scenarios.Cut(_, side, for_s, one_way):

@@ -184,6 +184,8 @@ class EpisodeHost:
         except P2prlError as error:
             if isinstance(error, ToolsCrashed) and self._context.trust.standing(key[0]).is_stranger:
                 self._rests_until[session.account] = self._context.now() + REST_S
+            if not session.is_new:  # keys cost nothing, so new ones must not unseat a leader
+                self._context.fitness.failed("host episodes", str(error))
             self._report(f"episodes were lost: {error}")
             self._end(key, "the tools failed at the host, whose status says why")
         except Exception as error:  # noqa: BLE001  (a bug must not leave the worker polling)
@@ -192,6 +194,7 @@ class EpisodeHost:
         else:
             session.answer = self._context.sign_record(record)
             if record.rewards is not None:
+                self._context.fitness.worked("host episodes")
                 self._end(key)
 
     async def _reset(self, key: Key) -> HostedRound:

@@ -1,0 +1,85 @@
+"""A machine's own failure counts against no peer, and a leader that keeps failing steps down."""
+
+import asyncio
+
+import pytest
+
+from p2prl.errors import P2prlError
+from p2prl.runtime.children import NO_MEMORY
+from p2prl.trainer import protocol
+from tests.sim.scenarios import Learning, OwnFault, Pace, Scenario
+from tests.sim.scripted_ports import LearnerScript
+from tests.sim.swarm import play
+
+pytestmark = pytest.mark.slow
+
+
+def scenario(num_nodes, num_learners, **numbers):
+    learning = Learning(**{"groups_per_step": 4, "max_in_flight": 4, "longest_wait_s": 10.0, "max_age": 256} | numbers)
+    pace = Pace(step_s=4.0, generate_s=4.0)
+    return Scenario(num_nodes, 1e5, 1, pace=pace, learning=learning, num_learners=num_learners, polls_rarely=True)
+
+
+def refusals(swarm):
+    return {each.reason for each in swarm.recorder.given_up if each.state == "refused"}
+
+
+async def first_leader(swarm):
+    assert await swarm.until(lambda: swarm.lives and len(swarm.chain()) >= 3, 120)
+    return swarm.leader()
+
+
+@pytest.mark.parametrize(("kind", "for_s"), [("memory", 90.0), ("driver", 50.0), ("grader", 40.0)])
+def test_the_only_learner_blames_no_worker_for_its_outage(kind, for_s):
+    async def program(swarm):
+        await swarm.suffer(OwnFault(0.0, await first_leader(swarm), for_s, kind))
+        ended_at = swarm.now
+        assert await swarm.until(lambda: swarm.trained_by(ended_at)[1] >= 8, 180, 2.0)
+        assert not refusals(swarm)
+
+    play(scenario(2, 1), program)
+
+
+@pytest.mark.parametrize(("kind", "tool_turns"), [("memory", 0), ("driver", 0), ("judge", 0), ("judge", 2)])
+def test_the_lead_passes_over_broken_learners_to_the_healthy_one(kind, tool_turns):
+    async def program(swarm):
+        leader = await first_leader(swarm)
+        broken = {leader, *(number for number, life in swarm.lives.items() if life.stores.leadership.stands_by())}
+        (healthy,) = swarm.lives.keys() - broken
+        for number in broken:
+            swarm.places[number].own_faults.append(kind)
+        assert await swarm.until(lambda: swarm.chain()[-1].node == healthy, 300, 2.0)
+        assert not refusals(swarm)
+        said = [line for line in swarm.recorder.lines if "leaves the lead" in line.event]
+        assert said[0].node == leader and "this machine fails" in said[0].values["why"]
+
+    play(scenario(3, 3, scorers=(0, 1, 2), tool_turns=tool_turns), program)
+
+
+@pytest.mark.parametrize("reason", ["breaks_step", "learner_failed"])
+def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, reason):
+    answer, bad = LearnerScript.answer, {}
+
+    def failing(self, request):
+        if isinstance(request, protocol.Train) and request.step.parent.step >= 3:
+            pairs = zip(request.step.group_ids, request.step.groups, strict=True)
+            bad.update([] if bad else [(name, group) for name, group in pairs if group.maker == worker[0]][:1])
+            if bad.keys() & set(request.step.group_ids):
+                if reason == "learner_failed":
+                    raise P2prlError(NO_MEMORY)
+                return protocol.UntrainableBatch(request.id, "IndexError")
+        return answer(self, request)
+
+    worker = []
+    monkeypatch.setattr(LearnerScript, "answer", failing)
+
+    async def program(swarm):
+        worker.append(swarm.places[2].peer)
+        leader = await first_leader(swarm)
+        assert await swarm.until(lambda: refusals(swarm), 300, 2.0)
+        await asyncio.sleep(10)
+        assert {(each.group, each.reason) for each in swarm.recorder.given_up} >= {(*bad, reason)}
+        assert swarm.lives[leader].context.trust.standing(worker[0]).is_quarantined == (reason == "breaks_step")
+        assert {version.manifest.version.term for version in swarm.chain()} == {swarm.lives[0].stores.leadership.term}
+
+    play(scenario(3, 2), program)
