@@ -158,7 +158,7 @@ class Rosters:
 
     # -- new rosters ------------------------------------------------------------------------------------------------
 
-    def take(self, data: bytes) -> RosterOutcome:
+    def take(self, data: bytes, *, is_from_file: bool = False) -> RosterOutcome:
         """Verify a roster, and adopt it if it is newer or a twin. Raises PeerError if it is invalid, or StoreError."""
         signed = codec.verify_record(data, Roster, self.swarm)
         if signed.signer != self.founder:
@@ -174,7 +174,8 @@ class Rosters:
         greatest = next(iter(twins))
         if is_twin:
             replace_file(self._twins_path, msgspec.msgpack.encode([twin for _, twin in twins.values()]))
-        replace_file(self._path, twins[greatest][1])
+        if is_twin or not is_from_file:
+            replace_file(self._path, twins[greatest][1])
         roster = merged([twin for twin, _ in twins.values()])
         if self.newest is not None and self.newest.since != roster.since:  # the founder chose a version
             self._stopped = frozenset(), b""
@@ -201,10 +202,10 @@ class Rosters:
         if not self.founder or _mtime_ns(self._path) == self._file_mtime_ns:
             return None
         try:
-            outcome = self.take(self._path.read_bytes())
+            outcome = self.take(self._path.read_bytes(), is_from_file=True)
         except (OSError, PeerError):
             outcome = None
-        if self.signed and (outcome is not RosterOutcome.KNOWN or len(self._twins) > 1):
+        if self.signed and (outcome not in (RosterOutcome.KNOWN, RosterOutcome.NEW) or len(self._twins) > 1):
             replace_file(self._path, self.signed)
         self._file_mtime_ns = _mtime_ns(self._path)
         return outcome

@@ -49,14 +49,14 @@ class BestKeeper:
 
     def moved(self, version: Version) -> None:
         """Handle a new version of the chain that this node follows, and the score that came with it."""
-        # A new roster (the founder's list of learners) may revoke versions.
-        seen = self._store.results.newest, self._context.rosters.number
+        # A new roster (the founder's list of learners) or a stop may revoke versions.
+        seen = self._store.results.newest, self._context.rosters.newest
         can_link = any(self._versions.files.is_saved(best.version.hash) for best in self._store.unsaved_best)
         if seen != self._seen or can_link:
             self._seen = seen
             self.update()
         # The version is on the periodic evaluation schedule.
-        if self._context.can_learn and not self._store.scores.is_last(version):
+        if self._context.can_learn and self._store.scores.every and not self._store.scores.is_last(version):
             self.update(version)
 
     def update(self, candidate: Version | None = None) -> None:
@@ -88,10 +88,11 @@ class BestKeeper:
         self._store.read_unsaved_best()
 
     def _settle(self) -> None:
-        """Drop revoked versions and those that can't be rebuilt any more, and link those that have been written."""
+        """Drop versions that are revoked, scored by another judge or lost, and link those that have been written."""
         versions = self._versions
         for best in _kept(self._context.home.states):
-            if self._is_revoked(best.version) or not (best.is_saved or versions.recoveries(best.version)):
+            is_void = self._is_revoked(best.version) or best.version.step < self._store.results.judged_from
+            if is_void or not (best.is_saved or versions.recoveries(best.version)):
                 best.path.unlink()
             elif not best.is_saved and versions.files.is_saved(best.version.hash):
                 with contextlib.suppress(FileExistsError):  # after a crash at the next line

@@ -11,7 +11,7 @@ all nodes reach the same result, whatever they heard first, whenever they joined
 
 import asyncio
 from collections.abc import Iterable
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -33,6 +33,7 @@ CONCLUSIVE_AFTER = 3  # consecutive suspect versions
 MIN_VALIDATORS = 2
 NOTICE = "doubtful_versions"
 STOPPED = "stopped_learner"
+OPINIONS = "opinions"  # the name under which the database has the conclusive ones
 
 
 class Opinion(Wire, frozen=True):
@@ -54,6 +55,26 @@ class Opinion(Wire, frozen=True):
     def rollback_order(self) -> tuple[bool, int, bytes]:
         """A sort key that puts the oldest confirmed version first, and opinions without one last."""
         return not self.agreed_step, self.agreed_step, self.agreed
+
+
+class Stop(NamedTuple):
+    """The learners that others have stopped, and the version that training resumes from, with its manifest's id."""
+
+    learners: frozenset[str]
+    agreed: Hash
+    agreed_step: int
+
+
+def stop_of(conclusive: Iterable[Opinion]) -> Stop | None:
+    against: dict[str, list[Opinion]] = {}
+    for opinion in filter(lambda opinion: opinion.learner, conclusive):  # version 0 has none
+        against.setdefault(opinion.learner, []).append(opinion)
+    stopped = {learner: opinions for learner, opinions in against.items() if len(opinions) >= MIN_VALIDATORS}
+    if not stopped:
+        return None
+    deciding = (opinion for opinions in stopped.values() for opinion in opinions)
+    oldest = min(deciding, key=lambda opinion: opinion.rollback_order)
+    return Stop(frozenset(stopped), oldest.agreed, oldest.agreed_step)
 
 
 class CrossCheck:
@@ -172,35 +193,25 @@ class CrossCheck:
         log.notice(NOTICE, text, "the founder should look at it; p2prl swarm roster --go-on-from VERSION goes back")
 
     def _stop_learners(self, conclusive: Iterable[Opinion]) -> None:
-        against: dict[str, list[Opinion]] = {}
-        for opinion in filter(lambda opinion: opinion.learner, conclusive):  # version 0 has none
-            against.setdefault(opinion.learner, []).append(opinion)
-        stopped = {learner: opinions for learner, opinions in against.items() if len(opinions) >= MIN_VALIDATORS}
-        if not stopped:
+        if (stop := stop_of(conclusive)) is None:
             self._context.log.clear(STOPPED)
             return
-        oldest = min(
-            (opinion for opinions in stopped.values() for opinion in opinions),
-            key=lambda opinion: opinion.rollback_order,
-        )
-        if self._context.rosters.stop(frozenset(stopped), oldest.agreed):
+        if self._context.rosters.stop(stop.learners, stop.agreed):
             self._store.scores.forget()
-        names = " and ".join(map(friendly_name, sorted(stopped)))
-        text = f"two learners stopped {names} for bad versions; the training went on from version {oldest.agreed_step}"
-        fix = f"the founder should decide: p2prl swarm revoke NAME --go-on-from {oldest.agreed_step}"
+        names = " and ".join(map(friendly_name, sorted(stop.learners)))
+        text = f"two learners stopped {names} for bad versions; the training went on from version {stop.agreed_step}"
+        fix = f"the founder should decide: p2prl swarm revoke NAME --go-on-from {stop.agreed_step}"
         self._context.log.notice(STOPPED, text, fix)
 
     # -- the database -----------------------------------------------------------------------------------------------
 
     def _saved(self) -> list[bytes]:
-        rows = self._database.run(
-            "SELECT value FROM marks WHERE name = ?", (swarm_key("opinions", self._context.swarm),)
-        )
+        rows = self._database.run("SELECT value FROM marks WHERE name = ?", (swarm_key(OPINIONS, self._context.swarm),))
         return msgspec.msgpack.decode(rows[0][0], type=list[bytes]) if rows else []
 
     def _save(self) -> None:
         """Save the conclusive opinions."""
-        self._save_value("opinions", msgspec.msgpack.encode([signed for _, signed in self._conclusive.values()]))
+        self._save_value(OPINIONS, msgspec.msgpack.encode([signed for _, signed in self._conclusive.values()]))
 
     def _save_good_step(self, step: int) -> None:
         """Save the step that `p2prl export` prefers while newer versions are suspect; -1 if none is."""

@@ -163,13 +163,21 @@ class Evaluator:
         if job.is_cross_check:
             return
         self._record(self._context.me, version, score)
-        if not self._leadership.leads and (leader := self._leadership.leader):
+        if not self._leadership.leads and (leader := self._leadership.leader) and self._shares_judge(leader):
             set_rewards = (reward for reward in score.sets if reward is not None)
             report = ScoreReport(version, (score.reward, *set_rewards), score.error, score.sets)
             try:
                 await self._context.transport.call(leader, METHOD, codec.encode(report))
             except PeerError as error:
                 self._context.log.blame(error, leader)
+
+    def _shares_judge(self, leader: str) -> bool:
+        """Whether this node's scores may be mixed with the leader's. One without an engine has none of its own."""
+        context = self._context
+        if not context.recipe.has_reward_code or context.recipe.has_tools or context.trust.judges.agrees(leader):
+            return True
+        info = self._peers.infos().get(leader)
+        return info is not None and info.role == "learner" and not context.trust.judges.differs(leader)
 
     async def _on_score(self, peer: str, body: bytes) -> bytes:
         report = codec.decode(body, ScoreReport)

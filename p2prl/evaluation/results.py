@@ -16,6 +16,7 @@ import msgspec
 from p2prl.records import Manifest
 
 MAX_NODES = 16  # whose scores are kept
+JUDGED_FROM = "eval_judged_from"  # a metric: scores of earlier steps are another judge's
 
 
 class Score(msgspec.Struct, frozen=True):
@@ -45,10 +46,25 @@ class Evaluations:
         self.newest: Evaluation | None = None
         self.base: Score | None = None
         self.average: float | None = None
+        self.judged_from = 0
         self._scores: dict[str, Score] = {}  # of the newest version, by node
+
+    def forget_newest(self) -> None:
+        self.newest = None
+        self.average = None
+        self._scores = {}
+
+    def change_judge(self, step: int) -> None:
+        """Begin anew at `step`, since earlier scores can't be compared with those to come."""
+        if step != self.judged_from:
+            self.judged_from = step
+            self.base = None
+            self.forget_newest()
 
     def take(self, peer: str, step: int, score: Score, head: int) -> None:
         """Count a node's score, unless a later version has one. Scores beyond `head`, the newest step, were rolled back."""
+        if step < self.judged_from:
+            return
         if step == self._start and self.base is None and len(score.sets) == self.num_sets:  # however late it comes
             self.base = score
         newest = -1 if self.newest is None else self.newest.step
@@ -79,8 +95,9 @@ class Evaluations:
 
     def metrics(self, me: str = "") -> dict[str, float]:
         """Return what a manifest says about the newest evaluation; `eval_own` is what `me` measured itself."""
+        judged_from = {JUDGED_FROM: float(self.judged_from)} if self.judged_from else {}
         if self.newest is None:
-            return {}
+            return judged_from
         own = {"eval_own": self._scores[me].reward} if me in self._scores else {}
         return {
             **_rewards("eval_reward", self.newest.score),
@@ -89,6 +106,7 @@ class Evaluations:
             "eval_nodes": float(self.newest.num_nodes),
             "eval_spread": self.newest.spread,
             **own,
+            **judged_from,
             **({} if self.average is None else {"eval_average": self.average}),
             **(_rewards("eval_base", self.base) if self.base else {}),
         }
@@ -96,6 +114,7 @@ class Evaluations:
     def read(self, metrics: Mapping[str, float]) -> None:
         """Adopt the evaluation results in another learner's manifest."""
         finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
+        self.change_judge(_judged_from(metrics))
         numbers = range(1, self.num_sets + 1)
         if "eval_base" in finite:
             self.base = Score(finite["eval_base"], sets=tuple(finite.get(f"eval_base_{number}") for number in numbers))
@@ -109,6 +128,11 @@ class Evaluations:
             self.newest = Evaluation(step, score, int(finite.get("eval_nodes", 1)), finite.get("eval_spread", 0.0))
 
 
+def _judged_from(metrics: Mapping[str, float]) -> int:
+    step = metrics.get(JUDGED_FROM, 0.0)
+    return int(step) if 0 <= step <= 2**40 else 0
+
+
 def _rewards(name: str, score: Score) -> dict[str, float]:
     """Return the metric `name` for the recipe's own tasks, and those for its sets that were evaluated."""
     sets = {f"{name}_{number}": reward for number, reward in enumerate(score.sets, 1) if reward is not None}
@@ -116,9 +140,11 @@ def _rewards(name: str, score: Score) -> dict[str, float]:
 
 
 def scores_by_step(manifests: Iterable[Manifest]) -> dict[int, float]:
-    """Return the held-out rewards that the manifests report, by step."""
+    """Return the held-out rewards that the manifests report, by step, since the last change of the judge."""
+    manifests = list(manifests)
+    first = max((_judged_from(manifest.metrics) for manifest in manifests), default=0)
     published = (
         (manifest.metrics.get("eval_step", math.nan), manifest.metrics.get("eval_reward", math.nan))
         for manifest in manifests
     )
-    return {int(step): reward for step, reward in published if math.isfinite(step) and math.isfinite(reward)}
+    return {int(step): reward for step, reward in published if first <= step < math.inf and math.isfinite(reward)}

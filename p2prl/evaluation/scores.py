@@ -6,7 +6,7 @@ completions, so small differences are noise.
 
 A score that a learner only relays from other nodes never makes its versions suspect. A false score is blamed on its
 publisher, not on the version's author. A learner's last version is always due, so that it can't hand bad weights to the
-next leader unnoticed.
+next leader unnoticed. The scores of a learner whose judge differs are not compared, but its versions can still collapse.
 """
 
 import heapq
@@ -43,6 +43,7 @@ class Head(NamedTuple):
 class Scored(NamedTuple):
     head: Head
     reward: float
+    has_collapsed: bool = False
 
 
 class Scores:
@@ -60,7 +61,8 @@ class Scores:
         self.is_scored_here = False  # whether this node scores versions now
         self.is_disputed = False  # whether any validator suspects the newest versions
         self.preferred: Version | None = None  # meanwhile, the newest one on which two learners agree
-        self.on_move: Callable[[Version], None] = lambda version: None  # called only if evaluation is enabled
+        self.on_move: Callable[[Version], None] = lambda version: None
+        self.has_other_judge: Callable[[str], bool] = lambda learner: False
         self.agreed: Scored | None = None  # the newest version whose published score was confirmed here
         self.suspects: tuple[Scored, ...] = ()  # consecutive suspect versions
         self._measured = BoundedDict[int, tuple[Head, Measurement]](REMEMBERED)
@@ -155,6 +157,10 @@ class Scores:
         self._best = max(self._best, self._assured(evaluation))
         self._compare(evaluation.step)
 
+    def excuse(self, learner: str) -> None:
+        """Drop the suspicions that a difference of this learner's judge explains."""
+        self.suspects = tuple(each for each in self.suspects if each.has_collapsed or each.head.learner != learner)
+
     def forget(self) -> None:
         """Reset the history after a rollback, since the older version may score lower."""
         self.suspects = ()
@@ -177,14 +183,15 @@ class Scores:
         (theirs, learner) = self._published.get(step, (None, ""))
         scaled = self._scaled(ours)
         differs = False
-        if theirs is not None:
+        if theirs is not None and not self.has_other_judge(learner or head.learner):
             claimed = self._scaled(theirs)
             differs = differ(scaled, claimed._replace(error=min(claimed.error, self._max_error)))
         private = self._private.get(step)
         if private is not None and self._has_collapsed(private, self._best_private):
             ours = private
-        if (differs and learner) or ours is private or self._has_collapsed(ours, self._best):
-            scored = Scored(head._replace(learner=learner) if differs and learner else head, ours.reward)
+        has_collapsed = ours is private or self._has_collapsed(ours, self._best)
+        if (differs and learner) or has_collapsed:
+            scored = Scored(head._replace(learner=learner) if differs and learner else head, ours.reward, has_collapsed)
             if scored not in self.suspects:
                 self.suspects = (*self.suspects, scored)[-REMEMBERED:]
         elif theirs is not None and not differs:

@@ -10,6 +10,7 @@ from p2prl.core.context import NodeContext
 from p2prl.evaluation.best import UNSCORED, Best, find_unsaved
 from p2prl.evaluation.results import Evaluations
 from p2prl.evaluation.scores import Head, Measurement, Scores
+from p2prl.groups.eval_samples import forget_evaluated
 from p2prl.records import Hash, Manifest
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.versions.store import HeadMove, Pins, Versions
@@ -21,22 +22,31 @@ class EvaluationStore:
     def __init__(self, context: NodeContext, versions: Versions) -> None:
         self._me = context.me
         self._versions = versions
+        self._judges = context.trust.judges
         self._states = context.home.states
+        self._evaluated = context.home.evaluated
         self.unsaved_best: list[Best] = find_unsaved(self._states)
         section = context.recipe.eval
         start = versions.base.step
         end = context.recipe.learner.last_version
         self.scores = Scores(section.every if section.prompts else 0, section.prompts, section.average, start, end)
+        self.scores.has_other_judge = self._judges.differs
         self.scores.moved(Head(ZERO_HASH, versions.base, ""))
         self.results = Evaluations(len(section.sets), start=start)
         if (head := versions.manifest(versions.head_id)) is not None:
             self.results.read(head.metrics)
         versions.subscribe(self._head_moved)
-        versions.consult(pins=self._pins, metrics=lambda: self.results.metrics(self._me))
+        versions.consult(pins=self._pins, metrics=self._metrics)
 
     def read_unsaved_best(self) -> None:
         """Look again which of the versions that are kept for their reward have no full copy."""
         self.unsaved_best = find_unsaved(self._states)
+
+    def _metrics(self) -> dict[str, float]:
+        """Return the results for the manifest of the step after the head."""
+        if self._judges.differs(self._versions.head_learner):
+            self.results.change_judge(self._versions.head.step + 1)
+        return self.results.metrics(self._me)
 
     def _pins(self) -> Pins:
         scores = self.scores
@@ -50,10 +60,19 @@ class EvaluationStore:
         )
 
     def _head_moved(self, move: HeadMove) -> None:
+        if move.is_reset:
+            self._forget_taken_back(move)
         if move.head is not None and move.head.learner != self._me:
             self._read(move.head)
         for manifest_id in move.branch:
             self.scores.moved(self._head(manifest_id), self._head(self._versions.tree.link(manifest_id).parent_id))
+
+    def _forget_taken_back(self, move: HeadMove) -> None:
+        """Drop the scores, the completions and the best version of a branch that a roster has made invalid."""
+        self.results.forget_newest()
+        self.results.read(move.head.metrics if move.head else {})
+        forget_evaluated(self._evaluated, self._versions.head.step - len(move.branch))
+        self.scores.on_move(self._versions.head)
 
     def _read(self, manifest: Manifest) -> None:
         self.results.read(manifest.metrics)

@@ -84,6 +84,13 @@ def write_evaluated(folder: Path, evaluated: Evaluated) -> None:
         (folder / str(steps[index])).unlink()
 
 
+def forget_evaluated(folder: Path, last_step: int) -> None:
+    """Delete the files of the versions after `last_step`, which were taken back."""
+    for step in _steps(folder):
+        if step > last_step:
+            (folder / str(step)).unlink(missing_ok=True)
+
+
 def read_evaluated(folder: Path, step: int) -> Evaluated | None:
     """Return the completions of the version nearest to `step`."""
     for nearest in sorted(_steps(folder), key=lambda saved_step: abs(saved_step - step)):

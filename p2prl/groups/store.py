@@ -28,6 +28,7 @@ from p2prl.versions.chain.manifest import short_id
 from p2prl.versions.store import HeadMove, Versions
 
 MAX_WANTED = 1024  # trained groups whose rewards are yet to be fetched
+MAX_SCORED = 128  # the groups with the newest rewards, on which learners compare their judges
 KNOWN_S = 3600.0  # an announced group that was not trained on by then is forgotten
 STALE_START_S = 120.0  # time to pull a group whose first tokens are too stale, but whose later ones may not be
 KEEP_BODIES_S = 600.0  # bodies of trained groups are kept so long: they are needed again if their branch loses
@@ -56,6 +57,7 @@ class Groups:
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
+        self._scored = deque[Hash](maxlen=MAX_SCORED)
         self.outbox = Outbox(context, versions, self._table)
         versions.subscribe(self._head_moved)
         self._drop_unreadable()
@@ -241,7 +243,19 @@ class Groups:
         if not rewards.fits(record, row.num_answers, len(self._context.recipe.reward.functions)):
             raise BadRecord("sent rewards that don't fit their group")
         self._table.save_rewards(record, signed)
+        self._scored.append(record.group_id)
         self.ready.set()
+
+    def forget_rewards(self, group_id: Hash) -> None:
+        """Let a waiting group be scored again."""
+        self._table.delete_rewards(group_id)
+        self.arrived_unscored.set()
+
+    def scored_by(self, learner: str) -> list[Rewards]:
+        """Return those of the newest rewards that this learner signed, the oldest first."""
+        stored = filter(None, map(self._table.rewards, dict.fromkeys(self._scored)))
+        envelopes = (codec.decode(signed, codec.Envelope, limit=codec.limit_of(Rewards)) for signed in stored)
+        return [codec.decode(envelope.payload, Rewards) for envelope in envelopes if envelope.signer == learner]
 
     def signed_rewards(self, group_id: Hash) -> bytes | None:
         return self._table.rewards(group_id)

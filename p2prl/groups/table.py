@@ -119,6 +119,11 @@ class GroupTable:
                 row, reward_mean=mean, has_advantage=has_advantage, has_rewards=True, reward_variance=variance
             )
 
+    def delete_rewards(self, group_id: bytes) -> None:
+        self._db.run("DELETE FROM rewards WHERE id = ?", (group_id,))
+        if (row := self._unused.get(group_id)) is not None:
+            self._unused[group_id] = msgspec.structs.replace(row, has_rewards=False)
+
     def rewards(self, group_id: bytes) -> bytes | None:
         """The signed `Rewards`."""
         rows = self._db.run("SELECT sealed FROM rewards WHERE id = ?", (group_id,))

@@ -40,6 +40,7 @@ from p2prl.learner.committee.leader import Committee, with_partials
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.engine_check import EngineCheck
 from p2prl.learner.publisher import MadeStep, Publisher
+from p2prl.learner.reward_vetting import RewardVetting
 from p2prl.learner.screening import Selection
 from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
@@ -93,6 +94,7 @@ class LearnerLoop:
         self._was_killed = False  # by the system
         self._suspects = Suspects()
         self._refusal = ""  # for a group that the last failure proves to be at fault
+        self._vetting = RewardVetting(context, groups, verdicts)
         self._engines = EngineCheck()
         self._archive = Archive(context)
         self._demand = QuotaController(context.recipe.learner, leadership.delays)
@@ -222,6 +224,8 @@ class LearnerLoop:
         waiting = [row.id for row in rows if row.id not in choice.dropped]
         if (ids := self._suspects.batch(chosen, waiting)) != selection.batch:
             selection = Selection(ids)
+        if not await self._vetting.vet((*ids, *selection.displaced.values())):
+            return
         # Groups that screening displaced are audited too: they earn their workers batch slots, and count in the mean
         # reward.
         batch = await self._batches.load((*ids, *selection.displaced.values()))
@@ -293,7 +297,9 @@ class LearnerLoop:
         recipe = self._context.recipe
         scale = {}
         if recipe.has_reward_code:
-            scale = rewards.range_metrics(parent.metrics if parent else {}, groups, is_steady=recipe.learner.steady)
+            is_new_judge = pending is None and self._context.trust.judges.differs(versions.head_learner)
+            before = parent.metrics if parent and not is_new_judge else {}
+            scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
         reward_range = rewards.range_in(scale)
         step = StepInput(
             groups=groups,

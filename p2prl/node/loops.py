@@ -17,6 +17,7 @@ from p2prl.core.ports import ChildPort, Ports
 from p2prl.core.supervisor import Supervisor, end_tasks
 from p2prl.errors import P2prlError, PreflightFailed
 from p2prl.evaluation.evaluator import Evaluator
+from p2prl.evaluation.judge_check import JudgeCheck
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.episodes.host import EpisodeHost
@@ -126,6 +127,9 @@ class Loops:
             supervisor.start("rewards", self.exchange.rewards.run)
             scoring = ScoringLoop(context, leadership, groups, verdicts, ports.environment, lambda: versions.head.step)
             supervisor.start("scoring", scoring.run)
+        if context.recipe.has_reward_code and context.offers_to_learn and not context.recipe.has_tools:
+            judges = JudgeCheck(context, peers, leadership, groups, self._stores.evaluation.scores, ports.environment)
+            supervisor.start("judges", judges.run)
         hosts = None
         if context.recipe.has_tools:
             self.host = EpisodeHost(context, groups, ports.environment, lambda: versions.head, self._vocab_size)

@@ -4,6 +4,7 @@ A manifest is the signed record of one version, and the head is the newest versi
 weights. A run that changed its recipe spans several swarms, which form its lineage.
 
 Invariants: the database is opened read-only; a manifest counts only under its own hash and with its learner's signature.
+Versions that the founder or the learners took back are not on the chain, even if the node has not run since.
 """
 
 import json
@@ -15,17 +16,23 @@ import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from itertools import takewhile
 from pathlib import Path
 
+import msgspec
+
 from p2prl.core.lineage import Lineage
+from p2prl.core.roster import Rosters
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
 from p2prl.evaluation import curves
-from p2prl.evaluation.best import find_best
+from p2prl.evaluation.best import Best, find_best
+from p2prl.evaluation.cross_check import OPINIONS, Opinion, stop_of
 from p2prl.evaluation.curves import Rows
 from p2prl.evaluation.results import Evaluations, scores_by_step
 from p2prl.recipe import Recipe, find, parse
-from p2prl.records import Hash, Manifest, Version
+from p2prl.records import Hash, Manifest, Roster, Version
 from p2prl.runtime import codec
+from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import swarm_key
 from p2prl.runtime.memory_files import memory_files_of
 from p2prl.runtime.paths import Home
@@ -39,6 +46,7 @@ from p2prl.versions.weight_files import why_state_invalid
 
 MIN_FREE_BYTES = 2**20  # SQLite writes an index file even to read
 _NAME = re.compile("[0-9a-f]{64}")
+Chain = list[codec.SignedRecord[Manifest]]  # the oldest first
 
 
 @dataclass(frozen=True)
@@ -48,6 +56,7 @@ class StoredVersions:
     recipe_text: str
     chain: tuple[Manifest, ...]  # the head and its ancestors, oldest first; most old ones are pruned
     ids: Mapping[int, Hash] = field(default_factory=dict)  # of the chain's manifests, by step
+    roster: Roster | None = None  # the founder's newest, less the learners that others have stopped
 
     @property
     def base(self) -> Version:
@@ -111,7 +120,7 @@ class StoredVersions:
             return holder.version(step)
         if step == self.base.step:
             return self.base
-        if (best := find_best(self.home.states)) and best.version.step == step:
+        if (best := self.kept_best()) and best.version.step == step:
             return best.version
         if step > self.head.step:
             raise ConfigError(f"there is no version {step}: the newest here is {self.head.step}")
@@ -156,7 +165,7 @@ class StoredVersions:
         if (linked := _link_into(content_path(self.home.states, version.hash), folder)) is not None:
             return linked
         if (
-            (best := find_best(self.home.states))
+            (best := self.kept_best())
             and best.version == version
             and best.is_saved
             and (linked := _link_into(best.path, folder))
@@ -225,9 +234,18 @@ class StoredVersions:
                 states.add(version.hash)  # ends the search for its children here
         return steps
 
+    def kept_best(self) -> Best | None:
+        """Return the version that the node keeps for its reward, unless it was taken back."""
+        best = find_best(self.home.states)
+        if best is None or self.roster is None or (self.roster.go_on_from == codec.ZERO_HASH and self.chain):
+            return best
+        later = (manifest.version for manifest in self.chain if manifest.version.step >= best.version.step)
+        nearest = next(later, None)  # the best one's own manifest may have been pruned
+        return best if nearest and (nearest == best.version or nearest.step > best.version.step) else None
+
     def scores(self) -> dict[int, float]:
         """Return the rewards on held-out prompts, by step, as far as they are known here."""
-        kept = find_best(self.home.states)
+        kept = self.kept_best()
         return scores_by_step(self.history()) | ({kept.version.step: kept.reward} if kept else {})
 
     def curves(self) -> Rows:
@@ -246,7 +264,7 @@ class StoredVersions:
 
     def best(self) -> tuple[int, float]:
         """Return the step with the highest reward on held-out prompts, among those whose weights are here, and the reward."""
-        here = {*self.steps_here(), *([kept.version.step] if (kept := find_best(self.home.states)) else [])}
+        here = {*self.steps_here(), *([kept.version.step] if (kept := self.kept_best()) else [])}
         scored = [(reward, step) for step, reward in self.scores().items() if step in here]
         if not scored:
             raise StoreError(
@@ -298,15 +316,51 @@ def read_versions(home: Home, name: str = "") -> StoredVersions:
 
 def versions_of(home: Home, recipe: Recipe, text: str) -> StoredVersions:
     """Read a home for one recipe. Raises StoreError."""
-    newest_first = list(_read_chain(home.database, recipe.swarm_id)) if home.database.is_file() else []
-    ids = {signed.record.version.step: signed.id for signed in newest_first[::-1]}
+    home = home.of(recipe.swarm_id)
+    roster = _roster_in_force(home, recipe)
+    chain = _chain_to(home, recipe, None)
+    if roster is not None:
+        chain = _valid_part(chain, roster) or _valid_part(_chain_to(home, recipe, roster.go_on_from), roster)
     return StoredVersions(
-        home=home.of(recipe.swarm_id),
+        home=home,
         recipe=recipe,
         recipe_text=text,
-        chain=tuple(signed.record for signed in newest_first[::-1]),
-        ids=ids,
+        chain=tuple(signed.record for signed in chain),
+        ids={signed.record.version.step: signed.id for signed in chain},
+        roster=roster,
     )
+
+
+def _roster_in_force(home: Home, recipe: Recipe) -> Roster | None:
+    rosters = Rosters(recipe, home.roster, SystemClock())
+    if rosters.newest is None or not home.database.is_file():
+        return rosters.newest
+    with _reading(home.database) as connection:
+        sql = "SELECT value FROM marks WHERE name = ?"
+        row = connection.execute(sql, (swarm_key(OPINIONS, recipe.swarm_id),)).fetchone()
+    saved = msgspec.msgpack.decode(row[0], type=list[bytes]) if row else []
+    opinions = (codec.verify_record(data, Opinion, recipe.swarm_id).record for data in saved)
+    if stop := stop_of([opinion for opinion in opinions if opinion.since == rosters.newest.since]):
+        rosters.stop(stop.learners, stop.agreed)
+    return rosters.newest
+
+
+def _chain_to(home: Home, recipe: Recipe, manifest_id: Hash | None) -> Chain:
+    return list(_read_chain(home.database, recipe.swarm_id, manifest_id))[::-1] if home.database.is_file() else []
+
+
+def _valid_part(chain: Chain, roster: Roster) -> Chain:
+    """Return the chain as far as `tree.ValidVersions` accepts it; nothing if it does not lead through the resume point."""
+    ids = [codec.ZERO_HASH, *(signed.id for signed in chain)]
+    if roster.go_on_from not in ids:
+        return []
+    learners = {learner.peer_id for learner in roster.learners}
+
+    def is_valid(signed: codec.SignedRecord[Manifest]) -> bool:
+        return signed.record.learner in learners and signed.record.roster >= roster.since
+
+    num_kept = ids.index(roster.go_on_from)
+    return [*chain[:num_kept], *takewhile(is_valid, chain[num_kept:])]
 
 
 def _hashes_in(folder: Path) -> set[Hash]:
@@ -381,12 +435,13 @@ def _verify_record(data: bytes, swarm: bytes) -> Manifest | PeerError:
         return error
 
 
-def _read_chain(database: Path, swarm: bytes) -> Iterator[codec.SignedRecord[Manifest]]:
-    """Read the manifests from the head down."""
+def _read_chain(database: Path, swarm: bytes, tip: Hash | None) -> Iterator[codec.SignedRecord[Manifest]]:
+    """Read the manifests down from the head, or from `tip` if that is here."""
     try:
         with _reading(database) as connection:
             connection.execute("BEGIN")  # one snapshot of the chain, which a running node prunes
-            head_row = connection.execute(HEAD, (swarm_key("head", swarm),)).fetchone()
+            query = ("SELECT id FROM manifests WHERE id = ?", (tip,)) if tip else (HEAD, (swarm_key("head", swarm),))
+            head_row = connection.execute(*query).fetchone()
             manifest_id = bytes(head_row[0]) if head_row else codec.ZERO_HASH
             while manifest_id != codec.ZERO_HASH:
                 row = connection.execute("SELECT sealed, parent FROM manifests WHERE id = ?", (manifest_id,)).fetchone()

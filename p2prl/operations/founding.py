@@ -9,7 +9,7 @@ import tomlkit
 from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
-from p2prl.core.lineage import changes
+from p2prl.core.lineage import Lineage, changes
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError
 from p2prl.leadership.make_roster import make_roster
@@ -99,6 +99,21 @@ def sign_roster(
     """Sign the next roster into the home, where a running node finds it. `make_roster` explains the changes."""
     roster = make_roster(rosters.newest, time.time(), until=until, add=add, revoke=revoke, go_on_from=go_on_from)
     rosters.take(codec.sign_record(roster, founder, rosters.swarm))
+
+
+def revoke_in_lineage(home: Home, recipe: Recipe, founder: Identity, peers: Collection[str]) -> list[Recipe]:
+    """Revoke learners in the run's other recipes too, since nodes may yet move to one, or back. Return those changed."""
+    lineage = Lineage(recipe, home)
+    related = {each.swarm_id: each for link in lineage.links.values() for each in (link.parent, link.recipe)}
+    changed = []
+    for swarm, other in related.items():
+        rosters = open_rosters(home, other)
+        if rosters.newest is None and (link := lineage.links.get(swarm)) and link.record.roster:
+            rosters.take(link.record.roster)
+        if swarm != recipe.swarm_id and (listed := [peer for peer in peers if rosters.may_learn(peer)]):
+            sign_roster(rosters, founder, revoke=listed)
+            changed.append(other)
+    return changed
 
 
 def check_peers(peers: Collection[str]) -> None:

@@ -33,6 +33,13 @@ def find_signer(home: Home, parent: Recipe, key: Path | None) -> Identity:
     return founder_key(home, parent, key) if parent.learner.founder else Identity.load(home.identity)
 
 
+def stopped_learners(versions: StoredVersions) -> list[str]:
+    """Return the learners of the founder's roster that the others have stopped."""
+    remaining = {learner.peer_id for learner in versions.roster.learners} if versions.roster else set()
+    named = Rosters(versions.recipe, versions.home.roster, SystemClock()).learners()
+    return [peer for peer in named if peer not in remaining]
+
+
 def sign_successor(
     home: Home,
     signer: Identity,
@@ -45,7 +52,7 @@ def sign_successor(
     parent = versions.recipe
     roster = b""
     if parent.learner.founder:
-        before = Rosters(parent, versions.home.roster, SystemClock()).newest
+        before = versions.roster
         learners = tuple(learner for learner in before.learners if learner.expires_at > time.time()) if before else ()
         if not learners:
             raise ConfigError(f"every learner's permission has expired. First: {home.command} swarm roster --renew")

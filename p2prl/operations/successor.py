@@ -33,8 +33,9 @@ from p2prl.operations.objective_check import check_changed_objective
 from p2prl.operations.renewal import renew_data, renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
-from p2prl.operations.signing import find_signer, sign_successor
+from p2prl.operations.signing import find_signer, sign_successor, stopped_learners
 from p2prl.recipe import Recipe
+from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.toml_model import decode_toml
 from p2prl.versions.sync.model_files import list_files
@@ -88,6 +89,8 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         step = versions.best()[0] if request.best else versions.last_good_step()
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
     _check_schedule(draft, step)
+    for peer in stopped_learners(versions):
+        reporter.warn(f"The other learners have stopped {friendly_name(peer)}, so it is no learner of the successor.")
     planned = Successor(
         swarm="",
         step=step,

@@ -98,6 +98,11 @@ def signed_id(data: bytes) -> bytes:
     return content_hash(decode(data, Envelope, limit=2**26).payload)  # above the limit of every kind
 
 
+def signer_of(data: bytes) -> str:
+    """Return who signed a record that was verified before."""
+    return decode(data, Envelope, limit=2**26).signer
+
+
 def verify_record(
     data: bytes, kind: type[T], swarm: bytes, *, owner: Callable[[T], str] | None = None
 ) -> SignedRecord[T]:

@@ -12,6 +12,7 @@ from p2prl.telemetry.node_log import NodeLog
 from p2prl.trust import reputation
 from p2prl.trust.audits import Audits
 from p2prl.trust.counter_check import CounterCheck
+from p2prl.trust.judges import Judges
 from p2prl.trust.logprob_check import LogprobCheck
 from p2prl.trust.reputation import Reputation, Reputations, TrainedKeys, VerdictCounts
 
@@ -46,6 +47,7 @@ class Trust:
         self._reputations = Reputations({peer: Reputation(*rest) for peer, *rest in rows})
         self.audits = Audits(identity.sign(b"p2prl audits 1\0" + recipe.swarm_id))
         self.logprobs = LogprobCheck()
+        self.judges = Judges()
         self.counters = CounterCheck()
 
     def standing(self, peer: str) -> "Standing":

@@ -205,6 +205,11 @@ class Versions:
         return self.tree.link(self.head_id).version
 
     @property
+    def head_learner(self) -> str:
+        """The peer that trained the head; "" for the base."""
+        return self.tree.link(self.head_id).learner
+
+    @property
     def is_finished(self) -> bool:
         """Whether the head is the recipe's last version."""
         return self._context.recipe.learner.is_finished(self.head.step)

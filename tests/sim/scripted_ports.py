@@ -402,6 +402,7 @@ class ScriptedEnvironment:
         self._scorer = Scorer(environment, tokenizer, _unlimited, prompts=PromptRules(has_reward_code=has_reward_code))
         self._grader = Scorer(environment, tokenizer, _unlimited)
         self.num_scored = 0
+        self.pays: Callable[[float], float] = lambda reward: 20 * reward - 5  # this node's judge
         self.bad_judges: Sequence[BadJudge] = ()
         self.own_faults: Sequence[OwnFaultKind] = ()
         self._tokenizer, self._environment = tokenizer, environment
@@ -435,14 +436,14 @@ class ScriptedEnvironment:
     num_reward_slots = RewardSection().concurrency
 
     async def run_reward_code(self, item: ScoringItem) -> GroupScores:
-        """Stand in for reward code that pays -5 or 15."""
+        """Stand in for reward code that usually pays -5 or 15."""
         await asyncio.sleep(self._pace.judge_s + sum(fault.call_s for fault in self.bad_judges))
         self.num_scored += 1
         if "judge" in self.own_faults:
             return unscored(len(item.completions), 1, f"{OWN_FAULT}: f raised OSError: 401")
         if any(fault.fails(item.index) for fault in self.bad_judges):
             return unscored(len(item.completions), 1, "f raised OSError: 503")
-        values = [(20 * reward - 5,) for reward in self._grader.check(item).rewards]
+        values = [(self.pays(reward),) for reward in self._grader.check(item).rewards]
         return combine(values, [""] * len(values), [1.0])
 
     async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Any:

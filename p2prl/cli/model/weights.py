@@ -22,7 +22,7 @@ from p2prl.api.client import NodeFile, is_running
 from p2prl.cli.options import home_of, json_command, json_option, print_json, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError, HomeLocked, StoreError
-from p2prl.evaluation.best import find_best, find_unsaved
+from p2prl.evaluation.best import find_unsaved
 from p2prl.operations.export import worse_than_start
 from p2prl.runtime.paths import Home
 
@@ -97,7 +97,7 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
         num_bytes = f"{size(awaited.here_bytes)} of {size(awaited.total.num_bytes)}"
         echo(f"waiting for {awaited.version}: {files} here, {num_bytes}")
     scores = versions.scores()
-    if best := find_best(versions.home.states):
+    if best := versions.kept_best():
         echo(f"best trained version {best.version}, reward {best.reward:.3f}; to save it: p2prl export DIR --best")
         if warning := worse_than_start(versions, best.reward):
             echo(f"! {warning}")

@@ -31,11 +31,19 @@ from p2prl.cli.swarm.ipfs import ipfs_option
 from p2prl.cli.swarm.join import advise_on_reach, peers_outside
 from p2prl.cli.swarm.publish import card, page
 from p2prl.cli.terminal import Terminal
+from p2prl.core.lineage import Lineage
 from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import ConfigError, PeerError
 from p2prl.leadership.make_roster import from_text, to_text
-from p2prl.node.stored_versions import read_versions
-from p2prl.operations.founding import FoundingRequest, check_peers, found_swarm, open_rosters, sign_roster
+from p2prl.node.stored_versions import read_versions, versions_of
+from p2prl.operations.founding import (
+    FoundingRequest,
+    check_peers,
+    found_swarm,
+    open_rosters,
+    revoke_in_lineage,
+    sign_roster,
+)
 from p2prl.operations.signing import founder_key
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
@@ -190,11 +198,31 @@ def revoke(
         known = ", ".join(f"{friendly_name(peer)} ({peer})" for peer in listed)
         raise ConfigError(f"{sorted(missing)[0]!r} is not on the roster. Its learners are: {known}")
     start = None if step is None else _manifest_id(home, recipe, step)
-    sign_roster(rosters, founder_key(home, recipe, key), revoke=chosen, go_on_from=start)
+    founder = founder_key(home, recipe, key)
+    sign_roster(rosters, founder, revoke=chosen, go_on_from=start)
     _show_signed(rosters, out)
+    if others := revoke_in_lineage(home, recipe, founder, chosen):
+        names = ", ".join(other.swarm_id.hex()[:8] for other in others)
+        echo(f"The revocation also holds in this run's other recipes: {names}.", err=True)
+    if step is not None:
+        _warn_of_successors(home, recipe)
     echo(describe_learners(recipe, rosters))
     if step is None:
         echo("Its versions stay. If they are bad, go back to a good one: --go-on-from STEP")
+
+
+def _warn_of_successors(home: Home, recipe: Recipe) -> None:
+    """Name each successor that was signed on a version which is now taken back."""
+    successors = [link.recipe for link in Lineage(recipe, home).links.values() if link.parent == recipe]
+    last_step = versions_of(home, recipe, "").head.step if successors else 0
+    for successor in successors:
+        if successor.start.step > last_step:
+            echo(
+                f"! The successor {successor.swarm_id.hex()[:8]} starts from version {successor.start.step}, which you have "
+                f"taken back. Replace it: {home.command} recipe follow {successor.swarm_id.hex()[:8]}, then "
+                f"{home.command} recipe continue --version {last_step}",
+                err=True,
+            )
 
 
 def _newest(rosters: Rosters) -> Roster:
@@ -224,6 +252,11 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
     if re.fullmatch(r"[0-9a-f]{64}", step):
         return bytes.fromhex(step)
     versions = read_versions(home)
+    if step.isdecimal() and recipe.is_successor and int(step) <= recipe.start.step:
+        raise ConfigError(
+            f"version {step} is from before this recipe. Leave out --go-on-from, and then go back with: "
+            f"{home.command} recipe continue --version {step}"
+        )
     if not step.isdecimal() or int(step) not in versions.ids or versions.recipe != recipe:
         raise ConfigError(
             f"there is no version {step[:80]!r} of {recipe.name} here: the newest is {versions.head.step}. On another "
