@@ -13,9 +13,11 @@ from p2prl.groups.admission import REASONS
 from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
 from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node.stores import Stores
-from p2prl.node.training_health import Clipping, Standstill
+from p2prl.node.training_health import Clipping, Fading, Standstill
 from p2prl.records import Hash
 from p2prl.runtime.text import quote
+from p2prl.telemetry.status import finite
+from p2prl.versions.chain.credit import decode_stored_manifest
 
 POLL_S = 2.0
 BEHIND_S = 20.0  # grace period for being too far behind, as every node is when it joins
@@ -113,6 +115,7 @@ class Contribution:
         self._stores = stores
         self._standstill = Standstill(stores.context)
         self._clipping = Clipping(stores.context.log)
+        self._fading = Fading(stores.context.log, self._first_entropy)
         self._head_id: Hash = stores.versions.head_id
         self._paused_at = self._caught_up_at = self._idle_at = self._head_changed_at = stores.context.now()
 
@@ -142,9 +145,17 @@ class Contribution:
         new = takewhile(lambda each: each[0] != self._head_id, islice(versions.history(), MAX_READ))
         for _, manifest in reversed(list(new)):
             self._standstill.on_version(manifest.metrics, len(manifest.group_ids))
+            self._fading.on_version(finite(manifest.metrics), len(manifest.group_ids))
             self._clipping.on_version(manifest.metrics, manifest.version.step)
             self._head_changed_at = self._stores.context.now()
         self._head_id = versions.head_id
+
+    def _first_entropy(self) -> float:
+        """Every node keeps the manifest of the first version."""
+        versions = self._stores.versions
+        *_, first_id, _base_id = versions.tree.ancestors(versions.head_id)
+        signed = versions.signed(first_id)
+        return finite(decode_stored_manifest(signed).metrics).get("entropy", 0.0) if signed else 0.0
 
     def _facts(self) -> Facts:
         stores = self._stores

@@ -1,7 +1,8 @@
 """Warnings about the training itself, which every node derives from the metrics of new versions."""
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from statistics import fmean
 
 from p2prl.core.context import NodeContext
 from p2prl.step_records import REWARD_HIGH, REWARD_LOW, REWARD_OUTLIERS
@@ -13,6 +14,9 @@ STANDSTILL_S = 3600.0  # without any difference in rewards, before the status sa
 START_S = 600.0  # the same at the start
 STANDSTILL_GROUPS = 512  # in a row, which are enough in less time
 CLEARLY_SOLVED = 0.9  # below this mean reward, the best that the model finds may not be the best there is
+TREND_STEPS = 100  # over which entropy and signal are averaged
+COLLAPSED_ENTROPY = 0.2  # of the highest so far
+MOST_GROUPS = 0.75
 
 
 class Standstill:
@@ -44,6 +48,52 @@ class Standstill:
                     f"the reward is {reward:.2f}. If no completion can earn more, {fix}; if one can, take easier tasks"
                 )
         log.notice("standstill", "nothing is learned: all completions of a prompt get the same reward", fix)
+
+
+class Fading:
+    """Warns when a long run dries up: the policy hardly explores, or most groups have equal rewards and so no gradient.
+
+    `first_entropy` gives that of the recipe's first version, for a node that was not there.
+    """
+
+    def __init__(self, log: NodeLog, first_entropy: Callable[[], float]) -> None:
+        self._log = log
+        self._first_entropy = first_entropy
+        self._highest_entropy = 0.0
+        self._entropies = deque[float](maxlen=TREND_STEPS)
+        self._equal_shares = deque[float](maxlen=TREND_STEPS)
+
+    def on_version(self, metrics: Mapping[str, float], num_groups: int) -> None:
+        self._equal_shares.append(metrics.get("equal_reward_groups", 0.0) / num_groups)
+        if metrics.get("entropy", 0.0) > 0:  # a step without a gradient measures none
+            self._entropies.append(metrics["entropy"])
+        if len(self._entropies) == TREND_STEPS:
+            self._check_entropy(fmean(self._entropies))
+        if len(self._equal_shares) == TREND_STEPS:
+            self._check_signal(fmean(self._equal_shares))
+
+    def _check_entropy(self, entropy: float) -> None:
+        highest = self._highest_entropy = max(self._highest_entropy or self._first_entropy(), entropy)
+        if entropy >= COLLAPSED_ENTROPY * highest:
+            self._log.clear("entropy_collapsed")
+            return
+        self._log.notice(
+            "entropy_collapsed",
+            f"the model hardly tries anything new: its entropy has fallen from {highest:.2g} to {entropy:.2g}",
+            "if the held-out reward is high enough, the run is done. If not, the founder can go on with "
+            "`p2prl recipe continue`: on harder tasks, with objective.entropy_floor, or with a lower learning rate",
+        )
+
+    def _check_signal(self, equal_share: float) -> None:
+        if equal_share <= MOST_GROUPS or "standstill" in self._log.notices:
+            self._log.clear("little_signal")
+            return
+        self._log.notice(
+            "little_signal",
+            f"{equal_share:.0%} of the groups teach nothing, because all their completions get the same reward",
+            "the founder can go on with `p2prl recipe continue`: on harder tasks if the reward is high and easier ones if "
+            "it is low, or with a larger sampling.group_size",
+        )
 
 
 class Clipping:

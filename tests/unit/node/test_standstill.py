@@ -1,6 +1,6 @@
 """A node tells that nothing is learned."""
 
-from p2prl.node.training_health import STANDSTILL_S, Clipping, Standstill
+from p2prl.node.training_health import STANDSTILL_S, TREND_STEPS, Clipping, Fading, Standstill
 from tests.unit.conftest import MakeStores
 from tests.unit.learner.test_loop import TwoClocks
 
@@ -33,3 +33,20 @@ def test_lasting_clipping_and_an_outlying_reward_are_notices_that_pass(open_node
     assert "step 7" in log.notices["reward_outlier"].message
     clipping.on_version({"clip_fraction": 0.1}, 27)
     assert not {"mostly_clipped", "reward_outlier"} & log.notices.keys()
+
+
+def test_a_collapse_of_entropy_and_a_lasting_lack_of_signal_are_notices_that_pass(open_node_stores: MakeStores) -> None:
+    log = open_node_stores().context.log
+    fading = Fading(log, first_entropy=lambda: 0.34)
+
+    def run(entropy, num_equal, num_steps=TREND_STEPS):
+        for _ in range(num_steps):
+            fading.on_version({"entropy": entropy, "equal_reward_groups": num_equal}, 16)
+        return {"entropy_collapsed", "little_signal"} & log.notices.keys()
+
+    assert not run(0.05, 13, TREND_STEPS - 1)
+    assert len(run(0.05, 13, 1)) == 2
+    assert "from 0.34 to 0.05" in log.notices["entropy_collapsed"].message
+    assert "entropy_floor" in log.notices["entropy_collapsed"].fix and "81%" in log.notices["little_signal"].message
+    assert not run(0.2, 8)
+    assert run(0.0, 15) == {"little_signal"}, "steps without a gradient say nothing of the entropy"
