@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any, TypeVar
 
 import msgspec
+import psutil
 
 from p2prl.errors import ConfigError, NoDaemon, P2prlError, Refused
 from p2prl.runtime.paths import Home
@@ -56,6 +57,13 @@ class Daemon:
                 raise no_daemon(home) from None
             raise Refused(f"can't read {file}: {error.strerror}. Run this as the user who started the node") from None
 
+    @property
+    def is_suspended(self) -> bool:
+        try:
+            return psutil.Process(self.pid).status() == psutil.STATUS_STOPPED
+        except psutil.Error:
+            return False
+
     def get(self, path: str, **query: object) -> bytes:
         return self._request("GET", path, query, None)
 
@@ -97,6 +105,11 @@ class Daemon:
     def _open(
         self, method: str, path: str, query: dict[str, object], body: bytes | None, timeout_s: float
     ) -> http.client.HTTPResponse:
+        if self.is_suspended:
+            raise P2prlError(
+                f"the node (pid {self.pid}) is suspended, as by Ctrl-Z. To let it go on, type fg in its terminal. To end "
+                f"it: {self._home.command} stop"
+            )
         url = self.url + path + (f"?{urllib.parse.urlencode(query)}" if query else "")
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
         request = urllib.request.Request(url, data=body, headers=headers, method=method)

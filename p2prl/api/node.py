@@ -1,6 +1,8 @@
 """Starts a node or attaches to one, and reads, waits for, changes and saves its run."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
 import time
@@ -167,7 +169,10 @@ class Node:
     def stop(self, timeout_s: float = 60.0) -> None:
         """Let the node finish its work for up to `timeout_s`, and wait until its process is gone."""
         try:
-            self._daemon().post("/api/v1/stop", {"timeout_s": timeout_s})
+            daemon = self._daemon()
+            if daemon.is_suspended:
+                os.kill(daemon.pid, signal.SIGCONT)
+            daemon.post("/api/v1/stop", {"timeout_s": timeout_s})
         except NoDaemon:
             if self._process is None or self._process.poll() is not None:
                 raise

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2prl.runtime.accelerator import has_flash_kernel
+
 
 @cache
 def keep_attention_fused() -> None:
@@ -37,4 +39,6 @@ def fuses_grouped_queries(key: Tensor, *, is_masked: bool) -> bool:
 
 def _has_flash(dtype: torch.dtype) -> bool:
     is_narrow = dtype != torch.float32 or torch.is_autocast_enabled("cuda")
+    if torch.version.hip:
+        return is_narrow and has_flash_kernel("cuda")
     return is_narrow and torch.cuda.is_bf16_supported(including_emulation=False)

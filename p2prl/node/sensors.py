@@ -14,6 +14,7 @@ import sys
 from collections import deque
 from collections.abc import Collection
 from datetime import date
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -36,6 +37,7 @@ COOL_S = 120.0  # a temperature reading counts for this long, so that the node d
 SAVE_S = 60.0
 KEPT_DAYS = 62
 THERMOMETERS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "amdgpu")
+POWER_SUPPLIES = Path("/sys/class/power_supply")
 
 
 class CpuTimes(NamedTuple):
@@ -76,13 +78,12 @@ class Sensors:
         """Read what these limits need. May take a second."""
         now = self._context.now()
         sees_input = self._detect_use(now) if limits.idle else None
-        battery = psutil.sensors_battery()
         day, month_bytes = self._count_traffic()
         return SensorReadings(
             unused_s=now - self._used_at if limits.idle else None,
             used_by=self._used_by,
             sees_input=sees_input,
-            on_battery=None if battery is None else battery.power_plugged is False,
+            on_battery=is_on_battery(),
             celsius=self._hottest(now) if limits.temperature else None,
             day_bytes=day,
             month_bytes=month_bytes,
@@ -125,8 +126,9 @@ class Sensors:
             if line.isdigit()
         ]
         if sys.platform == "linux":
-            sensors = psutil.sensors_temperatures()
-            readings += [sensor.current for name in THERMOMETERS for sensor in sensors.get(name, [])]
+            with contextlib.suppress(OSError, ValueError):  # a driver that does not answer
+                sensors = psutil.sensors_temperatures()
+                readings += [sensor.current for name in THERMOMETERS for sensor in sensors.get(name, [])]
         self._temperatures.extend((now, celsius) for celsius in readings)
         while self._temperatures and self._temperatures[0][0] < now - COOL_S:
             self._temperatures.popleft()
@@ -160,6 +162,29 @@ class Sensors:
             replace_file(file, msgspec.json.encode(self._bytes_by_day))
         except StoreError as error:  # a full disk, which is reported elsewhere
             self._context.log.debug("the traffic of today was not saved", why=str(error)[:200])
+
+
+def is_on_battery() -> bool | None:
+    """Whether the machine runs on its battery; None if it has none.
+
+    On Linux, psutil would take the battery of a wireless mouse, whose scope is "Device", for the machine's.
+    """
+    if sys.platform != "linux":
+        battery = psutil.sensors_battery()
+        return None if battery is None else battery.power_plugged is False
+    supplies = [supply for supply in POWER_SUPPLIES.glob("*") if _attribute(supply, "scope") != "Device"]
+    batteries = [supply for supply in supplies if _attribute(supply, "type") == "Battery"]
+    if not batteries:
+        return None
+    is_plugged_in = any(_attribute(supply, "online") in ("1", "2") for supply in supplies if supply not in batteries)
+    return not is_plugged_in and any(_attribute(battery, "status") == "Discharging" for battery in batteries)
+
+
+def _attribute(supply: Path, name: str) -> str:
+    try:
+        return (supply / name).read_text(errors="replace").strip()
+    except OSError:
+        return ""
 
 
 def measure_cpu(more_pids: Collection[int] = ()) -> CpuTimes:
@@ -218,6 +243,7 @@ def busy_on_gpu(table: str, ours: Collection[int]) -> str | None:
 def input_ended_at(properties: str) -> float | None:
     """Return when somebody last typed or moved the mouse, in unix seconds, from the login manager; inf: right now."""
     values = dict[str, str](re.findall(r"^(\w+)=(\w+)$", properties, re.MULTILINE))
-    if values.get("IdleHint") == "no":
-        return math.inf
-    return int(values["IdleSinceHint"]) / 1e6 if values.get("IdleHint") == "yes" and "IdleSinceHint" in values else None
+    changed_at = values.get("IdleSinceHint", "")
+    if not changed_at.isdecimal() or not int(changed_at):  # some desktops never report, and "no" then stays for ever
+        return None
+    return int(changed_at) / 1e6 if values.get("IdleHint") == "yes" else math.inf

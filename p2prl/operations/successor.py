@@ -151,7 +151,7 @@ def find_run(home: Home, name: str) -> tuple[Recipe, str]:
             )
         last = recipes.find(str(home.last_recipe))
         return Lineage(last[0], home).chosen() or last
-    files = sorted(home.recipe_file.parent.glob("*.toml"))
+    files = home.recipe_files()
     matches = [path for path in files if path.stem.startswith(name[:16].lower())]
     if len(matches) != 1:
         known = ", ".join(f"{path.stem[:8]} ({recipes.load(path).name})" for path in files) or "none"

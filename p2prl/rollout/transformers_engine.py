@@ -36,7 +36,7 @@ from p2prl.rollout.decoding.padded import PaddedDecoder
 from p2prl.rollout.decoding.requests import PendingGroup, Request, Room, num_joining, pending_groups
 from p2prl.rollout.decoding.sampling import sample
 from p2prl.rollout.decoding.slots import SlotDecoder
-from p2prl.rollout.decoding.step import MIN_LENGTH, CompiledStep, can_compile
+from p2prl.rollout.decoding.step import MIN_LENGTH, CompiledStep, can_capture, can_compile
 from p2prl.rollout.engine import (
     MAX_VERSIONS,
     Between,
@@ -134,7 +134,7 @@ class TransformersEngine(Engine):
         slots = may_pack(self._module)
         self._shortcuts = Shortcuts(
             slots=slots,
-            compiles=is_probed and slots and can_compile(self._device),
+            compiles=is_probed and slots and can_compile(self._device) and can_capture(self._module, self._device),
             packs=is_probed and slots and weights.pack(),
         )
         self._compiled = CompiledStep(self._module) if self._shortcuts.compiles else None

@@ -35,6 +35,7 @@ class Gpu(NamedTuple):
     capability: int = 0
     dtypes: tuple[str, ...] = ()
     error: str = ""
+    fuses_attention: bool = True
 
 
 class Report(NamedTuple):
@@ -66,10 +67,22 @@ def query_gpus(max_gpus: int | None = None) -> Report:
             torch.ones(1, device=f"cuda:{index}").sum().item()  # a GPU without kernels counts as available too
             free_bytes, total_bytes = torch.cuda.mem_get_info(index)
             dtypes = ("float32", "bfloat16") if hip or gpu.capability >= BFLOAT16_FROM else ("float32",)
+            gpu = gpu._replace(fuses_attention=not hip or has_flash_kernel(f"cuda:{index}"))
             gpus.append(gpu._replace(total_bytes=total_bytes, free_bytes=free_bytes, dtypes=dtypes))
         except RuntimeError as error:
             gpus.append(gpu._replace(error=_first_line(error)))
     return Report(torch=torch.__version__, build=build, gpus=tuple(gpus))
+
+
+@cache
+def has_flash_kernel(device: str) -> bool:
+    """Ask torch whether flash attention runs here. Every AMD GPU claims bfloat16, but many lack that kernel."""
+    import torch
+
+    heads = torch.ones(1, 2, 16, 64, dtype=torch.bfloat16, device=device)
+    return torch.backends.cuda.can_use_flash_attention(
+        torch.backends.cuda.SDPAParams(heads, heads, heads, None, 0.0, True, False)
+    )
 
 
 @cache

@@ -5,6 +5,7 @@
 
 import contextlib
 import os
+import re
 import shlex
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -29,6 +30,11 @@ def replace_file(path: Path, data: bytes) -> None:
         with contextlib.suppress(OSError):
             staged.unlink()
         raise StoreError(f"can't write {path}: {error.strerror}; free some disk space") from error
+
+
+def is_swarm_name(stem: str) -> bool:
+    """Whether a file is named after a swarm's id."""
+    return bool(re.fullmatch("[0-9a-f]{16}", stem))
 
 
 @dataclass(frozen=True)
@@ -99,6 +105,10 @@ class Home:
     def recipe_file(self) -> Path:
         """The swarm's recipe, kept since it first ran here: its weights can't be read without it."""
         return self.state / "recipes" / f"{self.swarm}.toml"
+
+    def recipe_files(self) -> list[Path]:
+        """Return the `recipe_file` of every swarm. On macOS, the user's own recipes are in the same folder."""
+        return sorted(path for path in self.recipe_file.parent.glob("*.toml") if is_swarm_name(path.stem))
 
     @property
     def lineage(self) -> Path:

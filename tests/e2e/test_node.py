@@ -1,6 +1,8 @@
 """One node survives restarts, kill -9, a dead p2pd and dead bootstraps, and refuses a second daemon on its home."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
 
@@ -22,7 +24,12 @@ def test_a_killed_node_goes_on_from_its_home(make_node, wait_gone) -> None:
     assert status["swarm"]["term"] >= 2  # a new term: the vote of the first is never given twice
     show = ("--home", str(node.home), "answers", "--worst", "--count", "1")
     node.wait(lambda: "expected " in _run(*show).stdout, "answers that the model learned from")
-    assert node.end() == 0
+    os.kill(node.process.pid, signal.SIGSTOP)  # as Ctrl-Z does
+    assert "suspended" in _run("--home", str(node.home), "status").stderr
+    os.kill(node.process.pid, signal.SIGCONT)
+    for _ in range(2):  # a closed terminal sends one through the shell and one through the kernel
+        os.kill(node.process.pid, signal.SIGHUP)
+    assert node.process.wait(60) == 0 and "the terminal was closed" in node.log
     assert not (node.home / "state" / "node.json").exists()
     table = str(node.home / "answers.parquet")
     exported = json.loads(_run("--home", str(node.home), "data", "export", "--parquet", table, "--json").stdout)

@@ -18,7 +18,8 @@ from p2prl.telemetry.status import PeerRow
 PACKAGES = ("torch", "transformers", "hivemind")
 # Shown beside paths. The folder "states" has full weights, and "blobs" has weight deltas.
 NOTES = {
-    "identity": "back this up",
+    "state": "back this up: it has your keys and your credit; the checkpoints in it can be left out",
+    "identity": "your node's name; your credit needs the rest of state too",
     "founder": "if you have created a public swarm, back this up",
     "states": "versions of the model; export yours before you delete them",
     "blobs": "changes between versions",

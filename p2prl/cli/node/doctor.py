@@ -96,7 +96,7 @@ def check_gpu() -> Check:
 
 
 def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: bool) -> Check:
-    """Judge the GPUs that torch reports. `has_compiler`: a C compiler and Python's headers, which vLLM needs to start."""
+    """Judge the GPUs that torch reports. `has_compiler`: a C compiler and Python's headers, which vLLM and Triton need."""
 
     def warn(message: str, fix: str) -> Check:
         return Check(level="warn", name="gpu", message=message, fix=fix)
@@ -108,9 +108,13 @@ def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: boo
     if not report.gpus:
         return Check(name="gpu", message="no GPU of NVIDIA or AMD is visible, so the CPU generates and trains")
     gpu = report.gpus[0]
-    if has_vllm and not has_compiler:
-        text = f"{gpu.name}; vLLM can't start without a C compiler and Python's headers"
+    if not has_compiler:
+        loss = "vLLM can't start" if has_vllm else "generating is slower"
+        text = f"{gpu.name}; {loss} without a C compiler and Python's headers"
         return warn(text, "On Debian and Ubuntu: sudo apt install gcc python3-dev")
+    if not gpu.fuses_attention:
+        text = f"{gpu.name}; torch has no fused attention for it, so long completions take more memory than planned"
+        return warn(text, "On the RX 7000 and 9000 series, set TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL=1")
     if gpu.free_bytes < gpu.total_bytes / 2:
         text = f"{gpu.name}; {gpu.free_bytes / 1e9:.1f} of {gpu.total_bytes / 1e9:.1f} GB are free"
         lister = "Windows' Task Manager" if wsl.wsl_version() else "rocm-smi" if vendor == "amd" else "nvidia-smi"

@@ -1,8 +1,8 @@
 """`p2prl run`: the daemon in the foreground.
 
-It runs until SIGINT or SIGTERM, and finishes its work first unless a second signal arrives. To move to another swarm or to
-a successor (a changed recipe that continues the run), the process stops one node and starts the next. With `--parent-pipe`
-it also exits when that pipe closes.
+It runs until SIGINT, SIGTERM or the end of its terminal, and finishes its work first unless a second signal arrives. To move
+to another swarm or to a successor (a changed recipe that continues the run), the process stops one node and starts the next.
+With `--parent-pipe` it also exits when that pipe closes.
 
 A run's lineage is its first recipe, whose id is `root_id`, and all successors. The home is the node's data directory.
 """
@@ -14,6 +14,7 @@ import os
 import resource
 import shutil
 import signal
+import stat
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -257,8 +258,16 @@ class _Runner:
             signals.append(number)
             node.stop()
 
+        def hang_up() -> None:
+            if not signals:  # the shell and the kernel may each send one
+                _silence_terminal()
+                context.log.warning("the terminal was closed, so the node stops", fix=f"{home.command} service install")
+                stop(signal.SIGHUP)
+
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stop, number)
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+            loop.add_signal_handler(signal.SIGHUP, hang_up)
         if self._parent_pipe is not None:
             os.set_blocking(self._parent_pipe, False)
             loop.add_reader(self._parent_pipe, _on_parent_pipe, loop, self._parent_pipe, node)
@@ -303,9 +312,18 @@ def _introduce(home: Home, node: "Node") -> None:
         f"{context.name} is running the recipe {recipe.name} (swarm {recipe.swarm_id.hex()[:8]}){continuation}.\n"
         f"  see its page:   {home.command} web\n"
         f"  invite others:  {home.command} invite\n"
-        f"  stop:           Ctrl-C, or {home.command} stop",
+        f"  stop:           Ctrl-C, or {home.command} stop\n"
+        f"Closing this terminal stops it too. To keep it running, stop it and type: {home.command} service install",
         err=True,
     )
+
+
+def _silence_terminal() -> None:
+    """Send output nowhere from now on, since writing to a closed terminal fails."""
+    with open(os.devnull, "wb") as nowhere:
+        for descriptor in (1, 2):
+            if stat.S_ISCHR(os.fstat(descriptor).st_mode):
+                os.dup2(nowhere.fileno(), descriptor)
 
 
 def _on_parent_pipe(loop: asyncio.AbstractEventLoop, pipe: int, node: "Node") -> None:

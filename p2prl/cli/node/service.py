@@ -27,7 +27,8 @@ STOP_S = 90  # a node finishes its work within 60 s
 START_S = 60.0  # a slow machine loads libraries for half a minute
 # Environment variables copied into the service, which has no shell: folders, GPU selection, Hub and node settings.
 KEPT = re.compile(
-    r"XDG_(CONFIG|STATE|CACHE)_HOME|(CUDA|HIP|ROCR)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|HSA_\w+|HF_\w+|P2PRL_\w+__\w+"
+    r"XDG_(CONFIG|STATE|CACHE)_HOME|(CUDA|HIP|ROCR)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|HSA_\w+|TORCH_ROCM_\w+"
+    r"|HF_\w+|P2PRL_\w+__\w+"
 )
 SECRET = re.compile(r"HF_\w*TOKEN")  # other users can read a unit's command line
 UNIT = """\
@@ -279,7 +280,8 @@ class Launchd(Manager):
             "KeepAlive": {"SuccessfulExit": False},
             "ThrottleInterval": 60,
             "ExitTimeOut": STOP_S,
-            "ProcessType": "Background",
+            "ProcessType": "Interactive",  # any other type is throttled, and "Background" kept on the efficiency cores
+            "Nice": 10,
         }
         self.file.parent.mkdir(parents=True, exist_ok=True)
         _write_private(self.file, plistlib.dumps(agent))

@@ -25,7 +25,7 @@ from p2prl.runtime.paths import Home
 REPLY_S = 120.0  # after which silence counts as no, so that a script started in a terminal doesn't hang
 CHOICES = {  # key -> words, limits
     "i": ("only when this machine is idle", {"idle": "10m"}),
-    "n": ("only at night, 22:00-07:00", {"hours": "22:00-07:00"}),
+    "s": ("only while you sleep, 22:00-07:00", {"hours": "22:00-07:00"}),
     "h": ("half of the time: less heat and noise", {"share": "50%"}),
     "t": ("at most 2 GB of traffic a day", {"daily_traffic": "2GB"}),
 }
@@ -71,7 +71,7 @@ def describe_use(
     gpu = first_gpu()
     threads = f"{child_threads(settings)} of {os.cpu_count()} processor threads"
     device = f"the GPU ({gpu.name}) and {threads}" if gpu.total_bytes else threads
-    rows = {"computes with": "nothing" if settings.node.role == "relay" else f"{device}, at full load"}
+    rows = {"computes with": "nothing" if settings.node.role == "relay" else f"{device}, at up to full load"}
     if plan is None or pace is None:
         rows["memory and disk"] = "not known until the model is here"
     else:
@@ -110,9 +110,9 @@ def ask(current: Limits) -> Limits:
     # In WSL the node can't tell whether Windows is idle.
     choices = {key: choice for key, choice in CHOICES.items() if key != "i" or not wsl.wsl_version()}
     lines = [f"  {key}      {words}" for key, (words, _) in choices.items()]
-    echo("\n".join(["When may it work?", "  Enter  as above", *lines, "  q      not at all: don't join"]), err=True)
     while True:
-        echo("Your choice (letters can be combined, such as nt): ", err=True, nl=False)
+        echo("\n".join(["When may it work?", "  Enter  as above", *lines, "  q      not at all: don't join"]), err=True)
+        echo("Your choice (letters can be combined, such as st): ", err=True, nl=False)
         if not select.select([sys.stdin], [], [], REPLY_S)[0]:
             echo(
                 "\nNobody has answered, so this node has not joined. To join without this question, add --yes", err=True
@@ -120,7 +120,7 @@ def ask(current: Limits) -> Limits:
             raise click.Abort
         line = sys.stdin.readline()
         typed = line.strip().lower()
-        if not line or typed in ("q", "quit", "no"):
+        if not line or typed in ("q", "quit", "n", "no"):
             echo("This node has not joined.", err=True)
             raise click.Abort
         keys = set("" if typed in ("y", "yes") else typed) - set(", ")
@@ -129,3 +129,7 @@ def ask(current: Limits) -> Limits:
                 return limits.changed(current, {name: text for key in keys for name, text in choices[key][1].items()})
             except ConfigError as error:  # it contradicts a limit that is set
                 echo(str(error), err=True)
+        else:
+            echo(
+                "Type letters from this list, or just Enter. `p2prl limits` changes your choice at any time.", err=True
+            )

@@ -7,6 +7,7 @@ successor (a changed recipe that continues it), the node joins that. A run's lin
 
 import asyncio
 import os
+import shlex
 import sys
 import time
 from functools import partial
@@ -177,11 +178,28 @@ def find_join_target(home: Home, name: str, settings: NodeConfig | None = None) 
     elif not name and not home.last_recipe.is_file() and sys.stdin.isatty() and sys.stderr.isatty():
         listed = _ask_user(home, settings or NodeConfig())
     else:
+        _refuse_half_a_name(home, name)
         return None
     if listed is None:
         return None
     Cards(home.cards).add(listed)  # among the user's own, which no flood of other cards displaces
     return JoinTarget(Invite(listed.swarm, listed.card.addresses, listed.secret), listed.founder)
+
+
+def _refuse_half_a_name(home: Home, name: str) -> None:
+    """Raise ConfigError for a swarm's page, or for its name without the founder's, which anybody could have taken."""
+    if name.lower().startswith(("http://", "https://")):
+        raise ConfigError(
+            f"that is the address of a page. Run the command that it shows, or get the swarm's name with: "
+            f"{home.command} swarms add {shlex.quote(name)}"
+        )
+    if not name or os.path.isfile(name) or name in recipes.available((home.recipes,)):
+        return
+    from p2prl.cli.swarm.swarms import known_cards
+
+    if names := sorted({listed.name for listed in known_cards(home) if listed.card.name == name}):
+        commands = " or ".join(f"{home.command} run {full_name}" for full_name in names[:4])
+        raise ConfigError(f"to join the swarm {name}, name its founder too: {commands}")
 
 
 def _ask_user(home: Home, settings: NodeConfig):

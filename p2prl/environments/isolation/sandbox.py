@@ -28,6 +28,7 @@ from p2prl.runtime.children import describe_exit_code
 from p2prl.runtime.seccomp import ALL_BUT_COMPUTING, filter_program
 
 MAX_OUTPUT_BYTES = 2**20
+TRIAL = "print(6 * 7)"
 _PYTHON = os.path.realpath(sys.executable)  # in a virtual environment sys.executable is a link
 # Runs before the program, which can't raise a hard limit. SIGXCPU comes a second before the processor's hard limit.
 _PRELUDE = """
@@ -109,11 +110,12 @@ class Sandbox:
             raise ConfigError(
                 "running programs needs bubblewrap, which is not here; install it with: apt-get install bubblewrap"
             )
-        trial = self.run("print(6 * 7)", b"")
+        trial = self.run(TRIAL, b"")
         if trial.output.strip() != b"42":
             raise ConfigError(
                 f"bubblewrap can't isolate programs here ({trial.trouble or 'no output'}); the kernel must allow user "
-                "namespaces. Take a recipe that runs no code, or another machine"
+                "namespaces. On Ubuntu 24.04 and later, AppArmor forbids them until an administrator gives bwrap a "
+                "profile: see docs/node.md. Or take a recipe that runs no code"
             )
 
     def run(self, program: str, stdin: bytes) -> Outcome:
@@ -125,17 +127,23 @@ def run_program(program: str, stdin: bytes, limits: SandboxLimits = SandboxLimit
     with _memory_file(filter_program(platform.machine(), ALL_BUT_COMPUTING)) as rules, _memory_file() as output:
         # Not -I, which ignores PYTHONHASHSEED: the order of a set must be the same on every machine.
         command = [*_bubblewrap(rules.fileno()), "--", _PYTHON, "-P", "-s", "-S", "-B", "-c", prelude + program]
+        errors = (
+            subprocess.PIPE if program == TRIAL else subprocess.DEVNULL
+        )  # a model's program could write without end
         try:
-            code = subprocess.run(
-                command, input=stdin, stdout=output, stderr=subprocess.DEVNULL, timeout=limits.wall_s, check=False,
+            ended = subprocess.run(
+                command, input=stdin, stdout=output, stderr=errors, timeout=limits.wall_s, check=False,
                 env={}, pass_fds=(rules.fileno(),), start_new_session=True,
-            ).returncode  # fmt: skip
+            )  # fmt: skip
         except subprocess.TimeoutExpired:
             return Outcome(b"", f"it ran longer than {limits.wall_s:g} s")
         output.seek(0)
         written = output.read()
+    code = ended.returncode
     if code == 0:
         return Outcome(written)
+    if ended.stderr:
+        return Outcome(b"", ended.stderr.decode(errors="replace").strip()[-300:])
     if len(written) >= limits.file_bytes:
         return Outcome(b"", f"it wrote more than {limits.file_bytes} bytes")
     if code > 128:  # bubblewrap's way to report a signal

@@ -70,7 +70,7 @@ def _other_recipes(home: Home, recipe: Recipe) -> Iterator[StoredVersions]:
     if not home.database.is_file():
         return
     has_lost_records = any(home.state.glob(f"{home.database.name}.corrupt-*"))
-    files = set(home.recipe_file.parent.glob("*.toml")) - {home.of(recipe.swarm_id).recipe_file}
+    files = set(home.recipe_files()) - {home.of(recipe.swarm_id).recipe_file}
     for file in sorted(files, key=lambda path: path.stat().st_mtime):
         with contextlib.suppress(ConfigError, StoreError):
             versions = read_versions(home, str(file))

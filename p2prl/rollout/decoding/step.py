@@ -4,8 +4,6 @@ An eager step of 28 layers dispatches some 1,600 operations, for which a GPU mos
 with dynamic sizes. Its rows and lengths are rounded up to a few buckets, and a CUDA device replays one CUDA graph for each.
 """
 
-import os
-import shutil
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from typing import Any
@@ -16,6 +14,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 from p2prl.models.packed_attention import AttentionLayer, as_bias, causal_mask, packed_logits
 from p2prl.rollout.decoding.decoder import to_device
+from p2prl.runtime.installer import has_compiler
 
 Layers = dict[int, list[Tensor]]  # keys and values [slots, heads, max_length, head_dim], by layer
 MIN_ROWS = 8
@@ -62,8 +61,13 @@ def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor
 
 def can_compile(device: torch.device) -> bool:
     """Whether compiling is possible and pays. On a CPU, matrix products take most of a step's time."""
-    compilers = (os.environ.get("CC", "gcc"), "clang")  # Triton builds its launchers with one of them
-    return device.type == "cuda" and find_spec("triton") is not None and any(map(shutil.which, compilers))
+    return device.type == "cuda" and find_spec("triton") is not None and has_compiler()  # for Triton's launchers
+
+
+def can_capture(module: Any, device: torch.device) -> bool:
+    """Whether a CUDA graph can record the model. On most GPUs, a mixture of experts copies its routing to the host."""
+    has_experts = any(name.endswith(".experts") for name, _ in module.named_modules())
+    return not (has_experts and device.type == "cuda") or torch.cuda.get_device_capability(device)[0] in (9, 10)
 
 
 def bucket(size: int, unit: int) -> int:

@@ -320,3 +320,11 @@ def test_doctor_and_status_agree_on_the_name_and_counts_say_their_period(home: P
     shown = p2prl(home, "status").output
     assert "0 groups since this start, and 47 left from before it (47 accepted" in shown
     assert f"({shown.split()[0]})" in _name_in_swarm(Home.locate(home))
+
+
+@pytest.mark.parametrize(("name", "advice"), [("https://sums.example/", "swarms add"), ("sums", "run sums@")])
+def test_a_page_or_half_a_name_gets_the_command_that_joins(tmp_path: Path, monkeypatch, name, advice) -> None:
+    card = SimpleNamespace(name="sums@calm-eel", card=SimpleNamespace(name="sums"))
+    monkeypatch.setattr("p2prl.cli.swarm.swarms.known_cards", lambda home: [card])
+    result = p2prl(tmp_path, "run", name)
+    assert result.exit_code == 2 and advice in result.stderr

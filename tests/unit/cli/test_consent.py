@@ -66,8 +66,8 @@ def test_a_service_is_told_once_and_never_asked(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_person_can_decline_and_later_choose_limits(tmp_path: Path) -> None:
     home = Home.locate(tmp_path)
-    code, said = join(tmp_path, "q\n")
-    assert code and "has not joined" in said and not home.last_recipe.exists()
+    code, said = join(tmp_path, "help\nn\n")
+    assert code and "Type letters" in said and "has not joined" in said and not home.last_recipe.exists()
     code, said = join(tmp_path, "what?\ni t\n")
     assert code == 0 and "only when this machine is idle" in said, said
     assert read_limits(home.limits_file) == Limits(idle="10m", daily_traffic="2GB")

@@ -24,3 +24,17 @@ def test_trouble_has_a_name_and_a_command(monkeypatch, cards, torch, vendor, has
     found = assess_gpu(query_gpus(), vendor, has_vllm=True, has_compiler=has_compiler)
     assert says in found.message and helps in found.fix
     assert found.level == ("warn" if helps else "ok")
+
+
+def test_a_missing_compiler_matters_without_vllm_too(monkeypatch) -> None:
+    pretend_cards(monkeypatch, RTX_4090)
+    assert "slower" in assess_gpu(query_gpus(), "nvidia", has_vllm=False, has_compiler=False).message
+
+
+def test_an_amd_card_without_fused_attention_is_named(monkeypatch) -> None:
+    pretend_cards(
+        monkeypatch, RTX_4090._replace(name="RX 7800")
+    )  # whose tensors are the CPU's, which has no such kernel
+    monkeypatch.setattr("torch.version.hip", "7.2")
+    found = assess_gpu(query_gpus(), "amd", has_vllm=False, has_compiler=True)
+    assert "no fused attention" in found.message and "AOTRITON" in found.fix

@@ -103,6 +103,15 @@ def test_where_there_is_no_bubblewrap_a_sentence(monkeypatch: pytest.MonkeyPatch
         Sandbox()
 
 
+def test_a_refusal_of_namespaces_is_quoted_with_a_remedy(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    (tmp_path / "bwrap").write_text("#!/bin/sh\necho 'bwrap: setting up uid map: Permission denied' >&2\nexit 1\n")
+    (tmp_path / "bwrap").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr("os.defpath", str(tmp_path))  # programs start without an environment
+    with pytest.raises(ConfigError, match=r"uid map: Permission denied.*AppArmor"):
+        Sandbox()
+
+
 def test_the_order_of_a_set_is_the_same_each_time(sandbox: Sandbox) -> None:
     program = "print(set(map(chr, range(97, 123))))"
     assert said(sandbox, program) == said(sandbox, program)

@@ -29,7 +29,8 @@ def test_a_game_is_told_from_our_engine_and_the_desktop() -> None:
 def test_the_login_manager_tells_when_somebody_typed() -> None:
     # Of systemd 252: `loginctl show-session -p IdleHint -p IdleSinceHint`.
     assert input_ended_at("IdleHint=yes\nIdleSinceHint=1797618514632790\n") == 1797618514.63279
-    assert input_ended_at("IdleHint=no\nIdleSinceHint=0\n") == math.inf
+    assert input_ended_at("IdleHint=no\nIdleSinceHint=1797618514632790\n") == math.inf
+    assert input_ended_at("IdleHint=no\nIdleSinceHint=0\n") is None, "this desktop has never reported"
     assert input_ended_at("") is None
 
 
@@ -41,7 +42,7 @@ def test_use_by_a_person_holds_until_the_machine_was_left_alone(
     (tmp_path / "loginctl").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     sensors, limits = Sensors(stores.context), Limits(idle="10m")
-    said.write_text("IdleHint=no\nIdleSinceHint=0\n")
+    said.write_text("IdleHint=no\nIdleSinceHint=1797618514632790\n")
     stores.context.pause.limit({"idle": "10m"})
     stores.context.pause.update_readings(sensors.read(limits))
     assert stores.context.pause.reason == "in_use" and "somebody uses" in stores.context.pause.report().rests
@@ -70,3 +71,33 @@ def test_the_processor_time_of_our_own_processes_is_no_use_by_others() -> None:
     assert others_share(before, after._replace(ended=12.0)) == pytest.approx(0.1), "2 s by processes that ended"
     found = measure_cpu()
     assert found.whole > found.busy > 0 and os.getpid() in found.ours
+
+
+MOUSE = {"type": "Battery", "scope": "Device", "status": "Discharging"}
+BATTERY = {"type": "Battery", "status": "Discharging"}
+
+
+@pytest.mark.parametrize(
+    ("supplies", "expected"),
+    [
+        ([], None),
+        ([MOUSE], None),
+        ([MOUSE, BATTERY | {"status": "Full"}], False),
+        ([BATTERY, {"type": "Mains", "online": "0"}, MOUSE | {"online": "1"}], True),
+        ([BATTERY, {"type": "USB", "online": "1"}], False),
+    ],
+)
+def test_only_the_machines_own_battery_counts(stores, tmp_path, monkeypatch, supplies, expected) -> None:
+    monkeypatch.setattr("p2prl.node.sensors.POWER_SUPPLIES", tmp_path / "supplies")  # missing without any
+    for number, attributes in enumerate(supplies):
+        (folder := tmp_path / "supplies" / str(number)).mkdir(parents=True)
+        for name, value in attributes.items():
+            (folder / name).write_text(f"{value}\n")
+    assert Sensors(stores.context).read(Limits()).on_battery is expected
+
+
+def test_a_failing_thermometer_leaves_the_other_limits_working(stores, monkeypatch) -> None:
+    monkeypatch.setattr("psutil.sensors_temperatures", lambda: Path("/missing").read_text())
+    monkeypatch.setattr("p2prl.node.sensors.output_of", lambda *command: "")
+    facts = Sensors(stores.context).read(Limits(temperature="80", free_disk="1GB"))
+    assert facts.celsius is None and facts.free_disk_bytes

@@ -92,3 +92,10 @@ def test_mixed_requests_and_weight_updates_need_one_compilation(
         for ours, eager in zip(compiled, completions(compiles=False), strict=True):
             assert (ours.token_ids, ours.segments) == (eager.token_ids, eager.segments)
             assert np.allclose(np.frombuffer(ours.logprobs, "<f4"), np.frombuffer(eager.logprobs, "<f4"), atol=1e-4)
+
+
+@pytest.mark.parametrize(("has_experts", "major", "expected"), [(False, 8, True), (True, 8, False), (True, 9, True)])
+def test_a_mixture_of_experts_is_compiled_only_where_a_graph_can_hold_it(monkeypatch, has_experts, major, expected):
+    layer = torch.nn.ModuleDict({"experts" if has_experts else "up_proj": torch.nn.Identity()})
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: (major, 0))
+    assert transformers_engine.can_capture(torch.nn.ModuleDict({"mlp": layer}), torch.device("cuda")) == expected

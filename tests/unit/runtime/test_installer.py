@@ -56,6 +56,21 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     return Machine(monkeypatch)
 
 
+@pytest.mark.parametrize(("uv", "flag"), [(None, "--no-cache-dir"), ("uv", f"--cache-dir {installer.UV_CACHE}")])
+def test_no_package_stays_in_the_users_cache_unless_they_name_one(machine: Machine, monkeypatch, uv, flag) -> None:
+    machine.uv = uv
+    for name in ("UV_CACHE_DIR", "PIP_CACHE_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    assert installer.main("data") == 0 and all(flag in line for line in machine.commands if "--only-binary" not in line)
+    monkeypatch.setenv("UV_CACHE_DIR" if uv else "PIP_CACHE_DIR", "/somewhere")
+    assert installer.main("data") == 0 and flag not in machine.commands[-1]
+
+
+def test_an_old_macos_is_refused_before_any_download(machine: Machine, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(platform, "mac_ver", lambda: ("13.6", ("", "", ""), "arm64"))
+    assert installer.main("tasks") == 3 and "macOS 14" in capsys.readouterr().err and not machine.commands
+
+
 def test_tasks_need_no_compiler_and_puzzles_say_that_they_do(machine: Machine, capsys) -> None:
     assert installer.main("puzzles") == 2 and "gcc python3-dev" in capsys.readouterr().err and not machine.commands
     assert installer.main("tasks") == 0
