@@ -12,6 +12,7 @@ Each kind of state has one owner, which alone writes it, in memory and on disk. 
     leadership/store.py  Leadership  the leader, the standby, this node's votes
     groups/store.py      Groups      the state of every rollout group; its Outbox follows those made here
     node/contributors.py Contributors  each node's trained groups over the whole run
+    node/achievement.py  Achievement the score at which this node joined the run
 
 `core/context.py` has what all parts share (identity, clock, transport, log, config, recipe). `node/stores.py` creates the
 owners, and `node/loops.py` the loops that use them.

@@ -151,6 +151,7 @@ def status_text(status: Status, now: datetime) -> str:
                     + too_old + f"refused: {refused or 'none'}",
         "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
                      + (f": you supplied {percent(work.share)} of the data in the last 32 steps" if work.share else ""),
+        "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
                    f"receiving {size(rates.down_bytes_per_s)}/s over the last minute; "

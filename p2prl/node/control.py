@@ -10,8 +10,10 @@ from p2prl.core.supervisor import Supervisor
 from p2prl.environments.display import Reading
 from p2prl.evaluation.best import find_best
 from p2prl.evaluation.curves import recipe_changes
+from p2prl.groups.eval_samples import MAX_PROMPTS
 from p2prl.groups.samples import SampleReader
 from p2prl.node import status as snapshot
+from p2prl.node.achievement import most_improved
 from p2prl.node.credit import Credits
 from p2prl.node.curve import Curve
 from p2prl.node.peer_rows import peer_rows
@@ -108,6 +110,14 @@ class Control:
         if samples and beside is not None:
             return await samples.compare(step, beside, task, limit)
         return await samples.read(order, step, peer, task, limit) if samples else Reading(note="the node is starting")
+
+    async def improvement(self) -> status.BeforeAndAfter | None:
+        """Return a prompt as the model answered it when this node joined, and now. The leader may be asked for the texts."""
+        samples = self.find_samples()
+        start = self._stores.achievement.start
+        if samples is None or start is None:
+            return None
+        return most_improved((await samples.compare(None, start.evaluation.step, "", MAX_PROMPTS)).groups)
 
     async def credit(self) -> dict[str, Credit]:
         """Return how much of the training data this node contributed, "today" and "ever"."""

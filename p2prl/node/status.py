@@ -82,6 +82,7 @@ def why_no_leader(stores: Stores) -> str:
 
 
 MAX_VERSIONS = 32  # in a report, besides older ones that are still on this disk
+BETWEEN_BATCHES = ("waiting_for_learner", "resting_until_more_groups_are_needed", "others_are_fresher", "evaluating")
 FAILURES = {"rollout": "engine_failed", "train": "learner_failed"}  # loop -> code of its failure
 
 
@@ -105,6 +106,8 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
     if stores.versions.is_finished and waiting != "evaluating":
         waiting = "finished"
     waiting = context.pause.reason or waiting
+    if waiting in BETWEEN_BATCHES and rates.tokens_per_s:  # of the last minute, so that the headline does not flicker
+        waiting = ""
     last_step = learner.last if learner is not None else {}
     traffic = context.transport.traffic()
     manifest = stores.versions.manifest(stores.versions.head_id)
@@ -207,6 +210,7 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         carried_over=stores.groups.outbox.counts.carried_over,
         use=_rollout_use(stores),
         run_groups=stores.contributors.groups_of(stores.context.me),
+        achievement=stores.achievement.text(),
     )
 
 

@@ -31,6 +31,7 @@ class StatusLoop:
 
     def status(self) -> Status:
         self._stores.contributors.count()
+        self._stores.achievement.update()
         return make_status(self._stores, self._loops, self._rates)
 
     async def run(self, control: Control) -> None:

@@ -9,6 +9,7 @@ from p2prl.evaluation.cross_check import CrossCheck
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
+from p2prl.node.achievement import Achievement
 from p2prl.node.contributors import Contributors
 from p2prl.peers.store import Peers
 from p2prl.runtime.database import Database
@@ -29,6 +30,7 @@ class Stores:
     evaluation: EvaluationStore
     cross_check: CrossCheck  # learners' checks of each other's versions
     contributors: Contributors  # each node's trained groups over the whole run
+    achievement: Achievement  # the score at which this node joined the run
 
 
 def open_stores(
@@ -57,4 +59,5 @@ def open_stores(
         evaluation=evaluation,
         cross_check=CrossCheck(context, database, versions, evaluation),
         contributors=Contributors(context, peers, versions),
+        achievement=Achievement(context, leadership, evaluation.results),
     )

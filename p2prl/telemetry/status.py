@@ -71,7 +71,7 @@ class StateStatus(Record, frozen=True, kw_only=True):
     why: str = ""  # why the node starts no new work, for display
     until: str | None = None
     loops: dict[str, LoopStatus] = {}
-    is_idle: bool = False  # "working", but the swarm needs nothing of it at the moment
+    is_idle: bool = False  # "working", but the swarm has needed nothing of it for a minute
 
 
 class PolicyStatus(Record, frozen=True, kw_only=True):
@@ -115,6 +115,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     use: str = ""  # of its work: "used", "unused" (`health` says why) or "pending"; "": it generates nothing now
     carried_over: int = 0  # generated before this start, and still waiting then
     run_groups: int = 0  # of `training.counted_groups`, so over all starts and recipes
+    achievement: str = ""  # how the model has changed since this node joined, for display
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
@@ -228,6 +229,19 @@ class PeerRow(Record, frozen=True, kw_only=True):
     @property
     def is_absent(self) -> bool:
         return self.presence in ("left", "silent")
+
+
+class BeforeAndAfter(Record, frozen=True, kw_only=True):
+    """Of `num_prompts` held-out prompts, the one that has improved most since this node joined, with typical completions."""
+
+    prompt: str = ""
+    before: str = ""
+    before_step: int = 0
+    before_reward: float = 0.0
+    after: str = ""
+    after_step: int = 0
+    after_reward: float = 0.0
+    num_prompts: int = 0
 
 
 class GpuUsage(Record, frozen=True, kw_only=True):

@@ -28,6 +28,7 @@ from p2prl.telemetry.events import TYPES, EventBuffer
 from p2prl.telemetry.logs import LogLine
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.status import (
+    BeforeAndAfter,
     Change,
     ConfigValue,
     DoctorReport,
@@ -79,6 +80,7 @@ class Commands(Protocol):
     async def answers(
         self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
     ) -> Reading: ...
+    async def improvement(self) -> BeforeAndAfter | None: ...
     async def credit(self) -> dict[str, Credit]: ...  # this node's share of the training data, "today" and "ever"
     def limits(self) -> LimitsReport: ...
     def limit(self, changes: dict[str, str], /) -> None: ...  # raises P2prlError, as `pause` and `resume`
@@ -136,6 +138,7 @@ def make_app(
         Route("/api/v1/config", reply(lambda: commands.config())),
         Route("/api/v1/recipe", reply(lambda: commands.recipe())),
         Route("/api/v1/doctor", reply(lambda: commands.doctor()), methods=["GET", "POST"]),
+        Route("/api/v1/improvement", reply(lambda: commands.improvement())),
         Route("/api/v1/credit", reply(lambda: commands.credit())),
         Route("/api/v1/limits", api.limits, methods=["GET", "POST"]),
         Route("/api/v1/pause", api.pause, methods=["POST"]),

@@ -4,6 +4,7 @@ The evidence is the manifests: the learners' signed records of versions, which n
 The chain is the manifests that lead to the head, the newest version. A `Credit` is `groups` out of the swarm's `of_groups`.
 """
 
+import textwrap
 import time
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -23,7 +24,8 @@ from p2prl.records import Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import friendly_name
-from p2prl.telemetry.status import GivenStatus, Status
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.status import BeforeAndAfter, GivenStatus, Status
 from p2prl.versions.chain.credit import Credit, credit_of, midnight, read_receipt, write_receipt
 from p2prl.versions.chain.table import Journal
 
@@ -39,6 +41,8 @@ from p2prl.versions.chain.table import Journal
 @json_command
 def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | None, as_json: bool) -> None:
     """Show how many of your rollout groups the model learned from, today and ever, and your share of the swarm's work.
+
+    While the node runs, this also shows how the model has improved since you joined.
 
     Each version of the model has a signed list of its contributors, so any member of the swarm can check a receipt. Nodes
     forget old versions, however. After a long run, add --proof FILE and send that file too.
@@ -70,14 +74,14 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
             err=True,
         )
         return
-    try:
-        contribution = Daemon.find(home).read("/api/v1/status", Status).given
-    except NoDaemon:
-        contribution = GivenStatus()
+    contribution, example = _ask_node(home)
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, "today": today, "ever": ever, "refused": contribution.refused})
+        progress = {"achievement": contribution.achievement, "improvement": example}
+        print_json({"schema": 1, "today": today, "ever": ever, "refused": contribution.refused, **progress})
         return
     echo(f"today  {_describe_credit(today)}\never   {_describe_credit(ever)}")
+    if contribution.achievement:
+        echo(_describe_achievement(contribution.achievement, example))
     if any(manifest.group_ids and not manifest.makers for manifest in versions.chain):  # `makers`: the workers
         echo("Versions made by p2prl 0.1.0 name no workers, so your groups in them are not counted.")
     if contribution.refused:
@@ -85,6 +89,31 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
             f"{number} {reason.replace('_', ' ')}" for reason, number in sorted(contribution.refused.items())
         )
         echo(f"refused since the node started: {refused}")
+
+
+def _ask_node(home: Home) -> tuple[GivenStatus, BeforeAndAfter | None]:
+    """Return what only a running node knows."""
+    try:
+        daemon = Daemon.find(home)
+        given = daemon.read("/api/v1/status", Status).given
+        if not given.achievement:
+            return given, None
+        return given, msgspec.json.decode(daemon.get("/api/v1/improvement"), type=BeforeAndAfter | None)
+    except NoDaemon:
+        return GivenStatus(), None
+
+
+def _describe_achievement(text: str, example: BeforeAndAfter | None) -> str:
+    lines = ["", f"{text[0].upper()}{text[1:]}."]
+    if example is not None:
+        texts = {
+            "Task": example.prompt,
+            f"Before (version {example.before_step}, reward {example.before_reward:.3g})": example.before,
+            f"Now (version {example.after_step}, reward {example.after_reward:.3g})": example.after,
+        }
+        lines.append(f"Of {example.num_prompts} test tasks, this one has improved most.")
+        lines += [f"{label}:\n{textwrap.indent(shown, '    ')}" for label, shown in texts.items()]
+    return "\n".join(lines)
 
 
 def _describe_credit(earned: Credit) -> str:

@@ -47,6 +47,7 @@ const state = {
   swarms: [],
   found: null, // the swarms of the last search, or 'searching'
   example: null,
+  improvement: null,
   reading: null,
   problem: '',
   mistake: {},
@@ -78,6 +79,7 @@ const actions = {
   },
 };
 let curveOf = '';
+let improvementOf = '';
 let source = null;
 let gone = GONE;
 let retry = 0;
@@ -134,7 +136,7 @@ async function refetch() {
 async function refresh() {
   if (document.hidden || state.problem || !state.status) return;
   const load = async (name) => show({ [name]: await get(name) });
-  await Promise.all([refreshCurve(), refreshSeries(), ...PAGES[state.page].reads.map(load)]);
+  await Promise.all([refreshCurve(), refreshImprovement(), refreshSeries(), ...PAGES[state.page].reads.map(load)]);
   if (state.page === 'overview' && !state.example) {
     const groups = (await get('answers?limit=8')).groups.filter((group) => group.shown.answers.length);
     show({
@@ -154,6 +156,15 @@ async function refreshCurve() {
   if (key === curveOf || !['overview', 'training'].includes(state.page)) return;
   show({ curve: await get('curve') });
   curveOf = key;
+}
+
+/** The node may have to ask the leader, so this too is fetched only after a new evaluation. */
+async function refreshImprovement() {
+  const { swarm, given, training: run } = state.status;
+  const key = [swarm.id, run.eval_version].join();
+  if (state.page !== 'overview' || !given.achievement || (key === improvementOf && state.improvement)) return;
+  show({ improvement: await get('improvement') });
+  improvementOf = key;
 }
 
 async function refreshSeries() {

@@ -40,7 +40,7 @@ export const overview = (state, actions) => html`
   ${header(state, actions)}${usage(state)}
   <div class="cards">
     <div>${progress(state)}${example(state.example)}</div>
-    <div>${contribution(state)}${limits(state, actions)}</div>
+    <div>${achievement(state)}${contribution(state)}${limits(state, actions)}</div>
   </div>
   ${activity(state, actions)}${otherSwarm(state, actions)}
 `;
@@ -209,7 +209,32 @@ function example(group) {
   `;
 }
 
-function contribution({ status: { given, swarm, training }, credit, recipe }) {
+function achievement({ status: { given }, improvement }) {
+  if (!given.achievement) return nothing;
+  const completion = (label, step, text, value) => html`
+    <li>
+      <span class="dim"><b>${label}</b>: version ${number(step)}, reward ${number(value)}</span>
+      <pre>${text}</pre>
+    </li>
+  `;
+  const comparison = (shown) => html`
+    <p class="dim">Of ${count(shown.num_prompts, 'test task')}, this one has improved most:</p>
+    <pre>${shown.prompt}</pre>
+    <ul class="completions">
+      ${completion('Before', shown.before_step, shown.before, shown.before_reward)}
+      ${completion('Now', shown.after_step, shown.after, shown.after_reward)}
+    </ul>
+  `;
+  return html`
+    <section id="achievement">
+      <h2>What you have helped to achieve</h2>
+      <p>${sentence(given.achievement)}</p>
+      ${improvement ? comparison(improvement) : nothing}
+    </section>
+  `;
+}
+
+function contribution({ status: { node, given, swarm, training }, credit, recipe }) {
   const trained = ({ groups, of_groups: all }) =>
     groups ? `${count(groups, 'group')}, ${percent(groups / all)} of all` : 'none';
   const outcomes = [
@@ -221,17 +246,16 @@ function contribution({ status: { given, swarm, training }, credit, recipe }) {
   ]
     .filter(([times]) => times)
     .map(([times, what]) => `${number(times)} ${what}`);
+  const rewards = `Its reward was ${reward(training.reward_first)} at ${startOf(swarm)}, and is ${reward(training.reward_last)} now.`;
   const card = () =>
     picture(
       'my-part',
       'Save as a picture',
       'My computer helps to train a language model:',
       recipe?.title ?? '',
-      `Its reward was ${reward(training.reward_first)} at ${startOf(swarm)}, and is ${reward(
-        training.reward_last,
-      )} now.`,
+      given.achievement ? sentence(given.achievement.replace('you joined', 'I joined')) : rewards,
       `My computer generated ${percent(credit.ever.groups / credit.ever.of_groups)} of its training data.`,
-      `Swarm ${swarm.recipe}, p2prl`,
+      `${node.name} in the swarm ${swarm.recipe}, p2prl`,
     );
   return html`
     <section id="gave">

@@ -1,7 +1,9 @@
 """A node whose answers are not needed says what it does instead."""
 
 from p2prl.config import NodeConfig, NodeSection
-from p2prl.node.status import why_waiting
+from p2prl.node.status import Rates, make_status, why_waiting
+from tests.sim.scenarios import Learning, Pace, Scenario
+from tests.sim.swarm import play
 from tests.unit.conftest import MakeStores
 
 ENOUGH = "waiting_for_learner"
@@ -20,3 +22,14 @@ def test_a_sampler_rests_evaluates_or_helps(open_node_stores: MakeStores) -> Non
 
 def test_the_next_learner_stands_by(open_node_stores: MakeStores) -> None:
     assert why_waiting(open_node_stores(), ENOUGH).endswith("so this node checks rollouts and stands by to train")
+
+
+def test_the_headline_says_waiting_only_after_a_minute_without_generating() -> None:
+    async def program(swarm):
+        assert await swarm.until(lambda: swarm.lives and swarm.chain(), 60)
+        life = swarm.lives[1]
+        assert await swarm.until(lambda: life.status().state.is_idle, 60, 0.1)
+        state = make_status(life.stores, life.loops, Rates(tokens_per_s=0.5)).state
+        assert (state.now, state.is_idle, state.why) == ("working", False, "")
+
+    play(Scenario(2, 200.0, num_learners=1, learning=Learning(groups_per_step=2), pace=Pace(step_s=5.0)), program)

@@ -60,6 +60,7 @@ def status(**over: object) -> s.Status:
             screened_out=9,
             tokens=31000,
             sent_bytes=740000,
+            achievement="since you joined, the model has improved",
         ),
         "training": s.TrainingStatus(
             step=42,
@@ -224,6 +225,9 @@ class Node:
         steps = (41,) if beside is None else (beside, 41)
         groups = (TrainedSample(f"1.{each}.cafecafe", each, PEER, HOSTILE, STARTED_AT, 0.5, shown) for each in steps)
         return Reading(PEER, "", tuple(groups))
+
+    async def improvement(self) -> s.BeforeAndAfter:
+        return s.BeforeAndAfter(prompt=HOSTILE, before="5", after="4", after_step=40, after_reward=1.0, num_prompts=8)
 
     async def credit(self) -> dict[str, Credit]:
         return {"today": Credit(8, 32, 3), "ever": Credit(1157, 9000, 210)}

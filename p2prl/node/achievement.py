@@ -1,0 +1,113 @@
+"""Tell a volunteer how much better the model has become since they joined, and show it on one prompt.
+
+The measure is the reward on held-out prompts. The score at joining is saved for the whole run. It is replaced when later
+scores can't be compared with it: after a change of the task or the judge, or a rollback to before it.
+"""
+
+import contextlib
+from collections.abc import Sequence
+
+import msgspec
+
+from p2prl.core.context import NodeContext
+from p2prl.environments.display import DecodedCompletion, TrainedSample
+from p2prl.errors import StoreError
+from p2prl.evaluation.results import Evaluation, Evaluations
+from p2prl.leadership.store import Leadership
+from p2prl.runtime import codec
+from p2prl.runtime.paths import replace_file
+from p2prl.telemetry.status import BeforeAndAfter
+
+MIN_STANDARD_ERRORS = 2.0  # a smaller change may be chance
+
+
+class Start(msgspec.Struct, frozen=True):
+    """The score that later ones are held against. `measure` names the task and the judge that gave it."""
+
+    evaluation: Evaluation
+    measure: str
+    is_from_joining: bool
+
+
+class Achievement:
+    def __init__(self, context: NodeContext, leadership: Leadership, results: Evaluations) -> None:
+        recipe = context.recipe
+        self._context = context
+        self._leadership = leadership
+        self._results = results
+        self._file = context.home.state / f"joined-{recipe.root_id.hex()[:16]}.json"
+        task = recipe.model_dump_json(include={"environment", "reward", "tools"}, exclude_defaults=True)
+        self._task = codec.content_hash(task.encode()).hex()[:16]
+        try:
+            self.start: Start | None = msgspec.json.decode(self._file.read_bytes(), type=Start)
+        except (OSError, msgspec.DecodeError):
+            self.start = None
+
+    @property
+    def _measure(self) -> str:
+        return f"{self._task} {self._results.judged_from}"
+
+    def update(self) -> None:
+        """Take the newest score as the start, if there is none that it can be compared with."""
+        newest = self._results.newest
+        step = self._leadership.newest.step
+        start = self.start
+        if newest is None or not self._leadership.leader:
+            return
+        if start is not None and start.measure == self._measure and start.evaluation.step <= step:
+            return
+        if step - newest.step <= 2 * self._context.recipe.eval.every:  # a newcomer may still be catching up
+            self.start = Start(newest, self._measure, is_from_joining=start is None)
+            with contextlib.suppress(StoreError):  # a full disk has a notice of its own
+                replace_file(self._file, msgspec.json.encode(self.start))
+
+    def text(self) -> str:
+        """Return one sentence without its full stop; "" until a later version has been scored."""
+        start = self.start
+        newest = self._results.newest
+        if start is None or newest is None or start.measure != self._measure or newest.step <= start.evaluation.step:
+            return ""
+        return describe(start, newest, is_out_of_100=not self._context.recipe.has_reward_code)
+
+
+def describe(start: Start, newest: Evaluation, *, is_out_of_100: bool) -> str:
+    """`is_out_of_100`: rewards lie between 0 and 1, as those of the built-in graders do."""
+    before = start.evaluation.score
+    now = newest.score
+    since = "since you joined" if start.is_from_joining else f"since version {start.evaluation.step}"
+    if abs(now.reward - before.reward) <= MIN_STANDARD_ERRORS * max(now.error, before.error):
+        change = "has not clearly changed"
+    else:
+        change = "has improved" if now.reward > before.reward else "has become worse"
+    scores = f"{before.reward:.3g} to {now.reward:.3g}"
+    if is_out_of_100:
+        scores = f"{100 * before.reward:.0f} to {100 * now.reward:.0f} out of 100"
+    return f"{since}, the model {change}: on test tasks that it never trains on, its score went from {scores}"
+
+
+def most_improved(pairs: Sequence[TrainedSample]) -> BeforeAndAfter | None:
+    """Choose from `SampleReader.compare`'s groups, of which each two are an older and a newer version's for one prompt."""
+    both = list(zip(pairs[::2], pairs[1::2], strict=True))
+    if not both:
+        return None
+    before, after = max(both, key=lambda pair: pair[1].reward_mean - pair[0].reward_mean)
+    old = _typical(before)
+    new = _typical(after)
+    return BeforeAndAfter(
+        prompt=after.shown.prompt,
+        before=_text_of(old),
+        before_step=before.step,
+        before_reward=old.reward,
+        after=_text_of(new),
+        after_step=after.step,
+        after_reward=new.reward,
+        num_prompts=len(both),
+    )
+
+
+def _typical(group: TrainedSample) -> DecodedCompletion:
+    return min(group.shown.answers, key=lambda completion: abs(completion.reward - group.reward_mean))
+
+
+def _text_of(completion: DecodedCompletion) -> str:
+    return completion.readable_text or "\n".join(turn.text for turn in completion.turns if turn.drawn)
