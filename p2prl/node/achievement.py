@@ -88,11 +88,12 @@ def describe(start: Start, newest: Evaluation, *, is_out_of_100: bool) -> str:
 def most_improved(pairs: Sequence[TrainedSample]) -> BeforeAndAfter | None:
     """Choose from `SampleReader.compare`'s groups, of which each two are an older and a newer version's for one prompt."""
     both = list(zip(pairs[::2], pairs[1::2], strict=True))
-    if not both:
+    improved = [pair for pair in both if _gain(pair) > (0.0, 0.0)]
+    if not improved:
         return None
-    before, after = max(both, key=lambda pair: pair[1].reward_mean - pair[0].reward_mean)
-    old = _typical(before)
-    new = _typical(after)
+    before, after = max(improved, key=_gain)
+    old = _weakest(before)
+    new = _weakest(after)
     return BeforeAndAfter(
         prompt=after.shown.prompt,
         before=_text_of(old),
@@ -105,8 +106,13 @@ def most_improved(pairs: Sequence[TrainedSample]) -> BeforeAndAfter | None:
     )
 
 
-def _typical(group: TrainedSample) -> DecodedCompletion:
-    return min(group.shown.answers, key=lambda completion: abs(completion.reward - group.reward_mean))
+def _gain(pair: tuple[TrainedSample, TrainedSample]) -> tuple[float, float]:
+    before, after = pair
+    return _weakest(after).reward - _weakest(before).reward, after.reward_mean - before.reward_mean
+
+
+def _weakest(group: TrainedSample) -> DecodedCompletion:
+    return min(group.shown.answers, key=lambda completion: completion.reward)
 
 
 def _text_of(completion: DecodedCompletion) -> str:

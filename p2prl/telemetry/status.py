@@ -232,7 +232,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
 
 
 class BeforeAndAfter(Record, frozen=True, kw_only=True):
-    """Of `num_prompts` held-out prompts, the one that has improved most since this node joined, with typical completions."""
+    """Of `num_prompts` held-out prompts, the most improved since this node joined, with its worst completions."""
 
     prompt: str = ""
     before: str = ""

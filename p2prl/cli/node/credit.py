@@ -111,7 +111,9 @@ def _describe_achievement(text: str, example: BeforeAndAfter | None) -> str:
             f"Before (version {example.before_step}, reward {example.before_reward:.3g})": example.before,
             f"Now (version {example.after_step}, reward {example.after_reward:.3g})": example.after,
         }
-        lines.append(f"Of {example.num_prompts} test tasks, this one has improved most.")
+        lines.append(
+            f"Of {example.num_prompts} test tasks, this one has improved most. These are the weakest attempts."
+        )
         lines += [f"{label}:\n{textwrap.indent(shown, '    ')}" for label, shown in texts.items()]
     return "\n".join(lines)
 

@@ -218,7 +218,9 @@ function achievement({ status: { given }, improvement }) {
     </li>
   `;
   const comparison = (shown) => html`
-    <p class="dim">Of ${count(shown.num_prompts, 'test task')}, this one has improved most:</p>
+    <p class="dim">
+      Of ${count(shown.num_prompts, 'test task')}, this one has improved most. These are the weakest attempts.
+    </p>
     <pre>${shown.prompt}</pre>
     <ul class="completions">
       ${completion('Before', shown.before_step, shown.before, shown.before_reward)}

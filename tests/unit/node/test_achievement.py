@@ -54,4 +54,4 @@ def test_the_example_is_the_prompt_that_gained_most():
     pairs = [sample(0, "easy", 1.0), sample(40, "easy", 1.0), sample(0, "hard", 1.0, 0.0, 0.0), sample(40, "hard", 1.0)]
     shown = _describe_achievement("it has improved", most_improved(pairs))
     assert "hard\nBefore (version 0, reward 0):\n    worth 0.0\nNow (version 40, reward 1):\n    worth 1.0" in shown
-    assert most_improved([]) is None
+    assert most_improved(pairs[:2]) is None, "nothing has improved"
