@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from benchmarks.gpu.fake_gpu import fake_gpu
+from benchmarks.learning.long_run import long_run
 from benchmarks.learning.real_model import real_model
 from benchmarks.learning.thinning import thinning
 from benchmarks.learning.tools import tools
@@ -52,6 +53,7 @@ class Benchmarks(click.Group):
         late_swarm,
         learners,
         long_answers,
+        long_run,
         node,
         off_policy,
         real_model,

@@ -6,11 +6,13 @@ diverge, because a difference in rounding may change a sampled token.
 
 import contextlib
 import itertools
+import shutil
 import sys
 import tempfile
 from collections import Counter
 from pathlib import Path
 
+import msgspec
 import psutil
 
 from p2prl.config import NodeConfig, RolloutSection
@@ -156,6 +158,25 @@ class Lockstep:
             await rollouts.engine.load(Path(self.head.path), self.head.version)
         count = min(num_prompts, rollouts.num_held_out or num_prompts)
         return [group async for batch in rollouts.held_out(count, num_samples or 1, seed=0) for group in batch]
+
+    async def save(self, folder):
+        """Write the head and the optimiser's state into an empty folder."""
+        await self._trainer.request(protocol.Checkpoint, timeout_s=TIMEOUT_S)
+        shutil.move(self._folder / "checkpoints", folder)
+        shutil.copyfile(self.head.path, folder / "weights")
+        (folder / "head").write_bytes(msgspec.json.encode((self.head.version, self._scale)))
+
+    async def restore(self, folder):
+        """Go on from what `save` wrote. Call `start_trainer` first."""
+        version, self._scale = msgspec.json.decode(
+            (folder / "head").read_bytes(), type=tuple[Version, dict[str, float]]
+        )
+        shutil.copytree(folder / "checkpoints", self._folder / "checkpoints", dirs_exist_ok=True)
+        path = str(shutil.copyfile(folder / "weights", self._folder / "restored"))
+        await self._trainer.request(lambda number: protocol.Follow(number, path, version), timeout_s=TIMEOUT_S)
+        shutil.rmtree(self._folder / "checkpoints")
+        self.head = DeltaBase(version, path)
+        await self.load()
 
     def peak_bytes(self):
         """Return the largest resident memory that the engine's and the trainer's process have had."""

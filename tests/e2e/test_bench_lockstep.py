@@ -6,6 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.harness.report import Report, read_lines
+from benchmarks.learning.long_run import long_run
 from benchmarks.speed import version
 from benchmarks.staleness.off_policy import Run, off_policy
 from p2prl.recipe import find
@@ -41,3 +42,17 @@ async def test_a_version_counts_each_prompt_once_and_all_stages(tmp_path, monkey
     assert result["distinct_tokens"] == pytest.approx(sum(map(len, prompts)) + generated)
     assert len(result["stages_s"]) == 3 and result["cpu_s"] == pytest.approx(sum(result["stages_s"].values()))
     assert [version.recipe_of(case).sampling.max_new_tokens for case in version.CASES] == [32, 32, 256]
+
+
+def test_a_long_run_that_is_continued_trains_as_one_that_was_not(tmp_path):
+    def run(folder, versions, *more):
+        words = ["addition", "--versions", str(versions), "--staleness", "0", "--prompts", "8", "--json"]
+        words += ["--set", "learner.groups_per_step=4", "--folder", str(tmp_path / folder), "--home", str(tmp_path)]
+        return CliRunner().invoke(long_run, [*words, *more])
+
+    run("twice", 2)
+    continued = json.loads(run("twice", 4, "--plot", str(tmp_path / "plot.png")).stdout)
+    assert continued["steps"] == [1, 2, 3, 4]
+    assert continued["metrics"] == json.loads(run("once", 4).stdout)["metrics"]
+    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
+    assert "another recipe" in str(run("twice", 6, "--seed", "1").exception)
