@@ -7,6 +7,7 @@ import click
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.long_run import long_run
 from benchmarks.learning.real_model import real_model
+from benchmarks.learning.speed_up import speed_up
 from benchmarks.learning.thinning import thinning
 from benchmarks.learning.tools import tools
 from benchmarks.learning.warm_start import warm_start
@@ -61,6 +62,7 @@ class Benchmarks(click.Group):
         rollout,
         scale,
         soak,
+        speed_up,
         staleness,
         step,
         swarm,

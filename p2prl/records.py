@@ -23,6 +23,11 @@ MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
 MAX_STRIKES = 48
 MAX_SCREENED_OUT = 4096  # groups of one version
+MAX_GROUP_SIZE = 256
+MAX_GROUP_BYTES = 8 * 2**20
+PROMPT_BYTES = 512 * 2**10  # size budget of a group without its completions: a prompt of 100,000 tokens
+COMPLETION_BYTES = 4096  # for a completion without its tokens
+TOKEN_BYTES = 13  # a token id, its log-prob, and its share of the segments
 MAX_METRICS = 64  # of a manifest that older releases read; swarms with reward code may have twice as many
 NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
     "self", "conversation", "conversations", "messages", "chat_template", "add_generation_prompt", "tokenize", "padding",
@@ -42,6 +47,7 @@ FreshEss = tuple[float, float, float, Count]  # the fields of `objectives.ess.Es
 Reward = Annotated[float, Meta(ge=-1e18, le=1e18)]
 Text = Annotated[str, Meta(max_length=4096)]
 StopString = Annotated[str, Meta(min_length=1, max_length=64)]
+KeptBytes = Annotated[bytes, Meta(max_length=MAX_GROUP_SIZE)]  # the index of each kept completion; empty for all
 Tokens = Annotated[tuple[Token, ...], Meta(max_length=2**17)]
 
 
@@ -122,6 +128,8 @@ class Manifest(Wire, frozen=True):
     # A committee member's id for each of its partial gradients that failed a check.
     strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()
     screened_out: Annotated[tuple[Tag, ...], Meta(max_length=MAX_SCREENED_OUT)] = ()  # prefixes of group ids
+    pool_size: Count = 0  # completions in a group that begins under this version; 0: the recipe's. See `groups.pools`
+    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=1024)] = ()  # of each group, only beside `parts`
 
 
 class Sampling(Wire, frozen=True):
@@ -178,7 +186,7 @@ class Trajectory(Wire, frozen=True):
 class Group(Wire, frozen=True):
     """One node's completions for one prompt, signed by their worker. Learners train on groups.
 
-    All completions start under `versions[0]` with the same sampling parameters. `counter` rises by 1 with each group of the
+    Sampling starts under `versions[0]`, with the same parameters for all. `counter` rises by 1 with each group of the
     worker, and a hash of (worker, versions[0], counter) determines the prompt index. The id is `codec.SignedRecord.id`.
     """
 

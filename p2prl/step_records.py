@@ -7,6 +7,7 @@ import msgspec
 from p2prl.records import Content, Count, FreshEss, Group, Hash, Version
 
 Ratios = Sequence[Sequence[float]]  # log importance ratios of completions, by group
+Indices = tuple[int, ...]  # of some completions of a group, in rising order
 
 
 # Metrics of a step in a swarm with reward code: its `reward_range`, and the prefix of each function's mean.
@@ -55,6 +56,8 @@ class StepInput(msgspec.Struct, frozen=True):
     fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for rho_on, by engine precision
     chances: dict[Hash, float] = {}  # sampling probability of each group's prompt, relative to uniform
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
+    kept: dict[Hash, Indices] = {}  # for each group that is part of a pool, its completions' places there
+    pool_multiple: float = 1.0  # the groups' mean size before selection, over the recipe's
 
 
 class StepReport(msgspec.Struct, frozen=True):

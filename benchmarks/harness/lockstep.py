@@ -14,10 +14,11 @@ from pathlib import Path
 
 import msgspec
 import psutil
+from msgspec.structs import replace
 
 from p2prl.config import NodeConfig, RolloutSection
 from p2prl.founder_code.environment import EnvironmentWithCode
-from p2prl.groups import rewards
+from p2prl.groups import pools, rewards
 from p2prl.node.base_model import prepare_base
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, greedy, standalone_rollouts
 from p2prl.records import Version
@@ -28,7 +29,10 @@ from p2prl.runtime.identity import Identity
 from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
+from p2prl.trust.audits import log_likelihood_ratio
+from p2prl.versions.deltas import delta
 from p2prl.versions.publish import write_contents
+from p2prl.versions.weight_files import path_of
 
 TIMEOUT_S = 3600.0
 
@@ -43,13 +47,20 @@ def cpu_seconds():
 
 
 class Lockstep:
-    """An async context manager. Each process has one thread. `cpu_s` adds up CPU seconds by stage."""
+    """An async context manager. Each process has one thread. `cpu_s` adds up CPU seconds by stage.
 
-    def __init__(self, recipe, home, say, engine="auto"):
+    `num_old`: how many versions before the head are kept, for audits.
+    """
+
+    def __init__(self, recipe, home, say, engine="auto", num_old=0):
         home.create()
         self.recipe = recipe
         self.cpu_s = Counter()
+        self.scoring_s = 0.0  # the part of generating that reward code took
         self._home = home
+        self._num_old = num_old
+        self._old = []
+        self._delta = None  # the file that leads to the head
         self._stack = contextlib.AsyncExitStack()
         self._folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir=home.scratch)))
         log = self._stack.enter_context(open_log(home))
@@ -79,6 +90,8 @@ class Lockstep:
     async def start_trainer(self, recipe):
         """Begin at version 0 with a recipe that may have another objective or learning rate."""
         await self._trainer.stop()
+        while self._old:
+            self._free(self._old.pop())
         self._scale = {}  # the metrics that state the reward range
         self._is_steady = recipe.learner.steady
         folders = (str(self._folder / name) for name in ("states", "blobs", "checkpoints"))
@@ -88,8 +101,11 @@ class Lockstep:
             self.head = self.base
             await self.load()
 
-    async def generate(self, counters, seed=0):
-        """Return a scored group for each counter. Prompts and random numbers follow from counter and seed alone."""
+    async def generate(self, counters, seed=0, size=0, is_auditable=False):
+        """Return a scored group for each counter, of the recipe's size unless `size` is given.
+
+        Prompts and random numbers follow from counter and seed alone, unless the groups are to pass audits.
+        """
         ready = self.environment.ready
         origin = Origin(
             maker=Identity.from_seed(seed.to_bytes(32)).peer_id,
@@ -100,32 +116,31 @@ class Lockstep:
             engine=self.rollouts.engine.ready.name,
         )
 
-        def choose(_version, counters):
+        def choose(version, counters):
+            if is_auditable:
+                return next_batch(origin.maker, version, counters, ready.num_prompts, self.recipe.swarm_id)
             return next_batch(origin.maker, self.base.version, counters, ready.num_prompts, bytes(32))
 
         groups = []
         with self._stage("generate and score"):
-            async for batch in self._sampler.sample(counters, choose, self.recipe.sampling.group_size, seed):
-                for made, scores in (await self._sampler.scored(batch)).groups:
+            async for batch in self._sampler.sample(counters, choose, size or self.recipe.sampling.group_size, seed):
+                began_s = cpu_seconds()
+                scored = await self._sampler.scored(batch)
+                self.scoring_s += cpu_seconds() - began_s
+                for made, scores in scored.groups:
                     groups.append(
                         make_group(origin, made.choice, made.prompt, made.completions, made.versions, scores, 0)
                     )
         return groups
 
-    async def train(self, groups, publishes=True):
+    async def train(self, groups, publishes=True, pool_multiple=1.0):
         """Make the next version, with its delta if it `publishes`, and return the step's metrics."""
         parent = self.head
         if self.recipe.has_reward_code:
             self._scale = rewards.range_metrics(self._scale, groups, is_steady=self._is_steady)
         reward_range = rewards.range_in(self._scale)
-        step = StepInput(
-            groups=tuple(groups),
-            group_ids=tuple(next(self._group_ids).to_bytes(32) for _ in groups),
-            ages=tuple(tuple(parent.version.step - each.step for each in group.versions) for group in groups),
-            parent=parent.version,
-            term=1,
-            rho_on=1.0,  # a node measures this in its first few steps only; it is 1 in float32
-            reward_range=rewards.nonzero_range(reward_range),
+        step = replace(
+            self._step_of(groups), reward_range=rewards.nonzero_range(reward_range), pool_multiple=pool_multiple
         )
         path = (
             self._memory.create(Path(self.base.path).stat().st_size)
@@ -137,12 +152,53 @@ class Lockstep:
             if publishes:  # as a node's daemon does
                 written = write_contents(path, report.version.hash, self._folder / "blobs", (parent,), anchor=False)
                 report.metrics.update(written.metrics)
+                self._delta = path_of(self._folder / "blobs", written.contents[0].content_hash)
         self.head = DeltaBase(report.version, report.path)
-        if Path(parent.path) in self._memory:
-            self._memory.free(Path(parent.path))
-        elif parent != self.base:
-            Path(parent.path).unlink()
+        self._old.append(parent)
+        if len(self._old) > self._num_old:
+            self._free(self._old.pop(0))
         return report.metrics | (rewards.step_metrics(groups, reward_range) if reward_range else {})
+
+    async def audit(self, group, indices):
+        """Audit some completions of a group, or all for (). Return the log-likelihood ratio of forged to honest."""
+        step = self._step_of([pools.only(group, indices)])
+        step = replace(step, kept={step.group_ids[0]: indices})
+        states = (*self._old, self.head)
+        with self._stage("audit"):
+            reply = await self._trainer.request(
+                lambda number: protocol.Audit(number, step, states), timeout_s=TIMEOUT_S
+            )
+        return log_likelihood_ratio(reply.evidence[0])
+
+    def apply_delta(self):
+        """Build the head from its parent and the published delta, as a worker does. It needs `num_old`."""
+        path = self._memory.create(Path(self.head.path).stat().st_size) or self._folder / "applied"
+        shutil.copyfile(self._old[-1].path, path)
+        with self._stage("apply"):
+            delta.apply_into(path, [self._delta], path, expected=self.head.version.hash)
+        self._free(DeltaBase(self.head.version, str(path)))
+
+    def _step_of(self, groups):
+        parent = self.head.version
+        return StepInput(
+            groups=tuple(groups),
+            group_ids=tuple(next(self._group_ids).to_bytes(32) for _ in groups),
+            ages=tuple(tuple(parent.step - each.step for each in group.versions) for group in groups),
+            parent=parent,
+            term=1,
+            rho_on=1.0,  # a node measures this in its first few steps only; it is 1 in float32
+        )
+
+    def _free(self, state):
+        if Path(state.path) in self._memory:
+            self._memory.free(Path(state.path))
+        elif state != self.base:
+            Path(state.path).unlink()
+
+    async def pass_probes(self):
+        """Load the base model as a further version, so that the probe of an engine's first update counts in no stage."""
+        await self.rollouts.engine.load(Path(self.base.path), Version(1, 0, self.base.version.hash))
+        await self.rollouts.engine.load(Path(self.head.path), self.head.version)
 
     async def load(self):
         with self._stage("load"):

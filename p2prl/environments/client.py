@@ -47,7 +47,7 @@ class EnvironmentClient:
         spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
         self._spec = spec
         # The process may still score a group for a task that was cancelled.
-        self._patience_s = TIMEOUT_S + group_timeout_s(recipe.sampling.max_group_size)
+        self._patience_s = TIMEOUT_S + group_timeout_s(max(recipe.group_sizes))
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
         options = msgspec.json.encode(recipe.model.tokenizer_options).decode()
         args = (recipe.model.source, str(home.models), msgspec.json.encode(spec).decode(), stop, options)
@@ -56,6 +56,10 @@ class EnvironmentClient:
         self.ready: Ready | None = None
         self._stopped = False
         self._lock = asyncio.Lock()
+
+    @property
+    def cpu_s(self) -> float:
+        return self._child.cpu_s
 
     def on_death(self, handler: Callable[[str], None]) -> None:
         """Call `handler(why)` when the process ends and no caller gets a ChildDied for it."""

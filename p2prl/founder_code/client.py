@@ -70,6 +70,10 @@ class RewardClient:
         """How many groups to score at once."""
         return self._pool.num_slots
 
+    @property
+    def cpu_s(self) -> float:
+        return self._pool.cpu_s
+
     def _variables(self) -> dict[str, str]:
         settings = self._settings
         passed = (*HARMLESS, *settings.secrets, *(FOR_NETWORK if settings.network else ()))

@@ -42,6 +42,10 @@ class EnvironmentWithCode(EnvironmentClient):
     def num_reward_slots(self) -> int:
         return self._rewards.num_slots
 
+    @property
+    def cpu_s(self) -> float:
+        return super().cpu_s + self._rewards.cpu_s
+
     async def run_reward_code(self, item: ScoringItem) -> GroupScores:
         """Run the recipe's reward code on a group. Raises ConfigError where it may not run, or can't be imported.
 

@@ -60,6 +60,10 @@ class Pool:
         """How many leases to ask for at once: one for each process, and one more that makes the pool grow."""
         return min(self._max_size, len(self._children) + 1)
 
+    @property
+    def cpu_s(self) -> float:
+        return sum(child.cpu_s for child in self._children)
+
     @contextlib.asynccontextmanager
     async def lease(self, wanted: Child | None = None) -> AsyncIterator[Child]:
         """Give a process for exclusive use.

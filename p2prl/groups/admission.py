@@ -21,7 +21,7 @@ from p2prl.engines import WIDE, precision_of
 from p2prl.environments.conversation import ONE_TURN, TurnRules, split_turns, turn_lengths
 from p2prl.environments.messages import ScoringResult
 from p2prl.recipe import Recipe
-from p2prl.records import Completion, Group, Sampling, Verdict, Version
+from p2prl.records import COMPLETION_BYTES, PROMPT_BYTES, TOKEN_BYTES, Completion, Group, Sampling, Verdict, Version
 from p2prl.runtime.codec import limit_of
 
 MAX_LOGPROB = 1e-4  # rounding may lift the log-prob of a certain token a little over 0
@@ -29,9 +29,6 @@ MAX_LOGPROB = 1e-4  # rounding may lift the log-prob of a certain token a little
 VALID_HIGH_BYTES = bytes([*range(0x38), *range(0x80, 0xFF)])
 REWARD_TOLERANCE = 1e-6
 MAX_VERDICT_MESSAGE = 256
-PROMPT_BYTES = 512 * 2**10  # size budget of a group without its completions: a prompt of 100,000 tokens
-COMPLETION_BYTES = 4096  # for a completion without its tokens
-TOKEN_BYTES = 13  # a token id, its log-prob, and its share of the segments
 
 REASONS: dict[str, str] = {
     "wrong_maker": "The group names a different peer than the one that signed it.",
@@ -39,7 +36,7 @@ REASONS: dict[str, str] = {
     "wrong_tokenizer": "Its tokenizer or chat template is not the recipe's.",
     "wrong_sampling": "It was sampled with different parameters than the recipe's.",
     "wrong_precision": "It was sampled in a precision that the recipe does not take.",
-    "wrong_size": "It has more or fewer completions than the recipe's group size.",
+    "wrong_size": "It has more or fewer completions than the recipe, or the version that it began under, asks for.",
     "bad_clock": "The time at which it was made is not a finite number.",
     "bad_lottery": "Its prompt is not the one that the lottery gives for its worker, version and counter.",
     "bad_segments": "Its version segments do not cover its tokens, or do not begin with its first version.",
@@ -85,6 +82,11 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     precisions: tuple[str, ...] = (*WIDE, "int8")
     is_verifiable: bool = False  # workers sample with seeded random numbers, which learners can check in an audit
     hard_group_size: int = 0  # the group size of hard prompts; 0: the same as for others
+    pool_sizes: tuple[int, ...] = ()  # the larger sizes that a leader may ask for
+
+    @property
+    def sizes(self) -> set[int]:
+        return {self.group_size, self.hard_group_size or self.group_size, *self.pool_sizes}
 
 
 class AdmissionLookups(msgspec.Struct, frozen=True):
@@ -126,6 +128,7 @@ def rules_of(
         precisions=recipe.sampling.precisions,
         is_verifiable=recipe.sampling.is_verifiable,
         hard_group_size=recipe.sampling.hard_group_size,
+        pool_sizes=tuple(recipe.pool_sizes[1:]),
     )
 
 
@@ -135,7 +138,7 @@ def max_bytes(rules: AdmissionRules) -> int:
     completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (
         rules.turns.max_turns * rules.sampling.max_new_tokens + num_environment_tokens
     )
-    return min(limit_of(Group), PROMPT_BYTES + (rules.hard_group_size or rules.group_size) * completion_bytes)
+    return min(limit_of(Group), PROMPT_BYTES + max(rules.sizes) * completion_bytes)
 
 
 def examine(group: Group, group_id: bytes, signer: str, rules: AdmissionRules, known: AdmissionLookups) -> str:
@@ -189,7 +192,7 @@ def _wrong_settings(group: Group, signer: str, rules: AdmissionRules) -> str:
         return "wrong_sampling"
     if (precision := precision_of(group.engine)) and precision not in rules.precisions:
         return "wrong_precision"
-    if len(group.trajectories) not in (rules.group_size, rules.hard_group_size or rules.group_size):
+    if len(group.trajectories) not in rules.sizes:
         return "wrong_size"
     if not math.isfinite(group.made_at):
         return "bad_clock"
@@ -234,11 +237,13 @@ def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
     # A version without a token would only make the group look younger.
     if used != set(range(len(group.versions))) or len(set(group.versions)) != len(group.versions):
         return "bad_segments"
+    # A pool is sampled in parts, of which later ones may begin under later versions.
+    may_begin_later = len(group.trajectories) in rules.pool_sizes
     for trajectory in group.trajectories:
         completion = trajectory.completion
         runs = turn_lengths(completion.segments)  # lengths of the alternating spans of policy and environment tokens
         reason = (
-            _wrong_segments(completion, runs)
+            _wrong_segments(completion, runs, may_begin_later)
             or _wrong_turns(completion, runs, rules)
             or _wrong_tokens(completion, runs, rules)
             or _wrong_logprobs(completion, runs)
@@ -249,11 +254,11 @@ def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
     return "" if are_logprobs(all_logprobs) else "bad_logprobs"
 
 
-def _wrong_segments(completion: Completion, runs: tuple[int, ...]) -> str:
+def _wrong_segments(completion: Completion, runs: tuple[int, ...], may_begin_later: bool) -> str:
     segments = completion.segments
-    if not segments or segments[0].version != 0 or sum(runs) != len(completion.token_ids):
+    if not segments or sum(runs) != len(completion.token_ids):
         return "bad_segments"
-    return ""
+    return "" if may_begin_later or segments[0].version == 0 else "bad_segments"
 
 
 def _wrong_turns(completion: Completion, runs: tuple[int, ...], rules: AdmissionRules) -> str:

@@ -30,10 +30,14 @@ _TICKETS = bytes(HARD if 0 < level < HARD_BELOW else SOLVED if level >= SOLVED_F
 
 
 class Difficulty:
-    """One version's table, which is empty if sampling is uniform. `period`: the size of a finite prompt set."""
+    """One version's table, which is empty if sampling is uniform. `period`: the size of a finite prompt set.
 
-    def __init__(self, recipe: Recipe, period: int | None = None, table: bytes = b"") -> None:
+    `pool_size` is the group size that the version's leader asks for. It counts only where the recipe allows it.
+    """
+
+    def __init__(self, recipe: Recipe, period: int | None = None, table: bytes = b"", pool_size: int = 0) -> None:
         self._recipe = recipe
+        self.pool_size = pool_size if pool_size in recipe.pool_sizes else recipe.sampling.group_size
         self._period = period
         self._weights = [member.weight for member in recipe.environment.mix]
         size = min(period, MAX_DIFFICULTY_BYTES) if period else len(self._weights)
@@ -45,8 +49,8 @@ class Difficulty:
         return _TICKETS[self.table[self._slot(index)]] if self.table else MAX_TICKETS
 
     def group_size(self, index: int) -> int:
-        sampling = self._recipe.sampling
-        return sampling.max_group_size if self.table and self.tickets(index) == HARD else sampling.group_size
+        is_hard = self.table and self.tickets(index) == HARD
+        return max(self.pool_size, self._recipe.sampling.hard_group_size) if is_hard else self.pool_size
 
     def chance(self, index: int) -> float:
         """Return a prompt's sampling probability relative to uniform sampling."""

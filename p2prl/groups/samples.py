@@ -187,12 +187,10 @@ class SampleReader:
         names = self._names()
         samples = []
         until = self._context.now() + SEARCH_S
-        max_characters = min(
-            MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * self._context.recipe.sampling.max_group_size)
-        )
         for group in groups:
             if len(samples) == limit or self._context.now() > until:
                 break
+            max_characters = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * len(group.trajectories)))
             shown = readable(await shown_group(self._environment, group, max_characters), self._context.recipe)
             texts = [group.environment, shown.prompt, *(completion.detail for completion in shown.answers)]
             texts += [turn.text for completion in shown.answers for turn in completion.turns]

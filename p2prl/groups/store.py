@@ -18,9 +18,10 @@ from p2prl.groups import rewards
 from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.outbox import Outbox
 from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.groups.pools import Selector
 from p2prl.groups.pull_queue import IsNew, Owner, Pull, PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
-from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
+from p2prl.records import Announcement, Group, GroupHeader, Hash, Manifest, Rewards, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.database import Database
@@ -48,6 +49,7 @@ class Groups:
         self._versions = versions
         self._table = GroupTable(database, context.swarm)
         self._queue = PullQueue()
+        self.selector = Selector(context.recipe, context.identity.sign(b"p2prl pools 1\0" + context.swarm))
         self.refused_here: dict[str, int] = {}  # peers' groups that this node refused since it started, by reason
         self._newest: dict[Hash, Version] = {}  # newest version of each waiting group whose first is too stale
         self._refusals = BoundedDict[Hash, str](MAX_REFUSALS)  # reasons: a group refused at admission has no row
@@ -77,16 +79,16 @@ class Groups:
         self._period = period
 
     def knows_difficulty(self, version: Version) -> bool:
-        """Whether this node can tell which prompts are sampled under a version."""
-        return (
-            not self._context.recipe.sampling.by_difficulty
-            or version.step == self._versions.base.step
-            or self._difficulty_table(version) is not None
-        )
+        """Whether this node can tell which prompts are sampled under a version, and how many completions of each."""
+        recipe = self._context.recipe
+        is_fixed = not recipe.sampling.by_difficulty and len(recipe.pool_sizes) == 1
+        return is_fixed or version.step == self._versions.base.step or self._manifest_of(version) is not None
 
     def difficulty(self, version: Version) -> Difficulty:
-        """Return a version's table; without its manifest, one in which no prompt was seen."""
-        return Difficulty(self._context.recipe, self._period, self._difficulty_table(version) or b"")
+        """Return a version's table and pool size; without its manifest, those that a run begins with."""
+        if (manifest := self._manifest_of(version)) is None:
+            return Difficulty(self._context.recipe, self._period)
+        return Difficulty(self._context.recipe, self._period, manifest.difficulty, manifest.pool_size)
 
     def chances(self, group_ids: Sequence[Hash], groups: Sequence[Group]) -> dict[Hash, float]:
         """Return `StepInput.chances`: the sampling probability of each group's prompt, relative to uniform."""
@@ -94,9 +96,8 @@ class Groups:
         chances = (tables[group.versions[0]].chance(group.prompt_index) for group in groups)
         return dict(zip(group_ids, chances, strict=True))
 
-    def _difficulty_table(self, version: Version) -> bytes | None:
-        manifest = self._versions.manifest(self._versions.tree.find(version) or b"")
-        return None if manifest is None else manifest.difficulty
+    def _manifest_of(self, version: Version) -> Manifest | None:
+        return self._versions.manifest(self._versions.tree.find(version) or b"")
 
     # -- waiting groups -----------------------------------------------------------------------------------------------
 
@@ -282,6 +283,10 @@ class Groups:
         """Count, by announcer, the groups that are yet to be pulled, checked or scored."""
         ready = {row.id for row in self.to_train()}
         return Counter(announcer for group_id, announcer in self._queue.open_groups() if group_id not in ready)
+
+    def num_unpulled(self) -> int:
+        """Count the announced groups whose bodies are yet to come."""
+        return self._queue.num_waiting()
 
     def still_waiting(self, group_ids: Iterable[Hash]) -> list[Hash]:
         """Return those of the groups that are neither trained on nor given up."""

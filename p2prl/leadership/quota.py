@@ -18,14 +18,13 @@ from typing import NamedTuple, Self
 
 from p2prl.leadership.delays import NUM_TIERS
 from p2prl.network.limits import NEWCOMER_ONE_IN
-from p2prl.recipe.sections import LearnerSection
+from p2prl.recipe.sections import IN_FLIGHT, LearnerSection
 from p2prl.records import Lease, Manifest
 
 THOUSANDTHS = 1000  # leases carry quotas as integer thousandths
 MIN_QUOTA = 1 / THOUSANDTHS
 METRICS = ("allowance", "new_allowance", *(f"ration_{tier}" for tier in range(NUM_TIERS)))  # in a manifest
 MILLIONTHS = 1_000_000  # the unit of rations in a lease, since thousands of workers may share one group
-IN_FLIGHT = 3  # steps' worth of groups at first: in the step, ready for the next one, being sampled
 FIRST_S = 10.0  # assumed time in flight, used to stagger the workers' first groups
 
 
@@ -35,6 +34,7 @@ class Quota(NamedTuple):
     proven: float
     new: float
     rations: tuple[float, ...] = ()  # by tier (`delays.py`), the freshest first
+    leader_rests: bool = False  # workers fill the batches, so the leader generates nothing; only the leader knows it
 
     @classmethod
     def of(cls, lease: Lease) -> Self:
@@ -74,7 +74,7 @@ def _fixed_point(value: float, unit: int) -> int:
 def initial_quota(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
     per_worker = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
-    return Quota(per_worker * learner.screening, per_worker / NEWCOMER_ONE_IN)
+    return Quota(per_worker * learner.max_screening, per_worker / NEWCOMER_ONE_IN)
 
 
 def with_floor(quota: Quota, learner: LearnerSection, num_workers: int) -> Quota:

@@ -24,10 +24,11 @@ from statistics import fmean
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import P2prlError
+from p2prl.groups import pools
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Hash, Version
-from p2prl.step_records import DeltaBase, StepInput
+from p2prl.step_records import DeltaBase, Indices, StepInput
 from p2prl.trainer.protocol import Audited
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.chain import retention
@@ -61,6 +62,7 @@ class AuditQueue:
         self._unrebuildable: set[Hash] = set()  # those whose weights could not be rebuilt
         self._advanced_at_step = -math.inf
         self._has_work = asyncio.Event()
+        self.indices: dict[Hash, Indices] = {}  # of the completions that the last `plan` took from each pool
 
     def may_choose(self, group_id: Hash) -> bool:
         """Whether a waiting group could be audited, if a batch took it now."""
@@ -75,18 +77,23 @@ class AuditQueue:
         """Return the batch without the groups that must wait, and the groups to audit now. Call it until there are none.
 
         `seed` decides whether this is a step with random audits; it is the head's id unless the step's parent is newer.
+        The groups to audit have only the completions that an audit covers.
         """
         if not self._context.recipe.sampling.is_verifiable:
             return dict(batch), {}
+        whole = {**batch, **self._groups.load(self._waiting(self._built.keys() - batch.keys()))}
+        self.indices = self._groups.selector.to_audit(whole)
+        covered = dict(zip(whole, pools.cut(whole, whole.values(), self.indices), strict=True))
         if trusted := [
-            _num_tokens(group)
-            for group in batch.values()
+            _num_tokens(covered[group_id])
+            for group_id, group in batch.items()
             if not self._context.trust.standing(group.maker).is_restricted
         ]:
             self._usual_tokens = fmean(trusted)
-        due = self._verdicts.to_audit(batch, seed or self._versions.head_id, self._availability_check(batch))
-        due |= {group_id: group for group_id, group in batch.items() if group_id in self._due}
-        due |= self._groups.load(self._waiting(self._built.keys() - due.keys()))
+        due_ids = [*self._verdicts.to_audit(batch, seed or self._versions.head_id, self._availability_check(batch))]
+        due_ids += [group_id for group_id in batch if group_id in self._due]
+        due_ids += self._waiting(self._built.keys() & covered.keys())
+        due = {group_id: covered[group_id] for group_id in due_ids}
         audit_now: dict[Hash, Group] = {}
         deferred = set[Hash]()
         for group_id, group in due.items():

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
-from p2prl.groups import batch_selection
+from p2prl.groups import batch_selection, pools
 from p2prl.groups.screening import Candidate
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
@@ -15,6 +15,7 @@ from p2prl.leadership.demand import QuotaController
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.publisher import MadeStep
 from p2prl.learner.screening import Screener, Selection
+from p2prl.learner.surplus import Surplus
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
@@ -45,6 +46,7 @@ class BatchBuilder:
         groups: Groups,
         audits: AuditQueue,
         demand: QuotaController,
+        surplus: Surplus,
         pending: Callable[[], MadeStep | None] = lambda: None,
     ) -> None:
         """`pending` returns the step that is being published. The next one starts from it, and can't use its groups."""
@@ -54,6 +56,7 @@ class BatchBuilder:
         self._groups = groups
         self._audits = audits
         self._demand = demand
+        self._surplus = surplus
         self._rules = batch_selection.rules_of(context.recipe)
         self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
@@ -76,6 +79,12 @@ class BatchBuilder:
         """The version that the next step starts from."""
         pending = self._pending()
         return self._versions.head if pending is None else pending.report.version
+
+    @property
+    def pool_size(self) -> int:
+        """The size of the groups that begin under `parent`."""
+        pending = self._pending()
+        return self._groups.difficulty(self._versions.head).pool_size if pending is None else pending.pool_size
 
     def _from_parent(self, age: int | None) -> int | None:
         """Turn a staleness under the head into one under `parent`."""
@@ -104,7 +113,10 @@ class BatchBuilder:
             is_owed = is_resuming or self._num_since_new >= NEWCOMER_ONE_IN - 1
             return batch_selection.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
-        return await asyncio.to_thread(choose)
+        choice = await asyncio.to_thread(choose)
+        supplied = [row for row in waiting.rows if not row.own and row.maker not in waiting.new]
+        self._surplus.observe(supplied, self.parent.step, has_batch=bool(choice.batch))
+        return choice
 
     def screen(self, batch: tuple[Hash, ...], awaits_audit: Callable[[Hash], bool]) -> Selection:
         """Screen the last choice, and tell the quota how many more groups screening could use.
@@ -114,7 +126,7 @@ class BatchBuilder:
         supply.
         """
         learner = self._context.recipe.learner
-        if learner.screening == 1 or not batch:
+        if learner.max_screening == 1 or not batch:
             return Selection(batch)
         valid_ages = range(learner.max_age + 1)
         counted = (
@@ -124,13 +136,13 @@ class BatchBuilder:
         )
         proven = [entry for entry in counted if not entry.is_new]
         eligible = [entry for entry in proven if entry.maker != self._context.me and not awaits_audit(entry.id)]
-        num_wanted = (learner.screening - 1) * learner.groups_per_step * len(eligible) / max(1, len(proven))
+        num_challengers = (self._surplus.screening(self.pool_size) - 1) * learner.groups_per_step
+        num_wanted = num_challengers * len(eligible) / max(1, len(proven))
         backlog = sum(num for peer, num in self._groups.backlog().items() if not self._is_restricted(peer))
         self._demand.can_screen(max(0.0, num_wanted - backlog))
         ordered = batch_selection.in_order(eligible, self._secret)
-        return self.screener.select(
-            batch, [Candidate(entry.id, entry.maker, entry.reward_variance) for entry in ordered]
-        )
+        candidates = [Candidate(entry.id, entry.maker, entry.reward_variance) for entry in ordered]
+        return self.screener.select(batch, candidates, self._surplus.num_spare(self.pool_size, len(candidates)))
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
         """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""
@@ -175,7 +187,8 @@ class BatchBuilder:
         trusted = (row for row in self._unused() if not self._is_restricted(row.maker))
         rows = (row for row in trusted if row.id not in chosen and row.version == self.parent)
         wanted = itertools.islice(rows, max(0, RHO_ON_GROUPS - len(chosen)))
-        return tuple(self._groups.load([row.id for row in wanted]).values())
+        groups = self._groups.load([row.id for row in wanted]).values()
+        return tuple(pools.unselected(group, self._context.recipe) for group in groups)
 
     def usable(self) -> list[Hash]:
         """Return the waiting groups that are not too old."""

@@ -25,11 +25,12 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import LearnerError, P2prlError
-from p2prl.groups import batch_selection, rewards
+from p2prl.groups import batch_selection, pools, rewards
 from p2prl.groups.episodes.records import episode_metrics
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
+from p2prl.leadership import bottleneck
 from p2prl.leadership.demand import QuotaController
 from p2prl.leadership.store import Leadership
 from p2prl.learner.archive import Archive
@@ -44,6 +45,7 @@ from p2prl.learner.reward_vetting import RewardVetting
 from p2prl.learner.screening import Selection
 from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
+from p2prl.learner.surplus import Surplus
 from p2prl.learner.suspects import Suspects
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
@@ -77,8 +79,10 @@ class LearnerLoop:
         learner: ChildPort,
         threads: int,
         gpu_lock: GpuLock,
+        surplus: Surplus,
     ) -> None:
         self._context = context
+        self._surplus = surplus
         self._progress_due_at = 0.0
         self._versions = versions
         self._leadership = leadership
@@ -104,7 +108,7 @@ class LearnerLoop:
             context, versions, weights, leadership, groups, committee.strikes, threads
         )
         self._batches = BatchBuilder(
-            context, versions, groups, self.audit_queue, self._demand, lambda: publisher.pending
+            context, versions, groups, self.audit_queue, self._demand, surplus, lambda: publisher.pending
         )
         self._checkpoints = standby.checkpoints
         self.last: dict[str, float] = {}  # metrics of our last step
@@ -242,6 +246,8 @@ class LearnerLoop:
             return
         if raised_quota := self._demand.after_wait(self._leadership.quota(), choice.wait_s, self._context.now()):
             self._leadership.allow(raised_quota)
+        if self._leadership.quota().leader_rests and not self._surplus.leader_rests:
+            self._leadership.allow(self._leadership.quota()._replace(leader_rests=False))
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
@@ -266,6 +272,7 @@ class LearnerLoop:
             parent=self._batches.parent,
             term=self._leadership.term,
             rho_on=0.0,
+            kept=self.audit_queue.indices,
         )
         began = self._context.now()
         try:
@@ -289,7 +296,9 @@ class LearnerLoop:
         versions = self._versions
         leadership = self._leadership
         ids = tuple(group_id for group_id in selection.batch if group_id in passed)
-        groups = tuple(passed[group_id] for group_id in ids)
+        sampled = {group_id: passed[group_id] for group_id in ids}
+        kept = self._groups.selector.to_train(sampled)
+        groups = pools.cut(ids, sampled.values(), kept)
         pending = self._publisher.pending
         parent = versions.manifest(versions.head_id) if pending is None else pending.report
         fresh_ess = {} if parent is None else parent.fresh_ess
@@ -312,6 +321,8 @@ class LearnerLoop:
             fresh_ess=fresh_ess,
             chances=self._groups.chances(ids, groups),  # the prompts' relative sampling probabilities
             reward_range=rewards.nonzero_range(reward_range),
+            kept=kept,
+            pool_multiple=pools.mean_multiple(sampled.values(), recipe),
         )
         snapshot = versions.files.stage(versions.max_bytes)
         with contextlib.ExitStack() as unless_published:
@@ -335,7 +346,7 @@ class LearnerLoop:
                 report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
             if reward_range is not None:
                 report.metrics.update(rewards.step_metrics(sample, reward_range) | episode_metrics(sample) | scale)
-            elif selection.displaced:
+            elif selection.displaced or kept:
                 report.metrics["reward_mean"] = fmean(
                     trajectory.reward for group in sample for trajectory in group.trajectories
                 )
@@ -468,7 +479,13 @@ class LearnerLoop:
         """Complete a step's metrics, and adjust the quota. `sample` is the batch before screening, with unbiased rewards."""
         context = self._context
         trained = [
-            TrainedGroup(group_id, reward_mean(sampled), len(group.trajectories), group.maker)
+            TrainedGroup(
+                id=group_id,
+                reward_mean=reward_mean(sampled),
+                num_answers=len((sampled if group_id in step.kept else group).trajectories),
+                maker=group.maker,
+                kept=step.kept.get(group_id, ()),
+            )
             for group_id, group, sampled in zip(step.group_ids, step.groups, sample, strict=True)
         ]
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
@@ -478,6 +495,8 @@ class LearnerLoop:
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s, age_p50=age_p50, age_p95=age_p95)
         endings = [trajectory.completion.finish_reason for group in sample for trajectory in group.trajectories]
         report.metrics["truncated_fraction"] = endings.count("length") / max(1, len(endings))
+        if step.kept:
+            report.metrics["completion_length"] = pools.mean_length(sample)
         report.metrics.update(split_staleness(step.groups, step.ages, self._batches.waits(step.group_ids)))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
         ages = [group_ages[0] for group_ages in step.ages]
@@ -485,13 +504,16 @@ class LearnerLoop:
         if not partial_grads:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
         waited = waited_s / max(report.wall_s, MIN_S)
-        self._leadership.allow(
-            self._demand.after_step(self._leadership.quota(), ages, waited, self._leadership.num_members)
-        )
+        pool_size, code = self._surplus.after_step(self._batches.pool_size, step.groups)
+        report.metrics[bottleneck.METRIC] = code
+        if context.recipe.learner.surplus > 1:
+            report.metrics["pool_size"] = fmean(len(group.trajectories) for group in sample)
+        quota = self._demand.after_step(self._leadership.quota(), ages, waited, self._leadership.num_members)
+        self._leadership.allow(quota._replace(leader_rests=self._surplus.leader_rests))
         report.metrics.update(self._leadership.quota().in_metrics())
         self._batches.screener.published(selection)
         scaled = [rewards.normalised(group, step.reward_range) for group in sample]
-        return MadeStep(step, report, trained, scaled, partial_grads, screened_out)
+        return MadeStep(step, report, trained, scaled, partial_grads, screened_out, pool_size)
 
     def _log_progress(self) -> None:
         context = self._context

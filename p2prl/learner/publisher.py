@@ -40,6 +40,7 @@ class MadeStep(NamedTuple):
     sample: Sequence[Group]
     receipts: tuple[PartReceipt, ...] = ()
     screened_out: Sequence[Hash] = ()
+    pool_size: int = 0  # under the new version
 
 
 class Publisher:
@@ -120,6 +121,7 @@ class Publisher:
                 self._groups.difficulty(made.step.parent).after(made.sample),
                 self._strikes(),
                 made.screened_out,
+                made.pool_size,
             )
             await self._weights.secure(report.version)
             if not self._is_wanted(report, parent_id) or manifest_id not in versions.tree:

@@ -39,14 +39,17 @@ class Screener:
         self._balances = BoundedDict[str, int](MAX_BALANCES)
         self._surpluses = deque([0], maxlen=STANDING - 1)
 
-    def select(self, batch: Sequence[Hash], eligible: Sequence[Candidate]) -> Selection:
-        """Screen a randomly sampled batch. `eligible` has the waiting groups that may compete, in selection order."""
+    def select(self, batch: Sequence[Hash], eligible: Sequence[Candidate], num_spare: int = 0) -> Selection:
+        """Screen a randomly sampled batch. `eligible` has the waiting groups that may compete, in selection order.
+
+        In a recipe with a `surplus`, the measured supply tells which are no burst: `num_spare` of them.
+        """
         in_batch = set(batch)
         sampled = [group for group in eligible if group.id in in_batch]
         others = [group for group in eligible if group.id not in in_batch]
         surplus = len(others)
-        standing = FLUCTUATION * min(self._surpluses)
-        num_challengers = min(surplus, standing, (self._learner.screening - 1) * len(sampled), MAX_SCREENED_OUT)
+        standing = num_spare if self._learner.surplus > 1 else FLUCTUATION * min(self._surpluses)
+        num_challengers = min(surplus, standing, (self._learner.max_screening - 1) * len(sampled), MAX_SCREENED_OUT)
         result = screen(sampled, others[:num_challengers], self._balances)
         losers = [group_id for group_id in result.screened_out if group_id in in_batch]
         winners = [group_id for group_id in result.kept if group_id not in in_batch]

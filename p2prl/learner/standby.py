@@ -22,7 +22,7 @@ import msgspec
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, Unreachable
-from p2prl.groups import rewards
+from p2prl.groups import pools, rewards
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
 from p2prl.learner.checkpoints import Checkpoints
@@ -105,7 +105,9 @@ class Standby:
     async def _step(self, manifest: Manifest) -> StepInput:
         context = self._context
         versions = self._versions
-        groups = await self._member.fetch(manifest.learner, manifest.group_ids)
+        kept = pools.unpacked(manifest.group_ids, manifest.kept)
+        sampled = await self._member.fetch(manifest.learner, manifest.group_ids)
+        groups = pools.cut(manifest.group_ids, sampled, kept)
 
         async def partials_of(member: str) -> dict[Hash, str]:
             holders = [*dict.fromkeys((member, manifest.learner))]
@@ -144,6 +146,8 @@ class Standby:
             parts=files,
             chances=chances,
             reward_range=rewards.nonzero_range(rewards.range_in(manifest.metrics)),
+            kept=kept,
+            pool_multiple=pools.mean_multiple(sampled, context.recipe),
         )
 
     async def run(self) -> None:

@@ -30,6 +30,7 @@ from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
+from p2prl.learner.surplus import Surplus
 from p2prl.node.contribution import Contribution
 from p2prl.node.stores import Stores
 from p2prl.node.succession import NUM_ASKED, Succession
@@ -185,7 +186,8 @@ class Loops:
         groups = self._stores.groups
         member = CommitteeMember(context, leadership, groups, exchange, self._gpu_lock)
         # `WorkerSuspicion` keeps a committee member from framing a worker.
-        suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs)
+        num_candidates = max(context.recipe.group_sizes) * context.recipe.learner.max_screening
+        suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs, num_candidates)
         committee = Committee(context, peers, versions, leadership, member, suspicion)
         standby = Standby(context, versions, leadership, groups, member)
         process = self._ports.learner
@@ -202,6 +204,7 @@ class Loops:
             process,
             self._threads,
             self._gpu_lock,
+            Surplus(context, groups, lambda: self._ports.environment.cpu_s / self._threads),
         )
         self.supervisor.start("train", partial(self._run_unless_paused, self.learner.run, process))
         self.supervisor.start("standby", standby.run)

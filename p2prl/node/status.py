@@ -15,6 +15,7 @@ from p2prl.core.pause import WHY
 from p2prl.core.supervisor import Supervisor
 from p2prl.evaluation.best import Best
 from p2prl.evaluation.results import scores_by_step
+from p2prl.leadership import bottleneck
 from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node import contribution
 from p2prl.node.credit import Shares
@@ -226,7 +227,8 @@ def _rollout_use(stores: Stores) -> str:
     # Any notice that our groups are lost or delayed, or that the swarm has no learner.
     if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys():
         return "unused"
-    return "used" if stores.groups.outbox.outcomes.num_trained else "pending"
+    outcomes = stores.groups.outbox.outcomes
+    return "used" if outcomes.num_trained or outcomes.num_screened_out else "pending"
 
 
 def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatus:
@@ -237,6 +239,7 @@ def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatu
     base = evaluations.base
     unknown = [None] * evaluations.num_sets
     sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
+    limit = bottleneck.stated_in(metrics)
     return status.TrainingStatus(
         step=stores.versions.head.step,
         next_s=None if began_at is None else stores.context.now() - began_at,
@@ -258,6 +261,8 @@ def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatu
         refused=dict(stores.groups.refused_here),
         last=metrics,
         learners=learner_rows(stores.versions.history()),
+        bottleneck=limit.stage,
+        advice=with_program_name(limit.advice),
     )
 
 

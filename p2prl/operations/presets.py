@@ -18,6 +18,8 @@ LARGE = "qwen-five-tasks"
 SMALL_RATE = 3e-5  # this and the next are the learning rates of the shipped recipes for a model of 135M parameters
 LORA_RATE = 3e-4
 OPTIONS = "objective.options."
+# Whoever sets one of these has said what a surplus is for, and gets exactly that.
+OWN_SURPLUS_RULES = ("learner.screening", "learner.fill_step", "sampling.hard_group_size")
 
 
 def is_starter(recipe: Recipe) -> bool:
@@ -82,6 +84,8 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
     values["learner.steady"] = True
     if not is_tiny:
         values["learner.checkpoint_every"] = presets.CHECKPOINT_EVERY
+        if settings.keys().isdisjoint(OWN_SURPLUS_RULES):
+            values["learner.surplus"] = presets.HUB_SURPLUS
     if objective := _objective_preset(source, settings):
         values["objective"] = objective
         if is_tiny and objective is presets.DEFAULT_OBJECTIVE and settings.get("learner.optimiser") != "adamw":

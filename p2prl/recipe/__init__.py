@@ -38,7 +38,7 @@ from p2prl.recipe.sections import (
 )
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import SCHEMA, canonical, older_defaults
-from p2prl.records import Version
+from p2prl.records import COMPLETION_BYTES, MAX_GROUP_BYTES, MAX_GROUP_SIZE, PROMPT_BYTES, TOKEN_BYTES, Version
 from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.toml_model import Section, decode_toml, explain
 
@@ -188,6 +188,19 @@ class Recipe(Section):
         return self.max_sampled_tokens + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
 
     longest_answer = max_completion_tokens  # its released name
+
+    @property
+    def pool_sizes(self) -> range:
+        """The sizes that a leader may ask groups to have: multiples of `group_size` that fit into a record."""
+        group_size = self.sampling.group_size
+        num_fitting = (MAX_GROUP_BYTES - PROMPT_BYTES) // (COMPLETION_BYTES + TOKEN_BYTES * self.max_completion_tokens)
+        largest = min(group_size * (self.learner.surplus // self.learner.max_screening), num_fitting, MAX_GROUP_SIZE)
+        return range(group_size, max(group_size, largest) + 1, group_size)
+
+    @property
+    def group_sizes(self) -> frozenset[int]:
+        """All sizes that a group may have, as a pool or for a hard prompt."""
+        return frozenset({*self.pool_sizes, self.sampling.max_group_size})
 
     @property
     def step_tokens(self) -> int:

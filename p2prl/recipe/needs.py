@@ -30,7 +30,11 @@ def oldest_release(recipe: Recipe) -> str:
 
 
 def _has_values_of_0_5(recipe: Recipe) -> bool:
-    return not recipe.learner.checkpoint_every or "steady" in recipe.learner.model_fields_set
+    return (
+        not recipe.learner.checkpoint_every
+        or "surplus" in recipe.learner.model_fields_set
+        or "steady" in recipe.learner.model_fields_set
+    )
 
 
 def _has_values_of_0_4(recipe: Recipe) -> bool:

@@ -24,7 +24,8 @@ HUB_OBJECTIVE: dict[str, Any] = {
 }
 MAX_AGE = 256  # maximum staleness: 30 minutes at 10 s a version, plus time queued for a step
 SCREENING = 4  # groups generated per group trained on; most of the gain comes by 4
-HUB_SCREENING = 1  # on real models screening has shown no gain, and its surplus makes groups wait
+HUB_SCREENING = 1  # real models get a surplus instead, which screens too
+HUB_SURPLUS = 32  # completions sampled for each of a plain batch; published gains end about there
 COMPUTE = "auto"  # precision for a Hub model with one learner; several check each other more strictly in float32
 CHECKPOINT_EVERY = 0  # paced by time: a large model's checkpoints every few steps would wear out an SSD
 RELATIVE_GRAD_NORM = 2.0  # above 1, so that the usual norm can rise again

@@ -21,6 +21,8 @@ from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
 MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
+SURPLUS_SCREENING = 4  # groups for each batch slot, in a recipe with a `surplus`
+IN_FLIGHT = 3  # steps' worth of groups that are usually in flight: in the step, ready for the next one, being sampled
 CONSOLATION = 0.25  # rewards up to this count as partial credit for a wrong completion
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 ALL_LINEAR = "all-linear"  # as in peft
@@ -309,6 +311,10 @@ class LearnerSection(Section):
     screening: Annotated[int, Field(ge=1, le=16)] = 1
     """Workers with time to spare generate up to this many times a batch, and the learner trains on the groups whose rewards
     vary most. 1: they idle instead. `p2prl recipe new` writes 4 for the built-in model."""
+    surplus: Annotated[int, Field(ge=1, le=256)] = 1
+    """Workers with time to spare sample up to this many times a batch's completions, and the learner trains on the few
+    whose rewards vary most: the leader sets the screening and the size of groups by itself. All completions are scored,
+    so lower it for a judge that costs money. `p2prl recipe new` writes 32 for a real model."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one."""
     max_age: Annotated[int, Field(ge=1, le=100000)] = 64
@@ -368,7 +374,15 @@ class LearnerSection(Section):
     @property
     def max_quota(self) -> int:
         """The highest in-flight quota of a worker whose groups are screened."""
-        return self.max_in_flight * self.screening
+        if self.surplus == 1:
+            return self.max_in_flight * self.screening
+        # Pools grow until they take all that workers can make, so the quota often stands at this bound.
+        return min(self.max_in_flight, IN_FLIGHT * self.groups_per_step) * self.max_screening
+
+    @property
+    def max_screening(self) -> int:
+        """The most groups that compete for one batch slot. A `surplus` spends the rest of its factor on larger groups."""
+        return self.screening if self.screening > 1 else min(self.surplus, SURPLUS_SCREENING)
 
     @property
     def max_groups(self) -> int:

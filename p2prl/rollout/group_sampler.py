@@ -5,7 +5,7 @@ loaded then. Sampled tokens are never re-tokenised. The environment's tokens hav
 preceding token. A group that spans more than `MAX_VERSIONS` versions is dropped.
 
 Workers can't pick their prompts: the index is derived from the worker, the version and the group's counter (its sequence
-number on that worker). A group lists exactly the versions that sampled it, and all completions start under the first.
+number on that worker). A group lists exactly the versions that sampled it, and starts under the first.
 
 A segment is a run of tokens from one version (`drawn`) or from the environment. With verifiable sampling, each token's
 random number is derived like the prompt, so that a learner can check the completion.
@@ -187,16 +187,20 @@ class Rollout:
     def add_turn(self, turn: Completion, versions: Sequence[Version]) -> None:
         """Append a further turn, whose segments index `versions`."""
         self.num_turns += 1
-        self._versions += [version for version in versions if version not in self._versions]
-        indices = [self._versions.index(version) for version in versions]
-        segments = tuple(Segment(indices[segment.version], segment.num_tokens) for segment in turn.segments)
-        self._append(msgspec.structs.replace(turn, segments=segments))
+        self._append(_in_versions(turn, versions, self._versions))
 
     def _append(self, more: Completion) -> None:
         before = self.completion
         logprobs = before.logprobs + more.logprobs
         segments = before.segments + more.segments
         self.completion = Completion(before.token_ids + more.token_ids, logprobs, segments, more.finish_reason)
+
+
+def _in_versions(turn: Completion, own: Sequence[Version], shared: list[Version]) -> Completion:
+    """Return a turn whose segments index `shared` instead of `own`. Versions that `shared` lacks are appended to it."""
+    shared += [version for version in own if version not in shared]
+    segments = tuple(Segment(shared.index(own[segment.version]), segment.num_tokens) for segment in turn.segments)
+    return msgspec.structs.replace(turn, segments=segments)
 
 
 Reply = Callable[[Sequence[Rollout]], Awaitable[Sequence[Tokens]]]  # to the last turn of each; () ends a completion
@@ -292,22 +296,59 @@ class Sampler:
                 if skipped:
                     counters = [counter for counter in counters if counter not in skipped]
                     continue
-                ids = [prompt.token_ids for prompt in prompts]
-                numbers = [Numbers(choice.key) for choice in choices if choice.key]
                 size = choices[0].num_completions or num_completions
-                sampled = await self._engine.generate(version, ids, size, next(seeds), numbers)
-                if isinstance(sampled, Outdated):
-                    version = sampled.version
-                    continue
+                turns, versions, wall_s = await self._first_turns(choices, prompts, size, version, seeds)
                 groups = [
-                    _begun(choice, prompt, completions, sampled.versions, episodes.by_counter.get(choice.counter))
-                    for choice, prompt, completions in zip(choices, prompts, sampled.completions, strict=True)
+                    _begun(choice, prompt, completions, versions, episodes.by_counter.get(choice.counter))
+                    for choice, prompt, completions in zip(choices, prompts, turns, strict=True)
                     if completions
                 ]
+                version = versions[-1]
                 begun = {group.choice.counter for group in groups}
                 counters = [counter for counter in counters if counter not in begun]
+                if groups:
+                    yield await self._finish(groups, version, seeds, wall_s)
+
+    async def _first_turns(
+        self,
+        choices: Sequence[PromptChoice],
+        prompts: Sequence[Prompt],
+        size: int,
+        version: Version,
+        seeds: Iterator[int],
+    ) -> tuple[list[list[Completion]], list[Version], float]:
+        """Sample `size` first turns for each prompt, or none if the weights changed before it was begun.
+
+        A pool goes to the engine in parts of the recipe's group size, which is all that its cache must hold. Parts that
+        are left at a change of weights begin under the new ones. Also returns the versions that the turns' segments index,
+        with the loaded one last, and the engine's seconds.
+        """
+        sampling = self._recipe.sampling
+        is_pool = size > sampling.max_group_size and size % sampling.group_size == 0
+        part_size = sampling.group_size if is_pool else size
+        firsts = range(0, size, part_size)
+        done: list[dict[int, list[Completion]]] = [
+            {} for _ in prompts
+        ]  # parts, by the number of their first completion
+        parts = [(place, first) for place in range(len(prompts)) for first in firsts]
+        versions = [version]
+        wall_s = 0.0
+        while parts:
+            ids = [prompts[place].token_ids for place, _ in parts]
+            numbers = [Numbers(choices[place].key, first) for place, first in parts if choices[place].key]
+            sampled = await self._engine.generate(version, ids, part_size, next(seeds), numbers)
+            if isinstance(sampled, Outdated):
+                version = sampled.version
+            else:
                 version = sampled.versions[-1]
-                yield await self._finish(groups, version, seeds, sampled.wall_s)
+                wall_s += sampled.wall_s
+                for (place, first), turns in zip(parts, sampled.completions, strict=True):
+                    if turns:
+                        done[place][first] = [_in_versions(turn, sampled.versions, versions) for turn in turns]
+            parts = [(place, first) for place, first in parts if done[place] and first not in done[place]]
+        if versions[-1] != version:
+            versions.append(version)
+        return [[turn for first in sorted(each) for turn in each[first]] for each in done], versions, wall_s
 
     async def _prompts(self, choices: Sequence[PromptChoice], episodes: OpenEpisodes) -> Sequence[Prompt]:
         if episodes.by_counter:

@@ -35,6 +35,7 @@ from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
 from p2prl.rollout.held_out import HeldOutScorer
+from p2prl.rollout.pool_window import PoolWindow
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.store import Versions
 
@@ -85,6 +86,7 @@ class RolloutLoop:
         phase = blake3(context.me.encode()).digest()[0] / 256  # staggers the workers
         self._in_flight_slots = InFlightSlots(phase)
         self._ration = RationCredit(phase)
+        self._pool_window = PoolWindow(context.recipe)
         self._leader_deadline = context.now() + 1.5 * REPEAT_S  # a leader announces itself every REPEAT_S
         self.waiting = ""  # why nothing is sampled, for the status
         self.num_tokens = 0  # sampled since the start
@@ -119,13 +121,18 @@ class RolloutLoop:
         """Start a batch, or wait a moment when none may start."""
         pause = self._context.pause
         recipe = self._context.recipe
-        group_size = recipe.sampling.group_size
+        group_size = self._groups.difficulty(self._versions.head).pool_size
         size, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
         await self._wait_for_batches_below(max_batches)
         if pause.reason:
             await self._wait_for_batches_below(1)
             self.waiting = pause.reason
             await asyncio.sleep(IDLE_S)
+            return
+        if self._rests:
+            self.waiting = "resting_until_more_groups_are_needed"
+            await asyncio.sleep(IDLE_S)
+            await self._evaluate_when_due()
             return
         if not await self._load_head() and self._at_version_limit():
             # A batch started now would use stale weights, and delay the update further.
@@ -136,6 +143,8 @@ class RolloutLoop:
         num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
         if self._awaits_rank():
             size = 0 if self._generating else 1
+        if (max_pools := self._pool_window.max_groups(group_size)) is not None:
+            size = min(size, max_pools - sum(self._generating.values()))
         num_free = max(0, min(size, self._num_allowed(num_waiting) - num_waiting))
         leadership = self._leadership
         num_groups = self._ration.take(num_free, leadership.quota(), leadership.tier, leadership.newest.step)
@@ -163,11 +172,23 @@ class RolloutLoop:
         if self.num_tokens or not self._generating:
             await self._evaluate_when_due()
 
+    @property
+    def _rests(self) -> bool:
+        """Whether this leader leaves generation to the workers. Its engine then loads no versions either."""
+        is_idle = all(task.done() for task in self._generating) and self._engine.version is not None
+        return is_idle and self._leadership.leads and self._leadership.quota().leader_rests
+
+    @property
+    def _is_ranked(self) -> bool:
+        """A leader that only fills in for its workers is in no tier: as the freshest, it would ration all of them."""
+        return not self._leadership.leads or self._context.recipe.learner.surplus == 1
+
     def _awaits_rank(self) -> bool:
         """Whether this worker generates single groups, until the leader has seen how fast it is."""
         quota = self._leadership.quota()
         has_surplus = bool(quota.rations) and quota.proven < self._context.recipe.learner.max_quota
-        return has_surplus and self._leadership.tier is None and not self._groups.outbox.is_new_worker
+        is_unranked = self._is_ranked and self._leadership.tier is None
+        return has_surplus and is_unranked and not self._groups.outbox.is_new_worker
 
     def _num_allowed(self, num_in_flight: int) -> int:
         """Return how many of our groups may be in flight now, for the learner to use them all."""
@@ -188,7 +209,7 @@ class RolloutLoop:
         learner = self._context.recipe.learner
         allowed = min(quota.proven, learner.max_quota)
         if leadership.leads or not leadership.leader:  # the leader's own groups are not screened
-            return allowed / learner.screening
+            return 0.0 if leadership.leads and quota.leader_rests else allowed / learner.max_screening
         if allowed == learner.max_quota:
             # Groups are scarce, and a distant worker needs more of them in flight for the same throughput.
             return allowed * self._groups.outbox.outcomes.stretch(
@@ -216,8 +237,11 @@ class RolloutLoop:
         while self._engine.on_gpu:
             await self._gpu_lock.trainer_waiting.wait()
             async with self._loading:
-                await self._engine.sleep()
+                if not self._engine.is_asleep:
+                    await self._engine.sleep()
                 await self._gpu_lock.yield_to_trainer()
+                if self._rests:
+                    continue
                 await self._versions.wait_for_weights()
                 await self._load(self._versions.head)
 
@@ -225,14 +249,14 @@ class RolloutLoop:
         """Load each new head at once, while batches go on."""
         while True:
             await self._versions.wait_for_head()
-            while self._engine.version is not None and not await self._load_head():
+            while self._engine.version is not None and not self._rests and not await self._load_head():
                 if running := [task for task in self._generating if not task.done()]:
                     await asyncio.wait(running, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
 
     async def _load_head(self) -> bool:
         """Return False where the head has to wait for the batches in progress."""
         async with self._loading:
-            if self._engine.alive and self._engine.version is not None:
+            if self._engine.alive and self._engine.version is not None and not self._engine.is_asleep:
                 if self._engine.version == self._versions.head:
                     return True
                 if self._at_version_limit() or self._has_just_loaded():
@@ -279,6 +303,9 @@ class RolloutLoop:
             context.log.clear("prompts_too_long")
             self._batch_s = batch.wall_s
             groups = self._make_groups(batch)
+            if groups:
+                num_versions = self._versions.head.step - groups[0].versions[0].step
+                self._pool_window.finished(len(groups[0].trajectories), num_versions)
             self.num_tokens += batch.num_tokens
             context.measures.generated(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
             await self._publish(groups)
@@ -330,7 +357,7 @@ class RolloutLoop:
             self._context.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
             if self._leadership.leads:  # no other peer validates them
                 self._groups.outbox.leader_admitted(len(headers))
-                for header in headers:
+                for header in headers if self._is_ranked else ():
                     self._leadership.group_arrived(self._context.me, header.version.step)
             self._exchange.announce(headers)
 
@@ -350,7 +377,7 @@ class RolloutLoop:
             await self._wait_for_batches_below(1)  # no completion goes on with older weights
         try:
             async with self._loading:  # all of it under one version
-                if head.version != self._engine.version:
+                if head.version != self._engine.version or self._engine.is_asleep:
                     await self._load(head.version)
                 if self._versions.files.is_in_memory(head.version.hash):
                     pin.close()  # a worker makes the next version of that memory

@@ -112,6 +112,14 @@ class Child:
     def pid(self) -> int | None:
         return self._process.pid if self._process is not None and self._process.returncode is None else None
 
+    @property
+    def cpu_s(self) -> float:
+        """The CPU time of the running process, and of its children that have ended."""
+        try:
+            return sum(psutil.Process(self.pid).cpu_times()[:4]) if self.pid else 0.0
+        except psutil.Error:  # it has just ended
+            return 0.0
+
     async def start(self, setup: object | None, *, timeout_s: float = 120.0) -> Any:
         """Spawn the child, send `setup`, return its first reply. Raises ChildDied."""
         await self.stop()

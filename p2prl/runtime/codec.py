@@ -33,7 +33,7 @@ MAX_BYTES: dict[type, int] = {  # of a record, signed or plain
     records.Successor: 2**19,
     records.Manifest: 1 * 2**20,
     records.HostedRound: 8 * 2**20,
-    records.Group: 8 * 2**20,
+    records.Group: records.MAX_GROUP_BYTES,
 }
 DEFAULT_MAX_BYTES = 64 * 2**10
 _encoder = msgspec.msgpack.Encoder()

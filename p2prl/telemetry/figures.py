@@ -36,7 +36,7 @@ class Figure(msgspec.Struct, frozen=True):
 
 
 FIGURES: tuple[Figure, ...] = (
-    Figure("reward", "Reward", "training", "Mean reward of a step's rollouts, before any screening.",
+    Figure("reward", "Reward", "training", "Mean reward of a step's rollouts, before any selection.",
            metric="train_reward_mean", source="training.reward_mean"),
     Figure("eval_reward", "Held-out reward", "held-out", "Mean reward on prompts never trained on, ± standard error.",
            metric="eval_reward", source="training.eval_reward", error="eval_error", line="points"),
@@ -45,6 +45,8 @@ FIGURES: tuple[Figure, ...] = (
     Figure("eval_average", "Held-out reward", "averaged weights", "Reward of the last versions' mean (eval.average).",
            source="training.eval_average", line="points"),
     Figure("no_signal_fraction", "Groups without signal", "share", "Trained groups whose rewards are all equal.", "%"),
+    Figure("pool_size", "Completions of a prompt", "sampled", "With a surplus, only the best and worst are trained on.",
+           line="exact"),
     Figure("completion_length", "Completion length", "tokens", "Mean number of generated tokens."),
     Figure("truncated_fraction", "Truncated completions", "share", "Completions that were cut at the length limit.", "%"),
     Figure("episode_turns", "Episodes", "turns", "Mean number of the model's turns in an episode with tools."),

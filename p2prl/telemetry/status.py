@@ -139,6 +139,8 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     last: dict[str, float] = {}  # metrics of the last step
     learners: dict[str, LearnerRow] = {}  # by peer
     counted_groups: int = 0  # trained in the versions of the whole run that this node has followed
+    bottleneck: str = ""  # what limits the run's speed: generation, training, scoring or network; "": not known
+    advice: str = ""  # what would speed it up, for display
 
 
 class TrafficStatus(Record, frozen=True, kw_only=True):

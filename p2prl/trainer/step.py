@@ -42,7 +42,14 @@ from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.score_step import Pass, scored_step
-from p2prl.trainer.step_size import gradient_factor, remaining_share, sparsity_factor, unsolved_share, warmup_share
+from p2prl.trainer.step_size import (
+    gradient_factor,
+    remaining_share,
+    selection_factor,
+    sparsity_factor,
+    unsolved_share,
+    warmup_share,
+)
 from p2prl.trainer.whole_groups import BatchLoss, LossOf, backward_oversized, backward_passes
 
 
@@ -190,7 +197,9 @@ def _measure_equal(
     return _run(policy, partial_grad, rows, micro_batches, objective, loss_of), rows.only(~equal)
 
 
-def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe, rho_on: float) -> Step:
+def apply_gradient(
+    policy: Policy, partial_grad: PartialGradient, recipe: Recipe, rho_on: float, pool_multiple: float = 1.0
+) -> Step:
     """Make one optimiser step of the merged partial gradient, which is scaled in place.
 
     `rho_on` is the rho of fresh completions; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
@@ -213,6 +222,7 @@ def apply_gradient(policy: Policy, partial_grad: PartialGradient, recipe: Recipe
     rate = learner.learning_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
     if learner.training == "full":  # sparsified adapters learn at the same rate, and lose their reward at a higher one
         rate *= sparsity_factor(partial_grad.share)
+    rate *= selection_factor(pool_multiple)
     rate *= policy.optimiser.warmup_factor * warmup_share(policy.version.step, learner.warmup_steps)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)

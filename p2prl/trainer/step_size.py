@@ -40,3 +40,11 @@ def sparsity_factor(share: float) -> float:
     Adam moves only the values that got a gradient, so a sparsified step is shorter. docs/benchmarks.md has the runs.
     """
     return min(2.0, 1.0 - math.log10(share) / 2)
+
+
+def selection_factor(pool_multiple: float) -> float:
+    """Return the learning rate's factor for completions that were selected from pools of this multiple of a plain group.
+
+    Their gradient is less noisy, as that of a larger batch is, and Adam's rate scales with the square root of a batch.
+    """
+    return min(2.0, math.sqrt(pool_multiple))

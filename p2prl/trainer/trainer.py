@@ -198,7 +198,7 @@ class Trainer:
                 for step in steps if steps and steps[0].parent == policy.version else ():
                     policy.version = step.parent
                     partial_grad = partials.merge_files(policy, step, recipe.learner, is_repeated=True)
-                    apply_gradient(policy, partial_grad, recipe, step.rho_on)
+                    apply_gradient(policy, partial_grad, recipe, step.rho_on, step.pool_multiple)
                     reached = step.parent.step + 1
                     del partial_grad  # its gradient, before the next one is made
         except (partials.BadPartials, BadGroups, OSError) as error:
@@ -323,7 +323,7 @@ class Trainer:
             reserving.result()
         self._before_change()
         timestamps.append(time.perf_counter())
-        result = apply_gradient(policy, partial_grad, self._recipe, rho_on)
+        result = apply_gradient(policy, partial_grad, self._recipe, rho_on, step.pool_multiple)
         policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)  # until its weights are written
         self._parents.append(step.parent)
         timestamps.append(time.perf_counter())

@@ -443,6 +443,7 @@ class Versions:
         difficulty: bytes = b"",
         strikes: tuple[str, ...] = (),
         screened_out: Sequence[Hash] = (),
+        pool_size: int = 0,
     ) -> bytes:
         """Make and keep a manifest for our own step from the head, whose files are in place. Return its id, to `adopt`."""
         parent = self.manifest(self.head_id)
@@ -464,6 +465,7 @@ class Versions:
             difficulty=difficulty,
             strikes=strikes,
             screened_out=screened_out,
+            pool_size=pool_size,
         )
         signed = context.sign_record(manifest)
         manifest_id = codec.signed_id(signed)

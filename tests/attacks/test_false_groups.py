@@ -22,6 +22,7 @@ from p2prl.trust import store
 from p2prl.versions.chain.manifest import short_id
 from tests.attacks.siege import Siege, besieged, run, trains_on
 from tests.sim.life import Life, identity_of
+from tests.sim.scenarios import Learning
 from tests.sim.scripted_engine import ScriptedEngine, addition_answer, quality, stamped
 from tests.sim.scripted_ports import LearnerScript
 
@@ -81,6 +82,19 @@ class Copied(Cheat):
 
     def answer(self, prompt: Sequence[int], sampling: Sampling, numbers: Numbers) -> Completion:
         return self.drawn(prompt, sampling, numbers.key[::-1], numbers.answer)
+
+
+class ForgesOne(ScriptedEngine):
+    """Types one right answer into each pool, once its key is proven."""
+
+    is_proven = False
+
+    def generate(self, prompts, num_answers, sampling, seed, between=nothing_between, numbers=()) -> Drawn:
+        drawn = super().generate(prompts, num_answers, sampling, seed, between, numbers)
+        for prompt, stream, completions in zip(prompts, numbers, drawn.completions, strict=True):
+            if self.is_proven and stream.answer == num_answers:  # the second part of a pool
+                completions[1] = Typed.answer(self, prompt, sampling, stream)
+        return drawn
 
 
 def trained(siege: Siege, number: int) -> set[Hash]:
@@ -224,3 +238,36 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
         assert {reason for life in siege.lives for reason in life.stores.groups.refused_here} <= {"too_old"}
 
     attack(memory_path)
+
+
+@pytest.mark.slow
+def test_56_a_forged_best_completion_of_a_pool_is_in_every_audit(memory_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("tests.sim.scripted_engine.quality", lambda step: 0.01)
+    monkeypatch.setattr("p2prl.trust.audits.AUDIT_ONE_STEP_IN", 2)
+    monkeypatch.setattr("p2prl.trust.audits.AUDIT_ONE_GROUP_IN", 2)
+    learning = Learning(groups_per_step=2, group_size=4, max_in_flight=8, surplus=16)
+    cheat = ForgesOne()
+    audited = []
+    evidence_of = LearnerScript._evidence
+
+    def watched(script, group, places, has_weights):
+        evidence = evidence_of(script, group, places, has_weights)
+        audited.append((group.maker, places, max(evidence) > 0))
+        return evidence
+
+    monkeypatch.setattr(LearnerScript, "_evidence", watched)
+
+    async def attack() -> None:
+        async with Siege(memory_path, 4, (0,), {3: lambda: cheat}, is_dictated=True, learning=learning) as siege:
+            leader = siege.life(0)
+            me = siege.places[3].peer
+            await siege.until(lambda: not leader.context.trust.standing(me).is_restricted, 300)
+            cheat.is_proven = True
+            await siege.until(lambda: any(maker == me and is_forged for maker, _, is_forged in audited), 120)
+            audited.clear()
+            await siege.until(lambda: shuts_out(siege, siege.life(3)), 120)
+            assert all(is_forged for maker, places, is_forged in audited if maker == me and places)
+            assert {len(places) for _, places, _ in audited if places} == {4}
+            assert not any(shuts_out(siege, siege.life(number)) for number in (1, 2))
+
+    run(attack)

@@ -210,6 +210,7 @@ class Learning(msgspec.Struct, frozen=True):
     committee: int = 1
     members: Literal["roster", "any"] = "roster"
     screening: int = 1
+    surplus: int = 1
     last_version: int = 0
     tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
 

@@ -8,6 +8,7 @@ an audited group, and can't confirm a group without the weights that sampled it.
 
 import asyncio
 import itertools
+import math
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -40,6 +41,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
+from tests.sim import scripted_engine
 from tests.sim.scenarios import BadJudge, OwnFaultKind, Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
@@ -217,6 +219,9 @@ class LearnerScript:
         return self._step_s(request.step) if isinstance(request, learning.Train) else self._pace.follow_s
 
     def _step_s(self, step: StepInput) -> float:
+        if step.kept:  # half of a step's time follows its completions
+            num_plain = len(step.groups) * self._recipe.sampling.group_size
+            return self._pace.step_s * (1 + sum(len(group.trajectories) for group in step.groups) / num_plain) / 2
         if not self._pace.publish_s:
             return self._pace.step_s
         return self._pace.publish_s + self._pace.step_s * len(step.groups) / self._recipe.learner.groups_per_step
@@ -259,18 +264,21 @@ class LearnerScript:
             case learning.Compute(id, unit, path):
                 self._check_parent(unit)
                 begun = asyncio.get_running_loop().time() - self.takes_s(request)
-                part = _PART.pack(_digest(() if self._lies else unit.group_ids), begun)
+                part = _PART.pack(_digest(() if self._lies else unit.group_ids, unit), begun)
                 head = PartHead(unit.parent, (), log_ratios(unit, self._lies), (0.0, 1.0, 1.0, 1), {})
                 Path(path).write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
                 return learning.Computed(id)
             case learning.Check(id, unit, path):
-                if _read_part(path)[0] != _digest(unit.group_ids):
+                if _read_part(path)[0] != _digest(unit.group_ids, unit):
                     return learning.BadPartials(id, {0: "it is of other groups"})
                 return learning.Checked(id, log_ratios(unit))
             case learning.Audit(id, step, states):
                 here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
                 missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}
-                evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
+                evidence = (
+                    self._evidence(group, step.kept.get(group_id), missing.keys().isdisjoint(group.versions))
+                    for group_id, group in zip(step.group_ids, step.groups, strict=True)
+                )
                 return learning.Audited(id, tuple(evidence), tuple(missing))
             case learning.Checkpoint():
                 return self._save(request, self._held, self._num_steps)
@@ -303,12 +311,12 @@ class LearnerScript:
             path.write_bytes(msgspec.json.encode(manifest))
         return learning.Checkpointed(request.id, version, protocol.CheckpointFile(manifest, str(data)))
 
-    def _evidence(self, group: Group, has_weights: bool) -> tuple[float, ...]:
+    def _evidence(self, group: Group, places: Sequence[int] | None, has_weights: bool) -> tuple[float, ...]:
         """Compare with what the scripted engine would have sampled. Under other weights, honest completions look odd too."""
         if not has_weights:
             return (0.5,) * len(group.trajectories)
         evidence, swarm = [], self._recipe.swarm_id
-        for place, trajectory in enumerate(group.trajectories):
+        for place, trajectory in zip(places or range(len(group.trajectories)), group.trajectories, strict=True):
             numbers = place_of(numbers_of(swarm, group, place))
             drawn = complete(group.prompt_ids, group.sampling, group.versions[0].step, (*numbers, place))
             first_turn = trajectory.completion.token_ids[: turn_lengths(trajectory.completion.segments)[0]]
@@ -355,12 +363,28 @@ def base_weights(pace: Pace) -> bytes:
 
 
 def log_ratios(step: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:
-    """Return the log ratios of honest workers. A liar's would frame them."""
-    return tuple((30.0 * lies,) * len(group.trajectories) for group in step.groups)
+    """Return the log ratios of honest workers. A liar's would frame them. Only pools get the true ones of a stale sampler."""
+    return tuple(
+        _true_ratios(group, step.parent.step)
+        if group_id in step.kept and not lies
+        else (30.0 * lies,) * len(group.trajectories)
+        for group_id, group in zip(step.group_ids, step.groups, strict=True)
+    )
 
 
-def _digest(group_ids: Sequence[Hash]) -> bytes:
-    return blake3(b"".join(group_ids)).digest()
+def _true_ratios(group: Group, step: int) -> tuple[float, ...]:
+    now, then = scripted_engine.quality(step), scripted_engine.quality(group.versions[0].step)
+    right = scripted_engine.addition_answer(group.prompt_ids)
+    is_right = (each.completion.token_ids[: len(right)] == right for each in group.trajectories)
+    return tuple(math.log(now / then if each else (1 - now) / (1 - then)) for each in is_right)
+
+
+def _digest(group_ids: Sequence[Hash], step: StepInput) -> bytes:
+    """Name some groups of a step, and the completions that it has of those which are pools."""
+    groups = dict(zip(step.group_ids, step.groups, strict=True))
+    kept = [groups[group_id].trajectories for group_id in group_ids if group_id in step.kept]
+    completions = b"".join(bytes(each.completion.token_ids) for trajectories in kept for each in trajectories)
+    return blake3(b"".join(group_ids) + completions).digest()
 
 
 def _read_part(path: str) -> tuple[bytes, float]:
@@ -369,7 +393,7 @@ def _read_part(path: str) -> tuple[bytes, float]:
 
 def _check_parts(step: StepInput) -> None:
     ids = iter(step.group_ids)
-    if any(_read_part(part.path)[0] != _digest([*itertools.islice(ids, part.num_groups)]) for part in step.parts):
+    if any(_read_part(part.path)[0] != _digest([*itertools.islice(ids, part.num_groups)], step) for part in step.parts):
         raise P2prlError("the parts are of other groups")
 
 
@@ -434,6 +458,7 @@ class ScriptedEnvironment:
         return tuple(self._scorer.check(item) for item in items)
 
     num_reward_slots = RewardSection().concurrency
+    cpu_s = 0.0
 
     async def run_reward_code(self, item: ScoringItem) -> GroupScores:
         """Stand in for reward code that usually pays -5 or 15."""

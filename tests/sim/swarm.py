@@ -158,6 +158,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             committee=numbers.committee,
             members=numbers.members,
             screening=numbers.screening,
+            surplus=numbers.surplus,
             last_version=numbers.last_version,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),

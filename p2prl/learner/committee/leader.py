@@ -22,6 +22,7 @@ import msgspec
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, LearnerError, PeerError
+from p2prl.groups import pools
 from p2prl.leadership.rank import rank
 from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import download, reported_ratios
@@ -418,7 +419,10 @@ class Committee:
         ):
             step = self._step if request.parent_id == self._parent_id else None
             if step and self._membership.gets_work(peer, request.stops_drawing) and (unit := self._next_unit(peer)):
-                return codec.encode(Lot(_unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range))
+                ages = unit_of(step, unit).ages
+                return codec.encode(
+                    Lot(_unit_number(unit), unit, ages, step.reward_range, pools.packed(unit, step.kept))
+                )
             if self._context.now() >= ends_at:
                 break
             await self._wait()

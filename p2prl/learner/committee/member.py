@@ -12,6 +12,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, Unreachable
+from p2prl.groups import pools
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.rewards import nonzero_range
 from p2prl.groups.store import Groups
@@ -70,8 +71,16 @@ class CommitteeMember:
         groups = await self.fetch(self._leadership.leader, unit.group_ids)
         if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
             raise BadRecord("sent ages that don't fit the groups of a work unit")
+        kept = pools.unpacked(unit.group_ids, unit.kept)
         step = StepInput(
-            groups, unit.group_ids, unit.ages, parent, term=0, rho_on=1.0, reward_range=nonzero_range(unit.reward_range)
+            groups=pools.cut(unit.group_ids, groups, kept),
+            group_ids=unit.group_ids,
+            ages=unit.ages,
+            parent=parent,
+            term=0,
+            rho_on=1.0,
+            reward_range=nonzero_range(unit.reward_range),
+            kept=kept,
         )
         async with self._gpu_lock.learn():  # pauses sampling if it shares the GPU
             path = await self.gradient_file(parent_id, step, compute)
@@ -100,7 +109,7 @@ class CommitteeMember:
             self._parent_id = parent_id
             self._files = {}
         totals = tuple(trajectory.reward for group in unit.groups for trajectory in group.trajectories)
-        key = (Lot(0, unit.group_ids, unit.ages, unit.reward_range), totals)
+        key = (Lot(0, unit.group_ids, unit.ages, unit.reward_range, pools.packed(unit.group_ids, unit.kept)), totals)
         if (path := self._files.setdefault(key, None)) is None or not path.is_file():
             path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
             if not await compute(unit, path):

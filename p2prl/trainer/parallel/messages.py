@@ -14,7 +14,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2prl.errors import BadRecord
-from p2prl.records import Count, Hash, Name, Reward, Version, Wire
+from p2prl.records import Count, Hash, KeptBytes, Name, Reward, Version, Wire
 from p2prl.runtime import codec
 from p2prl.step_records import UNIT_RANGE
 from p2prl.trainer.protocol import HEADER_BYTES
@@ -56,6 +56,7 @@ class Lot(Wire, frozen=True):
         tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_UNIT_GROUPS)
     ] = ()
     reward_range: tuple[Reward, Reward] = UNIT_RANGE
+    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # of each group; see `groups.pools`
 
 
 class PartOffer(Wire, frozen=True):

@@ -13,6 +13,7 @@ from p2prl.leadership.demand import QuotaController
 from p2prl.learner.batch import RHO_ON_GROUPS, BatchBuilder
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.screening import Selection
+from p2prl.learner.surplus import Surplus
 from p2prl.node.stores import Stores
 from p2prl.records import Version
 from tests import factories
@@ -48,6 +49,7 @@ def loop_of(stores: Stores) -> LearnerLoop:
         nothing,
         1,
         GpuLock(),
+        Surplus(stores.context, stores.groups, float),
     )
 
 
@@ -59,6 +61,7 @@ def next_batch_of(stores: Stores) -> BatchBuilder:
         stores.groups,
         audits,
         QuotaController(stores.context.recipe.learner, stores.leadership.delays),
+        Surplus(stores.context, stores.groups, float),
     )
 
 

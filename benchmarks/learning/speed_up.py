@@ -1,0 +1,201 @@
+"""`bin/bench speed-up`: how much sooner a machine reaches a held-out reward with workers than alone."""
+
+import asyncio
+import itertools
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import click
+import tomlkit
+
+from benchmarks.harness.lockstep import Lockstep
+from benchmarks.harness.report import Report, add_line, benchmark, read_lines
+from benchmarks.learning import speed_up_run
+from benchmarks.learning.speed_up_run import ALONE, NUM_OLD, TRL, Point, Run, Schedule
+from p2prl import recipe as recipes
+from p2prl.cli.code_consent import consent_option
+from p2prl.cli.terminal import Terminal
+from p2prl.errors import ConfigError
+from p2prl.operations.consent import require_consent
+from p2prl.operations.document import set_values
+from p2prl.recipe import Recipe
+
+
+class Arm(NamedTuple):
+    machines: str
+    changes: tuple[str, ...] = ()
+    latency_s: float = 0.0
+
+    @classmethod
+    def parse(cls, text: str) -> "Arm":
+        """Read MACHINES:KEY=VALUE:..., where the keys are the recipe's, or `latency_s`."""
+        machines, *changes = text.split(":")
+        if machines not in (ALONE, TRL) and not (machines.isdecimal() and int(machines)):
+            raise ConfigError(f"{machines!r} is not {ALONE}, {TRL} or a number of workers")
+        latencies = [change for change in changes if change.startswith("latency_s=")]
+        latency_s = float(latencies[-1].partition("=")[2]) if latencies else 0.0
+        return cls(machines, tuple(change for change in changes if change not in latencies), latency_s)
+
+    @classmethod
+    def of(cls, run: Run) -> "Arm":
+        return cls(run.machines, run.changes, run.latency_s)
+
+    def __str__(self) -> str:
+        names = {ALONE: "alone", TRL: "TRL alone", "1": "1 worker"}
+        latency = [f"latency {self.latency_s:g} s"] if self.latency_s else []
+        changes = (change.partition(".")[2] for change in self.changes)
+        return ", ".join([names.get(self.machines, f"{self.machines} workers"), *changes, *latency])
+
+
+@benchmark
+@click.argument("recipe")
+@click.option(
+    "--arms",
+    default="alone,trl,1,4,8,32",
+    show_default=True,
+    help="Each is alone, trl or a number of workers, followed by any :KEY=VALUE of the recipe, or :latency_s=SECONDS. "
+    "The first is the reference.",
+)
+@click.option("--seed", "seeds", default=[0], multiple=True, show_default=True, help="May be given several times.")
+@click.option("--steps", default=48, show_default=True, type=click.IntRange(1), help="Of each new run.")
+@click.option("--target-step", default=48, show_default=True, help="The reference's reward then is the target.")
+@click.option("--every", default=8, show_default=True, type=click.IntRange(1), help="Steps between evaluations.")
+@click.option("--prompts", default=96, show_default=True, type=click.IntRange(1), help="Held-out prompts to evaluate.")
+@click.option("--samples", default=1, show_default=True, type=click.IntRange(0), help="For each of them; 0: greedy.")
+@click.option("--raw", type=click.Path(path_type=Path), required=True, help="Runs to reuse; new ones are added.")
+@click.option("--finished", is_flag=True, help="Only show the runs that the file has.")
+@click.option("--plot", type=click.Path(path_type=Path), help="Draw held-out reward against time into this image.")
+@consent_option
+def speed_up(
+    report: Report,
+    recipe: str,
+    arms: str,
+    seeds: Sequence[int],
+    steps: int,
+    target_step: int,
+    every: int,
+    prompts: int,
+    samples: int,
+    raw: Path,
+    finished: bool,
+    plot: Path | None,
+    trust_code: Any,
+) -> None:
+    """Train RECIPE on one machine, with TRL, and with equal machines as workers, and compare the times to one reward.
+
+    All work is real, and time is virtual: each machine has one core, and work takes its measured CPU time. Saved runs are
+    recognised by the recipe's name, the arm and the seed; the newest counts.
+    """
+    chosen, text = recipes.find(recipe, (report.home.recipes,))
+    variants = {arm: _changed(text, arm) for arm in map(Arm.parse, arms.split(","))}
+    saved = {(Arm.of(run), run.seed): run for run in read_lines(raw, Run) if run.task == chosen.name}
+    wanted = [(arm, seed) for seed in seeds for arm in variants]
+    missing = [key for key in wanted if key not in saved or saved[key].held_out[-1].step < steps]
+    schedule = Schedule(steps, every, prompts, samples)
+
+    async def run_missing() -> None:
+        async with Lockstep(chosen, report.home, report.say, num_old=NUM_OLD) as node:
+            await node.pass_probes()
+            base = Run(chosen.name, "base", 0)
+            await speed_up_run.evaluate(node, base, schedule, 0, 0.0, report.say)
+            for arm, seed in missing:
+                run = Run(chosen.name, arm.machines, seed, arm.changes, arm.latency_s, list(base.held_out))
+                if arm.machines == TRL:
+                    from benchmarks.learning.speed_up_trl import train
+                else:
+                    train = speed_up_run.train
+                await train(node, variants[arm], run, schedule, report.say)
+                add_line(raw, run)
+                saved[arm, seed] = run
+
+    if missing and not finished:
+        require_consent(report.home, chosen, recipe, trust_code, Terminal())
+        asyncio.run(run_missing())
+    runs = {arm: of_arm for arm in variants if (of_arm := [saved[arm, seed] for seed in seeds if (arm, seed) in saved])}
+    if not runs:
+        raise ConfigError(f"{raw} has no such run of {chosen.name}; leave out --finished")
+    target, rows = summary(runs, target_step)
+    if plot:
+        draw(runs, target, chosen.name, plot)
+    if report.as_json:
+        report.print_json({"target": target, "arms": rows})
+        return
+    click.echo(f"The target is a held-out reward of {target:.3f}.")
+    for row in rows:
+        click.echo(_text(row))
+
+
+def _changed(text: str, arm: Arm) -> Recipe:
+    document = tomlkit.parse(text)
+    pairs = (change.partition("=") for change in arm.changes)
+    set_values(document, {key: tomlkit.value(value).unwrap() for key, _, value in pairs})
+    return recipes.parse(tomlkit.dumps(document), str(arm))
+
+
+def mean_curve(runs: Sequence[Run]) -> list[Point]:
+    """Return the mean time and reward at the steps that all runs have evaluated."""
+    by_step = [{point.step: point for point in run.held_out} for run in runs]
+    return [
+        Point(step, fmean(each[step].time_s for each in by_step), fmean(each[step].reward for each in by_step))
+        for step in sorted(set.intersection(*map(set, by_step)))
+    ]
+
+
+def time_to(curve: Sequence[Point], reward: float) -> float | None:
+    """Return when a curve first reaches a reward, interpolated between evaluations; None if it never does."""
+    for before, after in itertools.pairwise(curve):
+        if before.reward < reward <= after.reward:
+            share = (reward - before.reward) / (after.reward - before.reward)
+            return before.time_s + share * (after.time_s - before.time_s)
+    return None
+
+
+def summary(runs: dict[Arm, list[Run]], target_step: int) -> tuple[float, list[dict[str, Any]]]:
+    """Return the first arm's mean reward at a step, and how soon each arm's mean curve reaches it."""
+    reference = mean_curve(next(iter(runs.values())))
+    target = [point for point in reference if point.step <= target_step][-1].reward
+    reference_s = time_to(reference, target)
+    rows = []
+    for arm, of_arm in runs.items():
+        curve = mean_curve(of_arm)
+        time_s = time_to(curve, target)
+        rows.append(
+            {
+                "name": str(arm),
+                "seeds": [run.seed for run in of_arm],
+                "time_s": time_s,
+                "time_s_by_seed": [time_to(run.held_out, target) for run in of_arm],
+                "speed_up": reference_s / time_s if reference_s and time_s else None,
+                "held_out": {point.step: point.reward for point in curve},
+                "step_s": curve[-1].time_s / curve[-1].step,
+                "staleness": fmean(age for run in of_arm for age in run.metrics.get("age_mean", [0.0])),
+                "samples": of_arm[0].samples,
+            }
+        )
+    return target, rows
+
+
+def _text(row: dict[str, Any]) -> str:
+    curve = ", ".join(f"{step}: {reward:.2f}" for step, reward in row["held_out"].items())
+    by_seed = ", ".join("never" if time_s is None else f"{time_s:.0f}" for time_s in row["time_s_by_seed"])
+    speed = f"{row['speed_up']:.1f} times as fast" if row["speed_up"] else "does not reach it"
+    pace = f"{row['step_s']:.1f} s a step at a staleness of {row['staleness']:.1f}"
+    return f"{row['name']}: {speed} (seconds by seed: {by_seed}); {pace}; by step, {curve}"
+
+
+def draw(runs: dict[Arm, list[Run]], target: float, task: str, path: Path) -> None:
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(7.5, 3.6), layout="constrained")
+    axes = figure.subplots()
+    for arm, of_arm in runs.items():
+        curve = mean_curve(of_arm)
+        label = f"{arm} ({len(of_arm)} seeds)" if len(of_arm) > 1 else str(arm)
+        style = "--" if arm.machines in (ALONE, TRL) else "-"
+        axes.plot([each.time_s for each in curve], [each.reward for each in curve], style, marker=".", label=label)
+    axes.axhline(target, color="grey", linestyle=":", linewidth=1)
+    axes.set(xlabel="seconds, on machines with one core each", ylabel="held-out reward", title=task)
+    figure.legend(frameon=False, loc="outside right center")
+    figure.savefig(path, dpi=110)

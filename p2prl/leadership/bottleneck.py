@@ -1,0 +1,57 @@
+"""Tell what limits a run's speed, and what would help. The leader decides, and each version carries the code. Pure."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+METRIC = "bottleneck"
+IDLE_FROM = 0.15  # of the learner's time
+OWN_FROM = 0.25  # of the trained groups
+UNSCORED_FROM = 3.0  # batches; a judge that keeps up may work on fewer at once
+UNPULLED_FROM = 0.75
+
+
+class Bottleneck(NamedTuple):
+    stage: str  # generation, training, scoring or network
+    advice: str
+
+
+BOTTLENECKS = (  # a code is a place here, so new ones are appended
+    Bottleneck("generation", "the learner waits for rollouts or makes them itself, so more workers speed the run up"),
+    Bottleneck("training", "more workers still help, since the learner then picks from more completions"),
+    Bottleneck("training", "the workers have time to spare, so only a faster learner or a committee speeds the run up"),
+    Bottleneck("training", "workers' spare time goes unused; `p2prl recipe continue --set learner.surplus=32` uses it"),
+    Bottleneck("scoring", "the leader needs quicker rewards or tools, more cores, or a higher reward.concurrency"),
+    Bottleneck("network", "rollouts wait to reach the leader, so it needs a faster connection or a higher swarm.down"),
+)
+GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK = range(len(BOTTLENECKS))
+
+
+class Signs(NamedTuple):
+    """Means over the leader's last steps."""
+
+    idle_share: float  # of its time, without a batch
+    own_share: float  # of the trained groups, which it generated itself
+    unscored: float  # batches that are here, and wait to be checked or scored
+    unpulled: float  # batches that are announced, and wait to be downloaded
+    is_scoring_full: bool  # it takes all the slots or CPU time that it may have
+    can_select_more: bool
+    uses_surplus: bool  # by the recipe
+
+
+def find(signs: Signs) -> int:
+    """Return the code of the bottleneck."""
+    if signs.is_scoring_full or signs.unscored >= max(UNSCORED_FROM, signs.unpulled):
+        return SCORING
+    if signs.unpulled >= UNPULLED_FROM:
+        return NETWORK
+    if signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM:
+        return GENERATION
+    if not signs.uses_surplus:
+        return NO_SELECTION
+    return SELECTION if signs.can_select_more else TRAINING
+
+
+def stated_in(metrics: Mapping[str, float]) -> Bottleneck:
+    """Return the bottleneck that a version's metrics name; an empty one if they name none that is known here."""
+    code = metrics.get(METRIC, -1.0)
+    return BOTTLENECKS[int(code)] if 0 <= code < len(BOTTLENECKS) else Bottleneck("", "")

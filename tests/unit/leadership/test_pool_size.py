@@ -1,0 +1,68 @@
+"""The size of pools follows the supply, within what scoring and staleness allow."""
+
+import pytest
+
+from p2prl.leadership import bottleneck
+from p2prl.leadership.pool_size import PoolSizer
+from p2prl.rollout.pool_window import PoolWindow
+from tests.unit.groups.test_pools import with_surplus
+
+RECIPE = with_surplus(groups_per_step=2, max_in_flight=8)  # a plain batch has 16 completions, and pools up to 64
+
+
+def sizes_of(num_steps, completions_per_s, delay=lambda size: 1, scoring_s=0.0, size=8):
+    """Run steps of 1 s, which wait for two groups where workers are too slow. `scoring_s` is for one completion."""
+    sizer = PoolSizer(RECIPE)
+    now = 0.0
+    sizes = []
+    for _ in range(num_steps):
+        cycle_s = max(1.0, 2 * size / completions_per_s)
+        num_completions = round(min(cycle_s * completions_per_s, 2 * size * sizer.screening(size)))
+        sizer.observe([], 0, False, now)
+        sizer.observe([(num_completions, delay(size))], 2, True, now + cycle_s - 1)
+        now += cycle_s
+        size = sizer.after_step(size, scoring_s * num_completions, now)
+        sizes.append(size)
+    return sizes, sizer
+
+
+@pytest.mark.parametrize(("supply", "size"), [(0.5, 8), (1.5, 8), (4, 24), (8, 48), (1000, 64)])
+def test_pools_settle_where_the_learner_does_not_wait(supply, size):
+    sizes, sizer = sizes_of(20, 16 * supply)
+    assert set(sizes[8:]) == {size}
+    assert all(later <= 2 * earlier for earlier, later in zip([8, *sizes], sizes, strict=False))
+    assert sizer.is_supplied(1e9) == (supply > 1)
+    assert sizer.can_use_more(size) == (supply < 1000)
+
+
+def test_pools_shrink_at_once_when_workers_have_left():
+    assert sizes_of(2, 16, size=64)[0] == [8, 8]
+
+
+def test_scoring_takes_at_most_half_of_the_leaders_cores():
+    sizes, sizer = sizes_of(30, 16_000, scoring_s=0.01)
+    assert 2 * sizes[-1] * sizer.screening(sizes[-1]) == pytest.approx(50, abs=2)
+    assert sizer.is_scoring_costly
+
+
+def test_pools_do_not_make_slow_workers_much_staler_but_a_long_way_costs_no_selection():
+    slow, _ = sizes_of(60, 16_000, delay=lambda size: size)
+    assert max(slow[30:]) <= 16
+    distant, _ = sizes_of(20, 16_000, delay=lambda size: 8)
+    assert distant[-1] == 64
+
+
+def test_a_worker_samples_more_pools_at_once_only_while_they_are_quick():
+    window = PoolWindow(RECIPE)
+    assert (window.max_groups(8), window.max_groups(16), window.max_groups(64)) == (None, 4, 1)
+    for _ in range(30):
+        window.finished(64, num_versions=1)
+    assert window.max_groups(64) == 8
+    for _ in range(30):
+        window.finished(64, num_versions=3)
+    assert window.max_groups(16) == 4
+
+
+@pytest.mark.parametrize("code", [-1.0, 99.0, float("nan"), float("inf")])
+def test_an_unknown_bottleneck_is_not_shown(code):
+    assert bottleneck.stated_in({bottleneck.METRIC: code}) == bottleneck.stated_in({}) == ("", "")

@@ -1,0 +1,153 @@
+"""A surplus in simulated swarms: pools follow the supply, the leader rests, and selection biases and blames nothing."""
+
+import asyncio
+from itertools import pairwise
+from statistics import fmean, median
+
+import pytest
+from msgspec.structs import replace
+
+from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.leadership import bottleneck
+from p2prl.rollout.messages import Load
+from p2prl.versions.chain.credit import step_row
+from tests.sim import scripted_engine
+from tests.sim.memory_transport import Link
+from tests.sim.scenarios import Learning, Pace, Scenario
+from tests.sim.swarm import Swarm, play
+from tests.unit.sim.test_screened_swarm import last_versions
+
+# A worker makes a plain batch in 2 s, and the learner trains on one in 4 s.
+PACE = Pace(step_s=4.0, generate_s=0.05, group_s=1.0)
+LEARNING = Learning(group_size=4, groups_per_step=2, max_in_flight=8, longest_wait_s=60.0, max_age=256, surplus=32)
+SWARM = Scenario(4, 1e4, 1, pace=PACE, learning=LEARNING, num_learners=1, polls_rarely=True)
+
+
+def mean_of(versions, name):
+    return fmean(each.metrics[name] for each in versions)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scorers", [(), (0,)], ids=["grader", "reward code"])
+def test_friends_surplus_becomes_pools_and_the_reported_reward_is_the_pools(monkeypatch, scorers):
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
+
+    async def program(swarm: Swarm) -> None:
+        await last_versions(swarm, 10, after=0)
+        leader = swarm.lives[0]
+        loads_s = leader.engine.busy_s[Load]
+        began_at = swarm.now
+        versions = await last_versions(swarm, 16, after=12)
+        assert 8 <= median(each.pool_size for each in versions) <= 16
+        assert median(each.metrics["wall_s"] for each in versions) == 3.0 and mean_of(versions, "wait_s") < 0.4
+        # The kept half of these pools would show about 0.65.
+        rewards = [step_row(each).reward_mean for each in versions]
+        assert rewards == pytest.approx([each.metrics["reward_mean"] for each in versions])
+        assert (fmean(rewards) + 5) / 20 > 0.85 if scorers else fmean(rewards) > 0.85
+        assert median(size for each in versions for size in each.group_answers) >= 8  # which credits whole pools
+        assert mean_of(versions, "age_mean") < 4
+        assert not any(made.node == 0 and made.at > began_at for made in swarm.recorder.made.values())
+        assert leader.engine.busy_s[Load] == loads_s
+        assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT}
+        worker = swarm.lives[3].status()
+        assert (worker.given.use, worker.health, leader.status().health) == ("used", (), ())
+        assert "more workers" in worker.training.advice
+
+    play(replace(SWARM, learning=replace(LEARNING, scorers=scorers)), program)
+
+
+def test_a_lone_node_trains_on_plain_groups_as_fast_as_without_a_surplus():
+    async def program(swarm: Swarm) -> float:
+        versions = await last_versions(swarm, 12, after=0)
+        assert {size for each in versions for size in each.group_answers} == {4}
+        assert swarm.lives[0].status().training.bottleneck == "generation"
+        return swarm.chain()[11].at
+
+    alone = replace(SWARM, num_nodes=1)
+    assert play(alone, program) <= play(replace(alone, learning=replace(LEARNING, surplus=1)), program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_gpu", [False, True], ids=["cpu", "shared gpu"])
+def test_the_leader_generates_again_when_its_workers_leave(has_gpu):
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 14, after=0)
+        assert versions[-1].pool_size > 4 and swarm.lives[0].stores.leadership.quota().leader_rests
+        for number in (1, 2, 3):
+            await swarm.kill(number)
+        left_at = swarm.now
+        versions = await last_versions(swarm, 20, after=swarm.best().head.step)
+        times = [left_at, *(version.at for version in swarm.chain() if version.at > left_at)]
+        assert max(later - earlier for earlier, later in pairwise(times)) < 30
+        assert versions[-1].pool_size == 4 and versions[-1].group_answers == (4, 4)
+        assert mean_of(versions[-4:], "age_mean") < 4
+
+    play(replace(SWARM, paces={0: replace(PACE, has_gpu=has_gpu)}), program)
+
+
+@pytest.mark.slow
+def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest():
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 8, after=20)
+        assert {each.pool_size for each in versions} == {32}
+        assert 2 < fmean(len(each.screened_out) for each in versions) <= 6
+        assert mean_of(versions, "age_mean") < 4
+        assert median(each.metrics[bottleneck.METRIC] for each in versions) == bottleneck.TRAINING
+
+    play(replace(SWARM, num_nodes=6, pace=replace(PACE, group_s=0.1)), program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stage", ["scoring", "network"])
+def test_pools_stop_growing_where_the_judge_or_the_leaders_link_does_not_keep_up(monkeypatch, stage):
+    monkeypatch.setattr("p2prl.groups.exchange.SMALL_BYTES", 0)  # pools of real completions are pulled, too
+
+    async def program(swarm: Swarm) -> None:
+        if stage == "scoring":
+            environment = swarm.lives[0].environment
+            score = environment.run_reward_code
+
+            async def slowly(item):
+                await asyncio.sleep(0.15 * len(item.completions))
+                return await score(item)
+
+            monkeypatch.setattr(environment, "run_reward_code", slowly)
+            monkeypatch.setattr(environment, "num_reward_slots", 1)
+        versions = await last_versions(swarm, 12, after=20)
+        assert max(each.pool_size for each in versions) <= 16
+        assert mean_of(versions, "wait_s") < 1.0 and mean_of(versions, "age_mean") < 8
+        assert swarm.lives[2].status().training.bottleneck == stage
+
+    scenario = replace(SWARM, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, scorers=(0,)))
+    play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=700)}), program)
+
+
+@pytest.mark.slow
+def test_honest_workers_are_not_convicted_for_stale_successes_that_were_selected(monkeypatch):
+    """Each selected success of such a pool is 25 times as likely under the learner's policy as under its sampler."""
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: (0.02, 0.5)[step // 2 % 2])
+
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 22, after=10)
+        assert versions[-1].pool_size == 32
+        assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT}
+
+    play(replace(SWARM, num_nodes=2, pace=replace(PACE, group_s=0.02)), program)
+
+
+@pytest.mark.slow
+def test_a_committee_and_its_standby_use_the_completions_that_the_leader_kept():
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 10, after=15)
+        assert all(len(kept) == 2 for each in versions for kept in each.kept) and all(each.kept for each in versions)
+        assert len({part.member for each in versions for part in each.parts}) > 1
+        assert not any(each.strikes for each in versions) and not swarm.recorder.faults
+        await swarm.kill(swarm.leader())
+        last = (await last_versions(swarm, 3, after=swarm.best().head.step))[-1]
+        # The standby has replayed every step, except one whose partial gradients were lost with the leader.
+        assert last.metrics["optimiser_steps"] >= last.version.step - 1
+        assert last.pool_size > 4
+
+    learning = replace(LEARNING, committee=3, groups_per_step=4, is_dictated=True)
+    pace = replace(PACE, group_s=0.1, step_s=0.5, lot_group_s=1.0)
+    play(replace(SWARM, num_nodes=6, num_learners=3, learning=learning, pace=pace), program)
