@@ -127,7 +127,7 @@ def status_text(status: Status, now: datetime) -> str:
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
     rewards += tuple((value, f"from {name} in the last step") for name, value in training.reward_functions.items())
     # Groups that the learner left out in favour of ones whose rewards vary more.
-    screened_out = f"{work.screened_out} screened out, " if work.screened_out else ""
+    screened_out = f"{work.screened_out} compared but not kept, " if work.screened_out else ""
     carried_over = f", and {work.carried_over} left from before it" if work.carried_over else ""
     too_old = f"{work.too_old} grew too old, " if work.too_old else ""
     state = "waiting" if status.state.is_idle else status.state.now
@@ -145,6 +145,7 @@ def status_text(status: Status, now: datetime) -> str:
                     f"{_count(training.buffered, 'more group')} waiting" + next_step,
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
         "staleness": staleness_text(training.last),
+        "limit": training.bottleneck and f"{training.bottleneck} sets the pace: {training.advice}",
         "you gave": f"{_count(work.groups, 'group')} since this start{carried_over} ({work.admitted} accepted so far): "
                     f"{work.trained} trained on, "
                     + screened_out + f"{work.waiting} not used yet, "

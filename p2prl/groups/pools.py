@@ -27,11 +27,6 @@ def is_pool(group: Group, recipe: Recipe) -> bool:
     return recipe.learner.surplus > 1 and len(group.trajectories) > recipe.sampling.group_size
 
 
-def num_kept(recipe: Recipe) -> int:
-    """Return how many completions of a pool are trained on."""
-    return max(2, recipe.sampling.group_size // 2)
-
-
 def most_varied(rewards: Sequence[float], num: int, order: Sequence[int]) -> Indices:
     """Return the `num` completions whose rewards vary most. Among equal rewards, `order` decides.
 
@@ -85,7 +80,7 @@ class Selector:
             if is_pool(group, self._recipe):
                 rewards = [trajectory.reward for trajectory in group.trajectories]
                 order = self._shuffled(b"ties" + group_id, len(rewards))
-                kept[group_id] = most_varied(rewards, num_kept(self._recipe), order)
+                kept[group_id] = most_varied(rewards, self._recipe.sampling.num_kept, order)
         return kept
 
     def to_audit(self, groups: Mapping[Hash, Group]) -> dict[Hash, Indices]:

@@ -216,6 +216,11 @@ class SamplingSection(Section):
     def max_group_size(self) -> int:
         return self.hard_group_size or self.group_size
 
+    @property
+    def num_kept(self) -> int:
+        """How many completions of a pool are trained on, in a recipe with a `learner.surplus`."""
+        return max(2, self.group_size // 2)
+
     @model_validator(mode="after")
     def _hard_groups_are_larger(self) -> "SamplingSection":
         if self.hard_group_size and (not self.by_difficulty or self.hard_group_size < self.group_size):

@@ -219,7 +219,14 @@ class Life:
         def on_made(group: Group, signed: bytes = b"") -> GroupHeader | None:
             if header := made(group, signed):
                 recorder.made[header.id] = Made(
-                    now(), number, header.version.step, self.context.swarm, group.versions, group.prompt_index
+                    now(),
+                    number,
+                    header.version.step,
+                    self.context.swarm,
+                    group.versions,
+                    group.prompt_index,
+                    header.num_answers,
+                    header.reward_mean,
                 )
             return header
 

@@ -134,6 +134,8 @@ class Made(msgspec.Struct, frozen=True):
     swarm: Hash
     versions: tuple[Version, ...]
     prompt_index: int
+    num_completions: int
+    reward_mean: float
 
 
 class GivenUp(msgspec.Struct, frozen=True):

@@ -124,7 +124,7 @@ def _describe_credit(earned: Credit) -> str:
     share = earned.groups / earned.of_groups
     return (
         f"the model learned from {earned.groups} of your rollout groups, in {earned.versions} versions: "
-        f"{share:.1%} of the swarm's work"
+        f"{share:.1%} of the swarm's work, with {earned.completions:,} completions"
     )
 
 

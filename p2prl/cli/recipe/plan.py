@@ -23,6 +23,7 @@ from p2prl.planning.footprint import (
 from p2prl.runtime.program import install_command
 
 if TYPE_CHECKING:
+    from p2prl.operations.speed_up import SpeedUp
     from p2prl.planning.machine import MachinePlan
     from p2prl.recipe import Recipe
 
@@ -34,11 +35,12 @@ SMALL = 3e9  # parameters, up to which 4 bits change nothing in the table
 @click.option("--gpu-memory", metavar="SIZE", help="Plan for a GPU with this much memory, like 12GB.")
 @click.option("--gpus", default=1, type=click.IntRange(1, 64), help="Plan for this number of GPUs.")
 @click.option("--model", metavar="SOURCE", help="Plan for another model than the recipe's, like hf:Qwen/Qwen3-4B.")
+@click.option("--workers", type=click.IntRange(1, 10**6), help="Predict the speed-up from so many more such machines.")
 @click.option("--table", "as_table", is_flag=True, help="Compare models and GPUs, for a recipe's settings.")
 @json_command
 def plan(
-    ctx: click.Context, recipe: str | None, gpu_memory: str | None, gpus: int, model: str | None, as_table: bool,
-    as_json: bool,
+    ctx: click.Context, recipe: str | None, gpu_memory: str | None, gpus: int, model: str | None, workers: int | None,
+    as_table: bool, as_json: bool,
 ) -> None:  # fmt: skip
     """Show what this machine can do for RECIPE: roles, memory, time, disk and traffic.
 
@@ -47,6 +49,7 @@ def plan(
     from p2prl import config as configs
     from p2prl.models.shape import find_shape
     from p2prl.node.stored_versions import versions_of
+    from p2prl.operations.speed_up import predict
     from p2prl.planning.engine import Wish
     from p2prl.planning.machine import make_plan, plan_node
     from p2prl.versions.chain.credit import RECENT_VERSIONS
@@ -67,6 +70,11 @@ def plan(
         raise ConfigError("--gpus belongs to --gpu-memory SIZE. Write both")
     else:
         machine_plan = plan_node(settings, chosen, shape)
+    if workers and (why := machine_plan.no_learner or machine_plan.no_engine):
+        raise ConfigError(
+            f"--workers compares with this machine alone, which can't train: {why}. Add --gpu-memory SIZE"
+        )
+    speed_up = predict(chosen, machine_plan, workers) if workers else None
     recent = () if model else versions_of(home, chosen, "").chain[-RECENT_VERSIONS:]
     num_workers = len({worker for manifest in recent for worker in manifest.makers})
     pace = measured_pace(recent, num_workers - 1)
@@ -86,10 +94,13 @@ def plan(
             "learner_version_ram_bytes": as_learner.version_ram_bytes,
             "learner_daily_write_bytes": as_learner.daily_write_bytes,
         }
+        footprint |= {"speed_up": speed_up._asdict()} if speed_up else {}
         print_json({"schema": 1, "role": machine_plan.role} | msgspec.to_builtins(machine_plan) | footprint)
     else:
         echo(plan_text(machine_plan))
         echo(_footprint_text(machine_plan, use, as_learner))
+        if speed_up:
+            echo(_speed_up_text(chosen, speed_up))
 
 
 def plan_text(plan: "MachinePlan") -> str:
@@ -151,6 +162,22 @@ def _footprint_text(plan: "MachinePlan", use: Footprint, as_learner: LearnerFoot
         lines.append(f"a learner's disk needs at least {size(as_learner.disk_bytes)}")
     else:
         lines.append(f"as a learner, this machine needs {as_learner}")
+    return "\n".join(lines)
+
+
+def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
+    workers = "1 such worker" if speed_up.num_workers == 1 else f"{speed_up.num_workers:,} such workers"
+    lines = [
+        f"\nwith {workers}, this machine learns about {speed_up.factor:.1f} times as fast as alone",
+        f"a version then takes about {format_duration(speed_up.version_s)}, and {speed_up.bottleneck} limits the run",
+    ]
+    if speed_up.pool_size > recipe.sampling.group_size:
+        lines.append(
+            f"it trains on {recipe.sampling.num_kept} of {speed_up.pool_size} completions of a prompt; this gains less "
+            "where prompts are longer than completions, or scoring is slow"
+        )
+    elif recipe.learner.surplus == 1:
+        lines.append("with learner.surplus = 32 in the recipe, the workers' spare time would count too")
     return "\n".join(lines)
 
 

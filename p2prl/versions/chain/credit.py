@@ -10,6 +10,7 @@ receipt holds when the chain up to its version gives the same numbers.
 import base64
 import binascii
 import itertools
+import operator
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import datetime
@@ -32,14 +33,18 @@ HEAD = "p2prl-receipt:"  # the prefix of a receipt as text
 
 
 class Credit(msgspec.Struct, frozen=True):
-    """A peer's contribution: `groups` out of `of_groups` trained groups, spread over `versions` versions."""
+    """A peer's contribution: `groups` out of `of_groups` trained groups, spread over `versions` versions.
+
+    `completions` counts all that those groups had, also the ones that selection compared and did not keep.
+    """
 
     groups: int = 0
     of_groups: int = 0
     versions: int = 0
+    completions: int = 0
 
     def __add__(self, other: "Credit") -> "Credit":
-        return Credit(self.groups + other.groups, self.of_groups + other.of_groups, self.versions + other.versions)
+        return Credit(*map(operator.add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
 
 
 class Receipt(Wire, frozen=True):
@@ -53,8 +58,10 @@ class Receipt(Wire, frozen=True):
 def credit_in(manifest: Manifest, peer: str) -> Credit:
     """Count the groups of one version. Learners of older releases name no workers: their versions count for nobody."""
     workers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
-    groups = workers.count(short_peer_hash(peer))
-    return Credit(groups, len(workers), int(groups > 0))
+    tag = short_peer_hash(peer)
+    groups = workers.count(tag)
+    completions = sum(size for worker, size in zip(workers, manifest.group_answers, strict=False) if worker == tag)
+    return Credit(groups, len(workers), int(groups > 0), completions)
 
 
 def credits_peer(manifest: Manifest, peer: str) -> bool:
@@ -88,7 +95,7 @@ def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> C
             total += credit_in(manifest, peer)
             first = min(first, manifest.num_groups - len(manifest.group_ids))
             last = max(last, manifest.num_groups)
-    return Credit(total.groups, max(total.of_groups, last - first), total.versions)
+    return msgspec.structs.replace(total, of_groups=max(total.of_groups, last - first))
 
 
 def midnight(unix: float) -> float:

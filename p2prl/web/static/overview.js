@@ -31,7 +31,8 @@ const PAUSES = [
   ['until 8:00', 'until 8:00'],
   ['', 'until I resume'],
 ];
-const SCREENING = 'When there are more than needed, the learner screens out the least informative ones.';
+const SCREENING =
+  'All of them are used: the learner compares them and trains on the most instructive, so more of them make it faster.';
 const leaving = ({ command }) =>
   `The node stops. To start it again: ${command} run\n` +
   `If it is a service, it starts again with the machine. To prevent that: ${command} service remove`;
@@ -178,6 +179,7 @@ function progress(state) {
         ${training.eval_reward === null ? nothing : row('Held-out', heldOut)}
         ${row('Model', state.recipe?.model?.source.replace(/^.*[:/]|(@|==).*$/g, '') ?? '-')}
         ${row('Swarm', html`<a href="#peers">${nodes}</a>`)}
+        ${training.bottleneck ? row('Limited by', `${sentence(training.bottleneck)} ${sentence(training.advice)}`) : nothing}
       </dl>
     </section>
   `;
@@ -241,7 +243,7 @@ function contribution({ status: { node, given, swarm, training }, credit, recipe
     groups ? `${count(groups, 'group')}, ${percent(groups / all)} of all` : 'none';
   const outcomes = [
     [given.carried_over, 'left from before'],
-    [given.screened_out, 'screened out'],
+    [given.screened_out, 'compared but not kept'],
     [given.waiting, 'not used yet'],
     [given.too_old, 'grew too old'],
     ...Object.entries(given.refused).map(([why, times]) => [times, `refused (${plain(why)})`]),

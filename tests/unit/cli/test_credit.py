@@ -42,7 +42,7 @@ def test_a_receipt_is_true_for_other_members_of_the_swarm_or_refused(homes: tupl
         "ever   the model learned from 2 of your rollout groups, in 2 versions: 50.0%" in p2prl(mine, "credit").output
     )
     found = json.loads(p2prl(mine, "credit", "--json").output)
-    assert found["ever"] == {"groups": 2, "of_groups": 4, "versions": 2}
+    assert found["ever"] == {"groups": 2, "of_groups": 4, "versions": 2, "completions": 4}
     receipt = p2prl(mine, "credit", "--receipt").stdout.strip()
     assert "The receipt is true: up to version 4" in p2prl(other, "credit", "--check", receipt).output
     assert "none of your rollouts" in p2prl(other, "credit", "--receipt").stderr
@@ -112,7 +112,7 @@ def test_versions_that_name_no_makers_or_too_many_count_for_nobody() -> None:
     manifest, tag = factories.manifest(), short_peer_hash("me")
     assert credit_in(manifest, "me") == Credit()
     assert credit_in(msgspec.structs.replace(manifest, makers=(tag, tag)), "me") == Credit()
-    assert credit_in(msgspec.structs.replace(manifest, makers=(tag,)), "me") == Credit(1, 1, 1)
+    assert credit_in(msgspec.structs.replace(manifest, makers=(tag,)), "me") == Credit(1, 1, 1, 2)
 
 
 def test_it_says_when_versions_name_no_workers(homes: tuple[Home, Home], tmp_path: Path) -> None:

@@ -31,12 +31,12 @@ def test_credit_follows_the_chain_of_the_head(tmp_path: Path) -> None:
     assert credits.read(now) == {"today": Credit(), "ever": Credit()}
     first = grow(codec.ZERO_HASH, "me", now - 3 * DAY)
     versions.head_id = second = grow(first, "you", now)
-    assert credits.read(now) == {"today": Credit(0, 1, 0), "ever": Credit(1, 2, 1)}
+    assert credits.read(now) == {"today": Credit(0, 1, 0), "ever": Credit(1, 2, 1, 2)}
     versions.head_id = third = grow(second, "me", now)
-    assert credits.read(now) == {"today": Credit(1, 2, 1), "ever": Credit(2, 3, 2)}
+    assert credits.read(now) == {"today": Credit(1, 2, 1, 2), "ever": Credit(2, 3, 2, 4)}
     assert reads == [second, first, third], "each version is read once"
     versions.head_id = grow(first, "you", now)
-    assert credits.read(now)["ever"] == Credit(1, 2, 1), "the other branch lost"
+    assert credits.read(now)["ever"] == Credit(1, 2, 1, 2), "the other branch lost"
     assert credits.read(now + DAY)["today"] == Credit()
     del store[first]
     assert Credits(versions, "me", tmp_path / "none").read(now)["ever"] == Credit(0, 1, 0)

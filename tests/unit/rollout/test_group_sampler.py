@@ -76,9 +76,8 @@ class Engine:
         answers = [self.first if num_answers > 1 else (completion(3, END_ID),) for _ in prompts]
         if step == "lose":
             answers[0] = ()
-        versions = (
-            (under, version(9)) if any(part.version for each in self.first for part in each.segments) else (under,)
-        )
+        num_later = max(part.version for each in self.first for part in each.segments)
+        versions = (under, *map(version, range(9, 9 + num_later)))
         return messages.Generated(0, tuple(answers), versions, 2, 0.5)
 
 

@@ -24,7 +24,7 @@ def play(num_steps: int, true: Callable[[int], Ratios], tell: Callable[[Ratios],
 
     suspicion = WorkerSuspicion("leader", test, check_logprobs)
     for number in range(num_steps):
-        step: Any = SimpleNamespace(groups=(SimpleNamespace(maker="maker"),), group_ids=(number.to_bytes(32),))
+        step: Any = SimpleNamespace(groups=(SimpleNamespace(maker="maker"),), group_ids=(number.to_bytes(32),), kept={})
         told = tell(ratios := true(number))
         suspicion.begin()
         if suspicion.must_recompute(step, [told]):

@@ -89,9 +89,9 @@ async def test_every_page_works_under_the_policy_with_hostile_names(page: Page, 
         await expect(page.locator("#progress h2")).to_have_text(f"Learns to add numbers. {HOSTILE}")
         await expect(page.locator("#example pre").first).to_have_text(f"2 + 2 = {HOSTILE}", timeout=SLOW_MS)
         await expect(page.locator("#gave")).to_contain_text("1,157 groups, 12.9% of all", timeout=SLOW_MS)
-        await expect(page.locator("#gave")).to_contain_text("9 screened out, 50 not used yet, 3 grew too old")
         await expect(page.locator("#achievement")).to_contain_text("Since you joined, the model has improved.")
         await expect(page.locator("#achievement pre")).to_have_text([HOSTILE, "5", "4"])
+        await expect(page.locator("#gave")).to_contain_text("9 compared but not kept, 50 not used yet, 3 grew too old")
         await expect(page.get_by_role("img", name="Reward by step")).to_be_visible()
         await check_on_a_phone(page)
 
