@@ -482,7 +482,7 @@ class LearnerLoop:
             TrainedGroup(
                 id=group_id,
                 reward_mean=reward_mean(sampled),
-                num_answers=len((sampled if group_id in step.kept else group).trajectories),
+                num_answers=len(sampled.trajectories),
                 maker=group.maker,
                 kept=step.kept.get(group_id, ()),
             )

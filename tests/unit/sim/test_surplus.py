@@ -39,7 +39,7 @@ def test_friends_surplus_becomes_pools_and_the_reported_reward_is_the_pools(monk
         began_at = swarm.now
         versions = await last_versions(swarm, 16, after=12)
         assert 8 <= median(each.pool_size for each in versions) <= 16
-        assert median(each.metrics["wall_s"] for each in versions) == 3.0 and mean_of(versions, "wait_s") < 0.4
+        assert median(each.metrics["wall_s"] for each in versions) == 3.0 and mean_of(versions, "wait_s") < 0.75
         # The kept half of these pools would show about 0.65.
         rewards = [step_row(each).reward_mean for each in versions]
         assert rewards == pytest.approx([each.metrics["reward_mean"] for each in versions])

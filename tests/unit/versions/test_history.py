@@ -54,7 +54,7 @@ def test_a_thinned_chain_and_its_credit_outlive_a_restart(memory_path: Path, is_
         restore(again.context, again.versions)
         await again.follower.history.thin()
         assert again.versions.head == node.versions.head and old_steps(again) == MILESTONES
-        assert credit(again) == Credit(40, 2 * LENGTH, 20, 80)
+        assert credit(again) == Credit(40, 2 * LENGTH, 20, 320)
         swarm.close()
 
     virtual(program)
@@ -73,7 +73,7 @@ def test_a_maker_that_was_away_for_long_keeps_its_credit(memory_path: Path) -> N
         await lengthen(swarm.learner, LENGTH)
         await until_it_follows(maker, swarm.learner)
         await maker.follower.history.thin()
-        assert old_steps(maker) == MILESTONES and credit(maker) == Credit(100, 2 * LENGTH, 50, 200)
+        assert old_steps(maker) == MILESTONES and credit(maker) == Credit(100, 2 * LENGTH, 50, 800)
         swarm.close()
 
     virtual(program)
