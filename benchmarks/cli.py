@@ -6,6 +6,7 @@ import click
 
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.long_run import long_run
+from benchmarks.learning.race import race
 from benchmarks.learning.real_model import real_model
 from benchmarks.learning.speed_up import speed_up
 from benchmarks.learning.thinning import thinning
@@ -57,6 +58,7 @@ class Benchmarks(click.Group):
         long_run,
         node,
         off_policy,
+        race,
         real_model,
         replay,
         rollout,

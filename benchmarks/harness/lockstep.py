@@ -57,7 +57,7 @@ class Lockstep:
         self.recipe = recipe
         self.cpu_s = Counter()
         self.scoring_s = 0.0  # the part of generating that reward code took
-        self._home = home
+        self.home = home
         self._num_old = num_old
         self._old = []
         self._delta = None  # the file that leads to the head
@@ -80,7 +80,7 @@ class Lockstep:
         self._stack.push_async_callback(self.rollouts.stop)
         self._stack.push_async_callback(self._trainer.stop)
         await self.rollouts.start()
-        base = await prepare_base(self.recipe, self._home)
+        base = await prepare_base(self.recipe, self.home)
         self.base = self.head = DeltaBase(Version(0, 0, bytes.fromhex(base.hash)), str(base.weights))
         return self
 
@@ -95,7 +95,7 @@ class Lockstep:
         self._scale = {}  # the metrics that state the reward range
         self._is_steady = recipe.learner.steady
         folders = (str(self._folder / name) for name in ("states", "blobs", "checkpoints"))
-        setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self._home.models), *folders, threads=1)
+        setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self.home.models), *folders, threads=1)
         await self._trainer.start(setup, timeout_s=TIMEOUT_S)
         if self.head != self.base:
             self.head = self.base

@@ -8,8 +8,8 @@ import click
 import msgspec
 
 import p2prl
+from benchmarks.harness.homes import CONFIG
 from benchmarks.harness.report import Report, add_line, benchmark
-from benchmarks.staleness.late_swarm import CONFIG
 
 TASK = Path(__file__).parents[1] / "tasks" / "lookup.py"
 SETTINGS = {

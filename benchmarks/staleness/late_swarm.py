@@ -1,6 +1,5 @@
 """`bin/bench late-swarm`: three real nodes train a recipe, one of them many versions behind, and the export is scored."""
 
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -14,6 +13,7 @@ import click
 import msgspec
 
 import p2prl
+from benchmarks.harness.homes import CONFIG, new_home
 from benchmarks.harness.report import Report, add_line, benchmark
 from benchmarks.staleness.off_policy_run import settings_of
 from p2prl import recipe as recipes
@@ -21,9 +21,7 @@ from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.operations.consent import require_consent
 from p2prl.operations.evaluate import EvaluationRequest, evaluate
-from p2prl.runtime.paths import Home
 
-CONFIG = {"swarm.host": "127.0.0.1", "swarm.port": 0, "web.port": 0, "limits.threads": 1}
 METRICS = ("reward", "age_mean", "age_generation", "age_transfer", "age_waiting", "completion_length", "entropy")
 
 
@@ -49,9 +47,7 @@ def late_swarm(report: Report, recipe: str, versions: int, behind: int, raw: Pat
     require_consent(report.home, chosen, recipe, trust_code, Terminal())
     report.home.create()
     with tempfile.TemporaryDirectory() as scratch:
-        homes = {name: _new_home(Path(scratch) / name, report.home) for name in ("learner", "worker", "late")}
-        if report.home.datasets.is_dir():
-            shutil.copytree(report.home.datasets, Home.locate(homes["learner"]).datasets, dirs_exist_ok=True)
+        homes = {name: new_home(Path(scratch) / name, report.home) for name in ("learner", "worker", "late")}
         with (
             p2prl.start(recipe, home=homes["learner"], trust_code=True, config=CONFIG) as learner,
             _worker(homes["worker"], learner.invite(), 0),
@@ -73,15 +69,6 @@ def late_swarm(report: Report, recipe: str, versions: int, behind: int, raw: Pat
         return
     click.echo(f"held-out reward {score.reward:.3f} +- {score.standard_error:.3f} on {score.num_prompts} prompts")
     click.echo(f"mean staleness {fmean(metrics['age_mean']):.1f}; groups trained on: {trained}")
-
-
-def _new_home(folder: Path, own: Home) -> Path:
-    """Make a home that shares the downloaded models."""
-    home = Home.locate(folder)
-    home.cache.mkdir(mode=0o700, parents=True)
-    own.models.mkdir(parents=True, exist_ok=True)
-    home.models.symlink_to(own.models)
-    return folder
 
 
 @contextmanager

@@ -285,7 +285,7 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
     if request.system is not None:
         set_values(document, {"environment.system": request.system})
     set_values(document, request.settings)
-    for key, default in (("screening", 1), ("steady", False)):
+    for key, default in (("screening", 1), ("steady", False), ("surplus", 1)):
         if isinstance(learner := document.get("learner"), dict) and learner.get(key) == default:
             del learner[key]  # older releases refuse a key that they don't know
     recipe_of(document, str(request.path))  # a wrong key is refused before the model is downloaded

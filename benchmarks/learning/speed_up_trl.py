@@ -1,0 +1,111 @@
+"""TRL's side of `bin/bench speed-up`: GRPOTrainer with the recipe's model, batch size and learning rate, on one core.
+
+It has its default loss, a constant rate, and no reference model, gradient checkpointing or logging. Prompts, rewards and
+evaluations come from the same processes as in the other runs.
+"""
+
+import asyncio
+import importlib
+import random
+import tempfile
+from collections.abc import Coroutine
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
+
+from benchmarks.harness.lockstep import Lockstep, cpu_seconds
+from benchmarks.harness.report import Say
+from benchmarks.learning.speed_up_run import Run, Schedule, evaluate
+from p2prl.environments.messages import ScoringItem
+from p2prl.environments.protocol import HELD_OUT_FROM
+from p2prl.errors import ConfigError
+from p2prl.models.load import prepare
+from p2prl.models.tensors import write_state
+from p2prl.recipe import Recipe
+from p2prl.records import Version
+from p2prl.step_records import DeltaBase
+
+
+async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
+    """Train from the base model, and fill in the run."""
+    if not find_spec("trl"):
+        raise ConfigError("trl is not installed: pip install -c configs/constraints.txt trl")
+    source = random.Random(run.seed)
+    num_prompts = node.environment.ready.num_prompts or HELD_OUT_FROM
+    indices = [source.randrange(num_prompts) for _ in range(schedule.num_steps * recipe.learner.groups_per_step)]
+    prompts = {prompt.index: prompt.token_ids for prompt in await node.environment.prompts(indices)}
+    loop = asyncio.get_running_loop()
+    size = recipe.sampling.group_size
+
+    def call(work: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(work, loop).result()
+
+    async def score(item: ScoringItem) -> tuple[float, ...]:
+        if recipe.has_reward_code:
+            return (await node.environment.run_reward_code(item)).totals
+        return (await node.environment.score_items((item,)))[0].rewards
+
+    def rewards(completion_ids: list[list[int]], index: list[int], **_: Any) -> list[float]:
+        items = (
+            ScoringItem(index[first], prompts[index[first]], tuple(map(tuple, completion_ids[first : first + size])))
+            for first in range(0, len(index), size)
+        )
+        return [reward for item in items for reward in call(score(item))]
+
+    class Evaluations(TrainerCallback):
+        def on_train_begin(self, *args: Any, **_: Any) -> None:
+            self.total_s = 0.0
+            self.began_s = cpu_seconds()
+
+        def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+            step = state.global_step
+            if step % schedule.every and step != schedule.num_steps:
+                return
+            self.total_s += cpu_seconds() - self.began_s
+            path = Path(args.output_dir) / "weights"
+            path.unlink(missing_ok=True)
+            node.head = DeltaBase(Version(1, step, write_state(others["model"], path)), str(path))
+            call(evaluate(node, run, schedule, step, self.total_s, say))
+            run.cpu_s = {"train": round(self.total_s, 1)}
+            self.began_s = cpu_seconds()
+
+    def fit(scratch: str) -> None:
+        trl: Any = importlib.import_module("trl")
+        torch.set_num_threads(1)
+        folder = prepare(recipe.model.source, node.home.models, lambda _: None).folder
+        tokenizer: Any = AutoTokenizer.from_pretrained(folder, padding_side="left")
+        rows = {"prompt": [tokenizer.decode(prompts[index]) for index in indices], "index": indices}
+        config = trl.GRPOConfig(
+            output_dir=scratch,
+            seed=run.seed,
+            model_init_kwargs={"dtype": "float32"},
+            max_steps=schedule.num_steps,
+            learning_rate=recipe.learner.learning_rate,
+            lr_scheduler_type="constant",
+            adam_beta2=recipe.learner.betas[1],
+            per_device_train_batch_size=size,
+            gradient_accumulation_steps=recipe.learner.groups_per_step,
+            num_generations=size,
+            max_completion_length=recipe.sampling.max_new_tokens,
+            temperature=recipe.sampling.temperature,
+            disable_dropout=True,
+            shuffle_dataset=False,
+            use_cpu=True,
+            bf16=False,
+            gradient_checkpointing=False,
+            report_to="none",
+            save_strategy="no",
+            logging_strategy="no",
+            disable_tqdm=True,
+        )
+        data = importlib.import_module("datasets").Dataset.from_dict(rows)
+        trainer = trl.GRPOTrainer(str(folder), rewards, config, data, processing_class=tokenizer)
+        trainer.remove_callback(PrinterCallback)  # it prints to where the result goes
+        trainer.add_callback(Evaluations())
+        trainer.train()
+
+    with tempfile.TemporaryDirectory() as scratch:
+        await asyncio.to_thread(fit, scratch)

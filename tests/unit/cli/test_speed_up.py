@@ -1,0 +1,51 @@
+"""`plan --workers`, the status's line on what limits a run, and which new recipes use a surplus."""
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+from click.testing import CliRunner
+
+from p2prl import recipe as recipes
+from p2prl.cli.main import main
+from p2prl.cli.render import status_text
+from p2prl.models.shape import MODELS
+from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.speed_up import predict
+from p2prl.planning.machine import make_plan
+from p2prl.telemetry.status import Status, TrainingStatus
+from tests.unit.cli.test_recipe_command import made_from
+
+
+def test_workers_keep_helping_only_in_a_recipe_with_a_surplus(tmp_path):
+    factors = {}
+    for surplus in (1, 32):
+        recipe = recipes.load(made_from(tmp_path, "qwen-five-tasks", f"learner.surplus={surplus}"))
+        plan = make_plan(recipe, next(iter(MODELS.values())), hypothetical_hardware("24GB"))
+        factors[surplus] = [predict(recipe, plan, num).factor for num in (1, 8, 64, 10**6)]
+        assert factors[surplus] == sorted(factors[surplus]) and factors[surplus][0] > 1
+    assert factors[1][-1] == pytest.approx(plan.alone_s / max(plan.learn_s, plan.publish_s))
+    assert factors[32][-1] == factors[32][-2] > 1.5 * factors[1][-1]
+
+
+def test_plan_shows_the_speed_up(tmp_path):
+    path = made_from(tmp_path, "addition", "learner.surplus=32")
+    words = ["--home", str(tmp_path), "plan", str(path), "--workers", "40"]
+    assert "with 40 such workers, this machine learns about" in CliRunner().invoke(main, words).output
+    shown = json.loads(CliRunner().invoke(main, [*words, "--json"]).stdout)["speed_up"]
+    assert shown["factor"] > 1 and shown["pool_size"] in range(16, 65, 8)
+
+
+@pytest.mark.parametrize("setting", ["learner.screening=2", "learner.fill_step=true", "learner.surplus=1"])
+def test_a_founder_who_says_what_a_surplus_is_for_gets_no_pools(tmp_path, setting):
+    path = made_from(tmp_path, "smollm2-chain-sum", setting)
+    assert "surplus" not in path.read_text() and len(recipes.load(path).pool_sizes) == 1
+
+
+def test_the_status_says_what_limits_the_run_once_that_is_known():
+    training = TrainingStatus(bottleneck="scoring", advice="the leader needs more cores")
+    now = datetime.now(UTC)
+    assert "limit     scoring sets the pace: the leader needs more cores\n" in status_text(
+        Status(training=training), now
+    )
+    assert "limit" not in status_text(Status(), now)
