@@ -93,8 +93,8 @@ class RolloutLoop:
 
     @property
     def version(self) -> Version | None:
-        """The version that the engine has loaded."""
-        return self._engine.version
+        """The version that the engine has loaded, or that a resting one will load before it samples."""
+        return self._versions.head if self._rests else self._engine.version
 
     async def run(self) -> None:
         """Sample until the node is paused by its user's limits."""

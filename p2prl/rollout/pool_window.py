@@ -1,14 +1,12 @@
 """Limit how many pools a worker samples at once, so that larger groups don't become staler ones. No I/O, no clock.
 
 Without pools, a worker samples at most `max_in_flight` plain groups together. That many completions are always allowed. More
-make a GPU efficient, but only delay each other on a CPU, and every new version makes the engine process all of them again.
-So the limit rises while pools are finished within a version, and falls while they take several.
+make a GPU efficient, but on a CPU they only delay each other and arrive in bursts, and every new version makes the engine
+process all of them again. So the limit is steered towards batches that take about as long as a version.
 """
 
 from p2prl.recipe import Recipe
 
-QUICK = 1  # versions that appear while a pool is sampled
-SLOW = 3
 CHANGE = 1.2  # of the limit, for each batch
 
 
@@ -25,6 +23,6 @@ class PoolWindow:
 
     def finished(self, pool_size: int, num_versions: int) -> None:
         """Take a batch of groups of this size, during which so many versions appeared."""
-        if pool_size > self._group_size and not QUICK < num_versions < SLOW:
-            changed = self._num_completions * (CHANGE if num_versions <= QUICK else 1 / CHANGE)
+        if pool_size > self._group_size and num_versions != 1:
+            changed = self._num_completions * (1 / CHANGE if num_versions else CHANGE)
             self._num_completions = max(self._least, min(changed, self._most))

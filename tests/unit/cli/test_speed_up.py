@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2prl import recipe as recipes
-from p2prl.cli.main import main
+from p2prl.cli.main import group
 from p2prl.cli.render import status_text
 from p2prl.models.shape import MODELS
 from p2prl.operations.gpus import hypothetical_hardware
@@ -31,8 +31,8 @@ def test_workers_keep_helping_only_in_a_recipe_with_a_surplus(tmp_path):
 def test_plan_shows_the_speed_up(tmp_path):
     path = made_from(tmp_path, "addition", "learner.surplus=32")
     words = ["--home", str(tmp_path), "plan", str(path), "--workers", "40"]
-    assert "with 40 such workers, this machine learns about" in CliRunner().invoke(main, words).output
-    shown = json.loads(CliRunner().invoke(main, [*words, "--json"]).stdout)["speed_up"]
+    assert "with 40 such workers, this machine learns about" in CliRunner().invoke(group, words).output
+    shown = json.loads(CliRunner().invoke(group, [*words, "--json"]).stdout)["speed_up"]
     assert shown["factor"] > 1 and shown["pool_size"] in range(16, 65, 8)
 
 

@@ -56,10 +56,10 @@ def test_a_worker_samples_more_pools_at_once_only_while_they_are_quick():
     window = PoolWindow(RECIPE)
     assert (window.max_groups(8), window.max_groups(16), window.max_groups(64)) == (None, 4, 1)
     for _ in range(30):
-        window.finished(64, num_versions=1)
+        window.finished(64, num_versions=0)
     assert window.max_groups(64) == 8
     for _ in range(30):
-        window.finished(64, num_versions=3)
+        window.finished(64, num_versions=2)
     assert window.max_groups(16) == 4
 
 
