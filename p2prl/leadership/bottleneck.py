@@ -22,8 +22,9 @@ BOTTLENECKS = (  # a code is a place here, so new ones are appended
     Bottleneck("training", "workers' spare time goes unused; `p2prl recipe continue --set learner.surplus=32` uses it"),
     Bottleneck("scoring", "the leader needs quicker rewards or tools, more cores, or a higher reward.concurrency"),
     Bottleneck("network", "rollouts wait to reach the leader, so it needs a faster connection or a higher swarm.down"),
+    Bottleneck("generation", "larger groups would arrive too late, so faster workers help more than further ones"),
 )
-GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK = range(len(BOTTLENECKS))
+GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS = range(len(BOTTLENECKS))
 
 
 class Signs(NamedTuple):
@@ -34,6 +35,7 @@ class Signs(NamedTuple):
     unscored: float  # batches that are here, and wait to be checked or scored
     unpulled: float  # batches that are announced, and wait to be downloaded
     is_scoring_full: bool  # it takes all the slots or CPU time that it may have
+    are_pools_late: bool
     can_select_more: bool
     uses_surplus: bool  # by the recipe
 
@@ -48,6 +50,8 @@ def find(signs: Signs) -> int:
         return GENERATION
     if not signs.uses_surplus:
         return NO_SELECTION
+    if signs.are_pools_late:
+        return SLOW_WORKERS
     return SELECTION if signs.can_select_more else TRAINING
 
 

@@ -104,10 +104,14 @@ class PoolSizer:
     def is_scoring_costly(self) -> bool:
         return self.affordable * NEARLY <= self.supply
 
-    def can_use_more(self, size: int) -> bool:
-        """Whether a larger supply would give the learner more to choose from, while pools have this size."""
-        largest = size // self._group_size if self._lateness >= 1 else self._max_multiple
-        return self.supply < largest * min(ENOUGH_SCREENING, self._max_screening)
+    @property
+    def is_late(self) -> bool:
+        return self._lateness >= 1
+
+    @property
+    def can_use_more(self) -> bool:
+        """Whether a larger supply would give the learner more to choose from."""
+        return self.supply < self._max_multiple * min(ENOUGH_SCREENING, self._max_screening)
 
     @property
     def idle_share(self) -> float:

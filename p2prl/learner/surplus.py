@@ -62,7 +62,8 @@ class Surplus:
             unscored=unscored,
             unpulled=unpulled,
             is_scoring_full=self._sizer.is_scoring_costly or SLOW_NOTICE in context.log.notices,
-            can_select_more=self._sizer.can_use_more(size),
+            are_pools_late=self._sizer.is_late,
+            can_select_more=self._sizer.can_use_more,
             uses_surplus=learner.max_screening > 1,
         )
         return size, bottleneck.find(signs)

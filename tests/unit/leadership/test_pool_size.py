@@ -32,7 +32,7 @@ def test_pools_settle_where_the_learner_does_not_wait(supply, size):
     assert set(sizes[8:]) == {size}
     assert all(later <= 2 * earlier for earlier, later in zip([8, *sizes], sizes, strict=False))
     assert sizer.is_supplied(1e9) == (supply > 1)
-    assert sizer.can_use_more(size) == (supply < 1000)
+    assert sizer.can_use_more == (supply < 1000)
 
 
 def test_pools_shrink_at_once_when_workers_have_left():

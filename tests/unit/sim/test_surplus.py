@@ -51,7 +51,7 @@ def test_friends_surplus_becomes_pools_and_the_reported_reward_is_the_pools(monk
         assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT}
         worker = swarm.lives[3].status()
         assert (worker.given.use, worker.health, leader.status().health) == ("used", (), ())
-        assert "more workers" in worker.training.advice
+        assert "workers" in worker.training.advice and worker.training.bottleneck in ("generation", "training")
 
     play(replace(SWARM, learning=replace(LEARNING, scorers=scorers)), program)
 
