@@ -153,7 +153,7 @@ class PoolSizer:
         """Bound the next multiple by the groups' delay. A cut shows only some steps later, so the next one waits."""
         self._steps_since_cut += 1
         if self._lateness <= 1:
-            return math.floor(multiple / max(self._lateness, 1 / MAX_GROWTH))
+            return round(multiple / max(self._lateness, 1 / MAX_GROWTH))
         if self._steps_since_cut < 2 * REMEMBERED:
             return multiple
         self._steps_since_cut = 0
