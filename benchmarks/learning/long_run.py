@@ -22,6 +22,7 @@ from p2prl import recipe as recipes
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
+from p2prl.groups import pools
 from p2prl.groups.screening import reward_variance
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy, recipe_of, set_values
@@ -139,13 +140,13 @@ async def _train(
             await node.restore(saved)
         else:
             await evaluate(0)
-        num_groups = recipe.learner.groups_per_step * recipe.learner.screening
+        num_groups = recipe.learner.groups_per_step * recipe.learner.max_screening
         sampled = deque[list[Group]]()
         for step in steps:
             while len(sampled) <= run.staleness:
                 first = (step + len(sampled)) * num_groups
-                sampled.append(await node.generate(range(first, first + num_groups), run.seed))
-            for name, value in (await _step(node, sampled.popleft())).items():
+                sampled.append(await node.generate(range(first, first + num_groups), run.seed, recipe.pool_sizes[-1]))
+            for name, value in (await _step(node, sampled.popleft(), step)).items():
                 run.metrics.setdefault(name, []).append(value)
             run.steps.append(step)
             await node.load()
@@ -156,10 +157,13 @@ async def _train(
                 await _save(node, run, folder)
 
 
-async def _step(node: Lockstep, groups: Sequence[Group]) -> dict[str, float | None]:
-    """Train on the groups whose rewards vary most. Reward, length and signal are those of all that was sampled."""
-    batch = sorted(groups, key=lambda group: -reward_variance([each.reward for each in group.trajectories]))
-    metrics = await node.train(batch[: node.recipe.learner.groups_per_step], publishes=False)
+async def _step(node: Lockstep, groups: Sequence[Group], step: int) -> dict[str, float | None]:
+    """Train on the groups and completions whose rewards vary most. Reward, length and signal are of all that was sampled."""
+    recipe = node.recipe
+    ranked = sorted(groups, key=lambda group: -reward_variance([each.reward for each in group.trajectories]))
+    batch = {rank.to_bytes(32): group for rank, group in enumerate(ranked[: recipe.learner.groups_per_step])}
+    kept = pools.cut(batch, batch.values(), pools.Selector(recipe, step.to_bytes(8)).to_train(batch))
+    metrics = await node.train(kept, publishes=False, pool_multiple=pools.mean_multiple(batch.values(), recipe))
     trajectories = [trajectory for group in groups for trajectory in group.trajectories]
     has_gradient = bool(metrics["grad_norm"])
     return {

@@ -47,7 +47,8 @@ async def test_a_version_counts_each_prompt_once_and_all_stages(tmp_path, monkey
 def test_a_long_run_that_is_continued_trains_as_one_that_was_not(tmp_path):
     def run(folder, versions, *more):
         words = ["addition", "--versions", str(versions), "--staleness", "0", "--prompts", "8", "--json"]
-        words += ["--set", "learner.groups_per_step=4", "--folder", str(tmp_path / folder), "--home", str(tmp_path)]
+        words += ["--set", "learner.groups_per_step=4", "--set", "learner.surplus=8", "--set", "learner.screening=2"]
+        words += ["--folder", str(tmp_path / folder), "--home", str(tmp_path)]
         return CliRunner().invoke(long_run, [*words, *more])
 
     run("twice", 2)
