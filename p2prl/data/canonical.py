@@ -1,6 +1,6 @@
 """The canonical data file, which travels between peers by hash and needs no reader but JSON's.
 
-It is UTF-8 JSON Lines with sorted keys. A line has the user's columns and these of ours:
+It is UTF-8 JSON Lines with sorted columns. A line has the user's columns and these of ours:
 
     _split      "train" or "test"; test rows are only evaluated on
     _reference  the list of accepted answers, where the data has them
@@ -35,9 +35,14 @@ MAX_LINE_BYTES = 2**24
 _STARTS = {split: f'{{"{SPLIT}":"{split}"'.encode() for split in ("train", "test")}
 
 
-def encode_row(split: str, columns: Mapping[str, Any]) -> bytes:
-    """Return a row's line. The split comes first, so that a node finds it without parsing the rest."""
-    rest = json.dumps(columns, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
+def encode_row(split: str, columns: Mapping[str, Any], *, keeps_order: bool = False) -> bytes:
+    """Return a row's line. The split comes first, so that a node finds it without parsing the rest.
+
+    With `keeps_order`, only the columns are sorted, and not the keys of objects in them.
+    """
+    rest = json.dumps(
+        dict(sorted(columns.items())), ensure_ascii=False, sort_keys=not keeps_order, separators=(",", ":")
+    )
     return _STARTS[split] + b"," + rest[1:].encode() + b"\n"  # `rest` without its opening brace
 
 

@@ -20,6 +20,14 @@ def from_json(value: Any) -> Any:
         return value
 
 
+def with_system_role(chat: list[Any]) -> list[Any]:
+    """Rename OpenAI's role `developer`, which chat templates know as `system`."""
+    return [
+        item | {"role": "system"} if isinstance(item, dict) and item.get("role") == "developer" else item
+        for item in chat
+    ]
+
+
 def read_chat(value: list[Any], where: str) -> list[Turn]:
     """Return messages with a role and text. An assistant's may have `tool_calls`, and their results have the role `tool`."""
     return [_turn(item, f"message {number} in {where}") for number, item in enumerate(value, 1)]

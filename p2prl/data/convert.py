@@ -17,10 +17,10 @@ from typing import Any, BinaryIO
 from p2prl.data import canonical
 from p2prl.data.assertions import read_assertions, source_of_tests
 from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SPLIT, SYSTEM, TOOLS
-from p2prl.data.chats import Turn, from_json, read_chat, read_tools
+from p2prl.data.chats import Turn, from_json, read_chat, read_tools, with_system_role
 from p2prl.data.files import TEST, TRAIN, VALIDATION, DataFile, split_of
 from p2prl.data.guesses import Guess, Guesses
-from p2prl.data.layout import ANSWERS, known_columns, recognise, unnested, with_derived
+from p2prl.data.layout import ANSWERS, PROMPTS, first_column, known_columns, recognise, unnested, with_derived
 from p2prl.data.numbers import is_number, only_number
 from p2prl.data.prompt_template import (
     MAX_PROMPT_CHARACTERS,
@@ -34,12 +34,13 @@ from p2prl.data.prompt_template import (
 )
 from p2prl.data.readers import Row, read_rows
 from p2prl.data.references import References
-from p2prl.data.split import held_out
+from p2prl.data.split import HELD_OUT_SHARE, held_out
 from p2prl.data.tables import Reading, folded
 from p2prl.errors import ConfigError
 
 PROGRESS_ROWS = 50_000
 MAX_COLUMNS = 200  # that are reported as unused
+MANY_TEST_ROWS = 20
 PROSE_WORDS = 16  # no completion repeats a longer reference word for word
 READER_PARAMS = ("answer", "encoding", "sheet", "numbering")  # only the conversion needs them, so no recipe has them
 # In JSON, "\frac" and "\times" with one backslash are a form feed and a tab.
@@ -61,6 +62,7 @@ class ConvertOptions:
     sheet: str = ""
     numbering: str = ""
     decimal_comma: bool | None = None
+    has_reset: bool = False  # an environment's `reset` gets each row, and may write the prompt
 
 
 @dataclass
@@ -132,7 +134,8 @@ class _Conversion:
         self._progress = progress
         self._result = Converted()
         self._kinds = Counter[str]()  # of the references
-        self._test_prompts = set[bytes]()
+        self._test_tasks = set[bytes]()
+        self._num_repeats = Counter[bytes]()  # so far, of the rows that are games
         self._lost_backslash = ""
         first = next((row for split, row in self._rows(files) if split in ("", TRAIN) or options.is_test_only), None)
         if first is None and options.is_test_only:
@@ -159,6 +162,9 @@ class _Conversion:
         rows_name_splits = bool(first.part) or any(name in first.columns for name in ("split", SPLIT))
         self._splits = {split for split, _ in self._rows(files)} if rows_name_splits else {file.split for file in files}
         self._rows_name_splits = rows_name_splits
+        # A row that is repeated often stands for a game, whose tasks `reset` draws. It belongs to both splits.
+        copies = Counter(_digest(_as_task(row)) for _, row in self._rows(files if options.has_reset else ()))
+        self._games = {digest for digest, count in copies.items() if count >= HELD_OUT_SHARE}
 
     def _rows(self, files: Sequence[DataFile]) -> Iterator[tuple[str, Row]]:
         for file in files:
@@ -168,7 +174,15 @@ class _Conversion:
                     outer
                 ]:
                     declared = row.columns.get(SPLIT) or row.columns.get("split") or row.part
-                    yield file.split or (split_of(declared) if isinstance(declared, str) else ""), row
+                    yield file.split or (split_of(declared) if isinstance(declared, str) else ""), self._tidied(row)
+
+    def _tidied(self, row: Row) -> Row:
+        columns = {name: with_system_role(value) if is_chat(value) else value for name, value in row.columns.items()}
+        if self._options.has_reset and not self._options.template:
+            name = first_column(columns, PROMPTS) or "prompt"
+            if is_empty(lookup(columns, name)):
+                columns[name] = [{"role": "user", "content": ""}]  # as in TRL
+        return row._replace(columns=columns)
 
     def run(self) -> Converted:
         layout = self._layout
@@ -211,7 +225,7 @@ class _Conversion:
         return result
 
     def _add(self, row: Row, split: str) -> None:
-        """Write a row. Without a `split`, the hash of its prompt decides, so that equal prompts stay together."""
+        """Write a row. Without a `split`, the hash of its task decides, so that equal tasks stay together."""
         counts = self._result.counts
         layout = self._layout
         if self._has_spans and not self._options.has_reward and not self._answers.worked(row):
@@ -227,14 +241,18 @@ class _Conversion:
             if not is_empty(value) and len(self._num_words) < MAX_COLUMNS:
                 is_missed = isinstance(value, str) and value.strip() not in text
                 self._num_words[name] += value.count(" ") if is_missed else 0
-        digest = blake2b(text.strip().encode(), digest_size=12).digest()
+        task = _as_task(row) if self._options.has_reset else text
+        digest = _digest(task)
         if split == TEST:
-            self._test_prompts.add(digest)
+            self._test_tasks.add(digest)
             self._result.test_columns.update(row.columns)
-        elif digest in self._test_prompts:
+        elif digest in self._games:
+            self._num_repeats[digest] += 1
+            split = split or (TRAIN if self._num_repeats[digest] % HELD_OUT_SHARE else TEST)
+        elif digest in self._test_tasks:
             counts["leaked"] += 1
             return
-        split = split or (TEST if held_out(text) else TRAIN)
+        split = split or (TEST if held_out(task) else TRAIN)
         if answers := self._references(row):
             columns[REFERENCE] = answers
         if layout.system and not is_empty(system := lookup(columns, layout.system)):
@@ -244,7 +262,7 @@ class _Conversion:
         if split == TRAIN and len(self._result.examples) < self._options.num_shots:
             self._add_example(messages, columns, row.where)
             return
-        line = canonical.encode_row(split, columns)
+        line = canonical.encode_row(split, columns, keeps_order=self._options.has_reward)
         if len(line) > canonical.MAX_LINE_BYTES:
             raise ConfigError(f"{row.where} has over {canonical.MAX_LINE_BYTES:,} bytes; shorten or remove it")
         if self._output.tell() + len(line) > canonical.MAX_BYTES:
@@ -273,6 +291,12 @@ class _Conversion:
         has_tool_turns = any(turn["role"] == "tool" or "tool_calls" in turn for turn in chat)
         ends_with_reply = bool(chat) and chat[-1]["role"] == "assistant"
         is_begun = ends_with_reply and self._layout.begins_answer(name) and "tool_calls" not in chat[-1]
+        if chat and chat[-1]["role"] == "user" and is_empty(chat[-1]["content"]):
+            if not self._options.has_reset:
+                raise ConfigError(
+                    f"the user's last message in column {name!r} of {where} is empty; fill it or remove the row"
+                )
+            return self._add_chat(chat, columns, where)
         if is_begun:
             self._guesses.add(
                 "begun_answer", f"the prompt of {where} ends with a begun answer, which the model continues"
@@ -285,6 +309,9 @@ class _Conversion:
         if asked is None:
             raise ConfigError(f"the chat in column {name!r} of {where} has no user's message; correct it")
         asked["content"] = render(template, columns | {name: asked["content"]}, where)[-1]["content"]
+        return self._add_chat(chat, columns, where)
+
+    def _add_chat(self, chat: list[Turn], columns: dict[str, Any], where: str) -> list[Turn]:
         columns[CHAT] = json.dumps(chat, ensure_ascii=False)
         if len(columns[CHAT]) > MAX_PROMPT_CHARACTERS:
             raise ConfigError(f"the prompt of {where} has over {MAX_PROMPT_CHARACTERS:,} characters; shorten it")
@@ -395,7 +422,15 @@ class _Conversion:
                 f"--param answer={self._layout.answer}.KEY"
             )
         if counts["leaked"]:
-            yield f"{counts['leaked']:,} training rows have the prompt of a test row, and are left out"
+            same = "are the same as" if self._options.has_reset else "have the prompt of"
+            yield f"{counts['leaked']:,} training rows {same} a test row, and are left out"
+        if self._games:
+            yield (
+                f"{len(self._games):,} rows are repeated {HELD_OUT_SHARE} times or more. They count as games whose tasks "
+                "reset draws, so their copies are both trained and tested on"
+            )
+        if not test_split and counts[TEST] > max(MANY_TEST_ROWS, counts[TRAIN] / 3):
+            yield "the test set is far more than a tenth, since rows with equal prompts stay together; name one with --test"
         if not (counts[TEST] and counts[TRAIN]) and not self._options.is_test_only:
             yield "there are too few rows to hold some out, so versions are evaluated on the training rows"
         if test_split == TEST and VALIDATION in self._splits:
@@ -426,6 +461,16 @@ class _Conversion:
         template = f"{{{max(hints, key=self._num_words.__getitem__)}}}\n\n{self._layout.template}"
         assignment = shlex.quote(f"template={json.dumps(template, ensure_ascii=False)}")
         return f"{note}. If one belongs to the question, add it like this: --param {assignment}"
+
+
+def _as_task(row: Row) -> str:
+    return json.dumps(
+        {name: value for name, value in row.columns.items() if name not in ("split", SPLIT)}, sort_keys=True
+    )
+
+
+def _digest(task: str) -> bytes:
+    return blake2b(task.strip().encode(), digest_size=12).digest()
 
 
 def _kind(reference: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from p2prl.data.assertions import BEFORE_TESTS, ENTRY_POINT, first_assertion, source_of_tests
 from p2prl.data.chats import read_chat
 from p2prl.data.guesses import Guesses
+from p2prl.data.numbers import is_number
 from p2prl.data.prompt_template import (
     MISSING,
     as_text,
@@ -118,6 +119,10 @@ def recognise(
             f"{where} has no column {answer!r}; it has {', '.join(columns)}. Correct the parameter answer"
         )
     choices = _choices(columns)
+    if choices[:1] and folded(choices[0]) == "a" and grader != "choice":
+        choices = _unless_operands(
+            columns, choices, template or as_text(lookup(columns, prompt)), answer, grader, guesses
+        )
     is_own_template = bool(template)
     template = template or _template(columns, prompt, choices)
     may_run_tests = grader in ("", "python_tests") and not has_reward
@@ -193,6 +198,28 @@ def _choices(columns: Mapping[str, Any]) -> tuple[str, ...]:
             if names.index("") >= (2 if prefix else 3):  # a and b alone are likelier operands
                 return tuple(names[: names.index("")])
     return ()
+
+
+def _unless_operands(
+    columns: Mapping[str, Any], names: tuple[str, ...], question: str, answer: str, grader: str, guesses: Guesses
+) -> tuple[str, ...]:
+    """Return the columns a, b, c, ... if they are options. Numbers in them may also be what the question computes with."""
+    cells = [as_text(lookup(columns, name)) for name in names]
+    answer = answer or first_column(columns, ANSWERS)
+    right = as_text(lookup(columns, answer)) if answer else ""
+    if not all(map(is_number, cells)) or not is_number(right):
+        return names
+    numbers = re.findall(r"[0-9]+(?:\.[0-9]+)?", question)
+    are_asked = all(cell.lstrip("-") in numbers for cell in cells)
+    listed = ", ".join(names)
+    if are_asked or grader or right not in (*cells, *map(str, range(len(cells) + 1))):
+        guesses.add(
+            "operands", f"the numbers in the columns {listed} are no options. If they are: --param grader=choice"
+        )
+        return ()
+    text = f"the numbers in the columns {listed} are options to choose from"
+    guesses.add("operands", f"{text}. If they are not: --param grader=number")
+    return names
 
 
 def _template(columns: Mapping[str, Any], prompt: str, choices: tuple[str, ...]) -> str:

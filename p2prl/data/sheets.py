@@ -1,4 +1,4 @@
-"""Read the sheets of an xlsx workbook, with each cell as the sheet shows it."""
+"""Read the sheets of an xlsx workbook, with each cell as the sheet shows it. A merged cell counts in each of its rows."""
 
 import contextlib
 import datetime
@@ -12,6 +12,7 @@ from decimal import ROUND_HALF_UP, Decimal
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
+from xml.etree.ElementTree import iterparse
 
 from p2prl.data.encoding import check_expansion
 from p2prl.data.tables import (
@@ -37,7 +38,7 @@ def sheet_rows(path: Path, reading: Reading) -> Iterator[TableRow]:
             tables = _tables(book, path.name, reading)
             for sheet in tables:
                 title = sheet.title if len(tables) > 1 else ""
-                yield from under_header(_cells(sheet, path, reading), reading.known, path.name, title)
+                yield from under_header(_cells(sheet, path, reading), reading, path.name, title, has_margin=True)
     except ConfigError:
         raise
     except (zipfile.BadZipFile, zlib.error, LookupError, ValueError, TypeError, SyntaxError) as error:
@@ -78,6 +79,8 @@ def _tables(book: Any, name: str, reading: Reading) -> list[Any]:
 
 def _cells(sheet: Any, path: Path, reading: Reading) -> Iterator[Numbered]:
     formulas: set[str] | None = None  # read only if a cell is stored without a value
+    merged = _merged_down(sheet)
+    spanning: dict[int, tuple[int, Any]] = {}  # by column: the last row of a merged cell, and its value
     for number, row in enumerate(sheet.iter_rows(), 1):
         values = list(map(_shown, row))
         for cell, (value, is_rounded) in zip(row, values, strict=True):
@@ -93,7 +96,27 @@ def _cells(sheet: Any, path: Path, reading: Reading) -> Iterator[Numbered]:
                         f"the formula in cell {cell.coordinate} of {path.name} has no saved value, and counts as empty"
                     )
                     reading.guesses.add("formula", f"{text}. Open the file in a spreadsheet program, and save it")
-        yield number, [value for value, _ in values]
+        cells = dict(enumerate((value for value, _ in values), 1))
+        spanning = {column: span for column, span in spanning.items() if span[0] >= number}
+        if any(value is not None for value in cells.values()):
+            cells |= {column: value for column, (_, value) in spanning.items()}
+        spanning |= {column: (last, cells.get(column)) for column, last in merged.get(number, ())}
+        yield number, [cells.get(column) for column in range(1, max(cells, default=0) + 1)]
+
+
+def _merged_down(sheet: Any) -> dict[int, list[tuple[int, int]]]:
+    """Return the column and last row of each merged cell, by its first row. A streamed sheet does not tell them."""
+    from openpyxl.utils import range_boundaries
+
+    merged: dict[int, list[Any]] = {}
+    with sheet._get_source() as source:
+        for _, element in iterparse(source):
+            if element.tag.endswith("}mergeCell"):
+                column, first, _, last = range_boundaries(element.attrib["ref"])
+                if first and last:
+                    merged.setdefault(first, []).append((column, last))
+            element.clear()
+    return merged
 
 
 def _formulas(path: Path, title: str) -> set[str]:

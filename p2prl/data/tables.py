@@ -27,6 +27,10 @@ MAX_HEADER_CHARACTERS = 2**16
 MAX_CELL_CHARACTERS = 2**24
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 _DECIMAL = re.compile(r"-?[0-9]{1,15}\.[0-9]{1,15}")
+_TOTAL = re.compile(
+    r"(grand |sub-?)?(totals?|sum|summe|gesamt(summe)?|totaal|totale|suma|somme|average|mean|итого|合计|合計)( ?\(.*\))?:?",
+    re.I,
+)
 
 Numbered = tuple[int, Sequence[Any]]  # a row's number in the file, and its cells
 TableRow = tuple[str, dict[str, Any], str]  # its location for messages, the cells by column, the sheet
@@ -69,7 +73,7 @@ def csv_rows(path: Path, reading: Reading) -> Iterator[TableRow]:
     delimiter = _delimiter(path, reading)
 
     def rows(has_quotes: bool) -> Iterator[TableRow]:
-        return under_header(_csv_cells(path, reading, delimiter, has_quotes), reading.known, path.name)
+        return under_header(_csv_cells(path, reading, delimiter, has_quotes), reading, path.name)
 
     has_quotes = True
     try:
@@ -141,14 +145,16 @@ def num_known(cells: Sequence[Any], known: Collection[str]) -> int:
     return sum(isinstance(cell, str) and folded(column_name(cell)) in known for cell in cells)
 
 
-def under_header(rows: Iterable[Numbered], known: Collection[str], name: str, sheet: str = "") -> Iterator[TableRow]:
-    """Find the header, and yield the rows below it."""
+def under_header(
+    rows: Iterable[Numbered], reading: Reading, name: str, sheet: str = "", *, has_margin: bool = False
+) -> Iterator[TableRow]:
+    """Find the header, and yield the rows below it. With `has_margin`, cells beside the table are remarks, not mistakes."""
     tidy = ((number, [_tidy(cell) for cell in cells]) for number, cells in rows)
     filled = ((number, cells) for number, cells in tidy if any(cell is not None for cell in cells))
     start = list(itertools.islice(filled, MAX_TITLE_ROWS))
     if not start:
         return
-    scores = [(num_known(cells, known), sum(cell is not None for cell in cells)) for _, cells in start]
+    scores = [(num_known(cells, reading.known), sum(cell is not None for cell in cells)) for _, cells in start]
     header_index = scores.index(max(scores))
     header = [None if cell is None else column_name(cell) for cell in start[header_index][1]]
     names = [title for title in header if title is not None]
@@ -157,13 +163,26 @@ def under_header(rows: Iterable[Numbered], known: Collection[str], name: str, sh
     for number, cells in itertools.chain(start[header_index + 1 :], filled):
         location = f"row {number} in sheet {sheet!r}" if sheet else f"row {number}"
         if any(cell is not None for cell in cells[len(header) :]):
-            raise ConfigError(
-                f"{location} of {name} has {len(cells)} cells, and the header {len(header)}; put text that holds the "
-                "separator in quotation marks"
-            )
-        if cells != start[header_index][1]:
+            if not has_margin:
+                raise ConfigError(
+                    f"{location} of {name} has {len(cells)} cells, and the header {len(header)}; put text that holds the "
+                    "separator in quotation marks"
+                )
+            text = f"{location} of {name} has a cell beside the table, and such cells are not read"
+            reading.guesses.add("margin", f"{text}. To read one, give its column a name", name)
+        if _is_total(cells[: len(header)]):
+            text = f"{location} of {name} is taken for a row of totals, and such rows are left out"
+            reading.guesses.add("totals", f"{text}. To keep one, save the data as JSONL", name)
+        elif cells != start[header_index][1]:
             by_column = itertools.zip_longest(header, cells[: len(header)])
             yield location, {column: cell for column, cell in by_column if column is not None}, sheet
+
+
+def _is_total(cells: Sequence[Any]) -> bool:
+    """Whether a row has a label like "Total", and else only numbers."""
+    texts = [str(cell) for cell in cells if cell is not None]
+    words = [text for text in texts if any(map(str.isalpha, text))]
+    return len(words) == 1 < len(texts) and bool(_TOTAL.fullmatch(words[0]))
 
 
 def _tidy(cell: Any) -> Any:

@@ -31,6 +31,7 @@ def store_data(
     *,
     has_reward: bool = False,
     num_shots: int = 0,
+    has_reset: bool = False,
 ) -> StoredData:
     """Convert `source` and the test set `test` into the node's folder of data sets. One of the two may be empty."""
     files = _files(source, reporter) if source else []
@@ -39,7 +40,7 @@ def store_data(
     home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=home.datasets, prefix=".") as folder:
         staged = Path(folder) / "rows.jsonl"
-        options = replace(convert_options(params, has_reward, num_shots), is_test_only=not source)
+        options = replace(convert_options(params, has_reward, num_shots), is_test_only=not source, has_reset=has_reset)
         converted = convert(files, staged, options, lambda count: reporter.note(f"{count:,} rows converted"))
         digest = rows.data_hash(staged)
         stem = re.sub(r"[^A-Za-z0-9_-]+", "-", Path((source or test).rstrip("/")).name.partition(".")[0]).strip("-")

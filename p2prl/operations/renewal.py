@@ -99,7 +99,14 @@ def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: D
     reward = reward_file_of(home, recipe, folder) if recipe.has_reward_code else None
     params = {key: value for key, value in params.items() if key != "grader" or reward is None} | given.params
     task = make_task(
-        home, name, params, reporter, test=given.test or source.test, reward=reward, num_shots=source.num_shots
+        home,
+        name,
+        params,
+        reporter,
+        test=given.test or source.test,
+        reward=reward,
+        num_shots=source.num_shots,
+        has_reset=recipe.tools.rows_are_tasks,
     )
     kept = {key: value for key, value in document.unwrap()["environment"].items() if key in kept_keys(recipe)}
     document["environment"] = {key: value for key, value in task.environment.items() if key != "examples"} | kept

@@ -38,6 +38,7 @@ def make_task(
     test: str = "",
     reward: RewardFile | None = None,
     num_shots: int = 0,
+    has_reset: bool = False,
 ) -> Task:
     """Return the task for an environment's name, or for a data set, which is converted."""
     params = checked_params(params)
@@ -58,7 +59,9 @@ def make_task(
         return Task(environment=task_section(home, name, params), reward=reward)
     if reward is not None and "grader" in params:
         raise ConfigError("reward functions replace the grader. Leave out --param grader, or --reward")
-    stored = store_data(home, name, params, reporter, test, has_reward=reward is not None, num_shots=num_shots)
+    stored = store_data(
+        home, name, params, reporter, test, has_reward=reward is not None, num_shots=num_shots, has_reset=has_reset
+    )
     if reward is not None:
         reward.check_columns(stored.converted.columns)
         if stored.converted.test_columns:
