@@ -35,6 +35,7 @@ NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and w
     "return_assistant_tokens_mask", "strftime_now",
 )  # fmt: skip
 EXACT_TEXT = "exact text"  # a tokenizer option, whose name no template variable can have: strings get no chat template
+END_TOKENS = "end tokens"  # likewise: special tokens that end a completion, beside the model's own
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PeerId = Annotated[str, Meta(min_length=46, max_length=64, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]
@@ -242,6 +243,7 @@ class HostedRound(Wire, frozen=True):
     num_calls: Count = 0
     num_failed_calls: Count = 0
     prompt_text: Text = ""  # for people to read
+    endings: Annotated[tuple[Name, ...], Meta(max_length=256)] = ()  # see `founder_code.endings`
 
 
 class GroupHeader(Wire, frozen=True):

@@ -37,7 +37,8 @@ class Client(EnvironmentWithCode):
         super().__init__(recipe, home, limits=settings, has_consent=True)
         self.tokenizer = tokenizer
         rules = {"rules": self._spec.rules, "prompts": prompt_rules(self._spec)}
-        self._scorer = Scorer(Rows(rows), tokenizer, lambda work: work(), tool_format=ToolFormat(tokenizer), **rules)
+        tool_format = ToolFormat(tokenizer, self._spec.tools_revision)
+        self._scorer = Scorer(Rows(rows), tokenizer, lambda work: work(), tool_format=tool_format, **rules)
 
     async def _request(self, **fields):
         return handle(self._scorer, Request(0, **fields))
@@ -52,8 +53,11 @@ class Client(EnvironmentWithCode):
 
 
 @contextlib.asynccontextmanager
-async def tool_client(folder, settings=None, rows=({},), **options):
-    """`options` are those of `CodeRequest`. The tokenizer is the one in `folder`, or else one that knows no tools."""
+async def tool_client(folder, settings=None, rows=({},), recipe=None, **options):
+    """`options` are those of `CodeRequest`. `recipe` has keys to change, by section.
+
+    The tokenizer is the one in `folder`, or else one that knows no tools.
+    """
     home = Home.locate(folder / "home")
     home.create()
     if not (folder / "tokenizer.json").exists():
@@ -62,6 +66,7 @@ async def tool_client(folder, settings=None, rows=({},), **options):
     values = recipes.find("addition")[0].model_dump(by_alias=True)
     values["environment"]["max_turns"] = 4
     values |= {"reward": file.section(home, folder, True, Reporter()), "tools": tools}
+    values |= {section: values[section] | keys for section, keys in (recipe or {}).items()}
     client = Client(
         recipes.Recipe.model_validate(values), home, RewardSection(**settings or {}), FolderTokenizer(folder), rows
     )

@@ -53,6 +53,7 @@ class DecodedCompletion(msgspec.Struct, frozen=True, omit_defaults=True):
     readable_text: str = ""  # to show in place of the turns, where those would mislead a person
     readable_detail: str = ""
     is_scored: bool = True  # if not, `reward` is a stand-in that gives no advantage, and `detail` says why
+    ended_by: str = ""  # of an episode with tools; see `founder_code.endings`
 
 
 class DecodedGroup(msgspec.Struct, frozen=True):
@@ -74,6 +75,15 @@ def readable(shown: DecodedGroup, recipe: "Recipe") -> DecodedGroup:
     if recipe.environment.name != "addition":
         return shown
     return msgspec.structs.replace(shown, answers=tuple(map(_highest_digit_first, shown.answers)))
+
+
+def with_endings(completions: Sequence[DecodedCompletion], endings: Sequence[str]) -> tuple[DecodedCompletion, ...]:
+    """Only episodes with tools have `endings`, and none from a host of 0.4.0."""
+    if len(endings) != len(completions):
+        return tuple(completions)
+    return tuple(
+        msgspec.structs.replace(each, ended_by=ending) for each, ending in zip(completions, endings, strict=True)
+    )
 
 
 def _highest_digit_first(completion: DecodedCompletion) -> DecodedCompletion:

@@ -53,6 +53,7 @@ class Spec(msgspec.Struct, frozen=True):
     preamble: tuple[dict[str, str], ...] = ()  # the recipe's system prompt and few-shot turns
     has_reward_code: bool = False
     has_tools: bool = False
+    tools_revision: int = 1
 
     @property
     def may_need_torch(self) -> bool:
@@ -89,7 +90,9 @@ def spec_of(section: "EnvironmentSection", folders: Sequence[Path], sets: "Seque
 
 def recipe_spec(recipe: "Recipe", folders: Sequence[Path]) -> Spec:
     spec = spec_of(recipe.environment, folders, recipe.eval.sets)
-    return msgspec.structs.replace(spec, has_reward_code=recipe.has_reward_code, has_tools=recipe.has_tools)
+    return msgspec.structs.replace(
+        spec, has_reward_code=recipe.has_reward_code, has_tools=recipe.has_tools, tools_revision=recipe.tools.revision
+    )
 
 
 def decode(text: str) -> Spec:

@@ -1,7 +1,6 @@
 """Call reward functions as TRL's GRPOTrainer does, and check what they return."""
 
 import asyncio
-import copy
 import inspect
 import json
 import math
@@ -52,14 +51,16 @@ class RewardFunctions:
         self.ran_out_of_memory = False
 
     def score(
-        self, group: RewardInput, environments: Sequence[Any] = ()
+        self, group: RewardInput, environments: Sequence[Any] = (), chats: list[Any] | None = None
     ) -> tuple[tuple[tuple[float | None, ...], ...], tuple[str, ...]]:
         """Return each completion's values by function, and its error or "".
 
         A function that raises is called again for each completion alone, so that the others still get rewards. Code with
         network access gets these calls only at a retry, since they would add to the load of a judge that is failing.
+        `chats` replace the group's own.
         """
-        arguments = self._arguments(group) | ({"environments": list(environments)} if environments else {})
+        arguments = self._arguments(group, chats or json.loads(group.chats_json))
+        arguments |= {"environments": list(environments)} if environments else {}
         count = len(group.completions)
         state = TrainerState(global_step=group.step, max_steps=self._setup.max_steps)
         isolates = count > 1 and (group.is_retry or not self._setup.network)
@@ -99,8 +100,8 @@ class RewardFunctions:
         folded = {name.casefold(): value for name, value in columns.items()}
         return {word: folded[word.casefold()] for word in self._spellings if word.casefold() in folded} | columns
 
-    def _arguments(self, group: RewardInput) -> Arguments:
-        chats = json.loads(group.chats_json) or [[{"role": "assistant", "content": text}] for text in group.completions]
+    def _arguments(self, group: RewardInput, chats: list[Any]) -> Arguments:
+        chats = chats or [[{"role": "assistant", "content": text}] for text in group.completions]
         prompt = list(group.messages) if self._is_chat else group.messages[-1]["content"]
         count = len(group.completions)
         return {name: [value] * count for name, value in self.columns(group).items()} | {
@@ -115,11 +116,15 @@ def _ignore(*args: object, **kwargs: object) -> None:
 
 
 def _call(function: Callable[..., Any], arguments: Arguments, state: TrainerState) -> Any:
-    copies = {
-        name: list(items) if name == "environments" else copy.deepcopy(items) for name, items in arguments.items()
-    }
-    offered = {"trainer_state": state, "log_extra": _ignore, "log_metric": _ignore, **copies}
+    offered = {"trainer_state": state, "log_extra": _ignore, "log_metric": _ignore, **_copied(arguments)}
     return function(**accepted(function, offered))
+
+
+def _copied(value: Any) -> Any:
+    """Copy plain lists and dictionaries, so that no function sees another's changes. A founder's objects stay as they are."""
+    if type(value) is dict:
+        return {key: _copied(inner) for key, inner in value.items()}
+    return list(map(_copied, value)) if type(value) is list else value
 
 
 def accepted(function: Callable[..., Any], offered: Mapping[str, Any]) -> dict[str, Any]:

@@ -16,14 +16,15 @@ from p2prl.environments.scorer import CHARACTERS_A_TOKEN
 from p2prl.errors import ConfigError, HubUnreachable, P2prlError
 from p2prl.founder_code import consent, messages
 from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS, MAX_REWARD
+from p2prl.founder_code.child import RewardProcess, remove_abandoned
 from p2prl.founder_code.models import fetch_models
 from p2prl.founder_code.pool import Pool
 from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.recipe import Recipe
-from p2prl.runtime.children import Child, ChildDied, trim_log
+from p2prl.runtime.children import ChildDied, trim_log
 from p2prl.runtime.paths import Home
 
-MODULE = "p2prl.founder_code.process"
+MAX_CALLS_S = 720.0  # for all calls of a round, since other groups wait for the process
 START_TIMEOUT_S = 600.0  # for imports, and a reward model from a slow disk
 # Environment variables that reward code always gets.
 HARMLESS = ("PATH", "LANG", "LC_ALL", "TZ", "PYTHONPATH", "LD_LIBRARY_PATH", "VIRTUAL_ENV")
@@ -97,16 +98,16 @@ class RewardClient:
         await self._pool.stop()
         await asyncio.gather(*self._telling)
 
-    async def _spawn(self) -> Child:
+    async def _spawn(self) -> RewardProcess:
         if not (self._has_consent or consent.may_score(self._recipe, self._home)):
             raise RewardCodeRefused(
                 f"the rewards come from the Python file {self._recipe.reward.file}; to let it run, add --trust-code"
             )
-        if self._setup is None or not os.path.isdir(self._setup.folder):  # the cache may have been emptied
+        if self._setup is None or not all(map(os.path.isdir, (self._setup.folder, self._scratch))):  # an emptied cache
             self._setup = await asyncio.to_thread(self._prepare)
         # Blank the others before the process starts: /proc/self/environ keeps what it was started with.
         blanked = dict.fromkeys(os.environ, "") | self._environ
-        child = Child(MODULE, (), messages.Reply, environ=blanked, stderr=self._stderr, patience_s=0.5)
+        child = RewardProcess(self._scratch, blanked, self._stderr)
         try:
             ready = await child.start(self._setup, timeout_s=START_TIMEOUT_S)
         except ChildDied as error:
@@ -130,6 +131,8 @@ class RewardClient:
         bundle, folder = unpacked
         fetch_models(reward.models, self._home.reward_models)
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
+        remove_abandoned(self._scratch)
+        tools = self._recipe.tools
         devices = [str(device) for name in _GPU_DEVICES for device in Path("/dev").glob(name)]
         return messages.Setup(
             folder=str(folder.absolute()),
@@ -145,9 +148,9 @@ class RewardClient:
             network=self._settings.network,
             memory_bytes=self._settings.memory,
             max_steps=self._recipe.learner.last_version,
-            tools=self._recipe.tools.functions,
-            environment=self._recipe.tools.environment,
-            timeout_s=self._settings.timeout_s,
+            tools=tools.functions,
+            environment=tools.environment,
+            rules=messages.ToolRules(tools.revision, tools.observation, takes_last_reward=tools.step_rewards == "last"),
             tool_timeout_s=self._settings.tool_timeout_s,
             max_result_characters=CHARACTERS_A_TOKEN * self._recipe.environment.max_given_tokens,
         )
@@ -160,7 +163,7 @@ class RewardClient:
         return scores
 
     async def score_once(
-        self, group: RewardInput, holder: Child | None = None, key: int | None = None
+        self, group: RewardInput, holder: RewardProcess | None = None, key: int | None = None
     ) -> tuple[GroupScores, bool]:
         """Return the scores, and whether the process was ended for its memory. `holder` has the episodes `key`."""
         reward = self._recipe.reward
@@ -183,15 +186,19 @@ class RewardClient:
         scores = combine(reply.values, reply.errors, reward.all_weights)
         return replace(scores, warning=reply.warning[:MAX_ERROR_CHARACTERS], queued_s=queued_s), reply.is_spent
 
-    async def ask(self, make: Callable[[int], object], holder: Child | None) -> tuple[Child, Any]:
+    async def ask(
+        self, make: Callable[[int], object], holder: RewardProcess | None, num_calls: int = 0
+    ) -> tuple[RewardProcess, Any]:
         """Send a request about episodes to their `holder`, or to any process. Raises ChildDied if that ends it."""
         async with self._pool.lease(holder) as child:
-            reply = await self._request(child, make, "tools")
+            reply = await self._request(
+                child, make, "tools", min(num_calls * self._settings.tool_timeout_s, MAX_CALLS_S)
+            )
             if reply.is_spent:
                 raise ChildDied("the tools ran out of open files, or of memory (setting reward.memory)")
         return child, reply
 
-    def tell(self, holder: Child, make: Callable[[int], object]) -> None:
+    def tell(self, holder: RewardProcess, make: Callable[[int], object]) -> None:
         """Like `ask`, in the background."""
 
         async def send() -> None:
@@ -202,8 +209,10 @@ class RewardClient:
         self._telling.add(task)
         task.add_done_callback(self._telling.discard)
 
-    async def _request(self, child: Child, make: Callable[[int], object], what: str) -> Any:
-        timeout_s = self._settings.timeout_s
+    async def _request(
+        self, child: RewardProcess, make: Callable[[int], object], what: str, calls_s: float = 0.0
+    ) -> Any:
+        timeout_s = self._settings.timeout_s + calls_s
         try:
             async with asyncio.timeout(timeout_s):
                 return await child.request(make, timeout_s=timeout_s * 2)
@@ -211,6 +220,12 @@ class RewardClient:
             raise ChildDied(
                 f"the {what} took more than {timeout_s:g} s for one group (setting reward.timeout_s)"
             ) from None
+        except ChildDied:
+            if child.is_over_limit:
+                raise ChildDied(
+                    f"the {what}, their programs and temporary files passed the setting reward.memory"
+                ) from None
+            raise
         finally:
             if self._stderr is not None:
                 trim_log(self._stderr)

@@ -60,5 +60,8 @@ class EnvironmentWithCode(EnvironmentClient):
 
     async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Episodes:
         """Begin a group's episodes with the recipe's tools. Raises EpisodesLost, or as `run_reward_code` does."""
-        tools = ToolSession(self._rewards, next(self._session_keys))
+        tools = self.tool_session()
         return await LocalEpisodes.open(self, tools, self._spec.rules, index=index, size=size, seed=seed, step=step)
+
+    def tool_session(self) -> ToolSession:
+        return ToolSession(self._rewards, next(self._session_keys))

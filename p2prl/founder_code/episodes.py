@@ -1,7 +1,7 @@
 """The episodes of one group, from the reset to the rewards. They advance together, one turn of each in a round.
 
-An episode ends with a turn that has no call or was cut off, with the recipe's last turn, with results that don't fit into
-`max_given_tokens`, or when its environment says so.
+An episode ends with a turn that gets no reply or was cut off, with the recipe's last turn, with results that don't fit into
+`max_given_tokens`, or when its environment says so. Its outcome names which of these `endings` it was.
 """
 
 import json
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from p2prl.environments.conversation import TurnRules
 from p2prl.environments.messages import Opening, ReadTurn, RewardInput, ScoringItem, ToolResults, TurnToRead
 from p2prl.errors import P2prlError
+from p2prl.founder_code import endings
 from p2prl.founder_code.messages import CallResults, Opened
 from p2prl.founder_code.totals import GroupScores
 from p2prl.records import Prompt, Tokens, Wire
@@ -40,6 +41,8 @@ class Outcome(NamedTuple):
     num_calls: int
     num_failed_calls: int
     receipt: bytes = b""  # the host's signed word on all this, for a group that goes to the swarm
+    endings: tuple[str, ...] = ()  # of each episode
+    failure: str = ""  # of one of the calls; only where they ran
 
 
 class Transcript:
@@ -49,19 +52,19 @@ class Transcript:
         self.prompt = prompt
         self.parts: list[list[Tokens]] = [[] for _ in range(size)]  # sampled and given in turn
         self.active = list(range(size))  # the episodes whose next turn is due
-        self._are_cut = [False] * size
+        self.are_cut = [False] * size
         self._rules = rules
 
     def add_turns(self, turns: Sequence[SampledTurn]) -> None:
         for number, turn in zip(self.active, turns, strict=True):
             self.parts[number].append(turn.token_ids)
-            self._are_cut[number] = turn.is_cut
+            self.are_cut[number] = turn.is_cut
 
     def may_go_on(self, number: int, reply: Tokens = ()) -> bool:
         """Whether the recipe lets this reply follow the episode's last turn."""
         parts = self.parts[number]
         fits = sum(map(len, parts[1::2])) + len(reply) <= self._rules.max_given_tokens
-        return fits and len(parts[::2]) < self._rules.max_turns and not self._are_cut[number]
+        return fits and len(parts[::2]) < self._rules.max_turns and not self.are_cut[number]
 
     def add_replies(self, replies: Sequence[Tokens]) -> None:
         """An empty reply ends its episode."""
@@ -76,7 +79,7 @@ class Transcript:
             index=self.prompt.index,
             prompt_ids=self.prompt.token_ids,
             completions=tuple(sum(parts, ()) for parts in self.parts),
-            finishes=tuple("length" if is_cut else "stop" for is_cut in self._are_cut),
+            finishes=tuple("length" if is_cut else "stop" for is_cut in self.are_cut),
             runs=tuple(tuple(map(len, parts)) for parts in self.parts),
         )
 
@@ -115,13 +118,18 @@ class Tools(Protocol):
 class LocalEpisodes:
     """Implements `Episodes` with this machine's processes. `step` is `trainer_state.global_step` for the rewards."""
 
-    def __init__(self, chat: Chat, tools: Tools, opening: Opening, transcript: Transcript, step: int) -> None:
+    def __init__(
+        self, chat: Chat, tools: Tools, opening: Opening, transcript: Transcript, step: int, has_user: bool
+    ) -> None:
         self.transcript = transcript
         self.outcome: Outcome | None = None
         self._chat = chat
         self._tools = tools
         self._opening = opening
         self._step = step
+        self._has_user = has_user
+        self._endings = [""] * len(transcript.parts)  # what ends each episode, unless it gets a reply
+        self._failure = ""
         self._messages: list[list[dict[str, Any]]] = [[] for _ in transcript.parts]
         self._num_calls = 0
         self._num_failed_calls = 0
@@ -133,7 +141,8 @@ class LocalEpisodes:
         try:
             opened = await tools.reset(await chat.reward_input(ScoringItem(index, (), ())), size, seed)
             opening = Opening(index=index, observation=opened.observation, tools_json=opened.tools_json)
-            return cls(chat, tools, opening, Transcript(await chat.opening_prompt(opening), size, rules), step)
+            transcript = Transcript(await chat.opening_prompt(opening), size, rules)
+            return cls(chat, tools, opening, transcript, step, opened.has_user)
         except BaseException:
             tools.close()
             raise
@@ -141,12 +150,18 @@ class LocalEpisodes:
     async def reply(self, turns: Sequence[SampledTurn]) -> tuple[Tokens, ...]:
         transcript = self.transcript
         transcript.add_turns(turns)
-        calling = await self._read_turns()
-        given = await self._run_calls(calling) if calling else {}
+        due = await self._read_turns()
+        given = await self._answer(due) if due else {}
         replies = tuple(given.get(number, ()) for number in transcript.active)
         transcript.add_replies(replies)
         if not transcript.active:
-            self.outcome = Outcome(await self._score(), self._num_calls, self._num_failed_calls)
+            self.outcome = Outcome(
+                scores=await self._score(),
+                num_calls=self._num_calls,
+                num_failed_calls=self._num_failed_calls,
+                endings=tuple(self._endings),
+                failure=self._failure,
+            )
             self.close()
         return replies
 
@@ -154,34 +169,56 @@ class LocalEpisodes:
         self._tools.close()
 
     async def _read_turns(self) -> dict[int, str]:
-        """Return the new messages whose calls are to be run, as JSON by episode."""
+        """Return the new messages that the tools or the environment's user get, as JSON by episode."""
         transcript = self.transcript
         last_parts = ([transcript.prompt.token_ids, *transcript.parts[number]][-2:] for number in transcript.active)
         turns = [TurnToRead(turn, before, self._opening.tools_json) for before, turn in last_parts]
-        calling = {}
+        due = {}
         for number, turn in zip(transcript.active, await self._chat.read_turns(turns), strict=True):
             message = json.loads(turn.message_json)
             self._messages[number].append(message)
-            self._num_calls += turn.is_malformed
-            self._num_failed_calls += turn.is_malformed
-            if message.get("tool_calls") and transcript.may_go_on(number):
-                calling[number] = turn.message_json
-        return calling
+            if turn.is_malformed:
+                self._num_calls += 1
+                self._num_failed_calls += 1
+                self._failure = self._failure or "the model wrote a call that can't be read"
+            if transcript.are_cut[number]:
+                self._endings[number] = endings.MAX_NEW_TOKENS
+            elif not message.get("tool_calls"):
+                self._endings[number] = endings.UNREADABLE_CALL if turn.is_malformed else endings.ANSWER
+                if self._has_user:  # even the last turn, which may decide the reward
+                    due[number] = turn.message_json
+            elif transcript.may_go_on(number):
+                due[number] = turn.message_json
+            else:
+                self._endings[number] = endings.MAX_TURNS
+        return due
 
-    async def _run_calls(self, calling: dict[int, str]) -> dict[int, Tokens]:
+    async def _answer(self, due: dict[int, str]) -> dict[int, Tokens]:
         """Return the replies to the episodes that go on."""
-        called = await self._tools.call(calling)
-        results = [ToolResults(each.messages, self.transcript.parts[number][-1][-1]) for number, each in called.items()]
+        transcript = self.transcript
+        called = {number: each for number, each in (await self._tools.call(due)).items() if each.messages}
+        results = [ToolResults(each.messages, transcript.parts[number][-1][-1]) for number, each in called.items()]
         given = {}
         for (number, each), reply in zip(called.items(), await self._chat.encode_results(results), strict=True):
-            fits = bool(reply) and self.transcript.may_go_on(number, reply)
-            self._num_calls += len(each.messages)
-            self._num_failed_calls += each.num_failed if fits else len(each.messages)
+            fits = bool(reply) and transcript.may_go_on(number, reply)
+            self._count_calls(each, fits)
             if fits:
                 self._messages[number] += each.messages
-            if fits and not each.is_done:
+            if each.is_done:
+                self._endings[number] = endings.ENVIRONMENT
+            elif fits:
                 given[number] = reply
+            else:
+                self._endings[number] = endings.MAX_GIVEN_TOKENS if transcript.may_go_on(number) else endings.MAX_TURNS
         return given
+
+    def _count_calls(self, results: CallResults, fits: bool) -> None:
+        num_calls = sum(message["role"] == "tool" for message in results.messages)
+        self._num_calls += num_calls
+        self._num_failed_calls += results.num_failed if fits else num_calls
+        if num_calls and not fits:
+            self._failure = f"a result is too long for {endings.MAX_GIVEN_TOKENS}"
+        self._failure = results.failure or self._failure
 
     async def _score(self) -> GroupScores:
         item = self.transcript.item

@@ -84,9 +84,11 @@ def find_in_bundle(name: str, main: ModuleType, setup: Setup) -> Any:
 
 
 class MissedFiles:
-    """Notes when the bundle's code opens a file that it doesn't have here. Rewards often turn that error into a 0."""
+    """Notes when the bundle's code opens a file or a connection that it doesn't have here. Code often hides that error."""
 
-    def __init__(self, folder: str, readable: Iterable[str]) -> None:
+    def __init__(self, folder: str, readable: Iterable[str], has_network: bool) -> None:
+        self._has_network = has_network
+        self._host = ""  # that was looked up without network
         self._folder = folder
         self._readable = tuple(readable)
         self._temporary = os.path.join(os.getcwd(), "tmp")  # how the paths of `tempfile` begin
@@ -95,6 +97,9 @@ class MissedFiles:
 
     def take_warning(self) -> str:
         """Return a sentence about the first such file since the last call, unless the code has written it since."""
+        if host := self._host:
+            self._host = ""
+            return f"the code tries to reach {host[:120]!r}, but has no network without the setting reward.network"
         missed = [path for path in self._paths if not self._is_here(path)]
         self._paths.clear()
         if not missed:
@@ -112,6 +117,8 @@ class MissedFiles:
         return absolute.suffix not in (".db", ".sqlite", ".sqlite3") or os.path.getsize(absolute) > 0
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
+        if event == "socket.getaddrinfo" and args[1] and not self._has_network:  # with a port, so to connect
+            self._host = str(args[0])
         is_database = event == "sqlite3.connect"
         is_read = event == "open" and args[2] & os.O_ACCMODE == os.O_RDONLY
         if not (is_database or is_read) or not isinstance(args[0], str | os.PathLike):

@@ -5,6 +5,14 @@ import msgspec
 from p2prl.environments.messages import RewardInput
 
 
+class ToolRules(msgspec.Struct, frozen=True):
+    """The recipe's [tools], beyond the names of its code."""
+
+    revision: int = 1
+    observation: tuple[str, ...] = ()
+    takes_last_reward: bool = False
+
+
 class Setup(msgspec.Struct, frozen=True, tag=True):
     """`readable` and `devices` are paths beyond Python's own; `keep` names the environment variables that stay."""
 
@@ -23,7 +31,7 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     max_steps: int = 0  # the version at which the run ends; 0 if it has none
     tools: tuple[str, ...] = ()  # this and the next as in the recipe's [tools]
     environment: str = ""
-    timeout_s: float = 60.0
+    rules: ToolRules = ToolRules()
     tool_timeout_s: float = 10.0
     max_result_characters: int = 0
 
@@ -47,7 +55,7 @@ class Open(msgspec.Struct, frozen=True, tag=True):
 class Call(msgspec.Struct, frozen=True, tag=True):
     id: int
     key: int
-    turns: dict[int, str]  # by episode: a message with `tool_calls`, as JSON
+    turns: dict[int, str]  # by episode: a message with `tool_calls`, or one for the environment's user, as JSON
 
 
 class Close(msgspec.Struct, frozen=True, tag=True):
@@ -78,15 +86,17 @@ class Opened(msgspec.Struct, frozen=True, tag=True):
     id: int
     observation: str = ""
     tools_json: str = "[]"  # their schemas
+    has_user: bool = False  # the environment answers turns without a call
     error: str = ""
     is_busy: bool = False  # the error may pass when other episodes end
     is_spent: bool = False
 
 
 class CallResults(msgspec.Struct, frozen=True):
-    messages: tuple[dict[str, str], ...]  # one for each call of a turn
+    messages: tuple[dict[str, str], ...]  # one for each call of a turn; or the user's reply, if there is one
     num_failed: int = 0
     is_done: bool = False  # the environment has ended the episode
+    failure: str = ""  # of a call, for the owner
 
 
 class Called(msgspec.Struct, frozen=True, tag=True):

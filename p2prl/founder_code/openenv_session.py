@@ -1,29 +1,26 @@
 """An OpenEnv server as an environment: each episode is a session, through the client of the package `openenv`.
 
 A server with MCP tools offers those. Any other offers one tool, `step`, whose arguments are the fields of its action. The
-episode's reward is the sum of its steps' rewards.
+clients run in a thread of their own, so that they answer the server's pings while other code computes. `session_guard`
+notices a lost session.
 """
 
 import asyncio
 import json
 import random
-from collections.abc import Awaitable, Callable
+import re
+import threading
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, partial
 from typing import Any
 from urllib.request import urlopen
 
-from p2prl.errors import P2prlError
+from p2prl.data.prompt_template import MISSING, lookup
+from p2prl.founder_code.messages import ToolRules
 
 FACTORY = "openenv_server"
 TIMEOUT_S = 20.0
-
-
-class ServerLost(P2prlError):
-    """The session has ended. The model is not told, since it must not learn from an outage."""
-
-
-class ServerFull(ServerLost):
-    """The server takes no further session."""
+_OF_SESSION = re.compile(r"(^|_)(id|uuid|timestamp)$")  # keys of metadata that differ between the episodes of a group
 
 
 def server_file(url: str) -> str:
@@ -41,6 +38,7 @@ class OpenEnvSession:
         self._action = _action_schema(self._url)
         self._client: Any = None
         self._one_step_at_a_time = asyncio.Lock()
+        self.rules = ToolRules()  # the toolbox sets the recipe's
         self.schemas: list[dict[str, Any]] = []
         self.tools: dict[str, Callable[..., Any]] = {}
         self.observation: dict[str, Any] = {}
@@ -52,23 +50,20 @@ class OpenEnvSession:
         separator = "\n\n" if row.pop("prompt")[-1]["content"] else ""
         arguments = {"seed": random.getrandbits(31)} | row
         self._client = self._client_class(base_url=self._url)
-        try:
-            if not self.tools:
-                await self._find_tools()
-            self.observation = (await self._exchange(self._client.reset(**arguments))).observation
-        except ServerLost as error:  # a full server may hang up before it says why
-            raise ServerFull(f"{error}. Check that it runs, and raise its max_concurrent_envs") from None
+        if not self.tools:
+            await self._find_tools()
+        self.observation = (await _in_thread(self._client.reset, **arguments)).observation
         self.rewards = []
         self.done = False
-        text = _text(self.observation)
+        text = observation_text(self.observation, self.rules, is_first=True)
         return text and separator + text
 
     def get_reward(self) -> float:
-        return sum(self.rewards)
+        return sum(self.rewards[-1:] if self.rules.takes_last_reward else self.rewards)
 
     async def close(self) -> None:
         if self._client is not None:
-            await self._client.close()
+            await _in_thread(self._client.close)
             self._client = None
 
     async def _find_tools(self) -> None:
@@ -78,7 +73,7 @@ class OpenEnvSession:
             description = self._action.get("description", "Act in the environment.")
             self._offer("step", description, parameters | {"properties": fields}, self._act)
             return
-        for tool in (await self._exchange(self._client.step({"type": "list_tools"}))).observation["tools"]:
+        for tool in (await _in_thread(self._client.step, {"type": "list_tools"})).observation["tools"]:
             self._offer(tool["name"], tool["description"], tool["input_schema"], partial(self._call, tool["name"]))
 
     def _offer(self, name: str, description: str, parameters: dict[str, Any], tool: Callable[..., Any]) -> None:
@@ -87,36 +82,40 @@ class OpenEnvSession:
         self.tools[name] = tool
 
     async def _act(self, /, **action: Any) -> str:
-        return _text(await self._step(action))
+        return observation_text(await self._step(action), self.rules, is_first=False)
 
     async def _call(self, name: str, /, **arguments: Any) -> Any:
         observation = await self._step({"type": "call_tool", "tool_name": name, "arguments": arguments})
         if error := observation.get("error"):
             raise ValueError(error["message"])
         result = observation.get("result")
+        if result is None and self.rules.revision > 1:
+            return observation_text(observation, self.rules, is_first=False)
         return result.get("content", result) if isinstance(result, dict) else result
 
     async def _step(self, action: dict[str, Any]) -> dict[str, Any]:
         async with self._one_step_at_a_time:
             if self.done:
                 raise ValueError("The episode is over.")
-            try:
-                result = await self._exchange(self._client.step(action))
-            except asyncio.CancelledError:  # its late reply would be taken for that of the next step
-                self.done = True
-                raise
+            result = await _in_thread(self._client.step, action)
             self.observation = result.observation
             self.rewards.append(float(result.reward or 0.0))
             self.done = result.done
             return result.observation
 
-    async def _exchange(self, request: Awaitable[Any]) -> Any:
-        try:
-            return await request
-        except Exception as error:
-            if isinstance(error, RuntimeError) and "CAPACITY" not in str(error):  # the server's reply to a wrong action
-                raise
-            raise ServerLost(f"the OpenEnv server gives no session: {str(error)[:120]}") from None
+
+async def _in_thread(method: Callable[..., Awaitable[Any]], /, *args: Any, **options: Any) -> Any:
+    async def run() -> Any:
+        return await method(*args, **options)
+
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), _clients_loop()))
+
+
+@cache
+def _clients_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="OpenEnv", daemon=True).start()
+    return loop
 
 
 @cache
@@ -125,7 +124,17 @@ def _action_schema(url: str) -> dict[str, Any]:
         return json.load(reply)["action"]
 
 
-def _text(observation: dict[str, Any]) -> str:
-    """Return the observation's own fields as JSON, or its only field as it is."""
-    fields = {name: value for name, value in observation.items() if name != "metadata" and value not in (None, "")}
+def observation_text(observation: dict[str, Any], rules: ToolRules, *, is_first: bool) -> str:
+    """Return the fields that the model sees as JSON, or the only one as it is. Pure.
+
+    From revision 2 on, the metadata is part of the first observation, and of any that has nothing else.
+    """
+    fields = _filled(observation, rules.observation or [name for name in observation if name != "metadata"])
+    if rules.revision > 1 and not rules.observation and (is_first or not fields):
+        metadata = observation.get("metadata") or {}
+        fields |= _filled(metadata, [name for name in metadata if name not in fields and not _OF_SESSION.search(name)])
     return json.dumps(fields, ensure_ascii=False) if len(fields) > 1 else str(next(iter(fields.values()), ""))
+
+
+def _filled(values: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    return {name: value for name in names if (value := lookup(values, name)) not in (None, "", MISSING)}

@@ -11,28 +11,23 @@ about one for each core, and code that waits for a judge gets as many as the own
 import asyncio
 import contextlib
 import os
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import NamedTuple
 
 import psutil
 
 from p2prl.errors import P2prlError
-from p2prl.runtime.children import Child
+from p2prl.founder_code.child import RewardProcess, Usage
 
 GROW_AFTER_S = 0.25
 RETRY_GROWTH_S = 60.0  # after a further process failed to start
+WATCH_S = 0.05  # at least, between two looks at the programs and temporary files of busy processes
+WATCH_SHARE = 0.05  # of a core, at most
 
 
 class ProcessGone(P2prlError):
     def __init__(self) -> None:
         super().__init__("the reward process that held these episodes has ended")
-
-
-class Usage(NamedTuple):
-    """What a process takes, together with those that it started."""
-
-    memory_bytes: int
-    num_running: int
 
 
 def has_room(usages: Sequence[Usage], memory_bytes: int, free_bytes: int, num_cores: int) -> bool:
@@ -45,15 +40,19 @@ def has_room(usages: Sequence[Usage], memory_bytes: int, free_bytes: int, num_co
 class Pool:
     """`spawn` returns a started process. `memory_bytes` is for all of them together."""
 
-    def __init__(self, spawn: Callable[[], Awaitable[Child]], max_size: int, memory_bytes: int) -> None:
+    def __init__(self, spawn: Callable[[], Awaitable[RewardProcess]], max_size: int, memory_bytes: int) -> None:
         self._spawn = spawn
         self._max_size = max_size
         self._memory_bytes = memory_bytes
-        self._children: list[Child] = []
-        self._idle: list[Child] = []
-        self._waiters: dict[asyncio.Future[Child], Child | None] = {}  # in order, with the process that each needs
+        self._children: list[RewardProcess] = []
+        self._idle: list[RewardProcess] = []
+        self._waiters: dict[
+            asyncio.Future[RewardProcess], RewardProcess | None
+        ] = {}  # in order, with the process that each needs
         self._growth: asyncio.Task | None = None
         self._retry_growth_at = 0.0
+        self._watching: asyncio.Task | None = None
+        self._watch_s = WATCH_S
 
     @property
     def num_slots(self) -> int:
@@ -65,12 +64,14 @@ class Pool:
         return sum(child.cpu_s for child in self._children)
 
     @contextlib.asynccontextmanager
-    async def lease(self, wanted: Child | None = None) -> AsyncIterator[Child]:
+    async def lease(self, wanted: RewardProcess | None = None) -> AsyncIterator[RewardProcess]:
         """Give a process for exclusive use.
 
         Raises ProcessGone if the `wanted` one has ended, and what `spawn` raises if the pool has no process at all.
         """
         child = await self._acquire(wanted)
+        if self._watching is None or self._watching.done():
+            self._watching = asyncio.create_task(self._watch(), name="watch reward processes")
         try:
             yield child
             if len(self._children) > 1 and sum(map(_resident_bytes, self._children)) > self._memory_bytes:
@@ -82,13 +83,13 @@ class Pool:
             self._release(child)
 
     async def stop(self) -> None:
-        if self._growth is not None:
-            self._growth.cancel()
-            await asyncio.wait([self._growth])
+        for task in filter(None, (self._growth, self._watching)):
+            task.cancel()
+            await asyncio.wait([task])
         self._fail_waiters(P2prlError("the reward processes were stopped"))
         await asyncio.gather(*(child.stop() for child in self._children))
 
-    async def _acquire(self, wanted: Child | None) -> Child:
+    async def _acquire(self, wanted: RewardProcess | None) -> RewardProcess:
         for child in [child for child in self._idle if wanted in (None, child)]:  # the longest idle first
             self._idle.remove(child)
             if child.alive:
@@ -96,7 +97,7 @@ class Pool:
             self._children.remove(child)
         if wanted is not None and not wanted.alive:
             raise ProcessGone
-        waiter: asyncio.Future[Child] = asyncio.get_running_loop().create_future()
+        waiter: asyncio.Future[RewardProcess] = asyncio.get_running_loop().create_future()
         self._waiters[waiter] = wanted
         if self._growth is None or self._growth.done():
             self._growth = asyncio.create_task(self._grow(), name="start reward processes")
@@ -109,7 +110,7 @@ class Pool:
                 self._release(waiter.result())
             raise
 
-    def _release(self, child: Child) -> None:
+    def _release(self, child: RewardProcess) -> None:
         if not child.alive:
             self._children.remove(child)
             self._fail_waiters(ProcessGone(), child)
@@ -136,34 +137,40 @@ class Pool:
                 self._children.append(child)
                 self._release(child)
 
+    async def _watch(self) -> None:
+        """While any process is leased, end one whose programs and files take the pool over its memory."""
+        while True:
+            await asyncio.sleep(self._watch_s)
+            usages = await asyncio.to_thread(self._measure, list(self._children))
+            if sum(usage.memory_bytes for usage in usages.values()) > self._memory_bytes:
+                largest = max(usages, key=lambda child: usages[child].outside_bytes)
+                if usages[largest].outside_bytes:  # a process has a limit of its own
+                    largest.is_over_limit = True
+                    await largest.stop(0.0)
+            if len(self._idle) == len(self._children):
+                return
+
+    def _measure(self, children: Sequence[RewardProcess]) -> dict[RewardProcess, Usage]:
+        began_s = time.thread_time()
+        usages = {child: child.usage() for child in children}
+        self._watch_s = max(WATCH_S, (time.thread_time() - began_s) / WATCH_SHARE)
+        return usages
+
     def _may_grow(self) -> bool:
         if len(self._children) >= self._max_size or asyncio.get_running_loop().time() < self._retry_growth_at:
             return False
         num_cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        return has_room(_usages(self._children), self._memory_bytes, psutil.virtual_memory().available, num_cores)
+        usages = [child.usage() for child in self._children]
+        return has_room(usages, self._memory_bytes, psutil.virtual_memory().available, num_cores)
 
-    def _fail_waiters(self, error: Exception, only_for: Child | None = None) -> None:
+    def _fail_waiters(self, error: Exception, only_for: RewardProcess | None = None) -> None:
         for waiter in [waiter for waiter, wanted in self._waiters.items() if only_for in (None, wanted)]:
             del self._waiters[waiter]
             waiter.set_exception(error)
 
 
-def _resident_bytes(child: Child) -> int:
+def _resident_bytes(child: RewardProcess) -> int:
     try:
         return psutil.Process(child.pid).memory_info().rss if child.pid else 0
     except psutil.Error:  # it has just ended
         return 0
-
-
-def _usages(children: Sequence[Child]) -> list[Usage]:
-    """Each child leads a session, which the processes that it starts belong to."""
-    usages = {child.pid: Usage(0, 0) for child in children}
-    for pid in psutil.pids():
-        with contextlib.suppress(OSError, psutil.Error):
-            if (session := os.getsid(pid)) in usages:
-                process = psutil.Process(pid)
-                usages[session] = Usage(
-                    memory_bytes=usages[session].memory_bytes + process.memory_info().rss,
-                    num_running=usages[session].num_running + (process.status() == psutil.STATUS_RUNNING),
-                )
-    return list(usages.values())

@@ -7,9 +7,11 @@ the log of child processes.
     python -m p2prl.founder_code.process FD
 """
 
+import asyncio
 import os
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +22,13 @@ from p2prl.errors import ConfigError
 from p2prl.founder_code.calling import RewardFunctions, describe
 from p2prl.founder_code.loading import MissedFiles, confine_process, find_in_bundle, import_bundle
 from p2prl.founder_code.messages import Call, Called, Close, Open, Opened, Ready, Request, Score, Scored, Setup
+from p2prl.founder_code.programs import watch_programs
 from p2prl.founder_code.source import words_of
 from p2prl.founder_code.toolbox import Toolbox, environment_reward
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.runtime.text import escape_output
 
+MAX_THREADS = 256  # for `asyncio.to_thread`, so that no call spends its time limit in a queue
 SPENT_SHARE = 0.9  # of the memory that was free after the first call
 # Errors of an import that no judge's outage explains.
 _MISTAKES = (ImportError, SyntaxError, NameError, AttributeError, MemoryError, FileNotFoundError, PermissionError)
@@ -39,7 +43,8 @@ def main(descriptor: int) -> int:
     try:
         setup = pipe.receive()
         assert isinstance(setup, Setup)
-        missed = MissedFiles(setup.folder, confine_process(setup))
+        missed = MissedFiles(setup.folder, confine_process(setup), setup.network)
+        watch_programs()
         try:
             functions, toolbox = _load(setup)
         except ConfigError as error:
@@ -79,8 +84,10 @@ def _serve(
     """A leak is reported before it reaches the limit, since many rewards turn a MemoryError into a 0."""
     process = psutil.Process()
     first_bytes = 0
+    functions.runner.get_loop().set_default_executor(ThreadPoolExecutor(MAX_THREADS))
     while True:
-        reply = _answer(pipe.receive(), functions, toolbox, missed)
+        functions.runner.run(_until_readable(pipe.fileno()))
+        reply = _answer(pipe.receive(), toolbox, missed)
         sys.stderr.flush()
         memory = process.memory_info()
         used_bytes = getattr(memory, "data", memory.rss)  # only Linux has `data`, which its limit counts
@@ -89,9 +96,16 @@ def _serve(
         pipe.send(replace(reply, is_spent=functions.ran_out_of_memory or has_leaked))
 
 
-def _answer(
-    request: Request, functions: RewardFunctions, toolbox: Toolbox, missed: MissedFiles
-) -> Scored | Opened | Called:
+async def _until_readable(descriptor: int) -> None:
+    """Wait for a request in the event loop, which serves the code's connections and tasks meanwhile."""
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
+    loop.add_reader(descriptor, is_readable.set)
+    await is_readable.wait()
+    loop.remove_reader(descriptor)
+
+
+def _answer(request: Request, toolbox: Toolbox, missed: MissedFiles) -> Scored | Opened | Called:
     match request:
         case Open():
             return toolbox.open(request)
@@ -101,8 +115,7 @@ def _answer(
             toolbox.close(request.key)
             return Called(request.id)
     assert isinstance(request, Score)
-    values, errors = functions.score(request.input, () if request.key is None else toolbox.instances(request.key))
-    return Scored(id=request.id, values=values, errors=errors, warning=missed.take_warning())
+    return replace(toolbox.score(request), warning=missed.take_warning())
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Refuse a bundle that holds an API key or a password, before any member gets it. Pure.
 
-It finds the values of this machine's secret variables, keys of a well-known form, and literals under a telling name.
+It finds the values of this machine's secret variables, keys of a well-known form, and literals under a telling name. A
+comment exempts its line, or the file that it names.
 """
 
 import re
@@ -12,6 +13,8 @@ OVERRIDE = "not a secret"
 MIN_CHARACTERS = 8
 MAX_SEARCHED_BYTES = 2**22  # larger files are searched for the variables' values only
 _SECRET_NAME = re.compile(r"(?:^|_)(?:API_?KEY|KEY|TOKEN|SECRET|PASSW(?:OR)?D|PASS|PAT|CREDENTIALS?)(?:_?\d+)?$", re.I)
+_OF_TOKENIZER = re.compile(r"(?:^|_)(?:BOS|EOS|EOT|PAD|UNK|SEP|CLS|MASK|START|STOP|END)_TOKEN$", re.I)
+_EXEMPT_FILE = re.compile(rb"^# %b: (.+?) *$" % OVERRIDE.encode(), re.M)
 _KNOWN_FORMS = re.compile(
     rb"\b(?:sk-|sk_live_|gsk_|xai-|nvapi-|pplx-|r8_|gh[opsu]_|github_pat_|glpat-|xox[abp]-)(?=[\w-]{0,64}\d)[\w-]{20}"
     rb"|\bhf_[A-Za-z0-9]{30}|\bsk-[\w-]{0,16}[A-Za-z]{20}|\bAKIA[A-Z0-9]{16}\b|\bAIza[\w-]{35}"
@@ -34,23 +37,29 @@ def secret_variables(environ: Mapping[str, str], named: Collection[str] = ()) ->
     return {
         name: value
         for name, value in sorted(environ.items())
-        if (name in named or _SECRET_NAME.search(name)) and len(value) >= MIN_CHARACTERS
+        if len(value) >= MIN_CHARACTERS
+        if name in named or (_SECRET_NAME.search(name) and not _OF_TOKENIZER.search(name))
     }
 
 
 def refuse_secrets(files: Mapping[str, bytes], variables: Mapping[str, str]) -> None:
     """Raises ConfigError with the place of the first secret, but never its value."""
+    code = (content for name, content in files.items() if name.endswith(".py"))
+    exempt = {name for content in code for name in _EXEMPT_FILE.findall(content)}
     for name, content in files.items():
         for start, end, variable in _findings(name, content, variables):
-            if OVERRIDE.encode() in content[end:].partition(b"\n")[0]:
+            if OVERRIDE.encode() in content[end:].partition(b"\n")[0] or (name.encode() in exempt and not variable):
                 continue
             line = content.count(b"\n", 0, start) + 1
             target = re.match(rb"\s*([A-Za-z_]{1,40}) = ", content[content.rfind(b"\n", 0, start) + 1 : end])
             what = f"the value of the variable {variable}" if variable else "a key or password"
+            exemption = f"end the line with: # {OVERRIDE}"
+            if not variable and not name.endswith(".py"):
+                exemption = f"add this line to the reward file: # {OVERRIDE}: {name}"
             raise ConfigError(
                 f"line {line} of {name} holds {what}{f' in {target[1].decode()}' if target else ''}, and every member of "
                 f'the swarm could read it. Read it with os.environ["{variable or "NAME"}"], and list that name in each '
-                f"learner's setting reward.secrets. If it is harmless, end the line with: # {OVERRIDE}"
+                f"learner's setting reward.secrets. If it is harmless, {exemption}"
             )
 
 

@@ -1,5 +1,6 @@
 """The daemon's handle on one group's environment instances, which live in one reward process."""
 
+import json
 from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
@@ -7,11 +8,12 @@ from typing import TypeVar
 from p2prl.environments.messages import RewardInput
 from p2prl.founder_code import messages
 from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS
+from p2prl.founder_code.child import RewardProcess
 from p2prl.founder_code.client import RewardClient
 from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ToolsCrashed
 from p2prl.founder_code.pool import ProcessGone
 from p2prl.founder_code.totals import GroupScores
-from p2prl.runtime.children import Child, ChildDied
+from p2prl.runtime.children import ChildDied
 
 T = TypeVar("T", messages.Opened, messages.Called)
 
@@ -22,7 +24,7 @@ class ToolSession:
     def __init__(self, client: RewardClient, key: int) -> None:
         self._client = client
         self._key = key
-        self._child: Child | None = None
+        self._child: RewardProcess | None = None
 
     async def reset(self, row: RewardInput, size: int, seed: int) -> messages.Opened:
         opened = await self._ask(partial(messages.Open, key=self._key, row=row, size=size, seed=seed), messages.Opened)
@@ -31,7 +33,8 @@ class ToolSession:
         return opened
 
     async def call(self, turns: dict[int, str]) -> dict[int, messages.CallResults]:
-        called = await self._ask(partial(messages.Call, key=self._key, turns=turns), messages.Called)
+        num_calls = sum(len(json.loads(turn).get("tool_calls", ())) or 1 for turn in turns.values())
+        called = await self._ask(partial(messages.Call, key=self._key, turns=turns), messages.Called, num_calls)
         if called.error or called.results.keys() != turns.keys():
             raise EpisodesLost(called.error[:MAX_ERROR_CHARACTERS] or "the reward process sent a malformed reply")
         return called.results
@@ -52,9 +55,9 @@ class ToolSession:
             self._client.tell(self._child, partial(messages.Close, key=self._key))
             self._child = None
 
-    async def _ask(self, make: Callable[[int], object], kind: type[T]) -> T:
+    async def _ask(self, make: Callable[[int], object], kind: type[T], num_calls: int = 0) -> T:
         try:
-            self._child, reply = await self._client.ask(make, self._child)
+            self._child, reply = await self._client.ask(make, self._child, num_calls)
         except ProcessGone as error:
             raise EpisodesLost(str(error)) from None
         except ChildDied as error:

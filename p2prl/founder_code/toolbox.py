@@ -1,9 +1,11 @@
 """A founder's tools and environment instances, inside the reward process.
 
 As in TRL, an instance serves one episode at a time and is then reset for another. A group's episodes must share their prompt,
-so its instances are reset under one seed. If their observations still differ, the others become copies of the first.
+so its instances are reset under one seed. If their observations still differ, the group is refused. Revision 1 takes copies
+of the first instance instead, which share whatever lies outside it, such as a folder.
 """
 
+import contextlib
 import copy
 import errno
 import inspect
@@ -11,23 +13,35 @@ import json
 import random
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 from unittest.mock import patch
 
 from p2prl.errors import ConfigError
 from p2prl.founder_code.calling import RewardFunctions, accepted, attempt, describe
-from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened, Setup
-from p2prl.founder_code.openenv_session import OpenEnvSession, ServerFull, ServerLost
-from p2prl.founder_code.tool_calls import ToolCall, as_text, run_calls, tool_message
+from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened, Score, Scored, Setup
+from p2prl.founder_code.openenv_session import OpenEnvSession
+from p2prl.founder_code.session_guard import SessionGuard
+from p2prl.founder_code.tool_calls import ToolCall, as_text, describe_failure, run_calls, tool_message
 
 MAX_OBSERVATION_CHARACTERS = 2**17
+USER_REPLY = "get_user_reply"  # this method and the next attribute of an instance count from revision 2 on
+EPISODE_OVER = "episode_over"
+DIFFERENT_PROMPTS = (
+    "reset gives the episodes of one group different prompts. Take its random choices from the row, the modules random or "
+    "numpy.random, or OpenEnv's seed, and keep the names of folders and sessions out of its text"
+)
 Tool = Callable[..., Any]
 
 
-class _Group(NamedTuple):
+@dataclass
+class _Group:
     factory: str  # its key in a dictionary of factories, or ""
     instances: list[Any]  # None for each episode, where the recipe has only functions
+    lists: list[list[Any]]  # for each call of each episode: its result if that is a list, else None
+    random_states: Sequence[Any] = ()  # of `_generators`, after its last request
 
 
 class Toolbox:
@@ -40,6 +54,8 @@ class Toolbox:
         self._factories = factory if self._is_routed else {"": factory or (lambda: None)}
         self._functions = functions
         self._setup = setup
+        self._is_revision_1 = setup.rules.revision == 1
+        self._guard = SessionGuard()
         self._spare = defaultdict[str, list[Any]](list)
         self._groups: dict[int, _Group] = {}
         for name, make in self._factories.items() if factory else ():
@@ -49,47 +65,75 @@ class Toolbox:
             self._schemas(instance)
             self._spare[name].append(instance)
 
-    def instances(self, key: int) -> list[Any]:
-        return [instance for instance in self._groups[key].instances if instance is not None]
-
     def open(self, request: Open) -> Opened:
+        self._guard.begin()
         result = attempt(self._open, request)
-        if not isinstance(result, BaseException):
+        loss = self._guard.loss
+        if not loss and not isinstance(result, BaseException):
             return result
         self.close(request.key)
+        if loss:  # a full server may hang up before it says why
+            return Opened(
+                request.id, error=f"{loss}. Check that it runs, and raise its max_concurrent_envs", is_busy=True
+            )
         self._functions.ran_out_of_memory |= _is_exhausted(result)
-        is_ours = isinstance(result, ConfigError | ServerLost)
-        error = str(result) if is_ours else f"reset raised {describe(result, self._setup)}"
-        return Opened(request.id, error=error, is_busy=isinstance(result, ServerFull))
+        error = str(result) if isinstance(result, ConfigError) else f"reset raised {describe(result, self._setup)}"
+        return Opened(request.id, error=error)
 
     def call(self, request: Call) -> Called:
-        instances = self._groups[request.key].instances
+        group = self._groups[request.key]
         calls = []
-        for episode, message in request.turns.items():
-            tools = self._standalone | _methods(instances[episode])
-            for position, call in enumerate(json.loads(message)["tool_calls"]):
-                calls.append(
-                    ToolCall(episode, position, call["function"]["name"], call["function"]["arguments"], tools)
-                )
-        finished = run_calls(calls, self._setup, self._functions.runner)
-        failed = [(call, result) for call, result in finished if isinstance(result, BaseException)]
-        self._functions.ran_out_of_memory |= any(_is_exhausted(error) for _, error in failed)
-        if lost := [error for _, error in failed if isinstance(error, ServerLost)]:
-            return Called(request.id, error=str(lost[0]))
-        results = {
-            episode: CallResults(
-                messages=tuple(tool_message(*pair, self._setup) for pair in finished if pair[0].episode == episode),
-                num_failed=sum(call.episode == episode for call, _ in failed),
-                is_done=isinstance(instances[episode], OpenEnvSession) and instances[episode].done,
+        questions = []  # to the environments' users
+        for episode, text in request.turns.items():
+            message = json.loads(text)
+            instance = group.instances[episode]
+            if not message.get("tool_calls"):
+                ask = partial(getattr(instance, USER_REPLY), message["content"])
+                questions.append(ToolCall(episode, 0, USER_REPLY, {}, {USER_REPLY: ask}))
+                continue
+            tools = self._standalone | self._methods(instance)
+            for position, call in enumerate(each["function"] for each in message["tool_calls"]):
+                calls.append(ToolCall(episode, position, call["name"], call["arguments"], tools))
+        self._guard.begin()
+        with self._own_draws(group):
+            finished = run_calls(calls, self._setup, self._functions.runner)
+            answered = run_calls(questions, self._setup, self._functions.runner)
+        self._functions.ran_out_of_memory |= any(_is_exhausted(result) for _, result in (*finished, *answered))
+        if error := self._guard.loss or self._failure(answered):
+            return Called(request.id, error=error)
+        results = {}
+        for episode in request.turns:
+            own = [(call, result) for call, result in finished if call.episode == episode]
+            replies = [reply for call, reply in answered if call.episode == episode and reply is not None]
+            group.lists[episode].extend(result if isinstance(result, list) else None for _, result in own)
+            messages = [tool_message(call, result, self._setup) for call, result in own]
+            messages += [{"role": "user", "content": as_text(reply, self._setup)} for reply in replies]
+            results[episode] = CallResults(
+                messages=tuple(messages),
+                num_failed=sum(isinstance(result, BaseException) for _, result in own),
+                is_done=self._is_done(group.instances[episode]),
+                failure=self._failure(own),
             )
-            for episode in request.turns
-        }
         return Called(request.id, results)
 
+    def score(self, request: Score) -> Scored:
+        """Score a group, with the instances and results of its episodes if it has any."""
+        if request.key is None:
+            return Scored(request.id, *self._functions.score(request.input))
+        group = self._groups[request.key]
+        chats = json.loads(request.input.chats_json)
+        if not self._is_revision_1:
+            _restore_lists(chats, group.lists)
+        self._guard.begin()
+        instances = [instance for instance in group.instances if instance is not None]
+        with self._own_draws(group):
+            values, errors = self._functions.score(request.input, instances, chats)
+        return Scored(request.id, values, (self._guard.loss,) * len(errors) if self._guard.loss else errors)
+
     def close(self, key: int) -> None:
-        name, instances = self._groups.pop(key, _Group("", []))
-        self._spare[name] += instances
-        for instance in instances:
+        group = self._groups.pop(key, _Group("", [], []))
+        self._spare[group.factory] += group.instances
+        for instance in group.instances:
             if isinstance(instance, OpenEnvSession):
                 attempt(self._functions.runner.run, instance.close())
 
@@ -100,13 +144,25 @@ class Toolbox:
             raise ConfigError(f"a row has environment={name!r}; set that column to one of {', '.join(self._factories)}")
         spare = self._spare[name]
         instances = [spare.pop() if spare else self._factories[name]() for _ in range(request.size)]
-        self._groups[request.key] = _Group(name, instances)
-        observations = [self._reset(instance, row, request.seed) for instance in instances]
+        if not self._is_revision_1 and instances[0] is not None and len(set(map(id, instances))) < len(instances):
+            raise ConfigError(
+                "the environment's factory returns the same object again; let it make a new one each time"
+            )
+        group = self._groups[request.key] = _Group(name, instances, [[] for _ in instances])
+        with self._own_draws(group):
+            observations = [self._reset(instance, row, request.seed) for instance in instances]
         if len(observations[0]) > MAX_OBSERVATION_CHARACTERS:
             raise ConfigError(f"reset returned over {MAX_OBSERVATION_CHARACTERS:,} characters; let it return fewer")
         if len(set(observations)) > 1:
+            if not self._is_revision_1:
+                raise ConfigError(DIFFERENT_PROMPTS)
             instances[1:] = [_copy(instances[0]) for _ in instances[1:]]
-        return Opened(request.id, observation=observations[0], tools_json=json.dumps(self._schemas(instances[0])))
+        return Opened(
+            request.id,
+            observation=observations[0],
+            tools_json=json.dumps(self._schemas(instances[0])),
+            has_user=not self._is_revision_1 and hasattr(instances[0], USER_REPLY),
+        )
 
     def _reset(self, instance: Any, row: dict[str, Any], seed: int) -> str:
         random.seed(seed)
@@ -114,13 +170,44 @@ class Toolbox:
             numpy.random.seed(seed % 2**32)
         if instance is None:
             return ""
+        if isinstance(instance, OpenEnvSession):
+            instance.rules = self._setup.rules
+        if not self._is_revision_1:
+            _renew(getattr(instance, "__dict__", {}), seed)
         observation = instance.reset(**accepted(instance.reset, copy.deepcopy(row)))
         if inspect.iscoroutine(observation):
             observation = self._functions.runner.run(observation)
         return "" if observation is None else as_text(observation, self._setup, MAX_OBSERVATION_CHARACTERS)
 
+    @contextlib.contextmanager
+    def _own_draws(self, group: _Group) -> Iterator[None]:
+        """Let a group's random numbers go on where they stopped, whichever groups were served in between."""
+        for (_, set_state), state in zip(_generators(), group.random_states, strict=False):
+            set_state(state)
+        yield
+        if not self._is_revision_1:
+            group.random_states = [get_state() for get_state, _ in _generators()]
+
+    def _is_done(self, instance: Any) -> bool:
+        if isinstance(instance, OpenEnvSession):
+            return instance.done
+        return not self._is_revision_1 and bool(getattr(instance, EPISODE_OVER, False))
+
+    def _failure(self, finished: Sequence[tuple[ToolCall, Any]]) -> str:
+        """Describe the first call that failed."""
+        failed = (pair for pair in finished if isinstance(pair[1], BaseException))
+        return next((describe_failure(call, error, self._setup) for call, error in failed), "")
+
+    def _methods(self, instance: Any) -> dict[str, Tool]:
+        if isinstance(instance, OpenEnvSession):
+            return instance.tools
+        ours = ("reset", "get_reward") if self._is_revision_1 else ("reset", "get_reward", USER_REPLY)
+        names = (name for name, _ in inspect.getmembers(type(instance), inspect.isfunction))
+        return {name: getattr(instance, name) for name in names if name[0] != "_" and name not in ours}
+
     def _schemas(self, instance: Any) -> list[dict[str, Any]]:
-        own = instance.schemas if isinstance(instance, OpenEnvSession) else map(_schema, _methods(instance).values())
+        is_server = isinstance(instance, OpenEnvSession)
+        own = instance.schemas if is_server else map(_schema, self._methods(instance).values())
         return [*self._standalone_schemas, *own]
 
 
@@ -134,16 +221,35 @@ def environment_reward(environments: Sequence[Any]) -> Any:
     return awaited()
 
 
-def _is_exhausted(error: BaseException) -> bool:
+def _restore_lists(chats: Sequence[list[dict[str, Any]]], lists: Sequence[list[Any]]) -> None:
+    """As in TRL, rewards get a list as its tool returned it. A chat lacks the last results if they were dropped."""
+    for chat, results in zip(chats, lists, strict=True):
+        for message, result in zip((each for each in chat if each["role"] == "tool"), results, strict=False):
+            if result is not None:
+                message["content"] = result
+
+
+def _generators() -> list[tuple[Callable[[], Any], Callable[[Any], None]]]:
+    """Return the functions that get and set the state of each global random generator."""
+    numpy = sys.modules.get("numpy.random")
+    return [(random.getstate, random.setstate), *([(numpy.get_state, numpy.set_state)] if numpy else [])]
+
+
+def _renew(attributes: dict[str, Any], seed: int) -> None:
+    """Seed an instance's own random generators, and take back the end of its last episode."""
+    if EPISODE_OVER in attributes:
+        attributes[EPISODE_OVER] = False
+    numpy = sys.modules.get("numpy")
+    for value in attributes.values():
+        if isinstance(value, random.Random):
+            value.seed(seed)
+        elif numpy and isinstance(value, numpy.random.Generator):
+            value.bit_generator.state = type(value.bit_generator)(seed).state
+
+
+def _is_exhausted(error: object) -> bool:
     """Whether a leak has used up this process. The error's text doesn't count, since a stranger may have chosen it."""
     return isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.EMFILE)
-
-
-def _methods(instance: Any) -> dict[str, Tool]:
-    if isinstance(instance, OpenEnvSession):
-        return instance.tools
-    names = (name for name, _ in inspect.getmembers(type(instance), inspect.isfunction))
-    return {name: getattr(instance, name) for name in names if name[0] != "_" and name not in ("reset", "get_reward")}
 
 
 def _schema(tool: Tool) -> dict[str, Any]:
@@ -163,8 +269,5 @@ def _schema(tool: Tool) -> dict[str, Any]:
 def _copy(instance: Any) -> Any:
     copied = None if isinstance(instance, OpenEnvSession) else attempt(copy.deepcopy, instance)
     if copied is None or isinstance(copied, BaseException):
-        raise ConfigError(
-            "reset gives the episodes of one group different prompts, and the environment can't be copied. Take its "
-            "random choices from the row, from the module random, or from OpenEnv's seed"
-        )
+        raise ConfigError(DIFFERENT_PROMPTS)
     return copied

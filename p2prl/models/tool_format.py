@@ -39,6 +39,12 @@ def _response_template(opening: str, closing: str, **call: object) -> dict[str, 
 
 
 HERMES = _response_template("<tool_call>", r"</tool_call>\s*")
+# From revision 2 of a recipe's tools on, the spaces around such a turn's text stay, as in TRL.
+_SPACED_HERMES = _response_template(r"\n?<tool_call>", r"</tool_call>\s*")
+_SPACED_HERMES["fields"] |= {
+    "content": {"content": "text", "content_args": {"strip": False}},
+    "reasoning_content": {"open": _THINK, "close_pattern": r"</think>\s*", "content": "text"},
+}
 _BARE_JSON = _response_template(r'\{\s*"name": ?"(?P<name>[\w.-]+)",\s*"parameters":', r"\}\s*\Z")  # Llama 3
 _XML = _response_template(  # Qwen3.5, Qwen3-Coder and Nemotron
     r"<tool_call>\s*<function=(?P<name>[\w.-]+)>",
@@ -56,10 +62,16 @@ class ParsedTurn(NamedTuple):
 
 
 class ToolFormat:
-    def __init__(self, tokenizer: FolderTokenizer) -> None:
+    def __init__(self, tokenizer: FolderTokenizer, revision: int = 1) -> None:
+        self._revision = revision
         self._tokenizer = tokenizer
         ends = (tokenizer.decode_verbatim([token]) for token in tokenizer.stop_ids)
         self._end = re.compile("|".join(map(re.escape, filter(None, ends))))
+
+    @property
+    def is_native(self) -> bool:
+        """Whether the model's own chat template shows the tools."""
+        return self._native is not None
 
     def encode_prompt(self, messages: Sequence[Message], tools: Sequence[Message]) -> list[int]:
         """Encode a prompt that offers these tools, in place of any that its messages name."""
@@ -71,6 +83,8 @@ class ToolFormat:
         """Read a turn of the model. `before` is the prompt or reply that it follows, which may have opened a thought."""
         tokenizer = self._tokenizer
         template = self._native or HERMES
+        if template is HERMES and self._revision > 1:
+            template = _SPACED_HERMES
         plain = tokenizer.decode_with_tags(token_ids)
         if template is tokenizer.response_template:
             message = _parse(tokenizer.decode_verbatim(token_ids), template, tokenizer.decode_verbatim(before), tools)
@@ -82,9 +96,9 @@ class ToolFormat:
         return ParsedTurn(message)
 
     def encode_results(self, results: Sequence[Message], last: int) -> list[int]:
-        """Encode all between a turn that ended with the token `last` and the next one. Raises ConfigError."""
+        """Encode the results, or a user's reply, after a turn that ended with the token `last`. Raises ConfigError."""
         tokenizer = self._tokenizer
-        if not self._native:
+        if not self._native or results[0]["role"] == "user":
             return tokenizer.encode_turn(as_plain_chat(results)[0]["content"], last)
         after = self._render_exchange(results).partition(_ARGUMENT)[2]
         if (end := self._end.search(after)) is None:
@@ -94,18 +108,21 @@ class ToolFormat:
     def results_text(self, token_ids: Sequence[int]) -> str:
         """Return the results in the tokens of `encode_results`, one a line, without the template's text around them."""
         text = self._tokenizer.decode_with_tags(token_ids)
-        if len(self._around_results) != 3:
-            return text
-        opening, between, closing = self._around_results
-        text = text.removeprefix(opening).removesuffix(closing)
-        return text.replace(between, "\n") if between.strip() else text
+        for opening, *between, closing in self._around_replies:
+            if text.startswith(opening):
+                text = text.removeprefix(opening).removesuffix(closing)
+                return text.replace(between[0], "\n") if "".join(between).strip() else text
+        return text
 
     @cached_property
-    def _around_results(self) -> list[str]:
-        with contextlib.suppress(ConfigError):
-            token_ids = self.encode_results([_result(), _result()], self._tokenizer.stop_ids[0])
-            return self._tokenizer.decode_with_tags(token_ids).split(_RESULT)
-        return []
+    def _around_replies(self) -> list[list[str]]:
+        """The template's texts before, between and after two results; and those around a user's reply."""
+        found = []
+        for messages in ([_result(), _result()], [{"role": "user", "content": _RESULT}]):
+            with contextlib.suppress(ConfigError):
+                token_ids = self.encode_results(messages, self._tokenizer.stop_ids[0])
+                found.append(self._tokenizer.decode_with_tags(token_ids).split(_RESULT))
+        return [texts for texts in found if len(texts) > 1]
 
     @cached_property
     def _native(self) -> dict[str, Any] | None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 Turn = Mapping[str, Any]
-_OFFER = (
+OFFER = (
     "These tools are available:\n<tools>\n{schemas}\n</tools>\n"
     'To call one, write <tool_call>{{"name": NAME, "arguments": {{...}}}}</tool_call>.'
 )
@@ -34,7 +34,7 @@ def as_plain_chat(messages: Sequence[Turn]) -> list[dict[str, str]]:
     """Return messages of the system, the user and the assistant alone, with no role twice in a row."""
     bare, tools = split_tools(messages)
     if tools:
-        offer = {"role": "system", "content": _OFFER.format(schemas="\n".join(map(_json, tools)))}
+        offer = {"role": "system", "content": OFFER.format(schemas="\n".join(map(_json, tools)))}
         bare.insert(int(bare[0]["role"] == "system"), offer)
     plain: list[dict[str, str]] = []
     for message in map(with_calls_as_text, bare):

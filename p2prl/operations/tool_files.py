@@ -16,6 +16,7 @@ from p2prl.founder_code.gather import gather
 from p2prl.founder_code.source import outline, parse, read_source
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile, split_choice
+from p2prl.recipe.presets import TOOL_REVISION
 
 _LISTS = ("tools", "TOOLS")
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -93,7 +94,7 @@ def read_code(request: CodeRequest, name: str, reporter: Reporter) -> tuple[Rewa
         raise ConfigError(f"{needy[0]} takes `environments`. Name their class with --environment-factory FILE:CLASS")
     if has_reward:
         file.weights.setdefault(class_name, 1.0)
-    return file, section
+    return file, section and section | {"revision": TOOL_REVISION}
 
 
 def _server_file(url: str, request: CodeRequest, name: str, reporter: Reporter) -> tuple[str, str | None]:

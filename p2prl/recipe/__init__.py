@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from blake3 import blake3
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, ValidationError, field_validator, model_validator
 
 from p2prl import __version__
 from p2prl.errors import ConfigError
@@ -81,7 +81,7 @@ MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
 class Recipe(Section):
     schema_: Annotated[int, Field(alias="schema", ge=1, le=SCHEMA, strict=True)] = UNSAID
     """The schema that the recipe was written for, which fixes its defaults. New recipes have 5."""
-    name: Annotated[str, Field(pattern=NAME)]
+    name: str
     """For people; the only key that is not in the swarm id."""
     needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
     """The oldest release of p2prl that can run the recipe, like 0.2.0; empty: any that knows its keys."""
@@ -97,6 +97,13 @@ class Recipe(Section):
     parent: ParentSection = ParentSection()
     wire: Literal[1] = 1
     """Reserved."""
+
+    @field_validator("name")
+    @classmethod
+    def _is_a_name(cls, name: str) -> str:
+        if not re.fullmatch(NAME, name):
+            raise ValueError("use up to 64 small letters, digits and hyphens, like my-swarm")
+        return name
 
     @model_validator(mode="before")
     @classmethod

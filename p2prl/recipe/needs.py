@@ -34,6 +34,8 @@ def _has_values_of_0_5(recipe: Recipe) -> bool:
         not recipe.learner.checkpoint_every
         or "surplus" in recipe.learner.model_fields_set
         or "steady" in recipe.learner.model_fields_set
+        or "end_tokens" in recipe.model.model_fields_set
+        or bool(recipe.tools.model_fields_set - {"functions", "environment"})
     )
 
 

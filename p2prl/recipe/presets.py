@@ -33,5 +33,6 @@ TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1
 # A user's own data needs room for worked answers. Evaluating those is expensive, so evaluations are smaller and rarer.
 OWN_DATA_TOKENS = 256
 OWN_DATA_EVAL = {"prompts": 32, "every": 20, "average": 1}
+TOOL_REVISION = 2
 TOOL_TURNS = 5  # of an episode: four rounds of calls, and the answer
 TOOL_RESULT_TOKENS = 2048

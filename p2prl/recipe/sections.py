@@ -15,7 +15,7 @@ from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, mo
 
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import Params
-from p2prl.records import EXACT_TEXT, MAX_REWARD_FUNCTIONS, NO_TEMPLATE_OPTIONS, Sampling
+from p2prl.records import END_TOKENS, EXACT_TEXT, MAX_REWARD_FUNCTIONS, NO_TEMPLATE_OPTIONS, Sampling
 from p2prl.runtime.identity import is_peer_id
 from p2prl.runtime.toml_model import Section
 
@@ -50,11 +50,18 @@ class ModelSection(Section):
     text_prompts: Literal["message", "exact"] = "message"
     """How the model gets a prompt that is a string: as a user message in the chat template, or exactly as it is, as in
     TRL."""
+    end_tokens: Annotated[tuple[Name, ...], Field(max_length=8)] = ()
+    """Special tokens that end a completion, beside the model's own. `recipe new` copies them from `sampling.stop`, which
+    sees only plain text."""
 
     @property
     def tokenizer_options(self) -> dict[str, object]:
         """Everything that the recipe says about encoding a prompt, for `load_tokenizer`."""
-        own = {"chat_template": self.chat_template, EXACT_TEXT: self.text_prompts == "exact"}
+        own = {
+            "chat_template": self.chat_template,
+            EXACT_TEXT: self.text_prompts == "exact",
+            END_TOKENS: list(self.end_tokens),
+        }
         return self.template_options | {name: value for name, value in own.items() if value}
 
     @field_validator("template_options")
@@ -178,10 +185,21 @@ class ToolsSection(Section):
     """TRL's `tools`: each a NAME in `reward.file`, or FILE:NAME with a file of `reward.files`."""
     environment: CodeName = ""
     """TRL's `environment_factory`, named likewise. In `reward.functions`, its NAME stands for its `get_reward`."""
+    revision: Literal[1, 2] = 1
+    """The rules of episodes, which docs/tools.md lists. `p2prl recipe new` writes 2."""
+    observation: Annotated[tuple[Name, ...], Field(max_length=32)] = ()
+    """The fields of an OpenEnv server's observations that the model sees, like ["board", "metadata.question"]; empty: all."""
+    step_rewards: Literal["sum", "last"] = "sum"
+    """The reward of an OpenEnv episode: the sum of its steps' rewards, or that of its last step."""
 
     @property
     def environment_name(self) -> str:
         return self.environment.rpartition(":")[2]
+
+    @property
+    def rows_are_tasks(self) -> bool:
+        """Whether all columns of a row make its task, since `reset` gets them, and not its prompt alone."""
+        return bool(self.environment) and self.revision > 1
 
 
 class SamplingSection(Section):

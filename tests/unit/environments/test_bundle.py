@@ -12,7 +12,7 @@ from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
 from p2prl.founder_code import bundle, consent
 from p2prl.founder_code.client import RewardClient
-from p2prl.founder_code.secret_check import refuse_secrets
+from p2prl.founder_code.secret_check import refuse_secrets, secret_variables
 from p2prl.founder_code.source import outline
 from p2prl.operations.consent import settle_consent
 from p2prl.operations.reporter import Reporter
@@ -172,3 +172,14 @@ def test_only_variables_that_the_code_will_lack_are_named(home):
     code = "import os\ndef f(completions):\n    return [os.getenv('PATH'), os.getenv('JUDGE_URL')]\n"
     notes = recipe_with(home, {"rewards.py": code})[1]
     assert "JUDGE_URL" in notes and "PATH" not in notes
+
+
+def test_a_file_can_be_exempt_from_the_secret_check_but_not_for_this_machines_secrets():
+    files = {"shop.sqlite": b"\0postgres://demo:example@localhost/shop\0"}
+    with pytest.raises(ConfigError, match=r"# not a secret: shop\.sqlite$"):
+        refuse_secrets(files, {})
+    files["rewards.py"] = b"# not a secret: shop.sqlite\n"
+    refuse_secrets(files, {})
+    with pytest.raises(ConfigError, match="the variable PASSWORD"):
+        refuse_secrets(files, {"PASSWORD": "demo:example"})
+    assert list(secret_variables({"EOS_TOKEN": "<|im_end|>", "HF_TOKEN": "something"})) == ["HF_TOKEN"]

@@ -95,7 +95,7 @@ async def test_each_episode_has_its_own_instance_and_its_group_one_prompt(tmp_pa
     rows = [{"environment": "counter", "start": 5, "dice": dice} for dice in ("seeded", "own")]
     rows += [{"environment": "silent"}, {"environment": "other"}, {"environment": "counter"}]
     options = {"reward": "rewards.py", "environment_factory": "game.py:factories"}
-    async with tool_client(tmp_path, {"concurrency": 1}, rows, **options) as client:
+    async with tool_client(tmp_path, {"concurrency": 1}, rows, {"tools": {"revision": 1}}, **options) as client:
         seeded, again, copied, silent = await asyncio.gather(
             *(client.open_episodes(row, 2, 7, 0) for row in (0, 0, 1, 2))
         )
@@ -132,7 +132,7 @@ async def test_a_failing_tool_costs_only_its_own_call(tmp_path, monkeypatch):
 
 
 async def test_a_process_that_a_tool_ends_is_replaced(tmp_path):
-    settings = {"timeout_s": 3, "concurrency": 1, "memory": "2GB"}
+    settings = {"timeout_s": 3, "tool_timeout_s": 1, "concurrency": 1, "memory": "2GB"}
     async with tool_client(tmp_path, settings, reward="faults.py", tools="faults.py") as client:
         for how, why in (("deaf", "reward.timeout_s"), ("leak", "reward.memory"), ("die", "ended")):
             groups = [await client.open_episodes(0, 1, 0, 0) for _ in range(2)]

@@ -1,27 +1,59 @@
-"""The same turns through TRL's `GRPOTrainer` and through p2prl. It needs TRL, whose package has the families' templates."""
+"""Generated episodes get the same tokens, messages and rewards from TRL's `GRPOTrainer` and from p2prl."""
 
+import ast
+import json
+import random
 import runpy
-from pathlib import Path
 
 import pytest
-import transformers
 
 from tests.tools import call, tool_client
+from tests.trl_episodes import scripted_trainer, through_p2prl, write_family
 
-trl = pytest.importorskip("trl")
-pytestmark = [pytest.mark.long]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs("trl"),
+    pytest.mark.timeout(600),
+    pytest.mark.filterwarnings("ignore"),
+]
+NUM_GROUPS = 12
+SIZE = 4
+MAX_TURNS = 4
+MAX_TOKENS = 8000  # more than any episode without a flood
 CODE = '''
+import asyncio, collections
+
+Pair = collections.namedtuple("Pair", "left right")
+VALUES = {
+    "text": "naïve\\n", "empty": "", "none": None, "number": 2.5, "truth": True, "object": {"b": [1], "a": None},
+    "tuple": (1, "x"), "named": Pair(1, 2), "bytes": b"\\xff", "flood": "x" * 9000,
+    "rows": [("08:15", 3), ("08:40", 4)], "no rows": [], "objects": [{"b": 1, "a": 2}],
+    "blocks": [{"type": "text", "text": "said"}],
+}
+
+def fetch(kind: str):
+    """Return a value.
+
+    Args:
+        kind: Its kind.
+    """
+    return VALUES[kind]
+
 async def echo(text: str) -> dict:
     """Repeat a text.
 
     Args:
         text: The text.
     """
+    await asyncio.sleep(0)
+    if not text:
+        raise TimeoutError("nothing to say")
     return {"said": text}
 
 class Counter:
-    def reset(self, **row):
-        self.count = 0
+    def reset(self, start, **row):
+        self.count = start
+        self.done = False
         return " Count to 3."
 
     def add(self, step: int) -> int:
@@ -33,20 +65,30 @@ class Counter:
         if step < 0:
             raise ValueError("no way back")
         self.count += step
+        self.done = self.count >= 3
         return self.count
 
     def get_reward(self):
         return self.count
+
+def seen(prompts, completions, completion_ids, gold, **columns):
+    chats = [[{**each, "content": repr(each["content"])} for each in chat] for chat in completions]
+    with open("seen", "a") as file:
+        print(repr((prompts, chats, str(gold))), file=file)
+    return list(map(len, completions))
+
+def rows(completions, **columns):
+    return [sum(len(each["content"]) for each in chat if isinstance(each["content"], list)) or None for chat in completions]
+
+async def finished(environments, **columns):
+    return [float(each.done) for each in environments]
 '''
+PLAIN = ("text", "empty", "none", "number", "truth", "object", "tuple", "named", "bytes", "flood", "absent")
+LISTS = ("rows", "no rows", "objects")
 
 
 def bare_json(name, **arguments):
-    return (
-        call(name, **arguments)
-        .removeprefix("<tool_call>")
-        .removesuffix("</tool_call>")
-        .replace("arguments", "parameters")
-    )
+    return json.dumps({"name": name, "parameters": arguments})
 
 
 def xml(name, **arguments):
@@ -54,70 +96,64 @@ def xml(name, **arguments):
     return f"<tool_call>\n<function={name}>\n{parameters}</function>\n</tool_call>"
 
 
+def random_turn(source, write, kinds):
+    def one_call():
+        name, arguments = source.choice(
+            [
+                *[("fetch", {"kind": source.choice(kinds)})] * 4,
+                *[("add", {"step": source.randint(-1, 2)})] * 2,
+                ("echo", {"text": source.choice(("", 'é "quoted"', "7"))}),
+                source.choice([("absent", {"step": 1}), ("reset", {"start": 9}), ("add", {"by": 1}), ("add", {})]),
+            ]
+        )
+        return write(name, **arguments)
+
+    if source.random() < 0.2:
+        return source.choice(("It is 3.", " Done.\n\nReally. ", "", one_call().replace("}", "", 1)))
+    if write is bare_json:  # this family makes one call a turn
+        return one_call()
+    return source.choice(("", "Let me see.\n")) + "\n".join(one_call() for _ in range(source.choice((1, 1, 2, 3))))
+
+
 @pytest.mark.parametrize(
-    ("family", "end", "write", "thought"),
+    ("family", "end", "write", "thought", "kinds"),
     [
-        ("qwen2_5", "<|im_end|>", call, ""),
-        ("qwen3", "<|im_end|>", call, "<think>\nHm.\n</think>\n\n"),
-        ("qwen3_5_think", "<|im_end|>", xml, "Hm.\n</think>\n\n"),
-        ("llama3_1", "<|eot_id|>", bare_json, ""),
+        ("qwen2_5", "<|im_end|>", call, "", PLAIN + LISTS),
+        ("qwen3", "<|im_end|>", call, "<think>\nHm.\n</think>\n\n", PLAIN),
+        ("qwen3_5_think", "<|im_end|>", xml, "Hm.\n</think>\n\n", (*PLAIN, "blocks")),
+        ("llama3_1", "<|eot_id|>", bare_json, "", PLAIN),
     ],
     ids=["qwen2.5", "qwen3", "qwen3.5", "llama3.1"],
 )
-@pytest.mark.filterwarnings("ignore")
-async def test_token_ids_masks_and_messages_equal_trls(tmp_path, family, end, write, thought):
-    tokenizer = transformers.AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
-    tokenizer.add_special_tokens({"eos_token": end, "pad_token": "<|endoftext|>"})
-    tokenizer.chat_template = (Path(trl.__file__).parent / "chat_templates" / f"{family}.jinja").read_text()
-    tokenizer.save_pretrained(tmp_path)
+async def test_tokens_messages_and_rewards_equal_trls(tmp_path, monkeypatch, family, end, write, thought, kinds):
+    """Lists go only through the templates that show them as p2prl does; docs/tools.md names that difference."""
+    monkeypatch.chdir(tmp_path)
+    tokenizer = write_family(tmp_path, family, end)
     (tmp_path / "counter.py").write_text(CODE)
-    echo = write("echo", text="naïve")
-    scripts = [
-        [write("add", step=1), write("add", step=2), "It is 3."],
-        [write("add", step=-1), write("absent", step=1), write("add", step=1), write("add", step=1)],
-        [echo if write is bare_json else f"{echo}\n{write('add', step=3)}", "Done."],
-        ["No call."],
-    ]
-    file = str(tmp_path / "counter.py")
-    async with tool_client(tmp_path, tools=file, environment_factory=file) as client:
-        rounds = [[client.turn(thought + each[number]) for each in scripts if each[number:]] for number in range(4)]
-        episodes = await client.open_episodes(0, 4, 0, 0)
-        for turns in rounds:
-            await episodes.reply(turns)
-    ours = episodes.transcript.item
-    prompt_ids, completion_ids, masks, messages = through_trl(tmp_path, tokenizer, rounds)
-    assert prompt_ids == [list(ours.prompt_ids)] * 4
-    assert completion_ids == list(map(list, ours.completions))
-    assert masks == [[1 - part % 2 for part, length in enumerate(runs) for _ in range(length)] for runs in ours.runs]
-    assert messages == episodes._messages
-
-
-def through_trl(folder, tokenizer, rounds):
-    from datasets import Dataset
-
-    class Generated(Exception):
-        pass
-
-    class Trainer(trl.GRPOTrainer):
-        def _generate_single_turn(self, *args, **kwargs):
-            return [list(turn.token_ids) for turn in rounds.pop(0)], None, None
-
-        def _generate(self, prompts):
-            raise Generated(*super()._generate(prompts)[:4])
-
-    code = runpy.run_path(str(folder / "counter.py"))
-    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
-    config = transformers.LlamaConfig(vocab_size=len(tokenizer), eos_token_id=tokenizer.eos_token_id, **sizes)
-    rows = [{"prompt": [{"role": "user", "content": "Go."}]} for _ in range(4)]
-    limits = {"num_generations": 4, "max_completion_length": 1024, "max_tool_calling_iterations": 3}
-    trainer = Trainer(
-        model=transformers.LlamaForCausalLM(config),
-        args=trl.GRPOConfig(str(folder / "out"), use_cpu=True, bf16=False, report_to=[], **limits),
-        train_dataset=Dataset.from_list(rows),
-        processing_class=tokenizer,
-        tools=[code["echo"]],
+    code = runpy.run_path("counter.py")
+    through_trl = scripted_trainer(
+        tmp_path,
+        tokenizer,
+        SIZE,
+        MAX_TURNS,
+        MAX_TOKENS,
+        reward_funcs=[code["seen"], code["rows"], code["finished"]],
+        tools=[code["fetch"], code["echo"]],
         environment_factory=code["Counter"],
     )
-    with pytest.raises(Generated) as generated:
-        trainer._generate_and_score_completions(rows)
-    return generated.value.args
+    source = random.Random(family)
+    rows = [{"start": number % 3, "gold": {"z": number, "a": [1]}} for number in range(NUM_GROUPS)]
+    recipe = {"environment": {"max_turns": MAX_TURNS, "max_given_tokens": MAX_TOKENS}}
+    options = dict.fromkeys(("reward", "tools", "environment_factory"), "counter.py")
+    async with tool_client(tmp_path, {"concurrency": 1}, rows, recipe, **options) as client:
+        for index, row in enumerate(rows):
+            scripts = [[thought + random_turn(source, write, kinds) for _ in range(MAX_TURNS)] for _ in range(SIZE)]
+            ours, rounds = await through_p2prl(client, index, scripts)
+            theirs = through_trl(row | {"prompt": [{"role": "user", "content": "Go."}]}, rounds)
+            assert tokenizer.batch_decode(ours.completion_ids) == tokenizer.batch_decode(theirs.completion_ids)
+            assert last_seen(next((tmp_path / "home").rglob("seen"))) == last_seen(tmp_path / "seen")
+            assert ours == theirs
+
+
+def last_seen(path):
+    return ast.literal_eval(path.read_text().splitlines()[-1])
