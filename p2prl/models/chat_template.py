@@ -31,7 +31,11 @@ class ChatTemplate:
 
     def __init__(self, tokenizer: Any, options: TemplateOptions) -> None:
         self._tokenizer = tokenizer
-        self._options = dict(options)
+        self.options = dict(options)
+
+    @property
+    def source(self) -> str:
+        return self._tokenizer.get_chat_template()
 
     def render(self, messages: Sequence[Message]) -> str:
         """Return the conversation and the generation prompt. Raises ConfigError with the template's complaint.
@@ -77,7 +81,7 @@ class ChatTemplate:
         from jinja2 import Environment, meta
 
         # `generation` is a tag of transformers, which plain Jinja can't parse.
-        source = re.sub(r"{%-?\s*(end)?generation\s*-?%}", "", self._tokenizer.get_chat_template())
+        source = re.sub(r"{%-?\s*(end)?generation\s*-?%}", "", self.source)
         environment = Environment(extensions=["jinja2.ext.loopcontrols"])
         read = meta.find_undeclared_variables(environment.parse(source))
         return frozenset(read - {*NO_TEMPLATE_OPTIONS, "raise_exception", *self._tokenizer.SPECIAL_TOKENS_ATTRIBUTES})
@@ -109,7 +113,7 @@ class ChatTemplate:
         return [mark for mark in (between, *special) if mark in between and len(mark) > len("</s>")]  # that is HTML too
 
     def _render_probe(self, options: TemplateOptions) -> str:
-        return ChatTemplate(self._tokenizer, self._options | dict(options)).render(as_messages("?"))
+        return ChatTemplate(self._tokenizer, self.options | dict(options)).render(as_messages("?"))
 
     def _apply(self, messages: Sequence[Message], tools: Sequence[Any] = ()) -> str:
         from jinja2 import TemplateError
@@ -122,7 +126,7 @@ class ChatTemplate:
                 continue_final_message=is_begun,
                 tokenize=False,
                 strftime_now=_fixed_strftime,
-                **self._options | ({"tools": list(tools)} if tools else {}),
+                **self.options | ({"tools": list(tools)} if tools else {}),
             )
         except (TemplateError, TypeError, ValueError) as error:
             raise TemplateRefused(str(error)[:300]) from None

@@ -27,6 +27,7 @@ from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.models import architecture, builtin
 from p2prl.models.card import ExportInfo, Training, card
 from p2prl.models.char_tokenizer import write_char_tokenizer
+from p2prl.models.export_template import export_template
 from p2prl.models.hub import CARD, PROCESSOR_FILES, parse_repository
 from p2prl.models.load import (
     RECEIPT_NAME,
@@ -49,6 +50,8 @@ from p2prl.models.state import (
     sync,
     write_payloads,
 )
+from p2prl.models.tokenizer import FolderTokenizer
+from p2prl.models.tool_format import ToolFormat
 from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
@@ -72,7 +75,9 @@ class Request(msgspec.Struct, frozen=True):
     lora: Lora | None
     training: Training
     earlier: tuple[tuple[str, str], ...] = ()
-    chat_template: str = ""  # the recipe's, in place of the base model's
+    tokenizer_options: dict[str, Any] = {}  # this and the next two are the recipe's
+    stop: tuple[str, ...] = ()
+    has_tools: bool = False
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -111,9 +116,8 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
             kind = _write_adapter(request, files, staged, progress)
         else:
             kind, weights_hash = _write_model(request, files, state, staged, progress)
-        if request.chat_template:  # transformers prefers this file to a template in the tokenizer's config
-            (staged / "chat_template.jinja").write_text(request.chat_template, "utf-8")
-            (staged / "chat_template.json").unlink(missing_ok=True)
+        if files.folder is not None:
+            _write_template(request, files.folder, staged)
         _write_card(request, staged, kind, weights_hash)
         for path in (*staged.iterdir(), staged):
             sync(path)
@@ -233,19 +237,33 @@ def _write_config(files: ModelFiles, staged: Path, skeleton: Any, origin: Mappin
 
 
 def _write_tokenizer(request: Request, files: ModelFiles, staged: Path, config: Any) -> None:
-    """Write the tokenizer, and the end tokens of p2prl so that `generate` stops where the swarm's completions did."""
+    """Write the tokenizer, and the end tokens and stop strings at which the swarm's completions ended."""
     from transformers import GenerationConfig
 
-    tokenizer = load_tokenizer(request.source, Path(request.models_cache))
+    tokenizer = load_tokenizer(request.source, Path(request.models_cache), request.tokenizer_options)
     if files.folder is None:
         write_char_tokenizer(staged)
     has_generation = (staged / "generation_config.json").is_file()
     generation = (
         GenerationConfig.from_pretrained(staged) if has_generation else GenerationConfig.from_model_config(config)
     )
-    generation.eos_token_id = list(tokenizer.stop_ids)
+    special = tokenizer.special_ids(request.stop) if isinstance(tokenizer, FolderTokenizer) else {}
+    generation.eos_token_id = sorted({*tokenizer.stop_ids, *special.values()})
+    generation.stop_strings = [text for text in request.stop if text not in special] or None
     generation.pad_token_id = tokenizer.pad_id
     generation.save_pretrained(staged)
+
+
+def _write_template(request: Request, base: Path, staged: Path) -> None:
+    """Write the chat template, where the swarm's prompts were not simply those of the base model's."""
+    tokenizer = FolderTokenizer(base, request.tokenizer_options)
+    if tokenizer.template is None:
+        return
+    adds_tools = request.has_tools and not ToolFormat(tokenizer).is_native
+    if adds_tools or tokenizer.template.options or "chat_template" in request.tokenizer_options:
+        # transformers prefers this file to a template in the tokenizer's config.
+        (staged / "chat_template.jinja").write_text(export_template(tokenizer.template, adds_tools=adds_tools), "utf-8")
+        (staged / "chat_template.json").unlink(missing_ok=True)
 
 
 def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) -> None:

@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from p2prl.errors import ConfigError
 from p2prl.models.chat_template import ChatTemplate, Prompt, TemplateOptions, TemplateRefused, as_messages, as_text
-from p2prl.records import EXACT_TEXT
+from p2prl.records import END_TOKENS, EXACT_TEXT
 
 # These two texts are hashed to identify the encoding rules, so their wording can't change.
 _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
@@ -69,11 +69,12 @@ class FolderTokenizer:
         self._options = dict(template_options or {})
         variables = dict(self._options)  # see `ModelSection.tokenizer_options`
         self._keeps_text = variables.pop(EXACT_TEXT, False)
+        more_ends = self.special_ids(variables.pop(END_TOKENS, ())).values()
         self._tokenizer.chat_template = variables.pop("chat_template", self._tokenizer.chat_template)
         self.template = ChatTemplate(self._tokenizer, variables) if self._tokenizer.chat_template else None
         self.response_template: dict[str, Any] | None = getattr(self._tokenizer, "response_template", None)
         self._size = len(self._tokenizer)
-        self.stop_ids: tuple[int, ...] = _stop_ids(folder, self._tokenizer)
+        self.stop_ids: tuple[int, ...] = tuple(sorted({*_stop_ids(folder, self._tokenizer), *more_ends}))
         self._ends: list[str] = self._tokenizer.convert_ids_to_tokens(list(self.stop_ids))
         pad_id = self._tokenizer.pad_token_id
         self.pad_id: int = self.stop_ids[0] if pad_id is None else pad_id
@@ -109,6 +110,11 @@ class FolderTokenizer:
             return self.template is None or not set(self.stop_ids).isdisjoint(self.encode_turn("?", -1))
         except ConfigError:
             return True
+
+    def special_ids(self, texts: Sequence[str]) -> dict[str, int]:
+        """Return the ids of those texts that are special tokens."""
+        added = self._tokenizer.added_tokens_decoder.items()
+        return {token.content: number for number, token in added if token.special and token.content in texts}
 
     def encode_text(self, text: str) -> list[int]:
         """Encode the start of a document, without the chat template."""

@@ -203,7 +203,9 @@ def build_export_request(
         "lora": lora_of(recipe.learner),
         "training": training,
         "earlier": earlier,
-        "chat_template": recipe.model.chat_template,
+        "tokenizer_options": recipe.model.tokenizer_options,
+        "stop": recipe.sampling.stop,
+        "has_tools": recipe.has_tools,
     }
     return msgspec.json.encode(request)
 
@@ -230,8 +232,12 @@ def describe_prompts(recipe: Recipe) -> str:
     if recipe.model.text_prompts == "exact":
         return "The model got each prompt exactly as the data has it. No chat template was added."
     text = "The messages of each prompt went through the tokenizer's chat template, or were plain text if it has none."
-    if recipe.environment.system or recipe.environment.examples or recipe.model.template_options:
-        text += " The recipe below has the system prompt, few-shot turns or template options that were added."
+    if recipe.environment.system or recipe.environment.examples:
+        text += " Begin each chat with the system prompt and few-shot turns of the recipe below."
+    if recipe.has_tools:
+        text += " The model was trained to call tools: pass them to apply_chat_template as tools=[...]."
+    if recipe.sampling.stop:
+        text += " For the stop strings in the generation settings, call model.generate(..., tokenizer=tokenizer)."
     return text
 
 

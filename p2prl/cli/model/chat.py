@@ -4,6 +4,7 @@ It samples as the recipe says, in an engine process. Nothing is saved or sent.
 """
 
 import asyncio
+import itertools
 import os
 import tempfile
 from pathlib import Path
@@ -11,14 +12,17 @@ from typing import IO, TYPE_CHECKING
 
 import click
 
+from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of
 from p2prl.cli.render import echo
+from p2prl.cli.terminal import Terminal
 from p2prl.errors import P2prlError
 
 if TYPE_CHECKING:
     from p2prl.config import NodeConfig
     from p2prl.models.tokenizer import Tokenizer
     from p2prl.node.stored_versions import StoredVersions
+    from p2prl.operations.tool_chat import ToolChat
     from p2prl.records import Version
     from p2prl.rollout.engine_client import EngineClient
 
@@ -26,17 +30,23 @@ if TYPE_CHECKING:
 @click.command()
 @click.argument("step", required=False, type=click.IntRange(min=0), metavar="[VERSION]")
 @click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness.")
+@consent_option
 @click.pass_context
-def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
+def chat(ctx: click.Context, step: int | None, is_greedy: bool, trust_code: bool | None) -> None:
     """Talk to a version of the model, by default the newest. Version 0 is the model before any training.
 
-    The model sees the conversation so far, and an empty line starts a new one. Ctrl-D ends the chat.
+    The model sees the conversation so far, and an empty line starts a new one. Ctrl-D ends the chat. It can call the
+    recipe's tools if you agreed to run their code.
     """
     from p2prl import config as configs
     from p2prl.environments.spec import spec_of
+    from p2prl.founder_code.environment import EnvironmentWithCode
     from p2prl.models.load import load_tokenizer
+    from p2prl.models.tokenizer import FolderTokenizer
     from p2prl.node.stored_versions import read_versions
+    from p2prl.operations.consent import settle_consent
     from p2prl.operations.export import prepare_base_weights
+    from p2prl.operations.tool_chat import ToolChat
     from p2prl.recipe import title_of
     from p2prl.runtime.children import open_log
 
@@ -45,8 +55,12 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
     # The last good step is the newest one, unless learners have reported a regression.
     version = versions.version(versions.last_good_step() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])
+    recipe = versions.recipe
+    offers_tools = recipe.has_tools and settle_consent(home, recipe, "", trust_code, settings, Terminal())
+    if recipe.has_tools and not offers_tools:
+        echo("The model gets no tools, since their code may not run here. To offer them, add --trust-code", err=True)
     base = prepare_base_weights(versions)  # the engine needs it for any version
-    tokenizer = load_tokenizer(versions.recipe.model.source, home.models, versions.recipe.model.tokenizer_options)
+    tokenizer = load_tokenizer(recipe.model.source, home.models, recipe.model.tokenizer_options)
     with (
         tempfile.TemporaryDirectory(dir=home.scratch) as folder,
         open_log(home) as child_log,
@@ -54,15 +68,19 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool) -> None:
     ):
         weights = versions.weights_file(version, Path(folder), lambda: base)
         engine = _engine(versions, settings, child_log, is_greedy)
+        environment = EnvironmentWithCode(recipe, home, child_log, settings.reward)  # it starts at its first use
+        tools = ToolChat(environment, tokenizer) if offers_tools and isinstance(tokenizer, FolderTokenizer) else None
         try:
-            echo(f"loading version {version} of {versions.recipe.name}", err=True)
+            echo(f"loading version {version} of {recipe.name}", err=True)
             if title := title_of(versions.recipe_text):
                 echo(f"It learns: {title}", err=True)
             runner.run(engine.start(tokenizer.stop_ids, tokenizer.pad_id))
             runner.run(engine.load(weights, version))
-            keeps_history = not versions.recipe.model.source.startswith("builtin:")
-            _talk(runner, engine, tokenizer, version, keeps_history, spec_of(versions.recipe.environment, ()).preamble)
+            keeps_history = not recipe.model.source.startswith("builtin:")
+            preamble = spec_of(recipe.environment, ()).preamble
+            _talk(runner, engine, tokenizer, version, keeps_history, preamble, tools, recipe.environment.max_turns)
         finally:
+            runner.run(environment.stop())
             runner.run(engine.stop())
 
 
@@ -95,6 +113,8 @@ def _talk(
     version: "Version",
     keeps_history: bool = True,
     preamble: tuple[dict[str, str], ...] = (),
+    tools: "ToolChat | None" = None,
+    max_turns: int = 1,
 ) -> None:
     """Reply to each input line. `preamble` is the recipe's system prompt and few-shot turns.
 
@@ -102,8 +122,35 @@ def _talk(
     """
     from p2prl.rollout.messages import Outdated
 
+    seeds = itertools.count()
+
+    async def begin(text: str) -> list[int]:
+        if tools is None:
+            return tokenizer.encode_prompt([*preamble, {"role": "user", "content": text}])
+        opening = await tools.begin(text, next(seeds))
+        _show_results(opening.texts)
+        return opening.token_ids
+
+    async def reply(chat: list[int]) -> list[int]:
+        """Return the chat with the model's next turns, and the results of their calls."""
+        for turns_left in reversed(range(max_turns)):
+            sampled = await engine.generate(version, [tuple(chat)], 1, next(seeds))
+            assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
+            turn = sampled.completions[0][0]
+            is_cut = turn.finish_reason == "length"
+            echo(
+                (tokenizer.decode_with_tags if tools else tokenizer.decode)(turn.token_ids) + (" ..." if is_cut else "")
+            )
+            results = await tools.run_calls(turn.token_ids, chat) if tools and turns_left and not is_cut else None
+            chat = [*chat, *turn.token_ids]
+            if results is None:
+                break
+            _show_results(results.texts)
+            chat += results.token_ids
+        return chat
+
     history: list[int] = []
-    for seed in range(2**31):
+    while True:
         try:
             text = input("> ")
         except EOFError:
@@ -114,18 +161,16 @@ def _talk(
             echo("(a new chat)")
             continue
         try:
-            first = [*preamble, {"role": "user", "content": text}]
-            prompt = (
-                [*history, *tokenizer.encode_turn(text, history[-1])] if history else tokenizer.encode_prompt(first)
-            )
-            sampled = runner.run(engine.generate(version, [tuple(prompt)], 1, seed))
-        except P2prlError as error:  # text that the model can't read, or a chat over its length
+            prompt = [*history, *tokenizer.encode_turn(text, history[-1])] if history else runner.run(begin(text))
+            chat = runner.run(reply(prompt))
+            history = chat if keeps_history else []
+        except P2prlError as error:  # text that the model can't read, a chat over its length, or lost tools
             if not engine.alive:
                 raise
             echo(f"{error}\n(a new chat)", err=True)
             history = []
-            continue
-        assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
-        completion = sampled.completions[0][0]
-        history = [*prompt, *completion.token_ids] if keeps_history else []
-        echo(tokenizer.decode(completion.token_ids) + (" ..." if completion.finish_reason == "length" else ""))
+
+
+def _show_results(texts: list[str]) -> None:
+    for text in texts:
+        echo(f"environment: {text.strip()}")

@@ -25,6 +25,8 @@ from p2prl.models.lora import find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.state import state_hash
 from p2prl.models.tensors import write_state, write_tensors
+from p2prl.operations.exported_adapter import read_adapter
+from p2prl.recipe import find
 from p2prl.records import Version
 
 RECIPE = {"swarm": "ab" * 32, "recipe_name": "r", "recipe_text": "", "environment": "", "objective": "", "source": ""}
@@ -245,6 +247,30 @@ def test_an_export_has_the_recipes_chat_template(tmp_path: Path) -> None:
     source = tiny_folder(tmp_path / "model", "llama")
     (tmp_path / "model" / "chat_template.jinja").write_text("{{ messages[0].content }}?")
     digest = prepare(source, tmp_path / "models", silent).hash
-    export(request(tmp_path, source, "", digest, chat_template="{{ messages[0].content }}!"), silent)
+    export(
+        request(tmp_path, source, "", digest, tokenizer_options={"chat_template": "{{ messages[0].content }}!"}), silent
+    )
     tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")
     assert tokenizer.apply_chat_template([{"role": "user", "content": "a"}], tokenize=False) == "a!"
+
+
+def test_an_export_stops_where_training_did(tmp_path: Path) -> None:
+    source = tiny_folder(tmp_path / "model", "llama")
+    export(
+        request(tmp_path, source, "", prepare(source, tmp_path / "models", silent).hash, stop=("pad", "two")), silent
+    )
+    generation = transformers.GenerationConfig.from_pretrained(tmp_path / "out")
+    assert (generation.eos_token_id, generation.stop_strings) == ([0, 1], ["two"])
+
+
+def test_an_exported_adapter_reads_back_as_its_version(tmp_path: Path) -> None:
+    source = tiny_folder(tmp_path / "model", "llama")
+    module = load_module(source, tmp_path / "models", torch.float32)
+    digest = write_tensors(random_adapters(module, LLAMA), tmp_path / "state")
+    export(request(tmp_path, source, tmp_path / "state", digest, lora=LLAMA, adapter=True), silent)
+    other = find("addition-lora")[0]
+    lora = other.learner.lora.model_copy(update={"rank": LLAMA.rank, "alpha": LLAMA.alpha})
+    recipe = other.model_copy(update={"learner": other.learner.model_copy(update={"lora": lora})})
+    assert read_adapter(tmp_path / "out", recipe, tmp_path / "back").hash == digest
+    with pytest.raises(ConfigError, match="is an adapter"):
+        read_adapter(tmp_path / "out", other, tmp_path / "back")

@@ -1,0 +1,37 @@
+"""Turn an adapter that `p2prl export --adapter` wrote back into the weights of its version. It needs no torch."""
+
+import json
+import re
+from pathlib import Path
+
+from p2prl.errors import ConfigError
+from p2prl.models.hub import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from p2prl.models.state import Payload, copy_of, open_state, write_payloads
+from p2prl.recipe import Recipe
+from p2prl.records import Version
+
+_PEFT_NAME = re.compile(r"base_model\.model\.(.+)\.lora_([AB])\.weight")  # see `models.peft_folder`
+
+
+def read_adapter(folder: Path, recipe: Recipe, state: Path) -> Version:
+    """Write the file `state`, and return a name for an engine to load it under. Raises ConfigError."""
+    lora = recipe.learner.lora
+    try:
+        config = json.loads((folder / ADAPTER_CONFIG).read_bytes())
+        fits = recipe.learner.training == "lora" and (config["r"], config["lora_alpha"]) == (lora.rank, lora.alpha)
+        is_export = (folder / "p2prl.json").is_file()
+    except (OSError, ValueError, LookupError, TypeError):
+        fits = is_export = False
+    if not (fits and is_export):
+        raise ConfigError(
+            f"{folder} is an adapter, but none that `p2prl export` wrote for the LoRA settings of {recipe.name}. Name its "
+            "own recipe, or a folder in which it is merged into its base model"
+        )
+    with open_state(folder / ADAPTER_WEIGHTS) as (entries, data):
+        copies = [copy_of(entry, data) for entry in entries]
+        payloads = [Payload(_own_name(each.name), each.shape, each.read) for each in copies]
+        return Version(term=1, step=1, hash=write_payloads(state, payloads))
+
+
+def _own_name(name: str) -> str:
+    return _PEFT_NAME.sub(lambda match: f"{match[1]}.weight.lora_{match[2].lower()}", name)
