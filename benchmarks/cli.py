@@ -8,6 +8,7 @@ from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.long_run import long_run
 from benchmarks.learning.race import race
 from benchmarks.learning.real_model import real_model
+from benchmarks.learning.shop import shop
 from benchmarks.learning.speed_up import speed_up
 from benchmarks.learning.thinning import thinning
 from benchmarks.learning.tools import tools
@@ -63,6 +64,7 @@ class Benchmarks(click.Group):
         replay,
         rollout,
         scale,
+        shop,
         soak,
         speed_up,
         staleness,

@@ -7,6 +7,8 @@ import sqlite3
 from contextlib import closing
 
 DATABASE = "shop.sqlite"
+NAMES = ("lamp", "chair", "mug", "rug", "clock", "vase", "desk", "towel", "kettle", "mirror", "shelf", "bowl")
+COLOURS = ("red", "green", "blue", "white", "black", "yellow", "grey", "brown")
 READS = (sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION)
 
 
@@ -31,9 +33,7 @@ def correct(completions, answer, **columns):
 
 def _write_data():
     source = random.Random(0)
-    names = ("lamp", "chair", "mug", "rug", "clock", "vase", "desk", "towel", "kettle", "mirror", "shelf", "bowl")
-    colours = ("red", "green", "blue", "white", "black", "yellow", "grey", "brown")
-    products = [(name, colour, source.randint(5, 400), source.randint(0, 90)) for name in names for colour in colours]
+    products = [(name, colour, source.randint(5, 400), source.randint(0, 90)) for name in NAMES for colour in COLOURS]
     with closing(sqlite3.connect(DATABASE)) as database, database:
         database.executescript("DROP TABLE IF EXISTS products; CREATE TABLE products(name, colour, price, stock)")
         database.executemany("INSERT INTO products VALUES (?, ?, ?, ?)", products)

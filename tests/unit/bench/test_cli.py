@@ -24,6 +24,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "replay",
         "rollout",
         "scale",
+        "shop",
         "soak",
         "staleness",
         "step",
