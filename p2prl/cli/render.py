@@ -121,9 +121,11 @@ def status_text(status: Status, now: datetime) -> str:
     refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(work.refused.items()))
     start = f"at step {swarm.start_step}" if swarm.start_step else "at the start"
     since = f" since step {swarm.start_step}" if swarm.start_step else ""
+    unscored = f" (without {training.eval_unscored:.0%} that could not be scored)" if training.eval_unscored else ""
     rewards = ((training.reward_first, start),
                (training.reward_last, "in recent steps"), (training.eval_base, f"held-out {start}"),
-               (training.eval_reward, "held-out now"), (training.eval_average, "held-out with averaged weights"),
+               (training.eval_reward, f"held-out now{unscored}"),
+               (training.eval_average, "held-out with averaged weights"),
                *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
     rewards += tuple((value, f"from {name} in the last step") for name, value in training.reward_functions.items())
     # Groups that the learner left out in favour of ones whose rewards vary more.

@@ -9,9 +9,10 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from blake3 import blake3
+from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
@@ -42,6 +43,7 @@ class ScoreReport(Wire, frozen=True):
     rewards: tuple[float, ...]
     error: float
     sets: tuple[float | None, ...] = ()
+    unscored: Annotated[float, Meta(ge=0, le=1)] = 0.0  # the share of completions without a reward
 
 
 class EvaluationJob(NamedTuple):
@@ -165,7 +167,7 @@ class Evaluator:
         self._record(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader) and self._shares_judge(leader):
             set_rewards = (reward for reward in score.sets if reward is not None)
-            report = ScoreReport(version, (score.reward, *set_rewards), score.error, score.sets)
+            report = ScoreReport(version, (score.reward, *set_rewards), score.error, score.sets, score.unscored)
             try:
                 await self._context.transport.call(leader, METHOD, codec.encode(report))
             except PeerError as error:
@@ -198,7 +200,7 @@ class Evaluator:
             and not self._context.trust.standing(peer).is_new
             and not self._context.trust.standing(peer).is_quarantined
         ):
-            self._record(peer, report.version, Score(report.rewards[0], report.error, sets))
+            self._record(peer, report.version, Score(report.rewards[0], report.error, sets, report.unscored))
         return b""
 
     def _record(self, peer: str, version: Version, score: Score) -> None:

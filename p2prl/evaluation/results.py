@@ -25,6 +25,7 @@ class Score(msgspec.Struct, frozen=True):
     reward: float
     error: float = 0.0  # standard error of `reward`
     sets: tuple[float | None, ...] = ()
+    unscored: float = 0.0  # the share of completions that got no reward, and that `reward` leaves out
 
 
 class Evaluation(msgspec.Struct, frozen=True):
@@ -83,7 +84,8 @@ class Evaluations:
             for column in zip(*(node_score.sets for node_score in scores), strict=True)
         )
         medians = tuple(median(column) if column else None for column in sets)
-        combined = Score(median(rewards), median(node_score.error for node_score in scores), medians)
+        unscored = median(node_score.unscored for node_score in scores)
+        combined = Score(median(rewards), median(node_score.error for node_score in scores), medians, unscored)
         self.newest = Evaluation(step, combined, len(rewards), max(rewards) - min(rewards))
         if step == self._start:
             self.base = combined
@@ -107,6 +109,7 @@ class Evaluations:
             "eval_spread": self.newest.spread,
             **own,
             **judged_from,
+            **({"eval_unscored": self.newest.score.unscored} if self.newest.score.unscored else {}),
             **({} if self.average is None else {"eval_average": self.average}),
             **(_rewards("eval_base", self.base) if self.base else {}),
         }
@@ -121,7 +124,7 @@ class Evaluations:
         if "eval_reward" in finite and "eval_step" in finite:
             step = int(finite["eval_step"])
             sets = tuple(finite.get(f"eval_reward_{number}") for number in numbers)
-            score = Score(finite["eval_reward"], finite.get("eval_error", 0.0), sets)
+            score = Score(finite["eval_reward"], finite.get("eval_error", 0.0), sets, finite.get("eval_unscored", 0.0))
             if self.newest is None or step != self.newest.step:
                 self._scores = {}
             self.average = finite.get("eval_average")

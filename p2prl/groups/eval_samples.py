@@ -23,6 +23,7 @@ from p2prl.environments.display import (
     Turn,
     cut_middle,
     decode_completions,
+    with_endings,
 )
 from p2prl.errors import P2prlError, PeerError
 from p2prl.groups.episodes.records import receipt_of
@@ -62,16 +63,20 @@ async def keep_evaluated(
     version: Version,
     groups: Sequence[Group],
     prompts: Mapping[int, str],
+    endings: Mapping[int, Sequence[str]],
 ) -> None:
-    """Keep the texts of an evaluation's first groups. `prompts` has their prompts' texts by index. Raises OSError."""
+    """Keep the texts of an evaluation's first groups. `prompts` and `endings` are by prompt index. Raises OSError."""
     first = sorted(groups, key=lambda group: group.prompt_index)[:MAX_PROMPTS]
     # The policy's turns, and the environment's replies between them.
     max_characters = MAX_CHARACTERS // (2 * context.recipe.environment.max_turns - 1)
-    shown = tuple(
-        [await shown_group(environment, group, max_characters, prompts[group.prompt_index]) for group in first]
-    )
+    shown = []
+    for group in first:
+        index = group.prompt_index
+        shown.append(await shown_group(environment, group, max_characters, prompts[index], endings.get(index, ())))
     await asyncio.to_thread(
-        write_evaluated, context.home.evaluated, Evaluated(version, context.me, context.name, context.unix(), shown)
+        write_evaluated,
+        context.home.evaluated,
+        Evaluated(version, context.me, context.name, context.unix(), tuple(shown)),
     )
 
 
@@ -106,12 +111,14 @@ def _steps(folder: Path) -> list[int]:
 
 
 async def shown_group(
-    environment: EnvironmentPort, group: Group, max_characters: int, prompt: str = ""
+    environment: EnvironmentPort, group: Group, max_characters: int, prompt: str = "", endings: Sequence[str] = ()
 ) -> DecodedGroup:
     """Return the texts of a group, each cut to `max_characters`, or why there are none."""
     try:
         if group.receipt:
-            prompt = receipt_of(group).prompt_text
+            receipt = receipt_of(group)
+            prompt = receipt.prompt_text
+            endings = receipt.endings
         prompt = prompt or (await environment.prompts([group.prompt_index]))[0].text
         completions = await decode_completions(environment, group.trajectories, group.versions)
     except P2prlError as error:
@@ -119,7 +126,7 @@ async def shown_group(
     return DecodedGroup(
         group.prompt_index,
         cut_middle(prompt, max_characters),
-        tuple(_cut(completion, max_characters) for completion in completions),
+        tuple(_cut(completion, max_characters) for completion in with_endings(completions, endings)),
     )
 
 

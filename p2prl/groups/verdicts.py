@@ -51,7 +51,8 @@ class Verdicts:
 
     def record_counter(self, worker: str, counter: int, step: int) -> None:
         """Feed a valid group's counter and first version to the test for cherry-picking, and rank its worker."""
-        self._trust.counters.add(worker, counter, step)
+        # A host draws the prompts whatever the version, and its lack of room lets later counters begin first.
+        self._trust.counters.add(worker, counter, 0 if self._context.recipe.has_tools else step)
         if not self._trust.standing(worker).is_restricted:  # keys cost nothing, so new ones must not crowd a tier
             self._leadership.group_arrived(worker, step)
 

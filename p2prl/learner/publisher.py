@@ -157,5 +157,6 @@ class Publisher:
             return (), True
         history = (manifest for _, manifest in versions.history())
         wanted = publish_plan.to_publish(history, versions.base, head_path.stat().st_size)
-        here = [version for version in wanted.bases if versions.has_state(version)]
+        is_lora = self._context.recipe.learner.training == "lora"  # its version 0 is the base model, not adapters
+        here = [version for version in wanted.bases if versions.has_state(version) and (version.step or not is_lora)]
         return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), wanted.anchor

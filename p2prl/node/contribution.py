@@ -12,6 +12,7 @@ from typing import NamedTuple
 from p2prl.groups.admission import REASONS
 from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
 from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
+from p2prl.node.episode_health import EpisodeHealth
 from p2prl.node.stores import Stores
 from p2prl.node.training_health import Clipping, Fading, Standstill
 from p2prl.records import Hash
@@ -116,6 +117,7 @@ class Contribution:
         self._standstill = Standstill(stores.context)
         self._clipping = Clipping(stores.context.log)
         self._fading = Fading(stores.context.log, self._first_entropy)
+        self._episodes = EpisodeHealth(stores.context)
         self._head_id: Hash = stores.versions.head_id
         self._paused_at = self._caught_up_at = self._idle_at = self._head_changed_at = stores.context.now()
 
@@ -147,6 +149,7 @@ class Contribution:
             self._standstill.on_version(manifest.metrics, len(manifest.group_ids))
             self._fading.on_version(finite(manifest.metrics), len(manifest.group_ids))
             self._clipping.on_version(manifest.metrics, manifest.version.step)
+            self._episodes.on_version(finite(manifest.metrics))
             self._head_changed_at = self._stores.context.now()
         self._head_id = versions.head_id
 

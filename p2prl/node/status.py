@@ -248,6 +248,7 @@ def _training(stores: Stores, metrics: dict[str, float]) -> status.TrainingStatu
         reward_last=last,
         eval_reward=evaluation.score.reward if evaluation else None,
         eval_error=evaluation.score.error if evaluation else None,
+        eval_unscored=evaluation.score.unscored if evaluation else 0.0,
         eval_version=str(evaluation.step) if evaluation else "",
         eval_nodes=evaluation.num_nodes if evaluation else 0,
         eval_spread=evaluation.spread if evaluation else 0.0,

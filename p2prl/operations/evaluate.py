@@ -3,6 +3,7 @@
 import asyncio
 import os
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +19,7 @@ from p2prl.environments.display import DecodedGroup, Turn
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import ConfigError
 from p2prl.evaluation import statistics
+from p2prl.models.hub import ADAPTER_CONFIG
 from p2prl.node.stored_versions import StoredVersions, read_versions, versions_of
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import Settings
@@ -107,7 +109,7 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
             require_rewards(groups)
             rewards.append(rewards_by_prompt(groups))
             texts = [group.prompt for group in groups]
-            results.append(_summarise(recipe.name, model, groups, request))
+            results.append(_summarise(recipe.name, model, groups, request, rollouts.warnings))
     if request.against is None:
         return results[0]
     return msgspec.structs.replace(
@@ -154,7 +156,7 @@ def _versions(home: Home, recipe: str) -> StoredVersions:
 
 def _find_model(home: Home, request: EvaluationRequest, choice: ModelChoice, scratch: Path) -> Model:
     if isinstance(choice, Path):
-        if not (choice / "config.json").is_file():
+        if not any((choice / name).is_file() for name in ("config.json", ADAPTER_CONFIG)):
             raise ConfigError(
                 f"{choice} is no model folder; name one that `p2prl export` wrote, a version's number, or base"
             )
@@ -189,7 +191,9 @@ async def _score(
     return sorted(groups, key=lambda group: group.index)
 
 
-def _summarise(recipe: str, model: Model, groups: Sequence[DecodedGroup], request: EvaluationRequest) -> Evaluation:
+def _summarise(
+    recipe: str, model: Model, groups: Sequence[DecodedGroup], request: EvaluationRequest, warnings: tuple[str, ...]
+) -> Evaluation:
     rewards = rewards_by_prompt(groups)
     completions = [completion for group in groups for completion in group.answers]
     values = {name: [completion.rewards.get(name) for completion in completions] for name in completions[0].rewards}
@@ -207,6 +211,8 @@ def _summarise(recipe: str, model: Model, groups: Sequence[DecodedGroup], reques
         num_skipped=len(skipped),
         num_unscored=len(unscored),
         problems=(*skipped[:1], *unscored[:1]),
+        ended_by=dict(Counter(each.ended_by for each in completions if each.ended_by).most_common()),
+        warnings=warnings,
     )
 
 
@@ -227,6 +233,7 @@ def _write(out: TextIO, model: Model, groups: Sequence[DecodedGroup]) -> None:
                 "rewards": completion.rewards,
                 "detail": completion.detail,
                 "finish_reason": completion.finish_reason,
+                **({"ended_by": completion.ended_by} if completion.ended_by else {}),
             }
             out.write(msgspec.json.encode(row).decode() + "\n")
     out.flush()

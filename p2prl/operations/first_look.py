@@ -10,11 +10,12 @@ from msgspec.structs import replace
 
 from p2prl import config
 from p2prl.engines import TRANSFORMERS
-from p2prl.environments.display import cut_middle
+from p2prl.environments.display import cut_middle, too_long_text
 from p2prl.environments.messages import Preview, ScoringItem
 from p2prl.errors import P2prlError
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.totals import ABSTAINED, detail
+from p2prl.models.shape import find_shape
 from p2prl.node.base_model import prepare_base
 from p2prl.operations.consent import require_consent
 from p2prl.operations.data_source import recall
@@ -23,6 +24,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, with_sampling
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe, find
+from p2prl.records import Prompt
 from p2prl.rollout.engine_client import engine_child
 from p2prl.rollout.messages import Generated
 from p2prl.runtime.children import open_log
@@ -41,11 +43,17 @@ class FirstLook:
     completion: str | None = None
     reward: float | None = None
     detail: str = ""  # the value of each function, or the error
+    lacks_tools: bool = False  # the prompt is shown without what only the code can add
 
     def __str__(self) -> str:
         """Return it as the commands and the Python API show it, with control characters escaped."""
+        form = (
+            "without its tools and the text of reset, since the code was not run"
+            if self.lacks_tools
+            else "as the model sees it"
+        )
         parts = {
-            "The first prompt, as the model sees it": self.preview.prompt,
+            f"The first prompt, {form}": self.preview.prompt,
             "Its reference": self.preview.reference,
             "A completion": "(empty)" if self.completion == "" else self.completion,
             "Its reward": "" if self.reward is None else f"{self.reward:g} ({self.detail})",
@@ -87,13 +95,14 @@ async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bo
     try:
         _, preview = await read_preview(environment, recipe, home)
         if not calls_reward:
-            return FirstLook(preview)
+            return FirstLook(preview, lacks_tools=recipe.has_tools)
         (prompt,) = await environment.prompts([0])
         if recipe.has_tools:
-            episodes = await environment.open_episodes(index=0, size=1, seed=0, step=0)
+            episodes = await environment.open_episodes(index=0, size=2, seed=0, step=0)
             episodes.close()
             prompt = episodes.transcript.prompt
             preview = replace(preview, prompt=await environment.verbatim(prompt.token_ids))
+            _check_opening(home, recipe, prompt, reporter)
         short = with_sampling(recipe, max_new_tokens=min(MAX_TOKENS, recipe.sampling.max_new_tokens))
         reporter.note(f"Trying the reward functions on completions of up to {short.sampling.max_new_tokens} tokens.")
         engine = engine_child(child_threads(settings), log)
@@ -102,6 +111,15 @@ async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bo
         return await _score(environment, recipe, preview, ScoringItem(0, prompt.token_ids, completions), reporter)
     finally:
         await environment.stop()
+
+
+def _check_opening(home: Home, recipe: Recipe, prompt: Prompt, reporter: Reporter) -> None:
+    if not prompt.text.strip():
+        reporter.warn("The prompt is empty. Let reset return the task, or name prompts with --data")
+    context = find_shape(recipe.model.source, home.models).max_positions
+    if len(prompt.token_ids) + recipe.max_completion_tokens > context:
+        too_long = too_long_text(prompt, recipe.max_completion_tokens, context)
+        reporter.warn(f"With its tools, {too_long}, so no worker can sample it. Lower the limits of an episode")
 
 
 async def _complete(

@@ -15,17 +15,17 @@ from tomlkit import TOMLDocument
 from p2prl.errors import ConfigError
 from p2prl.models.chat_template import ChatTemplate, Message, as_messages
 from p2prl.models.load import model_folder
-from p2prl.models.shape import Shape, prepared_shape
+from p2prl.models.shape import Shape, find_shape, prepared_shape
 from p2prl.models.tokenizer import FolderTokenizer
 from p2prl.node.base_model import prepare_model
-from p2prl.operations.document import recipe_of
+from p2prl.operations.document import recipe_of, set_values
 from p2prl.operations.prompt_format import set_format
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
 from p2prl.runtime.paths import Home
 from p2prl.runtime.toml_model import decode_toml
 
-PROMPT_KEYS = ("model.template_options", "model.chat_template")
+PROMPT_KEYS = ("model.template_options", "model.chat_template", "sampling.stop")
 THINKING_TOKENS = 4096  # a length within which most reasoning on a short task ends
 MIN_THINKING_TOKENS = 2048  # a recipe with this length is taken to want thinking
 
@@ -76,6 +76,27 @@ def cached_model(home: Home, source: str) -> Path | None:
     return folder if folder.is_dir() else None
 
 
+def require_room(home: Home, recipe: Recipe) -> None:
+    """Raise ConfigError if a completion alone could fill the context of the model, as far as that is on this machine."""
+    if recipe.model.source.startswith("builtin:") or cached_model(home, recipe.model.source) is None:
+        return
+    try:
+        context = find_shape(recipe.model.source, home.models).max_positions
+    except ConfigError:  # a model of an unusual shape
+        return
+    if recipe.max_completion_tokens < context:
+        return
+    limits = recipe.environment
+    parts = f"sampling.max_new_tokens = {recipe.sampling.max_new_tokens}"
+    if limits.max_turns > 1:
+        parts += f" for each of environment.max_turns = {limits.max_turns}"
+        parts += f", and environment.max_given_tokens = {limits.max_given_tokens}"
+    raise ConfigError(
+        f"no worker could run this recipe: a completion may have {recipe.max_completion_tokens} tokens ({parts}), and the "
+        f"model's context has {context} together with the prompt. Lower that with --set"
+    )
+
+
 def suit_model(
     document: TOMLDocument,
     folder: Path | None,
@@ -96,6 +117,9 @@ def suit_model(
         return []
     tokenizer = FolderTokenizer(folder, recipe.model.tokenizer_options)
     template = tokenizer.template
+    ends = tokenizer.special_ids(recipe.sampling.stop)
+    if not set(ends.values()) <= set(tokenizer.stop_ids):
+        set_values(document, {"model.end_tokens": sorted({*recipe.model.end_tokens, *ends})})
     shape = prepared_shape(folder, "the model")
     notes = _choose_targets(document, recipe, shape)
     if template is None:

@@ -18,13 +18,15 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
 from p2prl.models.load import ROUNDED
 from p2prl.models.shape import find_shape
-from p2prl.operations import trial
+from p2prl.models.tokenizer import FolderTokenizer
+from p2prl.models.tool_format import ToolFormat
+from p2prl.operations import trial, trl_differences
 from p2prl.operations.adapter import find_adapter, merged_source
 from p2prl.operations.data_source import recall
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
 from p2prl.operations.first_look import FirstLook, first_look
 from p2prl.operations.gpus import Fit, fit, parse_gpus
-from p2prl.operations.model_checks import cached_model, check_source, read_chat_template, set_model
+from p2prl.operations.model_checks import cached_model, check_source, read_chat_template, require_room, set_model
 from p2prl.operations.objective_check import check_changed_objective
 from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB, apply_presets, is_starter, keys_selecting_objective
 from p2prl.operations.prompt_format import strings_of
@@ -35,6 +37,7 @@ from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, read_code
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
+from p2prl.recipe.sections import ToolsSection
 from p2prl.runtime.paths import Home
 
 
@@ -100,6 +103,9 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         reporter.note(note)
     set_needs(document, label)
     recipe = recipe_of(document, label)
+    require_room(home, recipe)
+    if request.has_tools:
+        _note_differences(home, recipe, reporter)
     if recipe.learner.training != "lora" and any(key.startswith("learner.lora") for key in request.settings):
         reporter.warn(
             "learner.lora has no effect, since all weights are trained. For LoRA, add --set learner.training=lora"
@@ -122,6 +128,15 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         except P2prlError as error:
             reporter.warn(str(error))
     return NewRecipe(recipe=recipe, fit=fitting, look=look)
+
+
+def _note_differences(home: Home, recipe: Recipe, reporter: Reporter) -> None:
+    bundle = consent.stored_bundle(recipe, home)
+    assert bundle is not None, "it has just been stored"
+    folder = cached_model(home, recipe.model.source)
+    is_native = folder is None or ToolFormat(FolderTokenizer(folder, recipe.model.tokenizer_options)).is_native
+    for note in trl_differences.differences(recipe, bundle, is_native):
+        reporter.note(note)
 
 
 def _may_call_reward(home: Home, recipe: Recipe, request: RecipeRequest, reporter: Reporter) -> bool:
@@ -199,7 +214,10 @@ def _task(
     if names := sorted(kept.keys() - request.params.keys()):
         reporter.note(f"The data keeps these parameters of {origin.name}: {', '.join(names)}. --param changes them.")
     params = {**kept, **request.params}
-    task = make_task(home, name, params, reporter, test=request.test, reward=reward, num_shots=request.num_shots)
+    resets = ToolsSection.model_validate(tools or document.unwrap().get("tools", {})).rows_are_tasks
+    task = make_task(
+        home, name, params, reporter, test=request.test, reward=reward, num_shots=request.num_shots, has_reset=resets
+    )
     if reward is not None and request.has_code:
         is_chat = task.is_chat or name == empty.NAME
         document["reward"] = reward.section(home, request.path.parent, is_chat, reporter)
@@ -288,6 +306,8 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
     for key, default in (("screening", 1), ("steady", False), ("surplus", 1)):
         if isinstance(learner := document.get("learner"), dict) and learner.get(key) == default:
             del learner[key]  # older releases refuse a key that they don't know
+    if isinstance(tools := document.get("tools"), dict) and tools.get("revision") == 1:
+        del tools["revision"]  # likewise
     recipe_of(document, str(request.path))  # a wrong key is refused before the model is downloaded
 
 

@@ -32,6 +32,8 @@ class Evaluation(msgspec.Struct, frozen=True):
     num_unscored: int = 0  # completions without a reward
     problems: tuple[str, ...] = ()  # the first reason for each of these two
     recipe: str = ""
+    ended_by: dict[str, int] = {}  # with tools: how many episodes ended in each way
+    warnings: tuple[str, ...] = ()  # about most of these episodes
 
 
 class Export(msgspec.Struct, frozen=True):

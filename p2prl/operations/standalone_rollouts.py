@@ -7,7 +7,9 @@ others.
 
 import asyncio
 import contextlib
+import os
 import signal
+import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import IO
@@ -17,14 +19,18 @@ import msgspec
 from p2prl.config import NodeConfig
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
-from p2prl.environments.display import DecodedGroup, decode_completions, trajectories_of
+from p2prl.environments.display import DecodedGroup, decode_completions, trajectories_of, with_endings
 from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import P2prlError
 from p2prl.evaluation.statistics import RewardsByPrompt
+from p2prl.founder_code import endings
 from p2prl.founder_code.client import RewardCodeRefused
 from p2prl.founder_code.environment import EnvironmentWithCode
+from p2prl.founder_code.episodes import Outcome
+from p2prl.models.hub import is_adapter
 from p2prl.node.base_model import prepare_base, prepare_model
+from p2prl.operations.exported_adapter import read_adapter
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Prompt, Version
@@ -56,6 +62,9 @@ class StandaloneRollouts:
         self.engine = EngineClient(engine, home, config, recipe, child_threads(config), self)
         self._sampler = Sampler(self.engine, environment, recipe, self._on_skip, self._on_lost)
         self._skipped: list[DecodedGroup] = []
+        self._outcomes: list[Outcome] = []  # of the groups with tools so far
+        self._num_turns: list[int] = []  # of their episodes
+        self._files = contextlib.ExitStack()  # that the engine may read until it stops
 
     def _on_skip(self, prompt: Prompt, why: str) -> None:
         self._skipped.append(DecodedGroup(prompt.index, prompt.text, error=why))
@@ -70,7 +79,16 @@ class StandaloneRollouts:
     warning = info
 
     async def start(self, weights: Path | None = None) -> None:
-        """Load the recipe's version 0, or the model in the folder `weights`. Raises ConfigError or ChildDied."""
+        """Load the recipe's version 0, or the export in the folder `weights`. Raises ConfigError or ChildDied."""
+        if weights is None or not weights.is_dir() or not is_adapter(os.listdir(weights)):
+            await self._start(weights)
+            return
+        state = Path(self._files.enter_context(tempfile.TemporaryDirectory(dir=self._home.scratch))) / "adapter"
+        version = read_adapter(weights, self._recipe, state)
+        await self._start(None)
+        await self.engine.load(state, version)
+
+    async def _start(self, weights: Path | None) -> None:
         rollout = self.engine.config.rollout
         if weights is not None and rollout.adapters == "name":  # "name": vLLM's own LoRA support
             self._say("rollout.adapters is set to merged: vLLM can't load this model's weights as adapters")
@@ -96,6 +114,22 @@ class StandaloneRollouts:
 
     async def stop(self) -> None:
         await asyncio.gather(self.engine.stop(), self._environment.stop())
+        self._files.close()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """What is wrong with most of the episodes so far, each with its remedy."""
+        if not (outcomes := self._outcomes):
+            return ()
+        metrics = endings.summarise(
+            self._num_turns,
+            endings=[ending for outcome in outcomes for ending in outcome.endings],
+            num_calls=sum(outcome.num_calls for outcome in outcomes),
+            num_failed_calls=sum(outcome.num_failed_calls for outcome in outcomes),
+        )
+        failure = next(filter(None, (outcome.failure for outcome in outcomes)), "")
+        problems = ["; ".join(problem) for problem in endings.find_problems(metrics, failure).values()]
+        return (*problems, *dict.fromkeys(filter(None, (outcome.scores.warning for outcome in outcomes))))
 
     async def sample(self, count: int, seed: int) -> AsyncIterator[DecodedGroup]:
         """Yield `count` groups in order, as they come."""
@@ -181,7 +215,11 @@ class StandaloneRollouts:
         completions = list(await decode_completions(self._environment, trajectories))
         for index in range(len(completions)) if result.refused else result.unscored:
             completions[index] = msgspec.structs.replace(completions[index], is_scored=False)
-        return DecodedGroup(prompt.index, prompt.text, tuple(completions))
+        if (outcome := group.outcome) is None:
+            return DecodedGroup(prompt.index, prompt.text, tuple(completions))
+        self._outcomes.append(outcome)
+        self._num_turns += [rollout.num_turns for rollout in group.rollouts]
+        return DecodedGroup(prompt.index, prompt.text, with_endings(completions, outcome.endings))
 
 
 def standalone_rollouts(

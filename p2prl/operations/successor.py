@@ -29,6 +29,7 @@ from p2prl.operations.consent import settle_consent
 from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inspector import check_prompts
+from p2prl.operations.model_checks import require_room
 from p2prl.operations.objective_check import check_changed_objective
 from p2prl.operations.renewal import renew_data, renew_reward_code
 from p2prl.operations.reporter import Reporter
@@ -251,6 +252,7 @@ def _settings(home: Home) -> NodeConfig:
 
 def _check_runs_here(home: Home, parent: Recipe, draft: Recipe, trust_code: bool | None, reporter: Reporter) -> None:
     """Test every changed part locally, since a successor that fails to start would stop every member."""
+    require_room(home, draft)
     candidate = draft.model_copy()
     vars(candidate)["swarm_id"] = parent.swarm_id  # data files from peers are kept by swarm
     if draft.objective != parent.objective:

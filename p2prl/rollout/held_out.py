@@ -26,6 +26,12 @@ class Scored(NamedTuple):
     score: Score
     private: Score | None
 
+    @property
+    def endings(self) -> dict[int, tuple[str, ...]]:
+        """Why the episodes with tools ended, by prompt index."""
+        groups = (group for batch in self.batches for group, _ in batch.groups)
+        return {group.prompt.index: group.outcome.endings for group in groups if group.outcome}
+
 
 class HeldOutScorer:
     """The caller keeps the engine on one version during `score` and `mean_reward`."""
@@ -46,7 +52,8 @@ class HeldOutScorer:
         batches = await self._complete_from(HELD_OUT_FROM, num_completions)
         reward, error = _score(batches)
         sets = [await self._score_set(set_index) for set_index in range(num_sets)]
-        return Scored(batches, Score(reward, error, tuple(sets)), await self._score_private())
+        unscored = _share_unscored(batches, self._context.recipe.eval.prompts)
+        return Scored(batches, Score(reward, error, tuple(sets), unscored), await self._score_private())
 
     async def check(self, scored: Scored) -> None:
         """Raise P2prlError if failing reward code has lowered the score."""
@@ -107,6 +114,12 @@ def _score(batches: Sequence[Batch]) -> tuple[float, float]:
     groups = [pair for batch in batches for pair in batch.groups]
     prompts = [group.prompt.token_ids for group, result in groups if len(result.unscored) < len(result.rewards)]
     return mean_and_error([fmean(rewards) for rewards in _rewards(batches)], prompts)
+
+
+def _share_unscored(batches: Sequence[Batch], num_prompts: int) -> float:
+    """Return the share of completions that the score leaves out: the reward code failed, or their group is missing."""
+    results = (result for batch in batches for _, result in batch.groups)
+    return 1 - sum(1 - len(result.unscored) / len(result.rewards) for result in results) / num_prompts
 
 
 def _rewards(batches: Sequence[Batch]) -> list[tuple[float, ...]]:

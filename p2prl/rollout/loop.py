@@ -392,7 +392,7 @@ class RolloutLoop:
             groups = [group for batch in batches for group in self._make_groups(batch)]
             # Save some completions for `p2prl answers --beside`.
             prompts = {group.prompt.index: group.prompt.text for batch in batches for group, _ in batch.groups}
-            await keep_evaluated(self._context, self._environment, head.version, groups, prompts)
+            await keep_evaluated(self._context, self._environment, head.version, groups, prompts, scored.endings)
             if averaged:
                 await self._evaluate_average(job)
         except (P2prlError, OSError) as error:

@@ -24,6 +24,7 @@ class Measures:
         self.learn_speed = 0  # tokens a second, see `records.PeerInfo`
         self.rollout_speed = 0  # tokens a second in the last minute
         self.step_began_at: float | None = None  # while this node computes a training step
+        self.failed_call = ""  # describes the last call of a tool that failed on this node
 
     def refresh(self, status: Status, traffic: Traffic, buffered: int, capacity: int) -> None:
         """Update the metrics from the status. `buffered` groups wait for a step, which trains on `capacity` groups."""

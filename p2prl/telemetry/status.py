@@ -141,6 +141,7 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     counted_groups: int = 0  # trained in the versions of the whole run that this node has followed
     bottleneck: str = ""  # what limits the run's speed: generation, training, scoring or network; "": not known
     advice: str = ""  # what would speed it up, for display
+    eval_unscored: float = 0.0  # the share of completions that got no reward, and that eval_reward leaves out
 
 
 class TrafficStatus(Record, frozen=True, kw_only=True):

@@ -100,6 +100,11 @@ def _text(result: Evaluation) -> str:
         lines += [f"  {name:<12} {value:.4g}" for name, value in report.functions.items() if value is not None]
         lines += [f"  pass@{k:<7} {value:.3f}" for k, value in report.pass_at.items()]
         lines.append(f"  length       {report.mean_tokens:.0f} tokens, {report.truncated:.0%} cut off")
+        if report.ended_by:
+            lines.append(
+                f"  ended by     {', '.join(f'{ending} ({count})' for ending, count in report.ended_by.items())}"
+            )
+        lines += [f"  ! {warning}" for warning in report.warnings]
         if report.problems:
             left_out = f"{report.num_skipped} prompts and {report.num_unscored} completions are left out"
             lines.append(f"  ! {left_out}: {'; '.join(report.problems)}")

@@ -125,6 +125,7 @@ def summary(
         "reward_error": score.get("standard_error"),
         "num_tokens": num_tokens,
         "tokens_per_s": num_tokens / engine.busy_s if engine.busy_s else 0.0,
+        "warnings": rollouts.warnings,
     }
 
 
@@ -141,7 +142,7 @@ def summary_text(report: dict[str, Any]) -> str:
         f"mean reward  {reward} over {answered}\n"
         f"tokens       {report['num_tokens']}, {report['tokens_per_s']:.0f} a second\n"
         f"engine       {escape(report['engine'])}"
-    )
+    ) + "".join(f"\n! {escape(warning)}" for warning in report["warnings"])
 
 
 def numbered_printer(color: bool | None, count: int) -> Show:
@@ -175,6 +176,7 @@ def printer(color: bool | None) -> "Callable[[DecodedGroup, str], None]":
             completion = distinct[key]
             style = "green" if completion.reward >= 1 else "red" if completion.reward <= 0 else "yellow"
             note = "" if completion.finish_reason == "stop" else ", truncated at the length limit"
+            note += f", ended by {escape(completion.ended_by)}" if completion.ended_by else ""
             # A turn has `pieces` if the weights changed while the completion was sampled.
             if not completion.readable_text and any(turn.pieces for turn in completion.turns):
                 note += "; [N] ends what version N wrote"

@@ -34,6 +34,8 @@ MAX_ENDED = 1024  # groups whose last answer is kept for a repeated request
 MAX_PROMPT_CHARACTERS = 4000
 NOTICE = "tools_failed"
 NOTICE_S = 120.0
+NO_TURNS = "no_turns"
+NO_TURNS_S = 120.0  # in which workers keep abandoning groups, and none sends a turn
 Key = tuple[str, int]  # a worker and its group's counter
 
 
@@ -70,6 +72,7 @@ class EpisodeHost:
         self._rests_until: dict[str, float] = {}  # by account
         self._num_held = 0
         self._failed_at = 0.0
+        self._abandoned_since: float | None = None
         context.transport.serve(METHOD, self.serve)
 
     @property
@@ -86,6 +89,7 @@ class EpisodeHost:
                     has_left = now - session.heard_at > SILENCE_S or now - session.answered_at > MAX_TURN_S
                     if has_left and session.playing is None:
                         self._end(key, "the worker was silent for too long")
+                        self._note_abandoned(session)
                 self._rests_until = {account: until for account, until in self._rests_until.items() if until > now}
                 if now - self._failed_at > NOTICE_S:
                     self._context.log.clear(NOTICE)
@@ -115,6 +119,8 @@ class EpisodeHost:
             if (turns := self._receive(session, request)) is None:
                 return RoundReply()
             session.round += 1
+            self._abandoned_since = None
+            self._context.log.clear(NO_TURNS)
             self._play(key, self._step(key, turns))
         await self._hold(session)
         if session.error and not session.round:  # no turn was played, so the counter may be used again
@@ -220,6 +226,8 @@ class EpisodeHost:
         if episodes.outcome is None:
             return HostedRound(digest, replies=replies)
         scores = episodes.outcome.scores
+        measures = self._context.measures
+        measures.failed_call = episodes.outcome.failure or measures.failed_call
         if scores.is_unscored and scores.failure:
             raise EpisodesLost(scores.failure)
         if scores.warning:
@@ -231,6 +239,7 @@ class EpisodeHost:
             num_calls=episodes.outcome.num_calls,
             num_failed_calls=episodes.outcome.num_failed_calls,
             prompt_text=cut_middle(episodes.transcript.prompt.text, MAX_PROMPT_CHARACTERS),
+            endings=episodes.outcome.endings,
         )
 
     def _end(self, key: Key, error: str = "") -> None:
@@ -242,6 +251,21 @@ class EpisodeHost:
         if session.episodes is not None:
             session.episodes.close()
             session.episodes = None
+
+    def _note_abandoned(self, session: _Session) -> None:
+        """A worker whose context is too short for a group leaves it without a word."""
+        if session.round:
+            return
+        now = self._context.now()
+        self._abandoned_since = self._abandoned_since or now
+        if now - self._abandoned_since >= NO_TURNS_S:
+            needed = self._context.recipe.max_completion_tokens
+            self._context.log.notice(
+                NO_TURNS,
+                "no worker can run this recipe: they open episodes, but sample no turn",
+                f"see a worker's status. Its context must hold a prompt and {needed} more tokens; for fewer, lower "
+                "environment.max_turns, sampling.max_new_tokens or environment.max_given_tokens",
+            )
 
     def _report(self, problem: str) -> None:
         self._failed_at = self._context.now()

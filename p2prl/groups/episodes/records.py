@@ -1,7 +1,6 @@
 """The messages between a worker and its host, and the check of a group's receipt. Pure."""
 
 from collections.abc import Callable, Sequence
-from statistics import fmean
 from typing import Annotated
 
 from msgspec import Meta
@@ -9,6 +8,7 @@ from msgspec import Meta
 from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import ScoringItem, scoring_item_of
 from p2prl.errors import PeerError
+from p2prl.founder_code.endings import summarise
 from p2prl.founder_code.episodes import SampledTurn
 from p2prl.founder_code.totals import GroupScores
 from p2prl.groups import rewards
@@ -78,14 +78,14 @@ def scores_of(receipt: HostedRound) -> GroupScores:
 
 
 def episode_metrics(groups: Sequence[Group]) -> dict[str, float]:
-    """Return a step's turns and calls per episode, and the share of failed calls; nothing in a swarm without tools."""
+    """Return a step's figures about its episodes; nothing in a swarm without tools."""
     receipts = [receipt_of(group) for group in groups if group.receipt]
     if not receipts:
         return {}
     turns = [len(turn_lengths(each.completion.segments)[::2]) for group in groups for each in group.trajectories]
-    num_calls = sum(receipt.num_calls for receipt in receipts)
-    return {
-        "episode_turns": fmean(turns),
-        "tool_calls": num_calls / len(turns),
-        "tool_failures": sum(receipt.num_failed_calls for receipt in receipts) / max(1, num_calls),
-    }
+    return summarise(
+        turns,
+        endings=[ending for receipt in receipts for ending in receipt.endings],
+        num_calls=sum(receipt.num_calls for receipt in receipts),
+        num_failed_calls=sum(receipt.num_failed_calls for receipt in receipts),
+    )

@@ -14,6 +14,7 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import BadRecord, OverQuota, PeerError, Truncated, Unreachable
 from p2prl.founder_code.episodes import Episodes, EpisodesLost, HostBusy, Outcome, SampledTurn, Transcript
 from p2prl.groups import rewards
+from p2prl.groups.episodes.backoff import Backoff
 from p2prl.groups.episodes.host import SILENCE_S, EpisodeHost
 from p2prl.groups.episodes.records import METHOD, PART_BYTES, RoundReply, RoundRequest, RoundTurns, digest_of, scores_of
 from p2prl.leadership.store import Leadership
@@ -27,11 +28,15 @@ MAX_ROUND_S = 900.0  # for a host that says that it is still at work
 MAX_CALLS = 24  # at once; a peer serves 32
 NOTICE = "no_host"
 NOTICE_AFTER_S = 120.0
+LOST_NOTICE = "episodes_lost"
 Send = Callable[[RoundRequest], Awaitable[RoundReply]]
 
 
 class Hosts:
-    """Opens this node's episodes: here if it is a learner, and else at the leader or, failing that, the standby."""
+    """Opens this node's episodes: here if it is a learner, and else at the leader or, failing that, the standby.
+
+    It leaves a host alone for a while that loses one group after another, since sampling for that host is in vain.
+    """
 
     def __init__(self, context: NodeContext, leadership: Leadership, own: EpisodeHost, vocab_size: int | None) -> None:
         self._context = context
@@ -39,6 +44,7 @@ class Hosts:
         self._own = own
         self._vocab_size = vocab_size or 2**31
         self._slots = asyncio.Semaphore(MAX_CALLS)
+        self._backoff = Backoff()
         self._failing_since: float | None = None
         self._gave_up_at: dict[str, float] = {}  # by host
 
@@ -51,7 +57,11 @@ class Hosts:
         hosts = [context.me] if context.can_learn else [leader, *self._leadership.validators() - {leader}]
         why = "no learner leads"
         for host in filter(None, hosts):
-            episodes = RemoteEpisodes(context, host, counter, partial(self._send, host), self._vocab_size)
+            if self._backoff.is_paused(host, context.now()):
+                why = "its last episodes were lost"
+                continue
+            on_end = partial(self._on_end, host, context.now())
+            episodes = RemoteEpisodes(context, host, counter, partial(self._send, host), self._vocab_size, on_end)
             try:
                 await episodes.open()
             except EpisodesLost as error:
@@ -65,6 +75,15 @@ class Hosts:
             fix = "this node keeps trying; if it lasts, tell the swarm's founder"
             context.log.notice(NOTICE, f"no learner runs the tools for this node: {why}", fix)
         raise HostBusy(why)
+
+    def _on_end(self, host: str, opened_at: float, why_lost: str) -> None:
+        log = self._context.log
+        if not why_lost:
+            self._backoff.finished(host)
+            log.clear(LOST_NOTICE)
+        elif self._backoff.lost(host, opened_at, self._context.now()):
+            fix = "this node samples less for that learner, and tries another; if it lasts, tell the swarm's founder"
+            log.notice(LOST_NOTICE, f"this node's episodes are lost again and again: {why_lost}", fix)
 
     async def _send(self, host: str, request: RoundRequest) -> RoundReply:
         """Raises PeerError. When one call gives up on a host, so do those that wait for a slot."""
@@ -87,16 +106,19 @@ class Hosts:
 
 
 class RemoteEpisodes:
-    """Implements `Episodes` at a host. `open` comes first."""
+    """Implements `Episodes` at a host. `open` comes first. `on_end` gets why they were lost, or "" at their end."""
 
     transcript: Transcript
 
-    def __init__(self, context: NodeContext, host: str, counter: int, send: Send, vocab_size: int) -> None:
+    def __init__(
+        self, context: NodeContext, host: str, counter: int, send: Send, vocab_size: int, on_end: Callable[[str], None]
+    ) -> None:
         self.outcome: Outcome | None = None
         self._context = context
         self._host = host
         self._counter = counter
         self._send = send
+        self._on_end = on_end
         self._vocab_size = vocab_size
         self._round = 0
         self._keeping_alive: asyncio.Task | None = None
@@ -115,6 +137,16 @@ class RemoteEpisodes:
         self._keeping_alive = asyncio.create_task(self._keep_alive(), name="keep episodes open")
 
     async def reply(self, turns: Sequence[SampledTurn]) -> tuple[Tokens, ...]:
+        try:
+            replies = await self._reply(turns)
+        except EpisodesLost as error:
+            self._on_end(str(error))
+            raise
+        if self.outcome is not None:
+            self._on_end("")
+        return replies
+
+    async def _reply(self, turns: Sequence[SampledTurn]) -> tuple[Tokens, ...]:
         transcript = self.transcript
         transcript.add_turns(turns)
         self._round += 1
@@ -130,7 +162,7 @@ class RemoteEpisodes:
             shape = len(transcript.parts), len(self._context.recipe.reward.functions)
             if record.rewards is None or not rewards.fits(record.rewards, *shape) or len(signed) > MAX_RECEIPT_BYTES:
                 raise self._lost(BadRecord("the host sent rewards that don't fit their group"))
-            self.outcome = Outcome(scores_of(record), record.num_calls, record.num_failed_calls, signed)
+            self.outcome = Outcome(scores_of(record), record.num_calls, record.num_failed_calls, signed, record.endings)
             self.close()
         return record.replies
 

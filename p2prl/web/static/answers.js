@@ -95,6 +95,7 @@ function group({ version, name, reward_mean: mean, shown }, swarm, title) {
       detailOf(answer),
       count(answer.num_tokens, 'token'),
       answer.finish_reason !== 'stop' && 'truncated',
+      answer.ended_by && `ended by ${answer.ended_by}`,
       times > 1 && `${times} times`,
     ];
     const link = picture(

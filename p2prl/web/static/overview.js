@@ -167,7 +167,8 @@ function progress(state) {
     `version ${training.eval_version}` +
     (training.eval_nodes > 1
       ? `, measured by ${training.eval_nodes} nodes, ${reward(training.eval_spread)} apart`
-      : '');
+      : '') +
+    (training.eval_unscored ? `, without ${Math.round(100 * training.eval_unscored)}% that could not be scored` : '');
   const heldOut = `${reward(training.eval_base)} → ${reward(training.eval_reward)} (${measured})`;
   const nodes = count(swarm.num_nodes, 'node') + (leader ? `, led by ${leader}` : '');
   return html`

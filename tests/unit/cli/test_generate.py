@@ -15,7 +15,9 @@ ENGINE = SimpleNamespace(ready=SimpleNamespace(name="transformers 5"), plan="", 
 
 
 def report(*found: DecodedGroup) -> dict[str, Any]:
-    return summary(find("addition")[0], cast(StandaloneRollouts, SimpleNamespace(engine=ENGINE)), list(found), 0)
+    return summary(
+        find("addition")[0], cast(StandaloneRollouts, SimpleNamespace(engine=ENGINE, warnings=())), list(found), 0
+    )
 
 
 def said(capsys: pytest.CaptureFixture[str], *shown: DecodedGroup) -> str:

@@ -154,3 +154,8 @@ def test_the_command_takes_template_options_and_computers(tmp_path):
     result = p2prl(tmp_path, "recipe", "new", "x", "--model", f"folder:{folder}", *options)
     assert result.exit_code == 0 and "2 x 12GB" in result.output, result.output
     assert recipes.load(tmp_path / "x.toml").model.template_options == {"enable_thinking": True}
+
+
+def test_a_special_token_among_the_stop_strings_becomes_an_end_token(suited):
+    recipe, _ = suited(sampling={"stop": ["<pad>", "<end>", "done"]})
+    assert (recipe.model.end_tokens, recipe.needs) == (("<end>", "<pad>"), "0.5.0")

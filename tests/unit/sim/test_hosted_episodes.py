@@ -8,10 +8,12 @@ import async_solipsism
 import pytest
 from msgspec.structs import replace
 
+from p2prl.founder_code import endings
 from p2prl.founder_code.episodes import EpisodesLost, HostBusy, SampledTurn
-from p2prl.groups.episodes import host
+from p2prl.groups.episodes import host, remote
 from p2prl.groups.episodes.records import METHOD, RoundReply, RoundRequest, RoundTurns, receipt_of, wrong_receipt
 from p2prl.groups.episodes.remote import Hosts
+from p2prl.groups.eval_samples import shown_group
 from p2prl.models.char_tokenizer import END_ID, VOCAB_SIZE
 from p2prl.records import Completion, Segment
 from p2prl.rollout.messages import Generate, Generated
@@ -151,6 +153,61 @@ def test_an_unexpected_error_at_the_host_ends_the_episodes():
             await episodes.reply(TURNS)
         episodes.close()
         assert any("KeyError" in notice.message for notice in learner.context.log.notices.values())
+
+    with_idle_pair(program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scorers", [(0,), (0, 1)], ids=["alone", "with a standby"])
+def test_a_worker_leaves_a_host_that_loses_its_episodes(scorers):
+    async def program(swarm):
+        await asyncio.sleep(30)
+        leader, worker = swarm.lives[swarm.leader()], swarm.lives[2]
+        leader.loops.rollout._num_allowed = lambda num_in_flight: 0
+        leader.environment.crashes = True
+        await asyncio.sleep(60)
+        resets, made = leader.environment.counts["resets"], worker.stores.groups.outbox.counts.groups
+        await asyncio.sleep(120)
+        assert leader.environment.counts["resets"] - resets <= 32
+        if len(scorers) > 1:
+            assert worker.stores.groups.outbox.counts.groups > made
+            return
+        assert "the tools failed" in worker.context.log.notices[remote.LOST_NOTICE].message
+        leader.environment.crashes = False
+        await swarm.until(lambda: remote.LOST_NOTICE not in worker.context.log.notices, 200)
+
+    learning = Learning(scorers=scorers, tool_turns=3, groups_per_step=8, max_in_flight=8)
+    pace = Pace(step_s=5.0, generate_s=4.0)
+    play(Scenario(3, 600.0, learning=learning, pace=pace, num_learners=len(scorers), polls_rarely=True), program)
+
+
+def test_the_host_says_when_no_worker_samples_its_episodes():
+    async def program(learner, worker, hosts):
+        for number in range(4):
+            (await hosts.open(COUNTER + number)).close()
+            assert host.NO_TURNS not in learner.context.log.notices
+            await asyncio.sleep(host.SILENCE_S - 5)
+        await asyncio.sleep(15)
+        assert "no worker can run" in learner.context.log.notices[host.NO_TURNS].message
+        episodes = await hosts.open(COUNTER + 4)
+        await episodes.reply(TURNS)
+        episodes.close()
+        assert host.NO_TURNS not in learner.context.log.notices
+
+    with_idle_pair(program)
+
+
+def test_every_node_knows_why_episodes_end_and_no_order_of_counters_is_suspect():
+    async def program(learner, worker, hosts):
+        for life in (learner, worker):
+            assert "environment.max_turns" in life.context.log.notices[endings.AT_LIMIT].fix
+        groups = learner.stores.groups
+        (group,) = groups.load([groups.sample("newest", None, worker.context.me, 1)[0].id]).values()
+        shown = await shown_group(learner.environment, group, 100)
+        assert {each.ended_by for each in shown.answers} == {endings.MAX_TURNS}
+        for number in range(40):  # as when later groups find room first
+            learner.loops.verdicts.record_counter("waiting", number, 40 - number)
+        assert not learner.context.trust.counters.is_cherry_picking("waiting")
 
     with_idle_pair(program)
 

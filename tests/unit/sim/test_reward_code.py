@@ -1,11 +1,15 @@
 """Whole nodes of a swarm with reward code, in virtual time: who scores, failover, and committees."""
 
+import asyncio
+
 import async_solipsism
 import pytest
 
+from p2prl.founder_code.totals import combine
 from tests.sim.invariants import broken
 from tests.sim.scenarios import LEADER, Kill, Learning, Pace, Scenario
-from tests.sim.swarm import run
+from tests.sim.scripted_ports import ScriptedEnvironment
+from tests.sim.swarm import play, run
 
 SCORERS = (0, 1, 2)
 WORKER = 3
@@ -38,3 +42,18 @@ def test_training_goes_on_after_the_leader_dies_and_workers_never_score(num_lear
     assert any(row.has_rewards and row.reward_mean != 0 for row in seen["own"]), "the worker learns its rewards"
     metrics = seen["head"].metrics
     assert metrics["reward_low"] <= metrics["reward/f"] == metrics["reward_mean"] <= metrics["reward_high"] == 15.0
+
+
+def test_the_held_out_score_says_how_many_completions_it_leaves_out(monkeypatch):
+    async def fails_on_every_other(self, item):
+        numbers = range(len(item.completions))
+        return combine([(number / 4,) for number in numbers], ["f raised" * (number % 2) for number in numbers], [1.0])
+
+    async def program(swarm):
+        await asyncio.sleep(30)
+        statuses = [life.status() for life in swarm.lives.values()]
+        assert [status.training.eval_unscored for status in statuses] == [0.5, 0.5]
+
+    monkeypatch.setattr(ScriptedEnvironment, "run_reward_code", fails_on_every_other)
+    learning = Learning(scorers=(0,), eval_prompts=4)
+    play(Scenario(2, 60.0, learning=learning, pace=Pace(step_s=2.0, generate_s=1.0), num_learners=1), program)
