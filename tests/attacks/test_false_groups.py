@@ -9,6 +9,7 @@ import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -221,9 +222,9 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
 ) -> None:
     scored, score = dict[LearnerScript, set[tuple[str, int]]](), LearnerScript._evidence
 
-    def evidence(script: LearnerScript, group: Group, has_weights: bool) -> tuple[float, ...]:
+    def evidence(script: LearnerScript, group: Group, *more: Any) -> tuple[float, ...]:
         scored.setdefault(script, set()).add((group.maker, group.counter))
-        return score(script, group, has_weights)
+        return score(script, group, *more)
 
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)
     if lie is not None:

@@ -8,6 +8,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -158,9 +159,9 @@ def test_49_a_leader_cannot_feed_its_standby_groups_that_break_the_rules(
         monkeypatch.setattr(groups, "body", lambda wanted: signed if wanted == name else body_of(wanted))
         return codec.encode(Lot(0, (name,)))
 
-    def evidence(script: LearnerScript, group: Group, has_weights: bool) -> tuple[float, ...]:
+    def evidence(script: LearnerScript, group: Group, *more: Any) -> tuple[float, ...]:
         scored.add(group.counter)
-        return score(script, group, has_weights)
+        return score(script, group, *more)
 
     monkeypatch.setattr(DelegatedAudits, "_on_ask", lend)
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)
