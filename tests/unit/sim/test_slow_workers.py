@@ -28,7 +28,8 @@ def trained_share(swarm: Swarm, node: int, before: float) -> float:
 
 
 def codes(swarm: Swarm, node: int) -> list[str]:
-    return [item.code for item in swarm.lives[node].status().health]
+    """Return the node's notices, but for the one that comes when the scripted policy has solved its task."""
+    return [item.code for item in swarm.lives[node].status().health if item.code != "little_signal"]
 
 
 @pytest.mark.parametrize(
