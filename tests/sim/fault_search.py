@@ -400,7 +400,8 @@ class _Search:
         lost = (each for each in swarm.recorder.given_up if each.reason != SCREENED_OUT)
         lost_at = max((each.at for each in lost if made[each.group].node == each.node == number), default=0)
         facts = {"groups_lost": lost_at > trained_at, "groups_wait": swarm.now - trained_at > contribution.PATIENCE_S}
-        return {"little_signal", *filter(facts.get, facts)}  # the scripted model soon solves most prompts
+        # The scripted model soon solves most prompts, and calls a tool in every turn.
+        return {"little_signal", "episodes_at_limit", *filter(facts.get, facts)}
 
     def _check_groups(self) -> None:
         swarm = self._swarm
