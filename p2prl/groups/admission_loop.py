@@ -242,7 +242,12 @@ class AdmissionLoop:
                 self._refuse(arrived, verdict)
 
     def _keep_as_control(self, group: Group) -> None:
-        """Prefer the newest group with a reward, since a failing grader gives 0 too."""
+        """Prefer the newest group with a reward, since a failing grader gives 0 too.
+
+        A new key's group is never taken: one that is graded differently each time would make the environment seem broken.
+        """
+        if self._context.trust.standing(group.maker).is_restricted:
+            return
         if self._control is None or reward_mean(group) or not reward_mean(self._control):
             self._control = group
 

@@ -4,11 +4,13 @@ import asyncio
 
 import pytest
 
+from p2prl.environments.scorer import zero_rewards
 from p2prl.errors import P2prlError
 from p2prl.runtime.children import NO_MEMORY
 from p2prl.trainer import protocol
+from p2prl.trust.store import Standing
 from tests.sim.scenarios import Learning, OwnFault, Pace, Scenario
-from tests.sim.scripted_ports import LearnerScript
+from tests.sim.scripted_ports import LearnerScript, ScriptedEnvironment
 from tests.sim.swarm import play
 
 pytestmark = pytest.mark.slow
@@ -83,3 +85,25 @@ def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, re
         assert {version.manifest.version.term for version in swarm.chain()} == {swarm.lives[0].stores.leadership.term}
 
     play(scenario(3, 2), program)
+
+
+def test_only_a_proven_workers_group_can_show_that_the_grader_is_broken(monkeypatch):
+    score_groups, scored = ScriptedEnvironment.score_groups, set()
+
+    async def differently_the_second_time(self, groups):
+        results = await score_groups(self, groups)
+        are_wrong = [group.counter in scored or len(scored) >= 3 for group in groups]
+        scored.update(group.counter for group in groups)
+        return tuple(
+            zero_rewards(len(group.trajectories), "no") if is_wrong else result
+            for group, result, is_wrong in zip(groups, results, are_wrong, strict=True)
+        )
+
+    monkeypatch.setattr(ScriptedEnvironment, "score_groups", differently_the_second_time)
+    monkeypatch.setattr(Standing, "is_restricted", True)
+
+    async def program(swarm):
+        assert await swarm.until(lambda: refusals(swarm), 120)
+        assert not [line for line in swarm.recorder.lines if "could not be validated" in line.event]
+
+    play(scenario(2, 1), program)
