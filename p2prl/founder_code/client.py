@@ -168,13 +168,15 @@ class RewardClient:
         """Return the scores, and whether the process was ended for its memory. `holder` has the episodes `key`."""
         reward = self._recipe.reward
         shape = len(group.completions), len(reward.functions)
+        # A pool has the time of as many plain groups as it holds.
+        timeout_s = self._settings.timeout_s * max(1.0, len(group.completions) / self._recipe.sampling.max_group_size)
         now = asyncio.get_running_loop().time
         asked_at = now()
         async with self._pool.lease(holder) as child:
             queued_s = now() - asked_at
             try:
                 reply = await self._request(
-                    child, lambda number: messages.Score(number, group, key), "reward functions"
+                    child, lambda number: messages.Score(number, group, key), "reward functions", timeout_s
                 )
                 if not isinstance(reply, messages.Scored) or not _is_well_formed(reply, *shape):
                     raise ChildDied("the reward process sent a malformed reply")
@@ -190,10 +192,9 @@ class RewardClient:
         self, make: Callable[[int], object], holder: RewardProcess | None, num_calls: int = 0
     ) -> tuple[RewardProcess, Any]:
         """Send a request about episodes to their `holder`, or to any process. Raises ChildDied if that ends it."""
+        calls_s = min(num_calls * self._settings.tool_timeout_s, MAX_CALLS_S)
         async with self._pool.lease(holder) as child:
-            reply = await self._request(
-                child, make, "tools", min(num_calls * self._settings.tool_timeout_s, MAX_CALLS_S)
-            )
+            reply = await self._request(child, make, "tools", self._settings.timeout_s + calls_s)
             if reply.is_spent:
                 raise ChildDied("the tools ran out of open files, or of memory (setting reward.memory)")
         return child, reply
@@ -209,10 +210,7 @@ class RewardClient:
         self._telling.add(task)
         task.add_done_callback(self._telling.discard)
 
-    async def _request(
-        self, child: RewardProcess, make: Callable[[int], object], what: str, calls_s: float = 0.0
-    ) -> Any:
-        timeout_s = self._settings.timeout_s + calls_s
+    async def _request(self, child: RewardProcess, make: Callable[[int], object], what: str, timeout_s: float) -> Any:
         try:
             async with asyncio.timeout(timeout_s):
                 return await child.request(make, timeout_s=timeout_s * 2)

@@ -93,6 +93,14 @@ async def test_a_function_that_hangs_is_ended(client):
     assert scores.is_unscored and "reward.timeout_s" in scores.errors[0]
 
 
+async def test_a_pool_has_the_time_of_the_groups_that_it_holds(client):
+    source = "import threading\ndef f(completions, **_):\n    threading.Event().wait()\n"
+    size = 4 * find("addition")[0].sampling.max_group_size
+    pool = replace(GROUP, completions=("42",) * size, completion_ids=((1,),) * size)
+    scores = await client(source, settings=Settings(timeout_s=0.05)).score(pool)
+    assert "more than 0.2 s" in scores.errors[0]
+
+
 @pytest.mark.skipif(bool(confine.lacks()), reason="this system can't confine processes")
 @pytest.mark.parametrize("is_allowed", [False, True])
 async def test_the_file_gets_only_what_the_owner_allows(client, tmp_path, monkeypatch, is_allowed):
