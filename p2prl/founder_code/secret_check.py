@@ -4,6 +4,7 @@ It finds the values of this machine's secret variables, keys of a well-known for
 comment exempts its line, or the file that it names.
 """
 
+import functools
 import re
 from collections.abc import Collection, Iterator, Mapping
 
@@ -15,10 +16,13 @@ MAX_SEARCHED_BYTES = 2**22  # larger files are searched for the variables' value
 _SECRET_NAME = re.compile(r"(?:^|_)(?:API_?KEY|KEY|TOKEN|SECRET|PASSW(?:OR)?D|PASS|PAT|CREDENTIALS?)(?:_?\d+)?$", re.I)
 _OF_TOKENIZER = re.compile(r"(?:^|_)(?:BOS|EOS|EOT|PAD|UNK|SEP|CLS|MASK|START|STOP|END)_TOKEN$", re.I)
 _EXEMPT_FILE = re.compile(rb"^# %b: (.+?) *$" % OVERRIDE.encode(), re.M)
-_KNOWN_FORMS = re.compile(
-    rb"\b(?:sk-|sk_live_|gsk_|xai-|nvapi-|pplx-|r8_|gh[opsu]_|github_pat_|glpat-|xox[abp]-)(?=[\w-]{0,64}\d)[\w-]{20}"
-    rb"|\bhf_[A-Za-z0-9]{30}|\bsk-[\w-]{0,16}[A-Za-z]{20}|\bAKIA[A-Z0-9]{16}\b|\bAIza[\w-]{35}"
-    rb"|-----BEGIN [A-Z ]{0,16}PRIVATE KEY|\bBearer (?=[\w.-]{0,64}\d)[\w.-]{16}|://[\w.-]{1,64}:[^\s/@{}$%\"']{6,99}@"
+# detect-secrets has no rules for model providers. For the rest, its rules refuse placeholders or miss files from Windows.
+_OTHER_FORMS = re.compile(
+    rb"\b(?:sk-|gsk_|xai-|nvapi-|pplx-|r8_|github_pat_|glpat-)(?=[\w-]{0,64}\d)[\w-]{20}"
+    rb"|\bhf_[A-Za-z0-9]{30}|\bsk-[\w-]{0,16}[A-Za-z]{20}|\bAIza[\w-]{35}"
+    rb"|-----BEGIN [A-Z ]{0,16}PRIVATE KEY"
+    rb"|\bBearer (?=[\w.-]{0,64}\d)[\w.-]{16}"
+    rb"|://[\w.-]{1,64}:[^\s/@{}$%\"']{6,99}@"
     rb"|[?&](?:api[_-]?key|key|token)=[\w-]{16}"
 )
 # After the name: `= "..."` with or without a type, `": "..."`, `"] = "..."`, or the default of `getenv("...", "...")`.
@@ -70,5 +74,25 @@ def _findings(name: str, content: bytes, variables: Mapping[str, str]) -> Iterat
     if len(content) > MAX_SEARCHED_BYTES:
         return
     by_name = [_IN_CODE] if name.endswith(".py") else [_IN_SETTINGS] if _SETTINGS.search(name) else []
-    for pattern in (_KNOWN_FORMS, *by_name):
+    for pattern in (*_service_forms(), _OTHER_FORMS, *by_name):
         yield from ((*match.span(), "") for match in pattern.finditer(content))
+
+
+@functools.cache
+def _service_forms() -> list[re.Pattern[bytes]]:
+    """Return the rules of detect-secrets that match a service's prefix. Its others also match hashes and base64 in data."""
+    from detect_secrets.plugins import aws, discord, github_token, mailchimp, npm, sendgrid, slack, square_oauth, stripe
+
+    detectors = (
+        aws.AWSKeyDetector,
+        discord.DiscordBotTokenDetector,
+        github_token.GitHubTokenDetector,
+        mailchimp.MailchimpDetector,
+        npm.NpmDetector,
+        sendgrid.SendGridDetector,
+        slack.SlackDetector,
+        square_oauth.SquareOAuthDetector,
+        stripe.StripeDetector,
+    )
+    patterns = (pattern for detector in detectors for pattern in detector().denylist)
+    return [re.compile(pattern.pattern.encode(), pattern.flags & ~re.UNICODE) for pattern in patterns]
