@@ -102,7 +102,13 @@ class _Steering:
 
 
 class _Rations:
-    """Decides how many groups a worker of each tier may begin in one version."""
+    """Decides how many groups a worker of each tier may begin in one version: its ration.
+
+    Say that a batch has 24 groups, and that fresh workers lately supplied 17. One group is set aside so that they can
+    supply more, which leaves 6 missing. If the next tier has 3 workers, each gets a ration of 2. Where some of them can't
+    make 2, the learner lacks groups, and a factor on the tier's rations rises: its slack. At a slack of 1.5, each may
+    begin 3. While no group is missing, the slack falls back towards 1 at the rate SQUEEZE.
+    """
 
     def __init__(self, wanted: int, delays: Delays) -> None:
         self._wanted = wanted

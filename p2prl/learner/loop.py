@@ -17,7 +17,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from statistics import fmean
 
 import msgspec
 
@@ -25,8 +24,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import LearnerError, P2prlError
-from p2prl.groups import batch_selection, pools, rewards
-from p2prl.groups.episodes.records import episode_metrics
+from p2prl.groups import pools, rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
@@ -45,6 +43,7 @@ from p2prl.learner.reward_vetting import RewardVetting
 from p2prl.learner.screening import Selection
 from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
+from p2prl.learner.step_metrics import reward_metrics, rollout_metrics
 from p2prl.learner.surplus import Surplus
 from p2prl.learner.suspects import Suspects
 from p2prl.records import Group, Hash, PartReceipt
@@ -309,7 +308,6 @@ class LearnerLoop:
             is_new_judge = pending is None and self._context.trust.judges.differs(versions.head_learner)
             before = parent.metrics if parent and not is_new_judge else {}
             scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
-        reward_range = rewards.range_in(scale)
         step = StepInput(
             groups=groups,
             group_ids=ids,
@@ -320,7 +318,7 @@ class LearnerLoop:
             fresh=() if fresh_ess else self._batches.fresh(ids),  # on-policy groups, to measure `rho_on` with
             fresh_ess=fresh_ess,
             chances=self._groups.chances(ids, groups),  # the prompts' relative sampling probabilities
-            reward_range=rewards.nonzero_range(reward_range),
+            reward_range=rewards.nonzero_range(rewards.range_in(scale)),
             kept=kept,
             pool_multiple=pools.mean_multiple(sampled.values(), recipe),
         )
@@ -344,12 +342,7 @@ class LearnerLoop:
             report: StepReport = reply.report
             if receipts:  # the learner only merged them
                 report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
-            if reward_range is not None:
-                report.metrics.update(rewards.step_metrics(sample, reward_range) | episode_metrics(sample) | scale)
-            elif selection.displaced or kept:
-                report.metrics["reward_mean"] = fmean(
-                    trajectory.reward for group in sample for trajectory in group.trajectories
-                )
+            report.metrics.update(reward_metrics(sample, scale, was_selected=bool(selection.displaced or kept)))
             self.last = report.metrics
             await self._publisher.finish()  # of the parent
             follows_head = self._loaded_id == versions.head_id and step.parent == versions.head
@@ -489,14 +482,10 @@ class LearnerLoop:
             for group_id, group, sampled in zip(step.group_ids, step.groups, sample, strict=True)
         ]
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
-        age_p50, age_p95 = batch_selection.age_quantiles(step.groups, step.ages, (0.5, 0.95))
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._batches.last_step_at) if math.isfinite(self._batches.last_step_at) else 0.0
-        report.metrics.update(wall_s=report.wall_s, wait_s=waited_s, age_p50=age_p50, age_p95=age_p95)
-        endings = [trajectory.completion.finish_reason for group in sample for trajectory in group.trajectories]
-        report.metrics["truncated_fraction"] = endings.count("length") / max(1, len(endings))
-        if step.kept:
-            report.metrics["completion_length"] = pools.mean_length(sample)
+        report.metrics.update(wall_s=report.wall_s, wait_s=waited_s)
+        report.metrics.update(rollout_metrics(step, sample, has_pools=context.recipe.learner.surplus > 1))
         report.metrics.update(split_staleness(step.groups, step.ages, self._batches.waits(step.group_ids)))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
         ages = [group_ages[0] for group_ages in step.ages]
@@ -506,8 +495,6 @@ class LearnerLoop:
         waited = waited_s / max(report.wall_s, MIN_S)
         pool_size, code = self._surplus.after_step(self._batches.pool_size, step.groups)
         report.metrics[bottleneck.METRIC] = code
-        if context.recipe.learner.surplus > 1:
-            report.metrics["pool_size"] = fmean(len(group.trajectories) for group in sample)
         quota = self._demand.after_step(self._leadership.quota(), ages, waited, self._leadership.num_members)
         self._leadership.allow(quota._replace(leader_rests=self._surplus.leader_rests))
         report.metrics.update(self._leadership.quota().in_metrics())

@@ -1,0 +1,37 @@
+"""The metrics of a step that follow from its groups. Pure."""
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from p2prl.groups import batch_selection, pools, rewards
+from p2prl.groups.episodes.records import episode_metrics
+from p2prl.records import Group
+from p2prl.step_records import StepInput
+
+
+def reward_metrics(sample: Sequence[Group], scale: dict[str, float], *, was_selected: bool) -> dict[str, float]:
+    """Return what replaces the trainer's own report of rewards, which are normalised or biased by selection.
+
+    `sample` has the whole groups of the batch before screening, and `scale` the range of the founder's reward code.
+    """
+    if (reward_range := rewards.range_in(scale)) is not None:
+        return rewards.step_metrics(sample, reward_range) | episode_metrics(sample) | scale
+    if was_selected:
+        return {"reward_mean": fmean(trajectory.reward for group in sample for trajectory in group.trajectories)}
+    return {}
+
+
+def rollout_metrics(step: StepInput, sample: Sequence[Group], *, has_pools: bool) -> dict[str, float]:
+    """Return the staleness of what was trained on, and the lengths and sizes of `sample`."""
+    endings = [trajectory.completion.finish_reason for group in sample for trajectory in group.trajectories]
+    age_p50, age_p95 = batch_selection.age_quantiles(step.groups, step.ages, (0.5, 0.95))
+    metrics = {
+        "age_p50": age_p50,
+        "age_p95": age_p95,
+        "truncated_fraction": endings.count("length") / max(1, len(endings)),
+    }
+    if step.kept:
+        metrics["completion_length"] = pools.mean_length(sample)
+    if has_pools:
+        metrics["pool_size"] = fmean(len(group.trajectories) for group in sample)
+    return metrics
