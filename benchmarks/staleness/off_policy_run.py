@@ -20,7 +20,7 @@ from p2prl.recipe import Recipe, presets
 from p2prl.records import Group
 
 METRICS = ("reward_mean", "entropy", "completion_length", "age_mean", "lr", "clip_fraction")
-PRESETS = {preset["name"]: preset for preset in (presets.DEFAULT_OBJECTIVE, presets.HUB_OBJECTIVE)}
+PRESETS = {preset["name"]: preset for preset in (presets.TINY_OBJECTIVE, presets.HUB_OBJECTIVE)}
 LEARNER_KEYS = ("groups_per_step", "learning_rate", "optimiser", "betas", "relative_grad_norm", "training", "versions")
 NUM_SAMPLES = 8  # completions that a run keeps for reading
 

@@ -26,7 +26,7 @@ from pydantic import ValidationError
 from p2prl import __version__
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe, explain, find
-from p2prl.recipe.presets import DEFAULT_OBJECTIVE, TINY_LEARNER
+from p2prl.recipe.presets import TINY_LEARNER, TINY_OBJECTIVE
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 
 BASE_RECIPE = "addition"
@@ -34,13 +34,13 @@ TASKS = Path(__file__).parents[1] / "tasks"  # recipes of other tasks, and their
 NO_MAX_AGE = 100_000
 # The objective of new recipes.
 _DEFAULT_SETTINGS = {
-    "clip": DEFAULT_OBJECTIVE["clip"],
-    **DEFAULT_OBJECTIVE["options"],
-    "step_power": DEFAULT_OBJECTIVE["step_power"],
+    "clip": TINY_OBJECTIVE["clip"],
+    **TINY_OBJECTIVE["options"],
+    "step_power": TINY_OBJECTIVE["step_power"],
     "learning_rate": f"{TINY_LEARNER['learning_rate']:.1e}".replace("e-0", "e-"),
     "optimiser": TINY_LEARNER["optimiser"],
 }
-DEFAULT = ":".join([DEFAULT_OBJECTIVE["name"], *(f"{key}={value}" for key, value in _DEFAULT_SETTINGS.items())])
+DEFAULT = ":".join([TINY_OBJECTIVE["name"], *(f"{key}={value}" for key, value in _DEFAULT_SETTINGS.items())])
 
 _STEP_SIZES = {"ess": "sequence", "weights": "weights", "none": "none"}
 _BASELINES = ("mean", "min_variance")

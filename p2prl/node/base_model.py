@@ -13,7 +13,7 @@ import msgspec
 
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
-from p2prl.recipe.presets import DEFAULT_OBJECTIVE, HUB_OBJECTIVE
+from p2prl.recipe.presets import HUB_OBJECTIVE, TINY_OBJECTIVE
 from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
 
@@ -41,7 +41,7 @@ async def prepare_base(
     """
     objective = recipe.objective
     wanted = recipe.model
-    presets = (DEFAULT_OBJECTIVE, HUB_OBJECTIVE)
+    presets = (TINY_OBJECTIVE, HUB_OBJECTIVE)
     is_default = any(all(getattr(objective, key) == value for key, value in preset.items()) for preset in presets)
     # `prox` names the proximal policy.
     is_known_to_work = (

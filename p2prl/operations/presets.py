@@ -58,11 +58,9 @@ def keys_selecting_objective(source: str, settings: Settings) -> list[str]:
 def _objective_preset(source: str, settings: Settings) -> dict[str, Any] | None:
     """Return the preset of the objective that the settings ask for, if it has one."""
     is_clipped = source.startswith("builtin:") or keys_selecting_objective(source, settings)
-    default = presets.DEFAULT_OBJECTIVE if is_clipped else presets.HUB_OBJECTIVE
+    default = presets.TINY_OBJECTIVE if is_clipped else presets.HUB_OBJECTIVE
     name = settings.get("objective.name", default["name"])
-    return next(
-        (preset for preset in (presets.DEFAULT_OBJECTIVE, presets.HUB_OBJECTIVE) if preset["name"] == name), None
-    )
+    return next((preset for preset in (presets.TINY_OBJECTIVE, presets.HUB_OBJECTIVE) if preset["name"] == name), None)
 
 
 def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_starter: bool) -> dict[str, Any]:
@@ -88,7 +86,7 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
             values["learner.surplus"] = presets.HUB_SURPLUS
     if objective := _objective_preset(source, settings):
         values["objective"] = objective
-        if is_tiny and objective is presets.DEFAULT_OBJECTIVE and settings.get("learner.optimiser") != "adamw":
+        if is_tiny and objective is presets.TINY_OBJECTIVE and settings.get("learner.optimiser") != "adamw":
             values |= {f"learner.{key}": value for key, value in presets.TINY_LEARNER.items()}
     has_one_learner = settings.get("learner.committee", origin.learner.committee) == 1
     if source.startswith("hf:") and has_one_learner and origin.learner.compute == "float32":

@@ -6,7 +6,7 @@ from typing import Any
 # from its sampler, and it is at most `near_age` versions stale. Others are clipped above at 1 + `clip_high`. `min_spread`
 # is a floor on the standard deviation that normalises advantages.
 DEFAULT_OPTIONS: dict[str, float] = {"clip_high": 1.0, "near": 0.2, "near_age": 4, "min_spread": 0.35}
-DEFAULT_OBJECTIVE: dict[str, Any] = {
+TINY_OBJECTIVE: dict[str, Any] = {
     "name": "gepo_vcpo",
     "clip": 0.05,
     "step_size": "segments",  # scale the learning rate by the effective sample size of 16-token segments,
@@ -14,6 +14,7 @@ DEFAULT_OBJECTIVE: dict[str, Any] = {
     "solved": "best",  # a group counts as solved at the step's best reward, not only at 1
     "options": DEFAULT_OPTIONS,
 }
+DEFAULT_OBJECTIVE = TINY_OBJECTIVE  # its released name
 # For all other models. See `objectives.regression`; the rules for the step size are the same.
 HUB_OBJECTIVE: dict[str, Any] = {
     "name": "gepo_regress",

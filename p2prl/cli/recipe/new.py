@@ -121,7 +121,7 @@ def new(
     For example:
       p2prl recipe new
       p2prl recipe new sums --model hf:Qwen/Qwen3-0.6B --data train.jsonl --reward rewards.py
-      p2prl recipe new letters --from smollm2-chain-sum --env letter_counting
+      p2prl recipe new letters --from smollm2-sums --env letter_counting
     """
     arguments = (name, origin, model, environment, gpus, test, reward, system, *params, *overrides, *template_options)
     arguments += (base_model, chat_template, tools, factory)

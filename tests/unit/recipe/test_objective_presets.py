@@ -2,28 +2,34 @@
 
 import pytest
 
-from p2prl.operations.presets import apply_presets, keys_selecting_objective
+from p2prl.operations.document import editable_copy, recipe_of, set_needs
+from p2prl.operations.presets import apply_presets, keys_selecting_objective, write_presets
 from p2prl.recipe import find
-from p2prl.recipe.presets import DEFAULT_OBJECTIVE, HUB_OBJECTIVE
+from p2prl.recipe.presets import HUB_OBJECTIVE, TINY_OBJECTIVE
 
 
 @pytest.mark.parametrize(
     ("source", "settings", "objective", "screening"),
     [
-        ("builtin:addition", {}, DEFAULT_OBJECTIVE, 4),
+        ("builtin:addition", {}, TINY_OBJECTIVE, 4),
         ("hf:owner/model", {}, HUB_OBJECTIVE, 1),
         ("folder:model", {"objective.options": {"beta": 2.0}}, HUB_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.name": "gepo_vcpo"}, DEFAULT_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.clip": 0.1}, DEFAULT_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.options": {"kl": 0.005}}, DEFAULT_OBJECTIVE, 1),
-        ("hf:owner/model", {"objective.options.clip_high": 0.3}, DEFAULT_OBJECTIVE, 1),
+        ("hf:owner/model", {"objective.name": "gepo_vcpo"}, TINY_OBJECTIVE, 1),
+        ("hf:owner/model", {"objective.clip": 0.1}, TINY_OBJECTIVE, 1),
+        ("hf:owner/model", {"objective.options": {"kl": 0.005}}, TINY_OBJECTIVE, 1),
+        ("hf:owner/model", {"objective.options.clip_high": 0.3}, TINY_OBJECTIVE, 1),
         ("hf:owner/model", {"objective.name": "grpo"}, None, 1),
     ],
 )
 def test_the_preset_suits_the_model_and_the_settings(source, settings, objective, screening):
     values = apply_presets(find("addition")[0], source, settings, from_starter=True)
     assert (values.get("objective"), values["learner.screening"]) == (objective, screening)
-    is_silent_choice = (
-        objective is DEFAULT_OBJECTIVE and source != "builtin:addition" and "objective.name" not in settings
-    )
+    is_silent_choice = objective is TINY_OBJECTIVE and source != "builtin:addition" and "objective.name" not in settings
     assert bool(keys_selecting_objective(source, settings)) == is_silent_choice
+
+
+def test_a_shipped_recipe_has_the_presets_for_real_models():
+    starter, document = editable_copy(find("smollm2-chain-sum"))
+    write_presets(document, starter)
+    set_needs(document, "a copy")
+    assert recipe_of(document, "a copy").swarm_id == find("smollm2-sums")[0].swarm_id

@@ -5,7 +5,7 @@ import random
 import pytest
 import torch
 
-from p2prl.recipe.presets import DEFAULT_OBJECTIVE, HUB_OBJECTIVE
+from p2prl.recipe.presets import HUB_OBJECTIVE, TINY_OBJECTIVE
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 from p2prl.records import Completion, Segment, Trajectory
 from p2prl.step_records import StepInput
@@ -31,7 +31,7 @@ def group(first_token, prompt_tokens, rewards):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("objective", [DEFAULT_OBJECTIVE, HUB_OBJECTIVE], ids=lambda each: each["name"])
+@pytest.mark.parametrize("objective", [TINY_OBJECTIVE, HUB_OBJECTIVE], ids=lambda each: each["name"])
 @pytest.mark.parametrize(
     ("window", "learner"), [(None, {}), (7, {"gradient_checkpointing": True}), (None, {"training": "lora"})]
 )
