@@ -14,9 +14,9 @@ from typing import Any
 
 import click
 import msgspec
-import tomlkit
 
 from benchmarks.harness.lockstep import Lockstep
+from benchmarks.harness.recipes import with_changes
 from benchmarks.harness.report import Report, add_line, benchmark
 from p2prl import recipe as recipes
 from p2prl.cli.code_consent import consent_option
@@ -25,7 +25,7 @@ from p2prl.errors import ConfigError
 from p2prl.groups import pools
 from p2prl.groups.screening import reward_variance
 from p2prl.operations.consent import require_consent
-from p2prl.operations.document import editable_copy, recipe_of, set_values
+from p2prl.operations.document import editable_copy
 from p2prl.operations.presets import is_starter, write_presets
 from p2prl.recipe import Recipe
 from p2prl.records import Group
@@ -113,12 +113,7 @@ def _recipe(report: Report, name: str, changes: Sequence[str]) -> Recipe:
     origin, document = editable_copy(recipes.find(name, (report.home.recipes,)))
     if is_starter(origin):
         write_presets(document, origin)
-    for key, _, text in (change.partition("=") for change in changes):
-        try:
-            set_values(document, {key: tomlkit.value(text).unwrap()})
-        except ValueError:  # a word without quotes
-            set_values(document, {key: text})
-    return recipe_of(document, name)
+    return with_changes(document, changes, name)
 
 
 def _newest_save(folder: Path) -> Path | None:

@@ -11,6 +11,7 @@ import click
 import tomlkit
 
 from benchmarks.harness.lockstep import Lockstep
+from benchmarks.harness.recipes import with_changes
 from benchmarks.harness.report import Report, add_line, benchmark, read_lines
 from benchmarks.learning import speed_up_run
 from benchmarks.learning.speed_up_run import ALONE, NUM_OLD, TRL, Point, Run, Schedule
@@ -19,8 +20,6 @@ from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.operations.consent import require_consent
-from p2prl.operations.document import set_values
-from p2prl.recipe import Recipe
 
 
 class Arm(NamedTuple):
@@ -89,7 +88,9 @@ def speed_up(
     recognised by the recipe's name, the arm and the seed; the newest counts.
     """
     chosen, text = recipes.find(recipe, (report.home.recipes,))
-    variants = {arm: _changed(text, arm) for arm in map(Arm.parse, arms.split(","))}
+    variants = {
+        arm: with_changes(tomlkit.parse(text), arm.changes, str(arm)) for arm in map(Arm.parse, arms.split(","))
+    }
     saved = {(Arm.of(run), run.seed): run for run in read_lines(raw, Run) if run.task == chosen.name}
     wanted = [(arm, seed) for seed in seeds for arm in variants]
     missing = [key for key in wanted if key not in saved or saved[key].held_out[-1].step < steps]
@@ -125,13 +126,6 @@ def speed_up(
     click.echo(f"The target is a held-out reward of {target:.3f}.")
     for row in rows:
         click.echo(_text(row))
-
-
-def _changed(text: str, arm: Arm) -> Recipe:
-    document = tomlkit.parse(text)
-    pairs = (change.partition("=") for change in arm.changes)
-    set_values(document, {key: tomlkit.value(value).unwrap() for key, _, value in pairs})
-    return recipes.parse(tomlkit.dumps(document), str(arm))
 
 
 def mean_curve(runs: Sequence[Run]) -> list[Point]:
