@@ -14,8 +14,8 @@ import click
 import msgspec
 
 import p2prl
+from benchmarks.harness.homes import CONFIG
 from benchmarks.harness.report import Report, add_line, benchmark
-from benchmarks.staleness.late_swarm import CONFIG
 from p2prl.operations.export import ExportRequest, export
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime.paths import Home
@@ -33,6 +33,7 @@ SETTINGS = {
     "learner.longest_wait_s": 600.0,
     "eval.prompts": 0,
 }
+NUM_SAMPLES = 2  # of each held-out question
 QUESTIONS_A_PRODUCT = 3
 HELD_OUT_EVERY = 5  # of the products; the number shares no factor with those of the colours and the names
 METRICS = ("reward", "tool_calls", "tool_failures", "age_mean")
@@ -48,7 +49,7 @@ class ShopRun(msgspec.Struct, frozen=True):
 
 @benchmark
 @click.option("--folder", type=click.Path(path_type=Path), required=True, help="For the models and the nodes' homes.")
-@click.option("--versions", default=8, show_default=True, type=click.IntRange(1))
+@click.option("--versions", default=24, show_default=True, type=click.IntRange(1))
 @click.option("--raw", type=click.Path(path_type=Path), help="Add the run to this file.")
 def shop(report: Report, folder: Path, versions: int, raw: Path | None) -> None:
     """Train a pretrained model to query a database. A friend's worker samples all episodes, and the learner hosts them."""
@@ -62,7 +63,7 @@ def shop(report: Report, folder: Path, versions: int, raw: Path | None) -> None:
     run = ShopRun(
         versions=versions,
         settings=SETTINGS,
-        score=learner.evaluate(versions, against=0),
+        score=learner.evaluate(versions, against=0, samples=NUM_SAMPLES),
         cpu_s=sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]),
         metrics={name: [round(row.get(name, 0.0), 3) for row in steps] for name in METRICS},
     )
