@@ -5,7 +5,7 @@ optimiser. An audit is a learner's check that a group was sampled from the versi
 recipe that continues a run, and a lineage is all recipes of one run. A card is a public swarm's signed listing.
 
 A new key needs only its field here, with a default that changes nothing: swarm ids leave out such a key at its default, and
-`needs.py` sees that a recipe uses it. A key that is meant to improve learning says "Experimental." until docs/benchmarks.md
+`needs.py` sees that a recipe uses it. A key that is meant to improve learning says "Experimental." until a benchmark
 shows a gain.
 """
 

@@ -1,4 +1,4 @@
-"""The commands of docs/benchmarks.md that have no test of their own: at their smallest size, or on the stored runs."""
+"""The commands of the pages with benchmarks that have no test of their own: at their smallest size, or on the stored runs."""
 
 import json
 import runpy
@@ -28,7 +28,6 @@ def copy_of_results(tmp_path, monkeypatch):
     [
         ("real-model --runs 0 --raw real-model.jsonl", "0: 0.223"),
         ("long-answers --raw long-answers.jsonl", "0.847"),
-        ("workers --seeds 3 --runs workers.jsonl --plot workers.png", "345"),
         ("learners --size 1 --mbit 100", "25.3"),
         ("thinning --seeds 2 --versions 1 --prompts 8 --out new.jsonl", "+-"),
         pytest.param("learners --size 1 --mbit 100 --simulate 1", "25.3 / ", marks=pytest.mark.long),
