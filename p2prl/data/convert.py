@@ -41,6 +41,7 @@ from p2prl.errors import ConfigError
 PROGRESS_ROWS = 50_000
 MAX_COLUMNS = 200  # that are reported as unused
 MANY_TEST_ROWS = 20
+_NO_PROMPT = [{"role": "user", "content": ""}]  # where `reset` writes all of it, as in TRL
 PROSE_WORDS = 16  # no completion repeats a longer reference word for word
 READER_PARAMS = ("answer", "encoding", "sheet", "numbering")  # only the conversion needs them, so no recipe has them
 # In JSON, "\frac" and "\times" with one backslash are a form feed and a tab.
@@ -143,7 +144,14 @@ class _Conversion:
         if first is None:
             raise ConfigError(f"{files[0].path.name} has no rows to train on; name the training data with --data")
         self._layout = recognise(
-            first.columns, first.where, guesses, options.template, options.answer, options.grader, options.has_reward
+            first.columns,
+            first.where,
+            guesses,
+            options.template,
+            options.answer,
+            options.grader,
+            options.has_reward,
+            options.has_reset,
         )
         self._used = self._layout.used
         self._passes_tools = "tools" not in self._used
@@ -181,7 +189,7 @@ class _Conversion:
         if self._options.has_reset and not self._options.template:
             name = first_column(columns, PROMPTS) or "prompt"
             if is_empty(lookup(columns, name)):
-                columns[name] = [{"role": "user", "content": ""}]  # as in TRL
+                columns[name] = _NO_PROMPT
         return row._replace(columns=columns)
 
     def run(self) -> Converted:
@@ -458,7 +466,9 @@ class _Conversion:
         hints = [name for name in unused if not any(word in name.lower() for word in ANSWERS) and fields(f"{{{name}}}")]
         if not any(map(self._num_words.get, hints)) or self._layout.has_assertions:
             return note
-        template = f"{{{max(hints, key=self._num_words.__getitem__)}}}\n\n{self._layout.template}"
+        template = f"{{{max(hints, key=self._num_words.__getitem__)}}}"
+        if any(lookup(self._first.columns, name) != _NO_PROMPT for name in fields(self._layout.template)):
+            template += f"\n\n{self._layout.template}"
         assignment = shlex.quote(f"template={json.dumps(template, ensure_ascii=False)}")
         return f"{note}. If one belongs to the question, add it like this: --param {assignment}"
 

@@ -103,6 +103,7 @@ def recognise(
     answer: str = "",
     grader: str = "",
     has_reward: bool = False,
+    has_reset: bool = False,
 ) -> Layout:
     """Return the layout of a data set's first row, which `where` names. The other arguments are the user's choices."""
     prompt = first_column(columns, PROMPTS)
@@ -120,9 +121,11 @@ def recognise(
         )
     choices = _choices(columns)
     if choices[:1] and folded(choices[0]) == "a" and grader != "choice":
-        choices = _unless_operands(
-            columns, choices, template or as_text(lookup(columns, prompt)), answer, grader, guesses
-        )
+        if has_reset and not (answer or first_column(columns, ANSWERS) or _lettered_answer(columns, choices, guesses)):
+            choices = ()  # arguments of `reset`, which may be the game's secret
+        else:
+            question = template or as_text(lookup(columns, prompt))
+            choices = _unless_operands(columns, choices, question, answer, grader, guesses)
     is_own_template = bool(template)
     template = template or _template(columns, prompt, choices)
     may_run_tests = grader in ("", "python_tests") and not has_reward

@@ -19,6 +19,7 @@ from typing import Any, TextIO
 
 from p2prl.data.encoding import LEGACY, legacy_guess, open_text
 from p2prl.data.guesses import Guesses
+from p2prl.data.totals import mark_totals
 from p2prl.errors import ConfigError
 
 DELIMITERS = ",;\t|"
@@ -27,10 +28,6 @@ MAX_HEADER_CHARACTERS = 2**16
 MAX_CELL_CHARACTERS = 2**24
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 _DECIMAL = re.compile(r"-?[0-9]{1,15}\.[0-9]{1,15}")
-_TOTAL = re.compile(
-    r"(grand |sub-?)?(totals?|sum|summe|gesamt(summe)?|totaal|totale|suma|somme|average|mean|итого|合计|合計)( ?\(.*\))?:?",
-    re.I,
-)
 
 Numbered = tuple[int, Sequence[Any]]  # a row's number in the file, and its cells
 TableRow = tuple[str, dict[str, Any], str]  # its location for messages, the cells by column, the sheet
@@ -160,7 +157,11 @@ def under_header(
     names = [title for title in header if title is not None]
     if repeated := [title for title in names if names.count(title) > 1]:
         raise ConfigError(f"row {start[header_index][0]} of {name} names the column {repeated[0]!r} twice; rename one")
-    for number, cells in itertools.chain(start[header_index + 1 :], filled):
+    titles = start[header_index][1]
+    below = start[header_index + 1 :]
+    if below and sum(cell is not None and cell == title for cell, title in zip(below[0][1], titles, strict=False)) > 1:
+        del below[0]  # the lower half of a header with merged cells
+    for number, cells, is_total in mark_totals(itertools.chain(below, filled), len(header)):
         location = f"row {number} in sheet {sheet!r}" if sheet else f"row {number}"
         if any(cell is not None for cell in cells[len(header) :]):
             if not has_margin:
@@ -170,19 +171,12 @@ def under_header(
                 )
             text = f"{location} of {name} has a cell beside the table, and such cells are not read"
             reading.guesses.add("margin", f"{text}. To read one, give its column a name", name)
-        if _is_total(cells[: len(header)]):
+        if is_total:
             text = f"{location} of {name} is taken for a row of totals, and such rows are left out"
             reading.guesses.add("totals", f"{text}. To keep one, save the data as JSONL", name)
-        elif cells != start[header_index][1]:
+        elif cells != titles:
             by_column = itertools.zip_longest(header, cells[: len(header)])
             yield location, {column: cell for column, cell in by_column if column is not None}, sheet
-
-
-def _is_total(cells: Sequence[Any]) -> bool:
-    """Whether a row has a label like "Total", and else only numbers."""
-    texts = [str(cell) for cell in cells if cell is not None]
-    words = [text for text in texts if any(map(str.isalpha, text))]
-    return len(words) == 1 < len(texts) and bool(_TOTAL.fullmatch(words[0]))
 
 
 def _tidy(cell: Any) -> Any:

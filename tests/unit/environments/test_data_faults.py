@@ -91,3 +91,31 @@ def test_a_merged_cell_counts_in_each_row_and_a_remark_in_none(tmp_path):
     rows += [[None, "What?", "a cat"], ["Bo has a dog.", "Who?", "Bo"]]
     written, notes, _ = converted(workbook(tmp_path / "a.xlsx", rows, "A2:A3"))
     assert [row["context"][:2] for row in written] == ["An", "An", "Bo"] and "beside the table" in notes
+
+
+def test_rows_that_name_an_operation_or_hold_an_expression_are_no_totals(tmp_path):
+    file = DataFile(tmp_path / "a.csv", "")
+    file.path.write_text("op,x,y,answer\nmean,2,4,3\nproduct,2,3,6\nsum,1,2,3\nsum,5,5,10\nAverage,2.5,3.5,5.5\n")
+    written, notes, _ = converted(file, options=ConvertOptions(template="The {op} of {x} and {y}?"))
+    assert [row["op"] for row in written] == ["mean", "product", "sum", "sum"] and "row 6 of a.csv" in notes
+    file.path.write_text("kind,question,answer\ntotal,4+4+4,12\nsum,1 + 2,3\n")
+    assert len(converted(file)[0]) == 2
+
+
+def test_merged_cells_make_no_task_of_a_subtotal_or_of_the_header(tmp_path):
+    rows = [["topic", "question", "answer", "more"], [None, None, None, "level"], ["Sums", "1+1?", 2, 1]]
+    rows += [[None, "Subtotal", 2], ["Products", "2*3?", 6, 1]]
+    written, notes, _ = converted(workbook(tmp_path / "a.xlsx", rows, "A1:A2", "B1:B2", "C1:C2", "A3:A4"))
+    assert [row["question"] for row in written] == ["1+1?", "2*3?"] and "row 4 of a.xlsx" in notes
+
+
+def test_the_columns_a_b_c_of_an_environment_stay_out_of_its_prompt(tmp_path):
+    row = {"prompt": "Open the lock.", "a": 4, "b": 7, "c": 9}
+    assert converted(jsonl(tmp_path / "a.jsonl", [row]), options=GAME)[2].template == "{prompt}"
+    assert "{a}" in converted(jsonl(tmp_path / "a.jsonl", [row | {"answer": "B"}]), options=GAME)[2].template
+
+
+def test_the_suggested_template_works_for_rows_without_a_prompt(tmp_path):
+    file = jsonl(tmp_path / "a.jsonl", [{"riddle": "What has keys?", "solution": "piano"}])
+    assert """'template="{riddle}"'""" in converted(file, options=GAME)[1]
+    assert converted(file, options=ConvertOptions(has_reward=True, has_reset=True, template="{riddle}"))[0]
