@@ -62,6 +62,10 @@ class Toolbox:
             instance = make()
             if not callable(getattr(instance, "reset", None)):
                 raise ConfigError(f"{type(instance).__name__} has no method reset; add def reset(self, **row)")
+            if not self._is_revision_1 and EPISODE_OVER in self._methods(instance):
+                raise ConfigError(
+                    f"{type(instance).__name__}.{EPISODE_OVER} is a method; make it an attribute or a property"
+                )
             self._schemas(instance)
             self._spare[name].append(instance)
 
@@ -144,7 +148,8 @@ class Toolbox:
             raise ConfigError(f"a row has environment={name!r}; set that column to one of {', '.join(self._factories)}")
         spare = self._spare[name]
         instances = [spare.pop() if spare else self._factories[name]() for _ in range(request.size)]
-        if not self._is_revision_1 and instances[0] is not None and len(set(map(id, instances))) < len(instances):
+        in_use = [*instances, *(each for group in self._groups.values() for each in group.instances)]
+        if not self._is_revision_1 and instances[0] is not None and len(set(map(id, in_use))) < len(in_use):
             raise ConfigError(
                 "the environment's factory returns the same object again; let it make a new one each time"
             )
@@ -173,7 +178,7 @@ class Toolbox:
         if isinstance(instance, OpenEnvSession):
             instance.rules = self._setup.rules
         if not self._is_revision_1:
-            _renew(getattr(instance, "__dict__", {}), seed)
+            _renew(instance, seed)
         observation = instance.reset(**accepted(instance.reset, copy.deepcopy(row)))
         if inspect.iscoroutine(observation):
             observation = self._functions.runner.run(observation)
@@ -235,16 +240,20 @@ def _generators() -> list[tuple[Callable[[], Any], Callable[[Any], None]]]:
     return [(random.getstate, random.setstate), *([(numpy.get_state, numpy.set_state)] if numpy else [])]
 
 
-def _renew(attributes: dict[str, Any], seed: int) -> None:
-    """Seed an instance's own random generators, and take back the end of its last episode."""
+def _renew(instance: Any, seed: int) -> None:
+    """Take back the end of an instance's last episode, and give each of its random generators a stream of its own."""
+    slots = (name for name, _ in inspect.getmembers(type(instance), inspect.ismemberdescriptor))
+    attributes = {name: getattr(instance, name, None) for name in slots} | getattr(instance, "__dict__", {})
     if EPISODE_OVER in attributes:
-        attributes[EPISODE_OVER] = False
-    numpy = sys.modules.get("numpy")
-    for value in attributes.values():
+        setattr(instance, EPISODE_OVER, False)
+    numpy = sys.modules.get("numpy.random")
+    for name, value in reversed(attributes.items()):  # a generator's first name counts, since `reset` may add others
         if isinstance(value, random.Random):
-            value.seed(seed)
-        elif numpy and isinstance(value, numpy.random.Generator):
-            value.bit_generator.state = type(value.bit_generator)(seed).state
+            value.seed(f"{seed} {name}")
+        elif numpy and isinstance(value, numpy.RandomState):
+            value.seed(list(f"{seed} {name}".encode()))
+        elif numpy and isinstance(value, numpy.Generator):
+            value.bit_generator.state = type(value.bit_generator)(list(f"{seed} {name}".encode())).state
 
 
 def _is_exhausted(error: object) -> bool:

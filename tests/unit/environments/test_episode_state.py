@@ -6,6 +6,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from p2prl.errors import ConfigError
 from p2prl.founder_code import endings
 from p2prl.founder_code.episodes import EpisodesLost, SampledTurn, ToolsCrashed
 from tests.tools import call, tool_client
@@ -118,6 +119,42 @@ def work(how: str):
 def length(completions):
     return list(map(len, completions))
 '''
+STATE = '''
+import dataclasses, random
+import numpy
+
+@dataclasses.dataclass(slots=True)
+class Duel:
+    episode_over: bool = False
+    mine: random.Random = dataclasses.field(default_factory=random.Random)
+    yours: random.Random = dataclasses.field(default_factory=random.Random)
+    old: numpy.random.RandomState = dataclasses.field(default_factory=numpy.random.RandomState)
+
+    def reset(self):
+        return f" Drawn: {self.mine.random()} {self.yours.random()} {random.random()} {self.old.rand()} and"
+
+    def strike(self, is_last: bool) -> str:
+        """Strike.
+
+        Args:
+            is_last: Whether to stop.
+        """
+        self.episode_over |= is_last
+        return "hit"
+
+    def get_reward(self):
+        return 1
+
+class Asking(Duel):
+    def episode_over(self) -> bool:
+        """Tell whether the duel is over."""
+        return False
+
+THE_ONLY = Duel()
+
+def same():
+    return THE_ONLY
+'''
 NAMES = ("notes", "dice", "clock", "riddle", "same")
 
 
@@ -126,6 +163,7 @@ def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("games.py").write_text(GAMES)
     Path("programs.py").write_text(PROGRAMS)
+    Path("state.py").write_text(STATE)
 
 
 def games(folder):
@@ -215,3 +253,27 @@ async def test_a_tool_without_network_is_told_the_setting(tmp_path):
         await client.say(episodes, "I guess.")
     assert episodes.outcome.failure.startswith("work raised") and "reward.network" in episodes.outcome.failure
     assert "reward.network" in episodes.outcome.scores.warning, "also for a tool that catches the error"
+
+
+async def test_an_instance_with_slots_begins_anew_and_its_generators_are_independent(tmp_path):
+    async with tool_client(tmp_path, environment_factory="state.py:Duel") as client:
+        for _ in range(2):  # the second group has the instances of the first
+            episodes = await client.open_episodes(0, 2, 0, 0)
+            prompt = await client.verbatim(episodes.transcript.prompt.token_ids)
+            assert len(set(prompt.partition("Drawn:")[2].split()[:4])) == 4
+            assert await client.say(episodes, *[call("strike", is_last=False)] * 2) == ["hit"] * 2
+            await client.say(episodes, *[call("strike", is_last=True)] * 2)
+            assert episodes.outcome.endings == (endings.ENVIRONMENT,) * 2
+
+
+async def test_two_groups_never_share_an_instance(tmp_path):
+    async with tool_client(tmp_path, {"concurrency": 1}, environment_factory="state.py:same") as client:
+        await client.open_episodes(0, 1, 0, 0)
+        with pytest.raises(EpisodesLost, match="the same object"):
+            await client.open_episodes(0, 1, 1, 0)
+
+
+async def test_episode_over_as_a_method_is_refused(tmp_path):
+    async with tool_client(tmp_path, environment_factory="state.py:Asking") as client:
+        with pytest.raises(ConfigError, match="episode_over is a method"):
+            await client.open_episodes(0, 1, 0, 0)
