@@ -17,7 +17,7 @@ _PLAIN_CHAT = r"""
 {%- set p2prl_first = 1 if messages[0].role == "system" else 0 %}
 {%- set p2prl_offers = [{"role": "system", "content": p2prl_offer()}] if tools else [] %}
 {%- for message in messages[:p2prl_first] + p2prl_offers + messages[p2prl_first:] %}
-{%- set p2prl.text = message.content or "" %}
+{%- set p2prl.text = "" if message.content is not defined or message.content is none else message.content | string %}
 {%- for call in message.tool_calls or [] %}
 {%- set written = '{"name": ' ~ call.function.name | tojson ~ ', "arguments": ' ~ call.function.arguments | tojson ~ "}" %}
 {%- set p2prl.text = p2prl.text ~ ("\n" if p2prl.text else "") ~ "<tool_call>" ~ written ~ "</tool_call>" %}

@@ -36,6 +36,9 @@ def test_prompts_calls_and_results_are_those_of_training(tmp_path, template, opt
     results = [{"role": "tool", "name": "tide", "content": text} for text in ("14:20", "calm")]
     messages += [tool_format.parse(turn, prompt).message, *results]
     assert encode(messages) == [*prompt, *turn, *tool_format.encode_results(results, turn[-1])]
+    for value in ([], 0, [(1,)]):  # TRL and scripts pass a tool's list or number as it is
+        with_value, with_text = ([*messages[:-1], results[0] | {"content": each}] for each in (value, str(value)))
+        assert encode(with_value) == encode(with_text)
 
 
 def test_a_recipe_can_name_further_end_tokens(tmp_path):
