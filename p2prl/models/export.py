@@ -279,7 +279,14 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) ->
         num_averaged=num_averaged,
     )
     (staged / "README.md").write_text(card(training, facts), "utf-8")
-    record = {"schema": 1, "kind": kind, "weights_hash": weights_hash, "averaged": num_averaged, "training": training}
+    record = {
+        "schema": 1,
+        "kind": kind,
+        "weights_hash": weights_hash,
+        "base_hash": request.base_hash,
+        "averaged": num_averaged,
+        "training": training,
+    }
     (staged / FACTS_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
 
 

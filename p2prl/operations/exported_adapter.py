@@ -19,13 +19,18 @@ def read_adapter(folder: Path, recipe: Recipe, state: Path) -> Version:
     try:
         config = json.loads((folder / ADAPTER_CONFIG).read_bytes())
         fits = recipe.learner.training == "lora" and (config["r"], config["lora_alpha"]) == (lora.rank, lora.alpha)
-        is_export = (folder / "p2prl.json").is_file()
+        facts = {"base_hash": recipe.model.hash} | json.loads((folder / "p2prl.json").read_bytes())  # 0.4.0 wrote none
     except (OSError, ValueError, LookupError, TypeError):
-        fits = is_export = False
-    if not (fits and is_export):
+        fits = False
+        facts = {}
+    if not fits:
         raise ConfigError(
             f"{folder} is an adapter, but none that `p2prl export` wrote for the LoRA settings of {recipe.name}. Name its "
             "own recipe, or a folder in which it is merged into its base model"
+        )
+    if facts["base_hash"] != recipe.model.hash:
+        raise ConfigError(
+            f"{folder} is an adapter for another base model than that of {recipe.name}. Name its own recipe"
         )
     with open_state(folder / ADAPTER_WEIGHTS) as (entries, data):
         copies = [copy_of(entry, data) for entry in entries]

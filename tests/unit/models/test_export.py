@@ -271,6 +271,10 @@ def test_an_exported_adapter_reads_back_as_its_version(tmp_path: Path) -> None:
     other = find("addition-lora")[0]
     lora = other.learner.lora.model_copy(update={"rank": LLAMA.rank, "alpha": LLAMA.alpha})
     recipe = other.model_copy(update={"learner": other.learner.model_copy(update={"lora": lora})})
+    with pytest.raises(ConfigError, match="another base model"):
+        read_adapter(tmp_path / "out", recipe, tmp_path / "back")
+    base_hash = prepare(source, tmp_path / "models", silent).hash.hex()
+    recipe = recipe.model_copy(update={"model": recipe.model.model_copy(update={"hash": base_hash})})
     assert read_adapter(tmp_path / "out", recipe, tmp_path / "back").hash == digest
     with pytest.raises(ConfigError, match="is an adapter"):
         read_adapter(tmp_path / "out", other, tmp_path / "back")
