@@ -151,8 +151,7 @@ def under_header(
     start = list(itertools.islice(filled, MAX_TITLE_ROWS))
     if not start:
         return
-    scores = [(num_known(cells, reading.known), sum(cell is not None for cell in cells)) for _, cells in start]
-    header_index = scores.index(max(scores))
+    header_index = _find_header([cells for _, cells in start], reading.known, has_margin)
     header = [None if cell is None else column_name(cell) for cell in start[header_index][1]]
     names = [title for title in header if title is not None]
     if repeated := [title for title in names if names.count(title) > 1]:
@@ -177,6 +176,21 @@ def under_header(
         elif cells != titles:
             by_column = itertools.zip_longest(header, cells[: len(header)])
             yield location, {column: cell for column, cell in by_column if column is not None}, sheet
+
+
+def _find_header(rows: Sequence[Sequence[Any]], known: Collection[str], has_margin: bool) -> int:
+    """Return the place of the first row with the most known names, and among those with the most cells."""
+    filled = [{column for column, cell in enumerate(cells) if cell is not None} for cells in rows]
+    scores = [(num_known(cells, known), len(columns)) for cells, columns in zip(rows, filled, strict=True)]
+    best = scores.index(max(scores))
+    if not has_margin or scores[best][0]:
+        return best
+    # A remark makes its row the widest. The header is then a row of texts above it that spans the table.
+    table = {column for column in filled[best] if 2 * sum(column in columns for columns in filled) > len(rows)}
+    for index in range(best if len(table) > 1 else 0):
+        if table <= filled[index] and all(isinstance(rows[index][column], str) for column in filled[index]):
+            return index
+    return best
 
 
 def _tidy(cell: Any) -> Any:

@@ -119,3 +119,9 @@ def test_the_suggested_template_works_for_rows_without_a_prompt(tmp_path):
     file = jsonl(tmp_path / "a.jsonl", [{"riddle": "What has keys?", "solution": "piano"}])
     assert """'template="{riddle}"'""" in converted(file, options=GAME)[1]
     assert converted(file, options=ConvertOptions(has_reward=True, has_reset=True, template="{riddle}"))[0]
+
+
+def test_a_remark_makes_no_row_the_header_of_unknown_columns(tmp_path):
+    rows = [["Haggling"], ["stall", "floor"], ["east", 3], ["west", 4, None, "check"], ["north", 5]]
+    written, _, _ = converted(workbook(tmp_path / "a.xlsx", rows), options=GAME)
+    assert [(row["stall"], row["floor"]) for row in written] == [("east", 3), ("west", 4), ("north", 5)]
