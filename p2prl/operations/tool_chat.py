@@ -15,6 +15,7 @@ from p2prl.models.tool_format import ToolFormat
 class Results(NamedTuple):
     token_ids: list[int]
     texts: list[str]
+    is_done: bool = False  # the environment has ended the episode
 
 
 class ToolChat:
@@ -44,5 +45,6 @@ class ToolChat:
         message = self._format.parse(turn, before, self._tools).message
         if not message.get("tool_calls"):
             return None
-        results = (await self._session.call({0: json.dumps(message)}))[0].messages
-        return Results(self._format.encode_results(results, turn[-1]), [result["content"] for result in results])
+        called = (await self._session.call({0: json.dumps(message)}))[0]
+        texts = [result["content"] for result in called.messages]
+        return Results(self._format.encode_results(called.messages, turn[-1]), texts, called.is_done)

@@ -132,7 +132,7 @@ def _talk(
         return opening.token_ids
 
     async def reply(chat: list[int]) -> list[int]:
-        """Return the chat with the model's next turns, and the results of their calls."""
+        """Return the chat with the model's next turns, and the results of their calls; [] if the episode is over."""
         for turns_left in reversed(range(max_turns)):
             sampled = await engine.generate(version, [tuple(chat)], 1, next(seeds))
             assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
@@ -146,6 +146,9 @@ def _talk(
             if results is None:
                 break
             _show_results(results.texts)
+            if results.is_done:
+                echo("(the environment has ended the episode: a new chat)")
+                return []
             chat += results.token_ids
         return chat
 

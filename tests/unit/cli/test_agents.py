@@ -25,6 +25,7 @@ class Ladder:
     def climb(self) -> list:
         """Go up."""
         self.rung += 1
+        self.episode_over = self.rung == 3
         return [self.rung]
 
     def get_reward(self):
@@ -74,8 +75,8 @@ def test_a_chat_runs_the_models_calls(tmp_path, monkeypatch, capsys):
             raise EOFError
         return lines.pop(0)
 
-    asked, lines = [], ["Go.", "Again.", "", "Anew."]
-    turns = iter([call("climb"), "There."] * 3)
+    asked, lines = [], ["Go.", "Again.", "", "Anew.", "On.", "To the top.", "Once more."]
+    turns = iter([call("climb"), "There."] * 4 + [call("climb"), call("climb"), "There."])
     monkeypatch.setattr("builtins.input", type_line)
     with asyncio.Runner() as runner:
         stack = contextlib.AsyncExitStack()
@@ -85,4 +86,4 @@ def test_a_chat_runs_the_models_calls(tmp_path, monkeypatch, capsys):
         runner.run(stack.aclose())
     assert "Go up." in asked[0] and "user: Go. Up." in asked[0] and "<tool_response>[1]" in asked[1]
     results = [line for line in capsys.readouterr().out.splitlines() if line.startswith("environment: [")]
-    assert results == ["environment: [1]", "environment: [2]", "environment: [1]"]
+    assert results == [f"environment: [{rung}]" for rung in (1, 2, 1, 2, 3, 1)], "the third rung ends the episode"
