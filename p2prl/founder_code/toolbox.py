@@ -243,7 +243,8 @@ def _generators() -> list[tuple[Callable[[], Any], Callable[[Any], None]]]:
 def _renew(instance: Any, seed: int) -> None:
     """Take back the end of an instance's last episode, and give each of its random generators a stream of its own."""
     slots = (name for name, _ in inspect.getmembers(type(instance), inspect.ismemberdescriptor))
-    attributes = {name: getattr(instance, name, None) for name in slots} | getattr(instance, "__dict__", {})
+    attributes: dict[str, Any] = {name: getattr(instance, name, None) for name in slots}
+    attributes |= getattr(instance, "__dict__", {})
     if EPISODE_OVER in attributes:
         setattr(instance, EPISODE_OVER, False)
     numpy = sys.modules.get("numpy.random")
