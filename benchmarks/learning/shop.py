@@ -28,7 +28,7 @@ SETTINGS = {
     "environment.max_turns": 2,
     "environment.max_given_tokens": 128,
     "learner.groups_per_step": 4,
-    "learner.learning_rate": 5e-5,
+    "learner.learning_rate": 3e-5,
     "learner.max_in_flight": 4,
     "learner.longest_wait_s": 600.0,
     "eval.prompts": 0,
@@ -49,7 +49,7 @@ class ShopRun(msgspec.Struct, frozen=True):
 
 @benchmark
 @click.option("--folder", type=click.Path(path_type=Path), required=True, help="For the models and the nodes' homes.")
-@click.option("--versions", default=24, show_default=True, type=click.IntRange(1))
+@click.option("--versions", default=48, show_default=True, type=click.IntRange(1))
 @click.option("--raw", type=click.Path(path_type=Path), help="Add the run to this file.")
 def shop(report: Report, folder: Path, versions: int, raw: Path | None) -> None:
     """Train a pretrained model to query a database. A friend's worker samples all episodes, and the learner hosts them."""
