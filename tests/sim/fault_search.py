@@ -274,11 +274,8 @@ class _Search:
             self._broke("one head" if moves else "progress", f"heads and leaders after healing: {heads}")
             return swarm.now - began
         united_at = swarm.now
-        everybody = set(range(self._scenario.num_nodes))
-        if not await self._watch(
-            lambda: everybody <= swarm.trained_by(united_at).keys(), TURN_VERSIONS * self._version_s
-        ):
-            self._broke("every worker is trained on", f"not {sorted(everybody - swarm.trained_by(united_at).keys())}")
+        if not await self._watch(lambda: not self._left_out(united_at), TURN_VERSIONS * self._version_s):
+            self._broke("every worker is trained on", f"not {self._left_out(united_at)}")
         if swarm.now - swarm.chain()[-1].at > HEAL_VERSIONS * self._version_s:
             self._broke("progress", f"no version since {swarm.chain()[-1].at:.0f} s")
         self._check_staleness_shown()
@@ -319,6 +316,15 @@ class _Search:
             and len(leaders) == 1
             and all(best.tree.is_on_chain(best.head_id, head) for head in heads)
         )
+
+    def _left_out(self, since: float) -> list[int]:
+        """Return the nodes that have had no group trained on. With a surplus, the leader's engine may rest."""
+        swarm = self._swarm
+        leader = swarm.chain()[-1].manifest.learner
+        may_rest = {
+            place.number for place in swarm.places if place.peer == leader and self._scenario.learning.surplus > 1
+        }
+        return sorted(set(range(self._scenario.num_nodes)) - may_rest - swarm.trained_by(since).keys())
 
     def _check_handover(self) -> None:
         swarm = self._swarm
