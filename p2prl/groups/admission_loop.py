@@ -194,21 +194,29 @@ class AdmissionLoop:
         self._context.fitness.worked("check groups")
         self._context.trust.save_reputations()
 
-    async def _score(self, groups: Sequence[Group]) -> list[ScoringResult]:
-        """Compute the groups' rewards. Raises P2prlError if the environment fails.
+    async def _score(self, groups: Sequence[Group]) -> list[ScoringResult | None]:
+        """Compute the groups' rewards; None where this node can't tell. Raises P2prlError if the environment fails.
 
         A grader that lacks memory or time gives 0, as if the worker had lied. So a group that fails is scored again, between
         two scorings of the control.
         """
-        results = list(await self._environment.score_groups(groups))
-        failed = [number for number, group in enumerate(groups) if not _passes(group, results[number])]
+        first = await self._environment.score_groups(groups)
+        failed = [number for number, group in enumerate(groups) if not _passes(group, first[number])]
+        results = list[ScoringResult | None](first)
         if failed:
             await self._check_environment()
             again = await self._environment.score_groups([groups[number] for number in failed])
             await self._check_environment()
             for number, result in zip(failed, again, strict=True):
-                results[number] = result
+                results[number] = None if self._may_be_own_fault(groups[number], result) else result
         return results
+
+    def _may_be_own_fault(self, group: Group, result: ScoringResult) -> bool:
+        """Whether the rewards differ while the grader has paid nothing, neither in this group nor in the control."""
+        if self._context.recipe.has_reward_code:  # the environment then grades nothing
+            return False
+        has_paid = any(result.rewards) or (self._control is not None and reward_mean(self._control) != 0)
+        return not has_paid and admission.conclude(group, codec.ZERO_HASH, result).reason == "wrong_reward"
 
     async def _check_environment(self) -> None:
         if (control := self._control) is not None:
@@ -225,8 +233,11 @@ class AdmissionLoop:
             return any(map(versions.is_better, filter(None, map(versions.tree.find, group.versions))))
         return max(version.step for version in group.versions) > versions.head.step
 
-    async def _conclude(self, examined: Sequence[ArrivedGroup], results: Sequence[ScoringResult]) -> None:
+    async def _conclude(self, examined: Sequence[ArrivedGroup], results: Sequence[ScoringResult | None]) -> None:
         for arrived, result in zip(examined, results, strict=True):
+            if result is None:
+                self._groups.allow_repull([arrived.signed.id])
+                continue
             await asyncio.sleep(0)  # saving a large group takes a moment too
             await self._groups.make_room()  # flushes the database's write-ahead log when due
             signed = arrived.signed

@@ -236,9 +236,8 @@ class _Search:
         self._version_s = swarm.scenario.pace.step_s + swarm.scenario.learning.longest_wait_s
         self._found: dict[str, Violation] = {}
         self._healthy: dict[int, tuple[Life, float]] = {}  # since when each node says "health good"
-        self._able_since = (
-            0.0  # since when one learner is healthy, and no fault but those of other machines is under way
-        )
+        # Since when one learner is healthy, and no fault but those of other machines is under way.
+        self._able_since = 0.0
 
     async def run(self) -> Result:
         swarm = self._swarm

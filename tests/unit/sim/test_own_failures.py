@@ -103,7 +103,18 @@ def test_only_a_proven_workers_group_can_show_that_the_grader_is_broken(monkeypa
     monkeypatch.setattr(Standing, "is_restricted", True)
 
     async def program(swarm):
-        assert await swarm.until(lambda: refusals(swarm), 120)
+        assert await swarm.until(lambda: len(scored) > 3, 120)
+        await asyncio.sleep(20)
         assert not [line for line in swarm.recorder.lines if "could not be validated" in line.event]
+
+    play(scenario(2, 1), program)
+
+
+def test_a_grader_that_is_broken_from_the_start_blames_no_worker():
+    async def program(swarm):
+        await swarm.suffer(OwnFault(0.0, 0, 60.0, "grader"))
+        ended_at = swarm.now
+        assert await swarm.until(lambda: swarm.trained_by(ended_at)[1] >= 8, 180, 2.0)
+        assert not refusals(swarm)
 
     play(scenario(2, 1), program)
