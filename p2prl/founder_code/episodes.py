@@ -31,6 +31,10 @@ class ToolsCrashed(EpisodesLost):
     """This group's request ended a reward process, together with all other episodes in it."""
 
 
+class ProcessLost(EpisodesLost):
+    """The reward process that held these episodes had ended before this request, usually by another group's."""
+
+
 class SampledTurn(Wire, frozen=True):
     token_ids: Tokens
     is_cut: bool = False  # at the length limit

@@ -10,7 +10,7 @@ from p2prl.founder_code import messages
 from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS
 from p2prl.founder_code.child import RewardProcess
 from p2prl.founder_code.client import RewardClient
-from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ToolsCrashed
+from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ProcessLost, ToolsCrashed
 from p2prl.founder_code.pool import ProcessGone
 from p2prl.founder_code.totals import GroupScores
 from p2prl.runtime.children import ChildDied
@@ -43,7 +43,7 @@ class ToolSession:
         try:
             scores, is_spent = await self._client.score_once(group, self._child, self._key)
         except ProcessGone as error:
-            raise EpisodesLost(str(error)) from None
+            raise ProcessLost(str(error)) from None
         if is_spent:
             raise ToolsCrashed("the reward functions ran out of memory (setting reward.memory)")
         if scores.is_unscored and self._child is not None and not self._child.alive:
@@ -59,7 +59,7 @@ class ToolSession:
         try:
             self._child, reply = await self._client.ask(make, self._child, num_calls)
         except ProcessGone as error:
-            raise EpisodesLost(str(error)) from None
+            raise ProcessLost(str(error)) from None
         except ChildDied as error:
             raise ToolsCrashed(str(error)) from None
         if not isinstance(reply, kind):

@@ -131,6 +131,7 @@ class ScoringLoop:
         self._retries: dict[Hash, _Retry] = {}
         self._running: dict[Hash, asyncio.Task] = {}
         self._known_good: ScoringItem | None = None  # the last group that was scored
+        self._is_known_to_work = False  # since a success, until a probe or a proven worker's group fails
         self._num_clean = 0
         self._busy_s = 0.0
 
@@ -212,9 +213,8 @@ class ScoringLoop:
         if group.receipt:  # its host has scored the live environments, which can't be repeated
             scores = scores_of(receipt_of(group))
         else:
-            scores = await self._call(
-                replace(scoring_item_of(group), step=self._step(), is_retry=row.id in self._retries)
-            )
+            item = replace(scoring_item_of(group), step=self._step(), is_retry=row.id in self._retries)
+            scores = await self._call(item, is_of_new_key=self._context.trust.standing(row.maker).is_new)
         self._report(scores)
         if not self._leadership.leads or not self._groups.still_waiting([row.id]):
             return scores
@@ -228,7 +228,8 @@ class ScoringLoop:
             self._verdicts.refuse(row.maker, row.id, "unscored", scores.errors[0])
         return scores
 
-    async def _call(self, item: ScoringItem) -> GroupScores:
+    async def _call(self, item: ScoringItem, *, is_of_new_key: bool = False) -> GroupScores:
+        """Keys cost nothing, so a new one's failing groups alone must not unseat a leader whose reward code has worked."""
         try:
             scores = await self._environment.run_reward_code(item)
         except StoreError:
@@ -239,9 +240,12 @@ class ScoringLoop:
             self._breaker.succeeded()
             self._context.fitness.worked("score")
             self._known_good = item
+            self._is_known_to_work = True
         elif scores.failure:
             self._breaker.failed()
-            self._context.fitness.failed("score", scores.failure)
+            self._is_known_to_work &= is_of_new_key
+            if not self._is_known_to_work:
+                self._context.fitness.failed("score", scores.failure)
         return scores
 
     def _report(self, scores: GroupScores) -> None:

@@ -15,7 +15,7 @@ from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.display import cut_middle
 from p2prl.errors import BadRecord, P2prlError, TooLarge
-from p2prl.founder_code.episodes import Episodes, EpisodesLost, SampledTurn, ToolsCrashed
+from p2prl.founder_code.episodes import Episodes, EpisodesLost, HostBusy, ProcessLost, SampledTurn, ToolsCrashed
 from p2prl.groups.episodes.records import METHOD, PART_BYTES, RoundReply, RoundRequest, RoundTurns, digest_of
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import Groups
@@ -191,7 +191,7 @@ class EpisodeHost:
         except P2prlError as error:
             if isinstance(error, ToolsCrashed) and self._context.trust.standing(key[0]).is_stranger:
                 self._rests_until[session.account] = self._context.now() + REST_S
-            if not session.is_new:  # keys cost nothing, so new ones must not unseat a leader
+            if self._is_own_failure(session, error):
                 self._context.fitness.failed("host episodes", str(error))
             self._report(f"episodes were lost: {error}")
             self._end(key, "the tools failed at the host, whose status says why")
@@ -203,6 +203,11 @@ class EpisodeHost:
             if record.rewards is not None:
                 self._context.fitness.worked("host episodes")
                 self._end(key)
+
+    def _is_own_failure(self, session: _Session, error: P2prlError) -> bool:
+        """Keys cost nothing, so a new one must not unseat a leader, not even by ending or crowding out others' episodes."""
+        is_full = isinstance(error, HostBusy) and any(other.episodes for other in self._open.values())
+        return not (session.is_new or is_full or isinstance(error, ProcessLost))
 
     async def _reset(self, key: Key) -> HostedRound:
         context = self._context

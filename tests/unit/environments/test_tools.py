@@ -12,7 +12,7 @@ from p2prl.api.recipes import _code_options
 from p2prl.cli.code_consent import question
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
-from p2prl.founder_code.episodes import EpisodesLost, SampledTurn, ToolsCrashed
+from p2prl.founder_code.episodes import EpisodesLost, ProcessLost, SampledTurn, ToolsCrashed
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy, recipe_of
 from p2prl.operations.renewal import renew_reward_code
@@ -139,7 +139,7 @@ async def test_a_process_that_a_tool_ends_is_replaced(tmp_path):
             culprit, other = await asyncio.gather(
                 *(client.say(each, call("fail", how=how)) for each in groups), return_exceptions=True
             )
-            assert type(culprit) is ToolsCrashed and why in str(culprit) and type(other) is EpisodesLost
+            assert type(culprit) is ToolsCrashed and why in str(culprit) and type(other) is ProcessLost
 
 
 async def test_the_example_answers_from_its_database_and_only_reads(tmp_path, capsys):

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.founder_code import endings
-from p2prl.founder_code.episodes import EpisodesLost, HostBusy, SampledTurn
+from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ProcessLost, SampledTurn
 from p2prl.groups.episodes import host, remote
 from p2prl.groups.episodes.records import METHOD, RoundReply, RoundRequest, RoundTurns, receipt_of, wrong_receipt
 from p2prl.groups.episodes.remote import Hosts
@@ -23,6 +23,7 @@ from tests.sim.invariants import broken
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import LEADER, Kill, Learning, Pace, Scenario
 from tests.sim.scripted_ports import EngineScript
+from tests.sim.scripted_tools import ScriptedTools
 from tests.sim.swarm import play, run
 
 COUNTER = 10**6  # beyond those that the worker uses itself
@@ -126,6 +127,29 @@ def test_long_turns_and_slow_tools_get_through_and_a_crash_costs_no_reputation()
             await hosts.open(COUNTER + 2)
 
     with_idle_pair(program, max_new_tokens=40_000)
+
+
+@pytest.mark.parametrize(
+    ("error", "num_open", "is_own"),
+    [(ProcessLost, 0, False), (HostBusy, 1, False), (HostBusy, 0, True), (EpisodesLost, 1, True)],
+)
+def test_a_host_does_not_step_down_because_others_end_or_fill_its_tools(monkeypatch, error, num_open, is_own):
+    async def fails(self, row, size, seed):
+        raise error("no episodes")
+
+    async def program(learner, worker, hosts):
+        own = Hosts(learner.context, learner.stores.leadership, learner.loops.host, VOCAB_SIZE)
+        opened = [await hosts.open(COUNTER) for _ in range(num_open)]
+        monkeypatch.setattr(ScriptedTools, "reset", fails)
+        for number in range(6):
+            with pytest.raises(HostBusy):
+                await own.open(COUNTER + number)
+            await asyncio.sleep(10)
+        assert bool(learner.context.fitness.num_setbacks) == is_own
+        for episodes in opened:
+            episodes.close()
+
+    with_idle_pair(program)
 
 
 def test_a_worker_takes_no_reply_that_would_get_its_group_refused():

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from p2prl.founder_code.totals import combine, unscored
+from p2prl.trust.store import Standing
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.scripted_ports import ScriptedEnvironment
 from tests.sim.swarm import play
@@ -102,6 +103,29 @@ def test_groups_that_always_fail_are_dropped_even_if_no_others_wait(judge):
         assert await swarm.until(lambda: dropped(swarm), 90)
 
     play(scenario(1, 4), program)
+
+
+def test_new_keys_whose_groups_time_out_cause_no_setback_unless_the_judge_is_down(judge, monkeypatch):
+    async def fail_one_by_one(self, item):
+        """Calls end ten seconds apart, and a probe waits for those that began before it."""
+        async with one_at_a_time:
+            await asyncio.sleep(10)
+            return await run_reward_code(self, item)
+
+    async def program(swarm):
+        good = set()
+        judge.fails = lambda item: good.add(item.completions)
+        assert await swarm.until(lambda: swarm.chain(), 90)
+        fitness = swarm.lives[0].context.fitness
+        monkeypatch.setattr(Standing, "is_new", True)
+        monkeypatch.setattr(ScriptedEnvironment, "run_reward_code", fail_one_by_one)
+        judge.fails = lambda item: item.completions not in good
+        assert not await swarm.until(lambda: fitness.num_setbacks, 150, 1.0)
+        good.clear()
+        assert await swarm.until(lambda: fitness.num_setbacks, 600, 1.0)
+
+    one_at_a_time, run_reward_code = asyncio.Lock(), ScriptedEnvironment.run_reward_code
+    play(scenario(2, 4), program)
 
 
 def test_a_judge_that_pays_nothing_while_it_is_down_gets_no_leader_stopped(judge):
