@@ -140,6 +140,7 @@ async def test_a_process_that_a_tool_ends_is_replaced(tmp_path):
                 *(client.say(each, call("fail", how=how)) for each in groups), return_exceptions=True
             )
             assert type(culprit) is ToolsCrashed and why in str(culprit) and type(other) is ProcessLost
+            assert how != "deaf" or not list(tmp_path.rglob("tmp-*")), "a timeout leaves no folder"
 
 
 async def test_the_example_answers_from_its_database_and_only_reads(tmp_path, capsys):

@@ -171,6 +171,20 @@ def test_a_returning_member_finds_the_successor_although_the_first_replies_are_l
     play(SMALL, program)
 
 
+def test_a_returning_member_gets_the_successors_that_it_missed_from_a_worker() -> None:
+    async def program(swarm: Swarm) -> None:
+        await continue_without(swarm, 2)
+        await swarm.suffer(Continue(0))
+        await asyncio.sleep(30)
+        await swarm.kill(0)
+        head = swarm.lives[1].stores.versions.head
+        assert swarm.lives[1].context.recipe.parent.generation == 2 and head.term
+        swarm.start(2)
+        assert await swarm.until(lambda: 2 in swarm.lives and swarm.lives[2].stores.versions.head == head, 120)
+
+    play(replace(SMALL, num_nodes=3, num_learners=1), program)
+
+
 def test_a_returning_member_is_told_to_update_for_a_successor_that_it_cannot_read(monkeypatch) -> None:
     def refuse(*arguments):
         raise UnreadableSuccessor("it needs p2prl 9.0.0")

@@ -1,3 +1,6 @@
+from types import SimpleNamespace
+from typing import Any
+
 import msgspec
 import numpy as np
 import pytest
@@ -5,13 +8,14 @@ import torch
 
 from p2prl.objectives.ess import EssState
 from p2prl.recipe import Recipe, presets
-from p2prl.recipe.sections import LoraSection
+from p2prl.recipe.sections import LearnerSection, LoraSection
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import PartialGradient, by_group, merge
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.optimiser import Optimiser
+from p2prl.trainer.optimiser import Optimiser, Rate
 from p2prl.trainer.step import apply_gradient, compute_gradient
+from p2prl.trainer.step_size import gradient_factor
 
 
 def train(policy: Policy, recipe: Recipe, step):
@@ -230,6 +234,24 @@ def test_the_usual_norm_of_a_steady_recipe_outlasts_batches_without_a_gradient(p
     for norm in [0.001] * 10 + [0.01, 0.0, 0.0, 0.0] * 8:
         push(policy, recipe, norm)
     assert (push(policy, recipe, 0.01)[0]["grad_multiplier"] == 1.0) == is_steady
+
+
+@pytest.mark.slow
+def test_steps_keep_their_length_over_ten_thousand_noisy_gradients(recipe) -> None:
+    """The values have the gradients of a model of 0.6B, which lie near Adam's epsilon once a clip has decayed."""
+    size, source = 256, torch.Generator().manual_seed(1)
+    optimiser = Optimiser({"w": torch.zeros(size)}, LearnerSection(), torch.device("cpu"))
+    stand_in: Any = SimpleNamespace(optimiser=optimiser, _num_trained=size)
+    places = []
+    for step in range(10_000):
+        gradient = 1e-5 * torch.randn(size, generator=source) * (torch.randn(1, generator=source) / 2).exp()
+        usual = Policy.usual_gradient_norm(stand_in)
+        assert usual or step <= 10
+        factor = gradient_factor(gradient.norm().item(), 1.0, usual, presets.RELATIVE_GRAD_NORM)
+        optimiser.step({"w": factor * gradient}, Rate(1e-6, step))
+        places += [optimiser.master("w").clone()] if step % 20 == 0 else []
+    lengths = torch.stack(places[10:]).diff(dim=0).norm(dim=1)
+    assert lengths.min() / lengths[:25].mean() > 0.5 and lengths.max() / lengths[:25].mean() < 2
 
 
 def test_the_first_gradient_after_none_at_all_still_trains(policy, recipe) -> None:
