@@ -233,8 +233,9 @@ class Leadership:
         """The swarm's newest version: the one that the leader names, unless this node's head is as new."""
         lease = self._lease
         head = self._versions.head
-        is_followed = lease is not None and lease.leader == self.leader and not self.leads
-        return lease.head if lease is not None and is_followed and lease.head.step > head.step else head
+        if lease is None or lease.leader != self.leader or self.leads or lease.head.step <= head.step:
+            return head
+        return lease.head if self._context.rosters.may_learn(lease.leader) else head
 
     def candidates(self) -> tuple[str, ...]:
         """Return the live peers that may lead: those with the fewest setbacks first, and else by rank."""

@@ -5,8 +5,11 @@ needed within seconds or never, so they stay in memory where there is room.
 """
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+
+import msgspec
 
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
@@ -96,3 +99,13 @@ class Checkpoints:
         await end_tasks([self._task] if self._task else [])
         self._task = None
         self.release()
+
+
+def drop_taken_back(folder: Path, versions: Versions) -> None:
+    """Delete the checkpoints of versions that were taken back. They would be restored once the run is at their step again."""
+    for path in list(folder.glob("*.json")):
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            version = msgspec.json.decode(path.read_bytes(), type=protocol.Manifest).version
+            if versions.was_taken_back(version):
+                path.unlink()
+                protocol.checkpoint_paths(folder, version)[0].unlink()

@@ -190,7 +190,8 @@ class Standby:
             self.checkpoints.release()
         if (copy := self.in_memory) is not None:
             is_old = self._versions.head.step - copy.manifest.version.step > protocol.MAX_BEHIND
-            if is_paused or (is_old and not self._leadership.stands_by()):
+            is_void = self._versions.was_taken_back(copy.manifest.version)
+            if is_paused or is_void or (is_old and not self._leadership.stands_by()):
                 self.release_copy()
 
     def release_copy(self) -> None:

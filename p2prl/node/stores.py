@@ -9,6 +9,7 @@ from p2prl.evaluation.cross_check import CrossCheck
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
+from p2prl.learner.checkpoints import drop_taken_back
 from p2prl.node.achievement import Achievement
 from p2prl.node.contributors import Contributors
 from p2prl.peers.store import Peers
@@ -48,6 +49,8 @@ def open_stores(
     evaluation = EvaluationStore(context, versions)
     # Whenever the newest version changes, credit the workers whose groups it was trained on.
     versions.subscribe(lambda move: context.trust.trained(move.workers, move.is_reset))
+    versions.subscribe(lambda move: drop_taken_back(context.home.checkpoints, versions) if move.is_reset else None)
+    versions.finish_restore()
     if database.notice:
         context.log.defer_notice("store_corrupt", database.notice, "check the disk")
     return Stores(

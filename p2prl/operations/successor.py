@@ -86,6 +86,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     versions = versions_of(home, parent, parent_text)  # read late, since a running node keeps adding versions
     if signed:
         step = signed.recipe.start.step
+        _check_start_stands(home, versions, signed)
     elif step is None:
         step = versions.best()[0] if request.best else versions.last_good_step()
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
@@ -176,6 +177,18 @@ def _signed_before(home: Home, lineage: Lineage, draft: Recipe, request: Continu
         f"this swarm has a successor already ({name}), and a second one would split its members. Follow that one, "
         f"then continue it: {home.command} recipe follow {name}"
     )
+
+
+def _check_start_stands(home: Home, versions: StoredVersions, signed: VerifiedSuccessor) -> None:
+    """Refuse a successor that was signed on a version which has been taken back since."""
+    start = signed.recipe.start
+    was_replaced = any(each.version.step == start.step and each.version.hash != start.hash for each in versions.chain)
+    if was_replaced or start.step > versions.swarm_containing(start.step).head.step:
+        name = signed.swarm.hex()[:8]
+        raise ConfigError(
+            f"this change was signed before, as {name}, on version {start.step}, which has been taken back. Replace it: "
+            f"{home.command} recipe follow {name}, then {home.command} recipe continue --version {versions.head.step}"
+        )
 
 
 def _edited_document(

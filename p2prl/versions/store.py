@@ -251,6 +251,13 @@ class Versions:
             return self.is_better(manifest_id)
         return order_key(num_groups, version) > self.tree.key(self.head_id)
 
+    def was_taken_back(self, version: Version) -> bool:
+        """Whether a known version is neither valid, nor an ancestor of the head."""
+        manifest_id = self.tree.find(version)
+        if manifest_id is None or self.tree.is_valid(manifest_id):
+            return False
+        return not self.tree.is_on_chain(self.head_id, manifest_id)
+
     def apply_roster(self) -> None:
         """Revalidate all versions under the newest roster. If the head is now invalid, roll back to a valid version."""
         roster = self._context.rosters.newest
@@ -354,6 +361,14 @@ class Versions:
 
     def restore_head(self, manifest_id: bytes) -> None:
         self.head_id = manifest_id
+
+    def finish_restore(self) -> None:
+        """Tell the subscribers if a roster took the last run's head back while the node was stopped."""
+        last_id = self.table.head()
+        restored_id = self.head_id
+        if last_id in self.tree and not self.tree.is_valid(last_id) and self.is_head_valid:
+            self.head_id = last_id
+            self.adopt(restored_id)
 
     def rebuilt_head(self) -> None:
         self._has_weights.set()

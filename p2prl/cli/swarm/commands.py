@@ -47,6 +47,7 @@ from p2prl.operations.founding import (
 from p2prl.operations.signing import founder_key
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
+from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home
 
@@ -252,7 +253,9 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
     if re.fullmatch(r"[0-9a-f]{64}", step):
         return bytes.fromhex(step)
     versions = read_versions(home)
-    if step.isdecimal() and recipe.is_successor and int(step) <= recipe.start.step:
+    if step.isdecimal() and int(step) == recipe.start.step:
+        return ZERO_HASH
+    if step.isdecimal() and int(step) < recipe.start.step:
         raise ConfigError(
             f"version {step} is from before this recipe. Leave out --go-on-from, and then go back with: "
             f"{home.command} recipe continue --version {step}"

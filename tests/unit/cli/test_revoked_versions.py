@@ -82,6 +82,22 @@ def test_commands_end_at_the_chosen_version(founded, tmp_path, take_back):
     assert ("have stopped" in result.stderr) == (take_back is stop)
 
 
+def test_the_founder_can_go_back_to_the_version_that_the_recipe_starts_from(founded):
+    home, _ = founded
+    run(home, "swarm", "revoke", THIEF, "--go-on-from", "0")
+    versions = read_versions(home)
+    assert (versions.head, versions.kept_best()) == (homes.BASE, None)
+
+
+def test_a_change_that_was_signed_on_a_revoked_version_is_not_repeated(founded):
+    home, parent = founded
+    run(home, *CONTINUE)
+    Lineage(parent, home).choose(parent.swarm_id, by_owner=False)
+    revoke(home, parent)
+    said = p2prl(home, *CONTINUE).output
+    assert "taken back" in said and "recipe continue --version 2" in said
+
+
 def test_the_founder_can_revoke_a_learner_that_was_stopped(founded):
     stop(*founded)
     revoke(*founded)
