@@ -188,6 +188,7 @@ def launch() -> None:
     # Settings of the Go runtime, for libp2p's daemon.
     environ = [os.fsencode(f"{name}={value}") for name, value in os.environ.items() if name.startswith("GO")]
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the program would inherit that
+    os.setpgid(0, 0)  # out of the terminal's reach: after Ctrl-C or a hang-up, the node still has work to send
     half_of_ram = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2
     for rlimit, limit in ((resource.RLIMIT_FSIZE, 0), (resource.RLIMIT_DATA, half_of_ram)):
         resource.setrlimit(rlimit, (limit, limit))

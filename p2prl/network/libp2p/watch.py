@@ -1,7 +1,7 @@
 """Supervise p2pd, the libp2p daemon: restart it when it dies, which hivemind misses, and keep routing tables fresh.
 
-A signal to the node's whole process group (Ctrl-C, systemd) ends p2pd too. While the node stops, that is no fault, and p2pd
-is not restarted.
+A signal to all of the node's processes, as at a shutdown or from Ctrl-C on macOS, ends p2pd too. While the node stops,
+that is no fault, and p2pd is not restarted.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false

@@ -86,6 +86,11 @@ def test_a_launched_program_sees_no_secrets_in_its_environment(monkeypatch: pyte
     }
 
 
+def test_a_launched_program_gets_no_signals_from_the_terminal(tmp_path: Path) -> None:
+    program = [sys.executable, "-P", "-c", "import os; print(os.getpgrp() == os.getpid())"]
+    assert done(confine.launcher(program, python_rights(str(tmp_path)))) == {"True"}
+
+
 def test_a_launched_program_can_not_fill_the_disk_or_the_memory(tmp_path: Path) -> None:
     half = psutil.virtual_memory().total // 2
     program = f"try:\n bytearray({half})\nexcept MemoryError:\n print('no memory')\n"
