@@ -77,6 +77,13 @@ def readable(shown: DecodedGroup, recipe: "Recipe") -> DecodedGroup:
     return msgspec.structs.replace(shown, answers=tuple(map(_highest_digit_first, shown.answers)))
 
 
+def readable_reply(text: str, recipe: "Recipe") -> str:
+    """Return a reply in a chat as `readable` would show it."""
+    if recipe.environment.name != "addition" or not text.isdecimal() or text == text[::-1]:
+        return text
+    return f"{text[::-1]} (generated lowest digit first as {text})"
+
+
 def with_endings(completions: Sequence[DecodedCompletion], endings: Sequence[str]) -> tuple[DecodedCompletion, ...]:
     """Only episodes with tools have `endings`, and none from a host of 0.4.0."""
     if len(endings) != len(completions):

@@ -7,6 +7,8 @@ import asyncio
 import itertools
 import os
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
@@ -39,6 +41,7 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool, trust_code: bool
     recipe's tools if you agreed to run their code.
     """
     from p2prl import config as configs
+    from p2prl.environments.display import readable_reply
     from p2prl.environments.spec import spec_of
     from p2prl.founder_code.environment import EnvironmentWithCode
     from p2prl.models.load import load_tokenizer
@@ -78,7 +81,9 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool, trust_code: bool
             runner.run(engine.load(weights, version))
             keeps_history = not recipe.model.source.startswith("builtin:")
             preamble = spec_of(recipe.environment, ()).preamble
-            _talk(runner, engine, tokenizer, version, keeps_history, preamble, tools, recipe.environment.max_turns)
+            max_turns = recipe.environment.max_turns
+            readable = partial(readable_reply, recipe=recipe)
+            _talk(runner, engine, tokenizer, version, keeps_history, preamble, tools, max_turns, readable)
         finally:
             runner.run(environment.stop())
             runner.run(engine.stop())
@@ -115,6 +120,7 @@ def _talk(
     preamble: tuple[dict[str, str], ...] = (),
     tools: "ToolChat | None" = None,
     max_turns: int = 1,
+    readable: Callable[[str], str] = str,
 ) -> None:
     """Reply to each input line. `preamble` is the recipe's system prompt and few-shot turns.
 
@@ -138,9 +144,8 @@ def _talk(
             assert not isinstance(sampled, Outdated), "nobody else changes this engine's version"
             turn = sampled.completions[0][0]
             is_cut = turn.finish_reason == "length"
-            echo(
-                (tokenizer.decode_with_tags if tools else tokenizer.decode)(turn.token_ids) + (" ..." if is_cut else "")
-            )
+            text = (tokenizer.decode_with_tags if tools else tokenizer.decode)(turn.token_ids)
+            echo(readable(text) + (" ..." if is_cut else ""))
             results = await tools.run_calls(turn.token_ids, chat) if tools and turns_left and not is_cut else None
             chat = [*chat, *turn.token_ids]
             if results is None:
