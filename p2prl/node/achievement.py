@@ -16,9 +16,10 @@ from p2prl.evaluation.results import Evaluation, Evaluations
 from p2prl.leadership.store import Leadership
 from p2prl.runtime import codec
 from p2prl.runtime.paths import replace_file
-from p2prl.telemetry.status import BeforeAndAfter
+from p2prl.telemetry.status import BeforeAndAfter, GivenStatus
 
 MIN_STANDARD_ERRORS = 2.0  # a smaller change may be chance
+LONGEST_GAP_S = 3600.0
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -70,8 +71,27 @@ class Achievement:
         return describe(start, newest, is_out_of_100=not self._context.recipe.has_reward_code)
 
 
+class ProgressLog:
+    """Chooses the lines for the node's terminal. The gaps between them double, until there is one an hour."""
+
+    def __init__(self, now: float) -> None:
+        self._started_at = now
+        self._next_at = now
+        self._last = ""
+
+    def next_line(self, given: GivenStatus, now: float) -> str:
+        """Return "" unless there is news and the time for it has come."""
+        parts = ("your work is used" if given.use == "used" else "", given.achievement)
+        line = "; ".join(filter(None, parts))
+        if line in ("", self._last) or now < self._next_at:
+            return ""
+        self._last = line
+        self._next_at = now + min(now - self._started_at, LONGEST_GAP_S)
+        return line
+
+
 def describe(start: Start, newest: Evaluation, *, is_out_of_100: bool) -> str:
-    """`is_out_of_100`: rewards lie between 0 and 1, as those of the built-in graders do."""
+    """`is_out_of_100`: 1 is the highest reward, as with the built-in graders."""
     before = start.evaluation.score
     now = newest.score
     since = "since you joined" if start.is_from_joining else f"since version {start.evaluation.step}"
@@ -80,7 +100,7 @@ def describe(start: Start, newest: Evaluation, *, is_out_of_100: bool) -> str:
     else:
         change = "has improved" if now.reward > before.reward else "has become worse"
     scores = f"{before.reward:.3g} to {now.reward:.3g}"
-    if is_out_of_100:
+    if is_out_of_100 and all(0 <= score.reward <= 1 for score in (before, now)):  # a plug-in may have its own scale
         scores = f"{100 * before.reward:.0f} to {100 * now.reward:.0f} out of 100"
     return f"{since}, the model {change}: on test tasks that it never trains on, its score went from {scores}"
 

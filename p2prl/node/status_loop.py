@@ -6,6 +6,7 @@ from collections import deque
 
 from p2prl.leadership.store import NONE_IS_ABLE
 from p2prl.node import disk
+from p2prl.node.achievement import ProgressLog
 from p2prl.node.control import Control
 from p2prl.node.loops import Loops
 from p2prl.node.status import Rates, make_status
@@ -37,6 +38,7 @@ class StatusLoop:
     async def run(self, control: Control) -> None:
         context = self._stores.context
         alive = frozenset[str]()
+        progress = ProgressLog(context.now())
         totals = deque[tuple[float, ...]](maxlen=RATE_S + 1)  # time, tokens, bytes sent and bytes received
         while True:
             traffic = context.transport.traffic()
@@ -56,6 +58,8 @@ class StatusLoop:
             for peer in sorted(alive ^ before_alive):
                 context.log.events.publish("peer", encode({"peer_id": peer, "alive": peer in alive}))
             self.warn_if_no_learner()
+            if line := progress.next_line(snapshot.given, context.now()):
+                context.log.info(line)
             if control.logs_source is not None:
                 control.logs_source.flush()
             await asyncio.sleep(STATUS_S)

@@ -7,8 +7,9 @@ import pytest
 from p2prl.cli.node.credit import _describe_achievement
 from p2prl.environments.display import DecodedCompletion, DecodedGroup, TrainedSample, Turn
 from p2prl.evaluation.results import Evaluations, Score
-from p2prl.node.achievement import Achievement, most_improved
+from p2prl.node.achievement import Achievement, ProgressLog, most_improved
 from p2prl.records import Version
+from p2prl.telemetry.status import GivenStatus
 
 
 @pytest.fixture
@@ -55,3 +56,18 @@ def test_the_example_is_the_prompt_that_gained_most():
     shown = _describe_achievement("it has improved", most_improved(pairs))
     assert "hard\nBefore (version 0, reward 0):\n    worth 0.0\nNow (version 40, reward 1):\n    worth 1.0" in shown
     assert most_improved(pairs[:2]) is None, "nothing has improved"
+
+
+def test_a_reward_on_another_scale_is_not_out_of_100(run):
+    run(0, -0.5)
+    assert run(20, 2.5).endswith("from -0.5 to 2.5")
+
+
+def test_the_terminal_hears_news_soon_at_first_and_later_once_an_hour():
+    log = ProgressLog(0.0)
+    assert not log.next_line(GivenStatus(use="pending"), 5.0)
+    assert log.next_line(GivenStatus(use="used"), 10.0) == "your work is used"
+    assert not log.next_line(GivenStatus(use="used"), 30.0), "no news"
+    assert log.next_line(GivenStatus(use="used", achievement="better"), 40.0) == "your work is used; better"
+    told_at = [at for at in range(50, 20_000, 10) if log.next_line(GivenStatus(achievement=str(at)), at)]
+    assert told_at == [80, 160, 320, 640, 1280, 2560, 5120, 8720, 12320, 15920, 19520]
