@@ -65,9 +65,16 @@ def can_compile(device: torch.device) -> bool:
 
 
 def can_capture(module: Any, device: torch.device) -> bool:
-    """Whether a CUDA graph can record the model. On most GPUs, a mixture of experts copies its routing to the host."""
-    has_experts = any(name.endswith(".experts") for name, _ in module.named_modules())
-    return not (has_experts and device.type == "cuda") or torch.cuda.get_device_capability(device)[0] in (9, 10)
+    """Whether a CUDA graph can record the model.
+
+    A mixture of experts copies its routing to the host, except in bfloat16 on NVIDIA's compute capabilities 9 and 10. AMD's
+    GPUs report these numbers too, with another meaning.
+    """
+    experts = next((layer for name, layer in module.named_modules() if name.endswith(".experts")), None)
+    if experts is None or device.type != "cuda":
+        return True
+    is_bfloat16 = all(weight.dtype == torch.bfloat16 for weight in experts.parameters())
+    return is_bfloat16 and not torch.version.hip and torch.cuda.get_device_capability(device)[0] in (9, 10)
 
 
 def bucket(size: int, unit: int) -> int:

@@ -94,8 +94,20 @@ def test_mixed_requests_and_weight_updates_need_one_compilation(
             assert np.allclose(np.frombuffer(ours.logprobs, "<f4"), np.frombuffer(eager.logprobs, "<f4"), atol=1e-4)
 
 
-@pytest.mark.parametrize(("has_experts", "major", "expected"), [(False, 8, True), (True, 8, False), (True, 9, True)])
-def test_a_mixture_of_experts_is_compiled_only_where_a_graph_can_hold_it(monkeypatch, has_experts, major, expected):
-    layer = torch.nn.ModuleDict({"experts" if has_experts else "up_proj": torch.nn.Identity()})
+@pytest.mark.parametrize(
+    ("name", "dtype", "major", "hip", "expected"),
+    [
+        ("up_proj", torch.float32, 8, None, True),
+        ("experts", torch.bfloat16, 9, None, True),
+        ("experts", torch.bfloat16, 8, None, False),
+        ("experts", torch.float32, 9, None, False),
+        ("experts", torch.bfloat16, 10, "7.2", False),  # an RX 6800
+    ],
+)
+def test_a_mixture_of_experts_is_compiled_only_where_a_graph_can_hold_it(
+    monkeypatch, name, dtype, major, hip, expected
+):
+    layer = torch.nn.ModuleDict({name: torch.nn.Linear(1, 1, dtype=dtype)})
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda device: (major, 0))
+    monkeypatch.setattr(torch.version, "hip", hip)
     assert transformers_engine.can_capture(torch.nn.ModuleDict({"mlp": layer}), torch.device("cuda")) == expected
