@@ -20,6 +20,7 @@ from p2prl.node.peer_rows import peer_rows
 from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.node.stores import Stores
 from p2prl.node.usage import UsageMeter
+from p2prl.peers.cards import swarm_card
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.logs import LogLine, Logs
 from p2prl.versions.chain.credit import Credit
@@ -159,7 +160,11 @@ class Control:
         ]
 
     def recipe(self) -> dict[str, object]:
-        return {"title": self.title, **self._context.recipe.model_dump(mode="json", by_alias=True)}
+        """Return the recipe's settings with its title, and with the address of the swarm's public page or ""."""
+        context = self._context
+        listed = swarm_card(context.home, context.recipe, context.unix())
+        page = listed.card.page if listed else ""
+        return {"title": self.title, "page": page, **context.recipe.model_dump(mode="json", by_alias=True)}
 
     async def doctor(self) -> status.DoctorReport:
         levels = {"warning": "warn", "error": "fail"}

@@ -162,7 +162,7 @@ async function refreshCurve() {
 async function refreshImprovement() {
   const { swarm, given, training: run } = state.status;
   const key = [swarm.id, run.eval_version].join();
-  if (state.page !== 'overview' || !given.achievement || (key === improvementOf && state.improvement)) return;
+  if (state.page !== 'overview' || !given.achievement || key === improvementOf) return;
   show({ improvement: await get('improvement') });
   improvementOf = key;
 }

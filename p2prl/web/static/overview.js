@@ -3,8 +3,9 @@ import { html, nothing } from './vendor/lit-html.js';
 import { detailOf, textOf } from './answers.js';
 import { limits } from './limits.js';
 import { nodesOf } from './peers.js';
-import { picture } from './picture.js';
+import { poster } from './picture.js';
 import { activity, chart } from './plots.js';
+import { smoothed } from './series.js';
 import { runView } from './training.js';
 import { amount, bar, bytes, count, number, options, percent, plain, refusal, reward, row, sentence } from './words.js';
 
@@ -239,7 +240,16 @@ function achievement({ status: { given }, improvement }) {
   `;
 }
 
-function contribution({ status: { node, given, swarm, training }, credit, recipe }) {
+/** The held-out reward, of which the text beside it speaks; the training reward until two versions have been evaluated. */
+function rewardCurve(curve) {
+  const pointsOf = (values = []) => values.flatMap((value, at) => (value === null ? [] : [[curve.t[at], value]]));
+  const heldOut = pointsOf(curve.eval_reward);
+  return heldOut.length > 1
+    ? { title: 'Reward on test tasks', points: heldOut }
+    : { title: 'Training reward', points: pointsOf(smoothed(curve.reward ?? [], 0.6)) };
+}
+
+function contribution({ status: { node, given, swarm, training }, credit, recipe, curve }) {
   const trained = ({ groups, of_groups: all }) =>
     groups ? `${count(groups, 'group')}, ${percent(groups / all)} of all` : 'none';
   const outcomes = [
@@ -253,15 +263,16 @@ function contribution({ status: { node, given, swarm, training }, credit, recipe
     .map(([times, what]) => `${number(times)} ${what}`);
   const rewards = `Its reward was ${reward(training.reward_first)} at ${startOf(swarm)}, and is ${reward(training.reward_last)} now.`;
   const card = () =>
-    picture(
-      'my-part',
-      'Save as a picture',
-      'My computer helps to train a language model:',
-      recipe?.title ?? '',
-      given.achievement ? sentence(given.achievement.replace('you joined', 'I joined')) : rewards,
-      `My computer generated ${percent(credit.ever.groups / credit.ever.of_groups)} of its training data.`,
-      `${node.name} in the swarm ${swarm.recipe}, p2prl`,
-    );
+    poster('my-part', 'Save as a picture', {
+      heading: `${node.name} helps to train a language model`,
+      texts: [
+        recipe?.title ?? '',
+        given.achievement ? sentence(given.achievement.replace('you joined', 'I joined')) : rewards,
+        `My computer generated ${percent(credit.ever.groups / credit.ever.of_groups)} of its training data.`,
+      ],
+      curve: rewardCurve(curve),
+      footer: recipe?.page ? `Join the p2prl swarm ${swarm.recipe}: ${recipe.page}` : `The p2prl swarm ${swarm.recipe}`,
+    });
   return html`
     <section id="gave">
       <h2>Your contribution</h2>

@@ -3,7 +3,9 @@
 import pytest
 
 from p2prl import recipe
+from p2prl.core.supervisor import Supervisor
 from p2prl.node.card_keeper import NOTICE, current_addresses, renew_card
+from p2prl.node.control import Control
 from p2prl.peers.cards import Cards, read_card, swarm_card
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.meeting import save_consent
@@ -71,3 +73,12 @@ async def test_a_node_without_peers_dials_its_card(open_node_stores) -> None:
     records = RecordExchange(context, stores.peers, lambda: stores.versions.head, pytest.fail, pytest.fail)
     await PeersLoop(context, stores.peers, records, pytest.fail).dial()
     assert await context.transport.peers() == {OTHER}
+
+
+def test_the_page_learns_the_public_address_from_the_card(open_node_stores) -> None:
+    stores = open_node_stores(recipe=PUBLIC)
+    control = Control(stores, Supervisor(stores.context.clock, stores.context.log), print)
+    assert control.recipe()["page"] == ""
+    card = factories.card(page="https://sums.example/", expires_at=2**40)
+    Cards(stores.context.home.cards).add(read_card(codec.sign_record(card, FOUNDER, PUBLIC.root_id), 0.0))
+    assert control.recipe()["page"] == "https://sums.example/"

@@ -261,7 +261,8 @@ class Node:
         return [s.ConfigValue(key="web.port", value=8420, origin="default")]
 
     def recipe(self) -> dict[str, object]:
-        return {"title": f"Learns to add numbers. {HOSTILE}", "name": "addition", "learner": {"learning_rate": 1e-4}}
+        shown = {"title": f"Learns to add numbers. {HOSTILE}", "page": "https://sums.example/"}
+        return {**shown, "name": "addition", "learner": {"learning_rate": 1e-4}}
 
     async def doctor(self) -> s.DoctorReport:
         return s.DoctorReport(checks=(s.Check(name="disk", message="212 GB free"), s.Check(level="warn", name="clock")))

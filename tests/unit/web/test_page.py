@@ -20,6 +20,16 @@ from tests.unit.web.test_swarm_page import swarm
 pytestmark = pytest.mark.needs("chromium")
 SLOW_MS = 30_000
 PHONE = {"width": 390, "height": 800}
+RECORD_DRAWING = """() => {
+  window.drawn = [];
+  for (const name of ['fillText', 'lineTo']) {
+    const draw = CanvasRenderingContext2D.prototype[name];
+    CanvasRenderingContext2D.prototype[name] = function (...values) {
+      if (!this.canvas.isConnected) drawn.push(name === 'fillText' ? values[0] : name);
+      draw.apply(this, values);
+    };
+  }
+}"""
 expect.set_options(timeout=SLOW_MS)
 
 
@@ -355,6 +365,8 @@ async def test_ones_part_and_an_answer_can_be_saved_as_pictures(page: Page, tmp_
     async with served() as node:
         complaints = complaints_of(page)
         await log_in(page, node)
+        await expect(page.get_by_role("img", name="Reward by step")).to_be_visible()
+        await page.evaluate(RECORD_DRAWING)
         for number, (tab, link) in enumerate((("overview", "#gave .picture"), ("answers", ".group .picture >> nth=0"))):
             await page.click(f"nav a[href='#{tab}']")
             async with page.expect_download() as saved:
@@ -362,7 +374,27 @@ async def test_ones_part_and_an_answer_can_be_saved_as_pictures(page: Page, tmp_
             picture = tmp_path / f"{number}.png"
             await (await saved.value).save_as(picture)
             assert picture.read_bytes().startswith(b"\x89PNG") and picture.stat().st_size > 10_000
+        drawn = await page.evaluate("drawn")
+        assert (
+            drawn[0].startswith("quiet-otter helps") and "Join the p2prl swarm addition: https://sums.example/" in drawn
+        )
+        assert "Reward on test tasks: 0.500 → 0.700" in drawn and drawn.count("lineTo") == 2
+        assert not any("p2prl://" in text for text in drawn), "an invite may be a secret"
         assert complaints == []
+
+
+@pytest.mark.slow
+async def test_the_leader_is_not_asked_again_for_an_example_until_the_next_evaluation(page: Page) -> None:
+    async with served() as node:
+        asked = []
+        node.node.improvement = lambda: asked.append("no task has improved")
+        async with page.expect_response("**/api/v1/answers?limit=8"):  # the last request of a refresh
+            await log_in(page, node)
+        num_asked = len(asked)
+        for _ in range(2):
+            async with page.expect_response("**/api/v1/usage"):
+                await page.evaluate("dispatchEvent(new Event('hashchange'))")
+        assert len(asked) == num_asked > 0
 
 
 @pytest.mark.slow
