@@ -15,6 +15,6 @@ def create_home(home: Home, reporter: Reporter) -> None:
     if not home.identity.exists():
         Identity.create(home.identity)
         reporter.note(
-            f"Your node has a new key, {home.identity}. If you ever move to another machine, copy this file "
-            "there to keep the node's name and reputation."
+            f"Your node has a new key, {home.identity}. If you ever move to another machine, copy its whole folder "
+            "there to keep the node's name and your credit."
         )

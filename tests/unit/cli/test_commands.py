@@ -328,3 +328,7 @@ def test_a_page_or_half_a_name_gets_the_command_that_joins(tmp_path: Path, monke
     monkeypatch.setattr("p2prl.cli.swarm.swarms.known_cards", lambda home: [card])
     result = p2prl(tmp_path, "run", name)
     assert result.exit_code == 2 and advice in result.stderr
+
+
+def test_a_new_key_comes_with_advice_that_keeps_the_credit(tmp_path: Path) -> None:
+    assert "copy its whole folder" in p2prl(tmp_path, "swarm", "create", "addition", "--no-ipfs").stderr
