@@ -90,6 +90,7 @@ def test_the_service_keeps_the_choice_of_gpus_and_outlives_a_killed_child(
     tmp_path: Path, calls: Path, monkeypatch
 ) -> None:
     variables = {"CUDA_VISIBLE_DEVICES": "", "HF_HOME": "/big/hf", "P2PRL_WEB__PORT": "8421"}
+    variables["TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL"] = "1"
     for name, value in (variables | {"HF_TOKEN": "hf_secret"}).items():
         monkeypatch.setenv(name, value)
     assert "hf auth login" in p2prl(ran_once(tmp_path / "home"), "service", "install").output
@@ -116,6 +117,7 @@ def test_launchd_gets_an_agent(tmp_path: Path, calls: Path, monkeypatch: pytest.
     (file,) = files(tmp_path / "user")
     agent = plistlib.loads(file.read_bytes())
     assert agent["ProgramArguments"][-3:] == ["--home", str(home), "run"] and agent["RunAtLoad"]
+    assert agent["ProcessType"] == "Interactive", "macOS throttles every other type"
     assert f"bootstrap gui/{os.getuid()} {file}" in calls.read_text()
     assert p2prl(home, "service", "remove").exit_code == 0 and files(tmp_path / "user") == []
 
