@@ -62,7 +62,10 @@ def describe_learner_use(recipe: Recipe, home: Home, settings: NodeConfig) -> st
         return f"To see what training takes of this machine: {home.command} plan {recipe.name}"
     if plan.no_learner:
         return f"This machine is too small to train the model: {plan.no_learner}."
-    return f"While it trains, this machine needs {learner_footprint(recipe, plan, None, settings.storage.cache)}."
+    return (
+        f"While it trains, this machine needs {learner_footprint(recipe, plan, None, settings.storage.cache)}. "
+        "The writes are a guess: a tiny model, whose versions come quickly, can write over ten times as much."
+    )
 
 
 def describe_use(

@@ -236,7 +236,7 @@ def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter
     assert f'needs = "{needs}"' in text
     assert f"Current defaults replace these settings of {starter}" in said
     if starter == "addition":  # the other model's size is known only where its files are
-        assert re.search(r"While it trains, this machine needs .*RAM.*disk.* a day", said)
+        assert re.search(r"While it trains, this machine needs .*RAM.*disk.* a day.*a guess", said)
 
 
 def test_a_swarm_from_an_own_recipe_keeps_its_settings(tmp_path: Path) -> None:
