@@ -259,8 +259,8 @@ class _Runner:
             node.stop()
 
         def hang_up() -> None:
+            _silence_terminal()
             if not signals:  # the shell and the kernel may each send one
-                _silence_terminal()
                 context.log.warning("the terminal was closed, so the node stops", fix=f"{home.command} service install")
                 stop(signal.SIGHUP)
 
