@@ -57,3 +57,13 @@ def test_a_long_run_that_is_continued_trains_as_one_that_was_not(tmp_path):
     assert continued["metrics"] == json.loads(run("once", 4).stdout)["metrics"]
     assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
     assert "another recipe" in str(run("twice", 6, "--seed", "1").exception)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_the_built_in_model_keeps_what_it_has_learned_over_two_thousand_versions(tmp_path):
+    words = ["addition", "--versions", "2000", "--every", "250", "--prompts", "512", "--json", "--home", str(tmp_path)]
+    words += ["--set", "learner.groups_per_step=8", "--set", "learner.screening=1", "--folder", str(tmp_path / "run")]
+    base, *rewards = json.loads(CliRunner().invoke(long_run, words).stdout)["held_out"].values()
+    assert rewards[-1] > base + 0.15
+    assert rewards[-1] > max(rewards) - 0.02

@@ -5,6 +5,7 @@ They run on the dependencies of this checkout.
 """
 
 import json
+import subprocess
 import sys
 import zipfile
 from pathlib import Path
@@ -52,13 +53,12 @@ def lead_until_death(leader, follower, version: str) -> None:
     follower.wait(lambda: follower.step() > reached + 1, "versions of the new term")
 
 
-@pytest.mark.parametrize("version", sorted(WHEELS))
-def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, tmp_path, version) -> None:
+def launcher_of(version: str, tmp_path: Path) -> tuple[str, ...]:
     with zipfile.ZipFile(WHEELS[version]) as wheel:
         wheel.extractall(tmp_path / "wheel")
     # PYTHONSAFEPATH keeps the current folder, which is this tree, off the path.
     # The fork server has this release's modules, so the old one starts its children by itself.
-    wheel_first = (
+    return (
         "env",
         "-uP2PRL_INSTALLER",
         f"-u{fork_server.SOCKET}",
@@ -68,6 +68,11 @@ def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, 
         "-m",
         "p2prl",
     )
+
+
+@pytest.mark.parametrize("version", sorted(WHEELS))
+def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, tmp_path, version) -> None:
+    wheel_first = launcher_of(version, tmp_path)
     old = make_node("old").start(recipe=RECIPE, launcher=wheel_first)
     old.wait(lambda: old.step() >= 2, "second version")
     new = make_node("new").start("--join", address(old), recipe=RECIPE)
@@ -79,3 +84,26 @@ def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, 
     updated = old.start(recipe=RECIPE)
     updated.wait(lambda: updated.step() > reached, "versions that this release made in the home of the older one")
     assert updated.status()["version"] == __version__
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("old", ["founder", "worker"])
+def test_a_worker_of_another_release_follows_a_successor(make_node, tmp_path, old) -> None:
+    launchers = dict.fromkeys(("founder", "worker"), (sys.executable, "-m", "p2prl"))
+    launchers[old] = launcher_of(max(WHEELS), tmp_path)
+    founder, worker = map(make_node, launchers)
+
+    def as_founder(*words):
+        command = [*launchers["founder"], "--home", str(founder.home), *words]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+
+    as_founder("swarm", "create", RECIPE, "--name", "sums", *(["--no-ipfs"] if old == "worker" else []))
+    founder.start("--role", "learner", recipe="sums", launcher=launchers["founder"])
+    address(founder)
+    invite = json.loads(as_founder("invite", "--json"))["invite"]
+    worker.start("--role", "rollout", "--yes", recipe=invite, launcher=launchers["worker"])
+    worker.wait(lambda: worker.step() >= 2, "versions from this worker's groups")
+    successor = json.loads(as_founder("recipe", "continue", "--set", "learner.learning_rate=1e-4", "--json"))
+    worker.wait(lambda: worker.status().get("swarm", {}).get("id") == successor["swarm"], "the successor")
+    worker.wait(lambda: worker.step() > successor["step"] + 1, "versions of the successor")
+    assert not worker.status()["given"]["refused"]
