@@ -19,9 +19,9 @@ from typing import TypeVar
 import torch
 
 from benchmarks.audits.draw_rates import step_of
+from benchmarks.harness.learner import TERM, Learner
 from benchmarks.harness.report import median
 from benchmarks.harness.sampler import Sampler
-from benchmarks.staleness.staleness_run import TERM, Learner
 from p2prl.environments.messages import scoring_item_of
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.scorer import Scorer

@@ -20,8 +20,8 @@ from unittest import mock
 
 import msgspec
 
+from benchmarks.harness.learner import TERM, Learner
 from benchmarks.harness.sampler import Sampler
-from benchmarks.staleness.staleness_run import TERM, Learner
 from p2prl.groups.prompt_assignment import NUMBER_BYTES, Numbers
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group, Version

@@ -19,11 +19,11 @@ import click
 import torch
 from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
 
+from benchmarks.harness.learner import right_answer_probability
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.harness.sampler import Sampler
 from benchmarks.learning import real_model
 from benchmarks.staleness.staleness import BASE_RECIPE, TASKS, Run, Settings
-from benchmarks.staleness.staleness_run import right_answer_probability
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.models.char_tokenizer import write_char_tokenizer
 from p2prl.models.load import load_module, prepare

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import torch
 
+from benchmarks.harness.learner import TERM, Learner, right_answer_probability
 from benchmarks.harness.sampler import Sampler
 from benchmarks.staleness.staleness import RunSpec, recipe_of
-from benchmarks.staleness.staleness_run import TERM, Learner, right_answer_probability
 from p2prl.groups import batch_selection
 from p2prl.groups.screening import Candidate, reward_variance
 from p2prl.leadership import quota

@@ -71,8 +71,8 @@ def measures(log_ratios: list[list[float]], length: int) -> dict[str, float]:
 
 
 def _measure(recipe: Recipe, cache: Path, num_answers: int, weights: Path) -> Iterator[Scored]:
+    from benchmarks.harness.learner import Learner
     from benchmarks.harness.sampler import Sampler
-    from benchmarks.staleness.staleness_run import Learner
     from p2prl.step_records import StepInput
     from p2prl.trainer.logprobs import all_logprobs
     from p2prl.trainer.model.policy import Policy

@@ -117,8 +117,9 @@ def _run(
     """Train one policy on all steps."""
     import torch
 
+    from benchmarks.harness.learner import Learner
     from benchmarks.harness.sampler import Sampler
-    from benchmarks.staleness.staleness_run import Learner, note
+    from benchmarks.staleness.staleness_run import note
     from p2prl.operations.export import prepare_base_weights
     from p2prl.trainer.model.policy import Policy
 

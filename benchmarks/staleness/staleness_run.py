@@ -17,12 +17,12 @@ import math
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 from blake3 import blake3
 
+from benchmarks.harness.learner import TERM, Learner, right_answer_probability
 from benchmarks.harness.sampler import Sampler
 from benchmarks.staleness import delay_distributions
 from benchmarks.staleness.staleness import TRACED, Run, RunSpec, Trace, recipe_of
@@ -34,15 +34,12 @@ from p2prl.recipe import Recipe
 from p2prl.records import Group, Version
 from p2prl.runtime import codec
 from p2prl.step_records import StepInput
-from p2prl.trainer.collate import collate
-from p2prl.trainer.metrics import PartialGradient, merge
-from p2prl.trainer.model.lm_head import Tokens
+from p2prl.trainer.metrics import PartialGradient
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.step import Step, apply_gradient, compute_gradient
+from p2prl.trainer.step import Step
 from p2prl.versions.chain.tree import BASE_ID, VersionTree
 from tests import factories
 
-TERM = 1
 CHUNK_GROUPS = 256  # in one call to the engine
 Arrival = tuple[Group, ScoringResult]
 
@@ -130,44 +127,12 @@ class _Study:
         )
 
 
-@torch.no_grad()
-def right_answer_probability(policy: Policy, right: Sequence[tuple[tuple[int, ...], tuple[int, ...]]]) -> float:
-    """Return the mean probability that the policy answers a prompt with the right answer, both given as tokens."""
-    row = torch.tensor([number for number, (_, answer) in enumerate(right) for _ in answer])
-    position = torch.tensor([len(prompt) + place for prompt, answer in right for place in range(len(answer))])
-    ids = torch.nn.utils.rnn.pad_sequence([torch.tensor(prompt + answer) for prompt, answer in right], batch_first=True)
-    tokens = Tokens(ids[row, position], torch.ones(len(row)), row, len(right))
-    logprobs, _ = policy.head.logprobs(policy.completion_states(ids, row, position), tokens)
-    return torch.zeros(len(right)).index_add(0, row, logprobs).exp().mean().item()
-
-
 def note(trace: Trace, made: tuple[Step, PartialGradient] | None) -> None:
     """Add a tick to the trace."""
     figures = {} if made is None else made[0].metrics | {"log_ratio_max": made[1].ess.max}
     for name in TRACED:
         value = figures.get(name, math.nan)
         trace[name].append(float(f"{value:.5g}") if math.isfinite(value) else None)
-
-
-@dataclass
-class Learner:
-    """A policy that is trained as a node's learner process does it."""
-
-    policy: Policy
-    recipe: Recipe
-    rho_on: float = 0.0  # measured by the first step, whose groups are fresh in every run
-    num_skipped: int = 0
-
-    @property
-    def version(self) -> Version:
-        return self.policy.version
-
-    def train(self, step: StepInput) -> tuple[Step, PartialGradient]:
-        part = merge([compute_gradient(self.policy, collate(step, self.recipe.learner.max_age), self.recipe)])
-        made = apply_gradient(self.policy, part, self.recipe, step.rho_on)
-        self.rho_on = made.rho_on
-        self.num_skipped += bool(made.skipped)
-        return made, part
 
 
 class Buffer:
