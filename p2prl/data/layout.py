@@ -125,7 +125,7 @@ def recognise(
             choices = ()  # arguments of `reset`, which may be the game's secret
         else:
             question = template or as_text(lookup(columns, prompt))
-            choices = _unless_operands(columns, choices, question, answer, grader, guesses)
+            choices = _unless_operands(columns, choices, question, answer, grader, guesses, has_reward=has_reward)
     is_own_template = bool(template)
     template = template or _template(columns, prompt, choices)
     may_run_tests = grader in ("", "python_tests") and not has_reward
@@ -204,7 +204,14 @@ def _choices(columns: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _unless_operands(
-    columns: Mapping[str, Any], names: tuple[str, ...], question: str, answer: str, grader: str, guesses: Guesses
+    columns: Mapping[str, Any],
+    names: tuple[str, ...],
+    question: str,
+    answer: str,
+    grader: str,
+    guesses: Guesses,
+    *,
+    has_reward: bool,
 ) -> tuple[str, ...]:
     """Return the columns a, b, c, ... if they are options. Numbers in them may also be what the question computes with."""
     cells = [as_text(lookup(columns, name)) for name in names]
@@ -216,12 +223,12 @@ def _unless_operands(
     are_asked = all(cell.lstrip("-") in numbers for cell in cells)
     listed = ", ".join(names)
     if are_asked or grader or right not in (*cells, *map(str, range(len(cells) + 1))):
-        guesses.add(
-            "operands", f"the numbers in the columns {listed} are no options. If they are: --param grader=choice"
-        )
+        remedy = "show them with --param template=..." if has_reward else "--param grader=choice"
+        guesses.add("operands", f"the numbers in the columns {listed} are no options. If they are: {remedy}")
         return ()
     text = f"the numbers in the columns {listed} are options to choose from"
-    guesses.add("operands", f"{text}. If they are not: --param grader=number")
+    remedy = "leave them out with --param template=..." if has_reward else "--param grader=number"
+    guesses.add("operands", f"{text}. If they are not: {remedy}")
     return names
 
 

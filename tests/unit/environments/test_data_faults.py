@@ -125,3 +125,10 @@ def test_a_remark_makes_no_row_the_header_of_unknown_columns(tmp_path):
     rows = [["Haggling"], ["stall", "floor"], ["east", 3], ["west", 4, None, "check"], ["north", 5]]
     written, _, _ = converted(workbook(tmp_path / "a.xlsx", rows), options=GAME)
     assert [(row["stall"], row["floor"]) for row in written] == [("east", 3), ("west", 4), ("north", 5)]
+
+
+@pytest.mark.parametrize("question", ["Add 1, 2 and 3.", "Which is even?"])
+def test_the_note_on_operands_advises_no_grader_beside_reward_functions(tmp_path, question):
+    file = jsonl(tmp_path / "a.jsonl", [{"question": question, "a": 1, "b": 2, "c": 3, "answer": 2}])
+    notes = converted(file, options=ConvertOptions(has_reward=True))[1]
+    assert "--param template" in notes and "--param grader" not in notes
