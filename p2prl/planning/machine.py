@@ -18,7 +18,7 @@ from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide, saturating_rows
 from p2prl.planning.hardware import CGROUP, free_memory, model_of
-from p2prl.planning.resources import DELTA_SHARE, child_threads, min_free_bytes, torchrun_world_size
+from p2prl.planning.resources import child_threads, delta_share, min_free_bytes, torchrun_world_size
 from p2prl.planning.trainer import (
     GRADIENT_BYTES,
     WEIGHT_BYTES,
@@ -245,7 +245,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
     publish_s = PUBLISH_S * version_bytes / 1e9
     version_s = max(MIN_VERSION_S, publish_s, _learn_s(recipe, shape, reference_hardware, pass_tokens))
-    delta_bytes = int(DELTA_SHARE[recipe.learner.training] * version_bytes)
+    delta_bytes = int(delta_share(recipe.learner.training, recipe.learner.learning_rate) * version_bytes)
     return MachinePlan(
         recipe=recipe.name,
         num_parameters=shape.size,

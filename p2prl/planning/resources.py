@@ -8,6 +8,7 @@ from p2prl.config import NodeConfig
 MARGIN_BYTES = 16 * 2**20  # database, logs
 VERSIONS = 3  # space for a new version's full weights, a delta and a cumulative delta, which may be as large
 DELTA_SHARE = {"full": 0.013, "lora": 0.3}  # a weight delta's size relative to the version's, as measured with SmolLM2
+MEASURED_RATE = 3e-5  # the learning rate of that measurement in full training
 COPY_EVERY_S = 3600.0  # between two full copies of the weights on the disk
 MAX_DELTAS = 512  # after which a copy is written sooner; their manifests stay in memory
 MIN_DELTA_SHARE = 0.25  # of a version: so many bytes of deltas may follow a copy, however small the disk's budget is
@@ -23,6 +24,11 @@ DAILY_CHECKPOINT_BYTES = 100 * 10**9  # at this rate, an SSD that is rated for 6
 def child_threads(config: NodeConfig) -> int:
     """Return the number of threads for each child that computes."""
     return config.limits.threads or max(1, (os.cpu_count() or 1) // 2)
+
+
+def delta_share(training: str, learning_rate: float) -> float:
+    """Guess a delta's size relative to its version's. A higher rate changes more weights, and an adapter changes all."""
+    return min(DELTA_SHARE["lora"], DELTA_SHARE[training] * max(1.0, learning_rate / MEASURED_RATE))
 
 
 def min_free_bytes(version_bytes: int) -> int:

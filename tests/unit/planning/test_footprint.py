@@ -45,3 +45,8 @@ def test_the_estimate_is_within_a_factor_of_two_of_a_measured_worker():
     for told, measured in ((use.traffic.down, 1.95e9), (use.traffic.up, 0.86e9), (use.memory_bytes, 664e6)):
         assert measured / 2 < told < 2 * measured
     assert "guess" not in f"{use.traffic} {use.disk_text}"
+
+
+def test_the_guess_before_the_first_version_is_near_that_worker_too():
+    use = worker_footprint(RECIPE, usual_plan(RECIPE, BUILTIN), None, 10**10)
+    assert 1.95e9 / 2 < use.traffic.down < 2 * 1.95e9 and "guess" in str(use.traffic)
