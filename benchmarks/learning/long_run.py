@@ -36,7 +36,7 @@ PANELS = {
     "grad_norm": "gradient norm",
     "length": "tokens of a completion",
     "clipped": "share of gradients clipped",
-    "no_signal": "share of sampled groups without signal",
+    "no_signal": "share of groups without signal",
 }
 NUM_POINTS = 100  # of each curve in the result
 NUM_ROWS = 10  # of its table
@@ -220,5 +220,5 @@ def _plot(run: Run, path: Path) -> None:
             axes.plot(list(run.held_out), list(run.held_out.values()), ".", label="held-out")
             axes.legend(frameon=False)
         else:
-            axes.set_ylim(bottom=0)
+            axes.set_ylim(0, 1.05 if title.startswith("share") else None)
     figure.savefig(path, dpi=100)
