@@ -39,8 +39,9 @@ def difference(parent: np.ndarray, child: np.ndarray, is_fp16: bool, scratch: Sc
         nothing = np.zeros(0, np.int64)
         return Changes(np.zeros(NUM_CLASSES, np.int64), nothing, nothing, nothing > 0)
     classes = Classes(parent, is_fp16, scratch)
-    positions = positions[np.argsort(classes.of(positions), kind="stable")]
-    return changes_of(classes.ranks(positions), classes.first_ranks[:-1], parent[positions], child[positions])
+    positions = positions.take(np.argsort(classes.of(positions), kind="stable"))
+    old = parent.take(positions)
+    return changes_of(classes.ranks(positions), classes.first_ranks[:-1], old, child.take(positions))
 
 
 def changes_of(ranks: np.ndarray, first_ranks: np.ndarray, old: np.ndarray, new: np.ndarray) -> Changes:
@@ -50,7 +51,7 @@ def changes_of(ranks: np.ndarray, first_ranks: np.ndarray, old: np.ndarray, new:
     before = np.empty_like(ranks)
     before[1:] = ranks[:-1]
     before[(ends - counts)[counts > 0]] = first_ranks[counts > 0] - 1
-    steps = _ordered(new) - _ordered(old)
+    steps = np.subtract(_ordered(new), _ordered(old), dtype=np.int32)
     shrinks = (steps < 0) != (old >= _SIGN)
     return Changes(counts, ranks - before - 1, np.abs(steps) - 1, shrinks)
 
@@ -61,9 +62,11 @@ def patch(words: np.ndarray, changes: Changes, is_fp16: bool, scratch: Scratch) 
         return
     classes = Classes(words, is_fp16, scratch)
     positions = classes.positions(_ranks(changes, classes.first_ranks))
-    old = words[positions]
-    steps = np.where(changes.shrinks != (old >= _SIGN), -1, 1) * (changes.sizes + 1)
-    words[positions] = _words(_ordered(old) + steps)
+    old = words.take(positions)
+    signs = 1 - 2 * (changes.shrinks != (old >= _SIGN)).astype(np.int16)
+    # A step out of range wraps around to a wrong word, which the state's hash reveals.
+    steps = signs * (changes.sizes.astype(np.int16) + 1)
+    words[positions] = _ordered(_ordered(old) + steps).view(np.uint16)
 
 
 def _changed_positions(parent: np.ndarray, child: np.ndarray) -> np.ndarray:
@@ -88,11 +91,6 @@ def _ranks(changes: Changes, first_ranks: np.ndarray) -> np.ndarray:
 
 
 def _ordered(words: np.ndarray) -> np.ndarray:
-    """Map words to integers in the order of the numbers they stand for, -32768 to 32767."""
-    magnitudes = (words & ~_SIGN).astype(np.int32)
-    return np.where(words >= _SIGN, ~magnitudes, magnitudes)
-
-
-def _words(ordered: np.ndarray) -> np.ndarray:
-    """Invert `_ordered`. Integers out of range give a wrong word, which the state's hash reveals."""
-    return np.where(ordered < 0, ~ordered | 0x8000, ordered).astype(np.uint16)
+    """Map words to int16 in the order of the numbers they stand for. This is its own inverse."""
+    signed = words.view(np.int16)
+    return signed ^ (signed >> 15 & 0x7FFF)

@@ -18,18 +18,24 @@ from p2prl.errors import BadRecord
 NUM_SYMBOLS = 256
 _BITS = 12
 _SLOTS = 1 << _BITS
+_SLOT_BITS = np.uint32(_BITS)
+_SLOT_MASK = np.uint32(_SLOTS - 1)
 _MIN_STATE = np.uint32(1 << 16)
 _WORD = np.uint32(16)
 _MAX_LANES = 1024
 _SYMBOLS_PER_LANE = 2048  # a lane's state costs four bytes, a round over all lanes about ten microseconds
+_ROUNDS = 64  # that are prepared at once, so that their arrays stay in the cache
+_BLOCK = _ROUNDS * _MAX_LANES
 _HEAD = struct.Struct("<II")  # bytes of the packed tables, number of words
 
 
 def encode(symbols: np.ndarray, contexts: np.ndarray, num_contexts: int) -> bytes:
     """Encode `symbols` [N] with their `contexts` [N], both uint8."""
-    keys = contexts.astype(np.int64) * NUM_SYMBOLS + symbols
-    counts = np.bincount(keys, minlength=num_contexts * NUM_SYMBOLS).reshape(num_contexts, NUM_SYMBOLS)
-    frequencies = np.array([_frequencies(row) for row in counts], np.uint16)
+    keys = contexts.astype(np.uint16) * np.uint16(NUM_SYMBOLS) + symbols
+    counts = np.zeros(num_contexts * NUM_SYMBOLS, np.int64)
+    for begin in range(0, len(keys), _BLOCK):
+        counts += np.bincount(keys[begin : begin + _BLOCK], minlength=len(counts))
+    frequencies = np.array([_frequencies(row) for row in counts.reshape(num_contexts, -1)], np.uint16)
     packed = zstandard.ZstdCompressor(level=9).compress(frequencies.tobytes())
     states, words = _push(keys, frequencies, _num_lanes(len(symbols)))
     return _HEAD.pack(len(packed), len(words)) + packed + states.astype("<u4").tobytes() + words.astype("<u2").tobytes()
@@ -85,7 +91,7 @@ def _unpacked(packed: memoryview, num_bytes: int) -> bytes:
 
 
 class _Tables:
-    """The symbol of each context and slot, its frequency, and the slot's offset among the slots of that symbol."""
+    """For each context and slot: its symbol, that symbol's frequency, and the slot's offset among the symbol's slots."""
 
     def __init__(self, packed: memoryview, num_contexts: int) -> None:
         plain = _unpacked(packed, 2 * num_contexts * NUM_SYMBOLS)
@@ -110,45 +116,62 @@ class _Tables:
 
 def _push(keys: np.ndarray, frequencies: np.ndarray, num_lanes: int) -> tuple[np.ndarray, np.ndarray]:
     """Code symbols from the last to the first; return states and words in the order in which `_pop` reads them."""
-    starts = np.cumsum(frequencies, 1, dtype=np.uint32) - frequencies
-    all_frequencies = frequencies.reshape(-1).astype(np.uint32)[keys]
-    all_starts = starts.reshape(-1).astype(np.uint32)[keys]
+    starts = (np.cumsum(frequencies, 1, dtype=np.uint32) - frequencies).reshape(-1)
+    frequencies = frequencies.reshape(-1).astype(np.uint32)
     states = np.full(num_lanes, _MIN_STATE, np.uint32)
-    rounds: list[np.ndarray] = []
-    for begin in reversed(range(0, len(keys), max(num_lanes, 1))):
-        frequency = all_frequencies[begin : begin + num_lanes]
-        start = all_starts[begin : begin + num_lanes]
+    block = _ROUNDS * max(num_lanes, 1)
+    words = [np.zeros(0, np.uint16)]
+    for begin in reversed(range(0, len(keys), block)):
+        part = keys[begin : begin + block].astype(np.intp)
+        words.append(_push_block(frequencies.take(part), starts.take(part), states))
+    return states, np.concatenate(words[::-1])
+
+
+def _push_block(frequencies: np.ndarray, starts: np.ndarray, states: np.ndarray) -> np.ndarray:
+    """Advance the states over some rounds, and return the words that left them.
+
+    A round takes few operations and no mask, since numpy is slow to index by a mask without a pattern.
+    """
+    largest = (frequencies << np.uint32(32 - _BITS)) - np.uint32(1)  # wraps around for the frequency of all slots
+    rest = np.uint32(_SLOTS) - frequencies
+    before = np.empty(len(frequencies), np.uint16)
+    is_full = np.empty(len(frequencies), bool)
+    shifts = is_full.view(np.uint8)
+    for begin in reversed(range(0, len(frequencies), len(states))):
+        span = slice(begin, begin + len(states))
+        frequency = frequencies[span]
         lanes = states[: len(frequency)]
-        full = (lanes >> np.uint32(32 - _BITS)) >= frequency
-        leaving = lanes[full]
-        rounds.append(leaving.astype(np.uint16))
-        lanes[full] = leaving >> _WORD
-        times = (lanes / frequency.astype(np.float64)).astype(np.uint32)  # exact: 32 bits by 13 in a double
-        # The update of x in the module's docstring, rearranged.
-        lanes += times * (np.uint32(_SLOTS) - frequency) + start
-    rounds.reverse()
-    return states, np.concatenate(rounds) if rounds else np.zeros(0, np.uint16)
+        before[span] = lanes
+        np.greater(lanes, largest[span], out=is_full[span])
+        lanes >>= shifts[span] * _WORD
+        lanes += lanes // frequency * rest[span] + starts[span]  # the module's update of x, rearranged
+    return before.take(np.flatnonzero(is_full))
 
 
 def _pop(contexts: np.ndarray, tables: _Tables, states: np.ndarray, words: np.ndarray) -> np.ndarray:
-    if not tables.used[np.unique(contexts)].all():
-        raise BadRecord("a delta lacks a table that it needs; fetch it from another peer")
-    first_slots = contexts.astype(np.uint32) << np.uint32(_BITS)
     symbol, frequency, offset = (table.reshape(-1) for table in (tables.symbol, tables.frequency, tables.offset))
     symbols = np.empty(len(contexts), np.uint8)
     taken = 0
-    num_lanes = len(states)
-    for begin in range(0, len(contexts), max(num_lanes, 1)):
-        slots = first_slots[begin : begin + num_lanes]
-        lanes = states[: len(slots)]
-        slots = slots | (lanes & np.uint32(_SLOTS - 1))
-        symbols[begin : begin + len(slots)] = symbol[slots]
-        lanes[:] = frequency[slots] * (lanes >> np.uint32(_BITS)) + offset[slots]
-        empty = np.flatnonzero(lanes < _MIN_STATE)
-        if taken + len(empty) > len(words):
-            raise BadRecord("a delta's symbols end too early; fetch it from another peer")
-        lanes[empty] = (lanes[empty] << _WORD) | words[taken : taken + len(empty)]
-        taken += len(empty)
+    num_lanes = max(len(states), 1)
+    for first in range(0, len(contexts), _ROUNDS * num_lanes):
+        block = slice(first, first + _ROUNDS * num_lanes)
+        all_slots = contexts[block].astype(np.intp)
+        if not tables.used.take(all_slots).all():
+            raise BadRecord("a delta lacks a table that it needs; fetch it from another peer")
+        all_slots <<= _BITS
+        for begin in range(0, len(all_slots), num_lanes):
+            slots = all_slots[begin : begin + num_lanes]
+            lanes = states[: len(slots)]
+            slots |= lanes & _SLOT_MASK
+            lanes >>= _SLOT_BITS
+            lanes *= frequency.take(slots)
+            lanes += offset.take(slots)
+            (empty,) = (lanes < _MIN_STATE).nonzero()
+            if taken + len(empty) > len(words):
+                raise BadRecord("a delta's symbols end too early; fetch it from another peer")
+            lanes[empty] = (lanes.take(empty) << _WORD) | words[taken : taken + len(empty)]
+            taken += len(empty)
+        symbols[block] = symbol.take(all_slots)
     if taken != len(words) or (states != _MIN_STATE).any():
         raise BadRecord("a delta's symbols end elsewhere than they should; fetch it from another peer")
     return symbols

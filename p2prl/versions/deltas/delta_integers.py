@@ -21,18 +21,19 @@ assert _MAX_SYMBOL < _FLAG
 
 def symbols_of(numbers: np.ndarray, flags: np.ndarray) -> tuple[np.ndarray, bytes]:
     """Return symbols [N] uint8, and the plain bits."""
-    doubles = numbers.astype(np.float64).view(np.uint64)  # a symbol consists of exponent and mantissa
+    symbols = numbers.astype(np.uint8)
+    large = np.flatnonzero(numbers >= _EXACT)
+    numbers = numbers.take(large)
+    doubles = numbers.astype(np.float64).view(np.int64)  # a symbol consists of exponent and mantissa
     # The shift keeps the exponent and two mantissa bits; 1023 + 3 is the biased exponent of _EXACT.
-    floating = (doubles >> np.uint64(50)).astype(np.int64) - ((1023 + 3) << 2) + _EXACT
-    symbols = np.where(numbers < _EXACT, numbers, floating).astype(np.uint8)
-    num_bits = _num_bits(symbols)
+    floating = ((doubles >> 50) - (((1023 + 3) << 2) - _EXACT)).astype(np.uint8)
+    symbols[large] = floating
     planes = []
-    for bit in range(int(num_bits.max(initial=0))):
-        has_bit = num_bits > bit
-        numbers = numbers[has_bit]
-        num_bits = num_bits[has_bit]
-        planes.append(np.packbits(((numbers >> bit) & 1).astype(np.uint8)).tobytes())
-    return symbols | (flags.astype(np.uint8) << np.uint8(7)), b"".join(planes)
+    while len(numbers):
+        planes.append(np.packbits(numbers.astype(np.uint8) & np.uint8(1)).tobytes())
+        numbers = numbers >> 1
+        numbers = numbers.take(np.flatnonzero(numbers >= _EXACT))
+    return symbols | (flags.astype(np.uint8, copy=False) * _FLAG), b"".join(planes)
 
 
 def numbers_of(symbols: np.ndarray, data: memoryview) -> tuple[np.ndarray, np.ndarray, memoryview]:
@@ -41,18 +42,15 @@ def numbers_of(symbols: np.ndarray, data: memoryview) -> tuple[np.ndarray, np.nd
     symbols = symbols & ~_FLAG
     if symbols.max(initial=0) > _MAX_SYMBOL:
         raise BadRecord("a delta holds a number that is too large; fetch it from another peer")
-    num_bits = _num_bits(symbols).astype(np.int64)
     numbers = symbols.astype(np.int64)
-    large = num_bits > 0
-    numbers[large] = (4 + (numbers[large] & 3)) << num_bits[large]
+    large = np.flatnonzero(symbols >= _EXACT)
+    symbols = symbols.take(large)
+    num_bits = (symbols - np.uint8(_EXACT)) // np.uint8(4) + np.uint8(1)
+    values = (symbols & np.uint8(3) | np.uint8(4)).astype(np.int32) << num_bits
     for bit in range(int(num_bits.max(initial=0))):
         indices = np.flatnonzero(num_bits > bit)
         plane = take(data, -(-len(indices) // 8))
         data = data[len(plane) :]
-        numbers[indices] |= np.unpackbits(np.frombuffer(plane, np.uint8), count=len(indices)).astype(np.int64) << bit
+        values[indices] |= np.unpackbits(np.frombuffer(plane, np.uint8), count=len(indices)).astype(np.int32) << bit
+    numbers[large] = values
     return numbers, flags, data
-
-
-def _num_bits(symbols: np.ndarray) -> np.ndarray:
-    """Number of plain bits that belong to each symbol."""
-    return np.where(symbols < _EXACT, np.uint8(0), (symbols - np.uint8(_EXACT)) // np.uint8(4) + np.uint8(1))

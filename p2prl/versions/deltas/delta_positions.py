@@ -18,6 +18,9 @@ LOWEST_BF16 = 126 - (NUM_CLASSES - 1)  # classes of bf16: exponents of 2**-32 an
 _BLOCK = 2**17  # words worked on at a time, so that they stay in the cache
 _PLANES = 5  # bits of a class number
 assert 1 << _PLANES == NUM_CLASSES
+_ONES = np.uint64(0x0101010101010101)
+_TOPS = np.uint64(0x8080808080808080)
+_NTH_IN_BYTE = np.array([sorted(range(8), key=lambda bit: not byte >> bit & 1) for byte in range(256)], np.uint8)
 
 
 class Scratch:
@@ -56,20 +59,21 @@ class Classes:
 
     def of(self, positions: np.ndarray) -> np.ndarray:
         """Return the class of each position."""
-        return self._class_of[positions]
+        return self._class_of.take(positions)
 
     def ranks(self, positions: np.ndarray) -> np.ndarray:
-        lanes = self._class_of[positions].astype(np.int64) * self._lanes + (positions >> 6)
-        below = (np.uint64(1) << (positions & 63).astype(np.uint64)) - np.uint64(1)
-        return self._before[lanes].astype(np.int64) + np.bitwise_count(self._masks[lanes] & below)
+        lanes = self.of(positions) * np.int64(self._lanes) + (positions >> 6)
+        below = self._masks.take(lanes) << (~positions & 63).view(np.uint64) << 1
+        return np.add(self._before.take(lanes), np.bitwise_count(below), dtype=np.int64)
 
     def positions(self, ranks: np.ndarray) -> np.ndarray:
         """Invert `ranks`. Raises BadRecord for a rank that no word has."""
         if len(ranks) and not 0 <= ranks.min() <= ranks.max() < self._before[-1]:
             raise BadRecord("a delta changes a weight that isn't there; fetch it from another peer")
-        lanes = np.searchsorted(self._before, ranks, side="right") - 1
-        left = ranks - self._before[lanes]
-        positions = (lanes % self._lanes) * 64 + _nth_bit(self._masks[lanes], left)
+        lanes = np.searchsorted(self._before, ranks.astype(np.uint32), side="right") - 1
+        first_lanes = lanes // self._lanes * self._lanes
+        bits = _nth_bit(self._masks.take(lanes), ranks - self._before.take(lanes))
+        positions = (lanes - first_lanes) * 64 + bits
         if len(positions) and positions.max() >= self.num_words:
             raise BadRecord("a delta changes a weight past the end; fetch it from another peer")
         return positions
@@ -104,15 +108,10 @@ def _fill_masks(masks: np.ndarray, planes: np.ndarray) -> None:
 
 
 def _nth_bit(lanes: np.ndarray, n: np.ndarray) -> np.ndarray:
-    """Find in each lane the set bit that has `n` set bits below it, by halving."""
-    lanes = lanes.copy()
-    left = n.astype(np.uint64)
-    position = np.zeros(len(lanes), np.uint64)
-    for width in (32, 16, 8, 4, 2, 1):
-        low = lanes & np.uint64((1 << width) - 1)
-        count = np.bitwise_count(low).astype(np.uint64)
-        above = left >= count
-        left -= np.where(above, count, np.uint64(0))
-        position += np.where(above, np.uint64(width), np.uint64(0))
-        lanes = np.where(above, lanes >> np.uint64(width), low)
-    return position.astype(np.int64)
+    """Find in each lane the set bit that has `n` set bits below it: first its byte, then by a table (Vigna, 2008)."""
+    n = n.view(np.uint64)
+    totals = np.bitwise_count(lanes.view(np.uint8)).view(np.uint64) * _ONES  # of each byte and those below it
+    is_below = ((n * _ONES | _TOPS) - totals) & _TOPS
+    place = np.bitwise_count(is_below).astype(np.uint64) << 3
+    left = n - (totals << 8 >> place & 255)
+    return (place + _NTH_IN_BYTE.take(((lanes >> place & 255) << 3 | left).view(np.int64))).view(np.int64)
