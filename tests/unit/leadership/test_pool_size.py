@@ -39,9 +39,9 @@ def test_pools_shrink_at_once_when_workers_have_left():
     assert sizes_of(2, 16, size=64)[0] == [8, 8]
 
 
-def test_scoring_takes_at_most_half_of_the_leaders_cores():
+def test_scoring_takes_at_most_a_third_of_the_leaders_cores():
     sizes, sizer = sizes_of(30, 16_000, scoring_s=0.01)
-    assert 2 * sizes[-1] * sizer.screening(sizes[-1]) == pytest.approx(50, abs=2)
+    assert 2 * sizes[-1] * sizer.screening(sizes[-1]) == pytest.approx(33, abs=1)
     assert sizer.is_scoring_costly
 
 
