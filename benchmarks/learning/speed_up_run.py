@@ -30,7 +30,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Group
 from p2prl.trust.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT
 
-NUM_OLD = 24  # versions that audits can use
+NUM_OLD = 12  # versions that audits can use
 WORKER_ROWS = 64  # completions that a worker samples at once; one core gets no faster with more
 APPLY_EVERY = 16  # versions between two measurements of a worker's time for a delta
 NUM_SAMPLES = 8  # completions that a run keeps for reading

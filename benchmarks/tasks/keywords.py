@@ -1,6 +1,7 @@
 """Constrained generation for a base model: write a text that uses three given words, without repeating itself.
 
-`python keywords.py` prints the rows. The task has long completions and was not used to choose any setting.
+`python keywords.py` prints the rows. The task played no part in the design of the objective, but the rules
+of the surplus were chosen on it.
 """
 
 import re

@@ -18,7 +18,7 @@ COUNTERPARTS = (
     Counterpart(
         "learning_rate",
         "learner.learning_rate=5e-6",
-        "Each step scales it down for stale data, and for groups that are all correct.",
+        "Stale data and groups that are all correct scale it down, and a surplus of rollouts can double it.",
     ),
     Counterpart("max_steps", "learner.last_version=500", "Each step makes one version."),
     Counterpart(
