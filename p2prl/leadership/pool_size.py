@@ -74,6 +74,14 @@ class PoolSizer:
         elif not has_batch and self._idle_since is None:
             self._idle_since = now
 
+    def interrupt(self) -> None:
+        """Forget the time since the last step, because the learner has stopped looking for batches."""
+        self._began_at = None
+        self._num_completions = 0
+        self._delay = 0.0
+        self._idle_s = 0.0
+        self._idle_since = None
+
     @property
     def supply(self) -> float:
         """The plain batches that workers deliver in the time of a step."""

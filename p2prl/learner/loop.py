@@ -136,7 +136,10 @@ class LearnerLoop:
         self._versions.settle()  # saves the newest versions again, in case of an earlier crash
         leadership.stand(leadership.leads and self._trainer.alive)  # one failed step does not end a term
         self._loaded_id = None  # after a failure the state of the learner is unknown
+        self._surplus.interrupt()
         while context.pause.current is None or leadership.leads:
+            if context.pause.reason or not leadership.leads:
+                self._surplus.interrupt()
             await self._publisher.finish(0 if leadership.leads else None)
             if context.pause.draining and self._checkpoints.is_owed and self._trainer.alive:
                 await self._checkpoint_before_stop()

@@ -30,6 +30,11 @@ class Surplus:
         self._seen = {row.id for row in supplied}
         self._sizer.observe(new, len(supplied), has_batch, self._context.now())
 
+    def interrupt(self) -> None:
+        """Note that this node makes no steps for now. As part of a step, that time would prolong the leader's rest."""
+        self._sizer.interrupt()
+        self._scoring_before_s = None
+
     def screening(self, pool_size: int) -> float:
         """Return how many groups to ask for, for each batch slot."""
         learner = self._context.recipe.learner

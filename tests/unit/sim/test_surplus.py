@@ -13,7 +13,7 @@ from p2prl.rollout.messages import Load
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine
 from tests.sim.memory_transport import Link
-from tests.sim.scenarios import Learning, Pace, Scenario
+from tests.sim.scenarios import Learning, Pace, Rest, Scenario
 from tests.sim.swarm import Swarm, play
 from tests.unit.sim.test_screened_swarm import last_versions
 
@@ -83,6 +83,23 @@ def test_the_leader_generates_again_when_its_workers_leave(has_gpu):
         assert mean_of(versions[-4:], "age_mean") < 4
 
     play(replace(SWARM, paces={0: replace(PACE, has_gpu=has_gpu)}), program)
+
+
+@pytest.mark.slow
+def test_a_leader_generates_soon_after_a_long_pause_in_which_its_workers_left():
+    async def program(swarm: Swarm) -> None:
+        await last_versions(swarm, 14, after=0)
+        await swarm.happen(Rest(swarm.now, node=0, for_s=240.0))
+        await asyncio.sleep(30)
+        for number in (1, 2, 3):
+            await swarm.kill(number)
+        await asyncio.sleep(210)
+        resumed_at = swarm.now
+        await last_versions(swarm, 8, after=swarm.best().head.step)
+        times = [resumed_at, *(version.at for version in swarm.chain() if version.at > resumed_at)]
+        assert max(later - earlier for earlier, later in pairwise(times)) < 40
+
+    play(replace(SWARM, learning=replace(LEARNING, longest_wait_s=600.0)), program)
 
 
 @pytest.mark.slow
