@@ -488,7 +488,9 @@ class LearnerLoop:
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._batches.last_step_at) if math.isfinite(self._batches.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s)
-        report.metrics.update(rollout_metrics(step, sample, has_pools=context.recipe.learner.surplus > 1))
+        has_pools = context.recipe.learner.surplus > 1
+        was_screened = bool(selection.displaced)
+        report.metrics.update(rollout_metrics(step, sample, has_pools=has_pools, was_screened=was_screened))
         report.metrics.update(split_staleness(step.groups, step.ages, self._batches.waits(step.group_ids)))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
         ages = [group_ages[0] for group_ages in step.ages]

@@ -21,7 +21,9 @@ def reward_metrics(sample: Sequence[Group], scale: dict[str, float], *, was_sele
     return {}
 
 
-def rollout_metrics(step: StepInput, sample: Sequence[Group], *, has_pools: bool) -> dict[str, float]:
+def rollout_metrics(
+    step: StepInput, sample: Sequence[Group], *, has_pools: bool, was_screened: bool
+) -> dict[str, float]:
     """Return the staleness of what was trained on, and the lengths and sizes of `sample`."""
     endings = [trajectory.completion.finish_reason for group in sample for trajectory in group.trajectories]
     age_p50, age_p95 = batch_selection.age_quantiles(step.groups, step.ages, (0.5, 0.95))
@@ -30,7 +32,7 @@ def rollout_metrics(step: StepInput, sample: Sequence[Group], *, has_pools: bool
         "age_p95": age_p95,
         "truncated_fraction": endings.count("length") / max(1, len(endings)),
     }
-    if step.kept:
+    if step.kept or was_screened:
         metrics["completion_length"] = pools.mean_length(sample)
     if has_pools:
         metrics["pool_size"] = fmean(len(group.trajectories) for group in sample)
