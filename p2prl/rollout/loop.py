@@ -209,13 +209,26 @@ class RolloutLoop:
         learner = self._context.recipe.learner
         allowed = min(quota.proven, learner.max_quota)
         if leadership.leads or not leadership.leader:  # the leader's own groups are not screened
-            return 0.0 if leadership.leads and quota.leader_rests else allowed / learner.max_screening
+            if leadership.leads and quota.leader_rests:
+                return 0.0
+            return max(allowed / learner.max_screening, self._num_to_fill_in())
         if allowed == learner.max_quota:
             # Groups are scarce, and a distant worker needs more of them in flight for the same throughput.
             return allowed * self._groups.outbox.outcomes.stretch(
                 self._batch_s if math.isfinite(self._batch_s) else 0.0
             )
         return allowed
+
+    def _num_to_fill_in(self) -> int:
+        """Return how many groups of the next batch are left to a leader whose workers don't fill it.
+
+        The quota may still be that of many workers who have left. Under it, each step would wait for `longest_wait_s`.
+        """
+        recipe = self._context.recipe
+        if not self._leadership.leads or recipe.learner.surplus == 1:
+            return 0
+        num_supplied = num_slots([row.has_advantage for row in self._groups.to_train() if not row.own], recipe)
+        return min(recipe.learner.max_in_flight, recipe.learner.groups_per_step - num_supplied)
 
     async def _wait_for_batches_below(self, number: int) -> None:
         """Wait until fewer than `number` batches are in flight. Re-raises errors of batches and background tasks."""

@@ -86,6 +86,22 @@ def test_the_leader_generates_again_when_its_workers_leave(has_gpu):
 
 
 @pytest.mark.slow
+def test_the_leader_fills_whole_batches_although_the_quota_is_that_of_many_workers_who_left():
+    async def program(swarm: Swarm) -> None:
+        await last_versions(swarm, 10, after=0)
+        for number in (1, 2, 3):
+            await swarm.kill(number)
+        leadership = swarm.lives[0].stores.leadership
+        leadership.allow(leadership.quota()._replace(proven=2.0))
+        left_at = swarm.now
+        versions = await last_versions(swarm, 8, after=swarm.best().head.step)
+        assert {len(each.group_ids) for each in versions} == {2}
+        assert swarm.now - left_at < LEARNING.longest_wait_s * 1.5
+
+    play(SWARM, program)
+
+
+@pytest.mark.slow
 def test_a_leader_generates_soon_after_a_long_pause_in_which_its_workers_left():
     async def program(swarm: Swarm) -> None:
         await last_versions(swarm, 14, after=0)
