@@ -143,8 +143,8 @@ class RolloutLoop:
         num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
         if self._awaits_rank():
             size = 0 if self._generating else 1
-        if (max_pools := self._pool_window.max_groups(group_size)) is not None:
-            size = min(size, max_pools - sum(self._generating.values()))
+        if (max_groups := self._pool_window.max_groups(group_size, on_gpu=self._engine.on_gpu)) is not None:
+            size = min(size, max_groups - sum(self._generating.values()))
         num_free = max(0, min(size, self._num_allowed(num_waiting) - num_waiting))
         leadership = self._leadership
         num_groups = self._ration.take(num_free, leadership.quota(), leadership.tier, leadership.newest.step)
@@ -318,7 +318,7 @@ class RolloutLoop:
             groups = self._make_groups(batch)
             if groups:
                 num_versions = self._versions.head.step - groups[0].versions[0].step
-                self._pool_window.finished(len(groups[0].trajectories), num_versions)
+                self._pool_window.finished(num_versions)
             self.num_tokens += batch.num_tokens
             context.measures.generated(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
             await self._publish(groups)

@@ -1,8 +1,10 @@
-"""Limit how many pools a worker samples at once, so that larger groups don't become staler ones. No I/O, no clock.
+"""Limit how many groups a worker samples at once in a recipe with a surplus, so that they don't grow stale. No I/O, no clock.
 
-Without pools, a worker samples at most `max_in_flight` plain groups together. That many completions are always allowed. More
-make a GPU efficient, but on a CPU they only delay each other and arrive in bursts, and every new version makes the engine
-process all of them again. So the limit is steered towards batches that take about as long as a version.
+More groups at once make a GPU efficient, but on a CPU they only delay each other, and every new version makes the engine process
+all of them again. They also arrive in bursts, which the leader mistakes for a surplus: it rests its engine, and then has to wait.
+So the limit is steered towards batches that take about as long as a version.
+
+A GPU may always sample the completions of `max_in_flight` plain groups, and a CPU as many of them as one step has.
 """
 
 from p2prl.recipe import Recipe
@@ -12,17 +14,22 @@ CHANGE = 1.2  # of the limit, for each batch
 
 class PoolWindow:
     def __init__(self, recipe: Recipe) -> None:
-        self._group_size = recipe.sampling.group_size
-        self._least = recipe.learner.max_in_flight * self._group_size
-        self._most = recipe.learner.max_in_flight * max(recipe.pool_sizes)
+        learner = recipe.learner
+        self._has_surplus = learner.surplus > 1
+        self._least_on_gpu = learner.max_in_flight * recipe.sampling.group_size
+        self._least = min(self._least_on_gpu, learner.groups_per_step * recipe.sampling.group_size)
+        self._most = learner.max_in_flight * max(recipe.pool_sizes)
         self._num_completions = float(self._least)
 
-    def max_groups(self, pool_size: int) -> int | None:
-        """Return how many groups of this size may be sampled at once; None for plain ones, which only the quota limits."""
-        return max(1, int(self._num_completions / pool_size)) if pool_size > self._group_size else None
+    def max_groups(self, pool_size: int, *, on_gpu: bool) -> int | None:
+        """Return how many groups of this size may be sampled at once; None if only the quota limits them."""
+        if not self._has_surplus:
+            return None
+        num_completions = max(self._num_completions, self._least_on_gpu if on_gpu else 0)
+        return max(1, int(num_completions / pool_size))
 
-    def finished(self, pool_size: int, num_versions: int) -> None:
-        """Take a batch of groups of this size, during which so many versions appeared."""
-        if pool_size > self._group_size and num_versions != 1:
+    def finished(self, num_versions: int) -> None:
+        """Take a batch during which so many versions appeared."""
+        if num_versions != 1:
             changed = self._num_completions * (1 / CHANGE if num_versions else CHANGE)
             self._num_completions = max(self._least, min(changed, self._most))

@@ -52,15 +52,16 @@ def test_pools_do_not_make_slow_workers_much_staler_but_a_long_way_costs_no_sele
     assert distant[-1] == 64
 
 
-def test_a_worker_samples_more_pools_at_once_only_while_they_are_quick():
+@pytest.mark.parametrize(("on_gpu", "least"), [(False, [2, 1, 1]), (True, [8, 4, 1])])
+def test_a_worker_samples_more_groups_at_once_only_while_they_are_quick(on_gpu, least):
     window = PoolWindow(RECIPE)
-    assert (window.max_groups(8), window.max_groups(16), window.max_groups(64)) == (None, 4, 1)
+    assert [window.max_groups(size, on_gpu=on_gpu) for size in (8, 16, 64)] == least
     for _ in range(30):
-        window.finished(64, num_versions=0)
-    assert window.max_groups(64) == 8
+        window.finished(num_versions=0)
+    assert window.max_groups(64, on_gpu=on_gpu) == 8
     for _ in range(30):
-        window.finished(64, num_versions=2)
-    assert window.max_groups(16) == 4
+        window.finished(num_versions=2)
+    assert [window.max_groups(size, on_gpu=on_gpu) for size in (8, 16, 64)] == least
 
 
 @pytest.mark.parametrize("code", [-1.0, 99.0, float("nan"), float("inf")])

@@ -68,6 +68,15 @@ def test_a_lone_node_trains_on_plain_groups_as_fast_as_without_a_surplus():
 
 
 @pytest.mark.slow
+def test_a_worker_who_barely_fills_the_batches_never_makes_the_leader_wait():
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 24, after=8)
+        assert mean_of(versions, "wait_s") < 0.1 and mean_of(versions, "age_mean") < 3.5
+
+    play(replace(SWARM, num_nodes=2, pace=replace(PACE, generate_s=0.5, group_s=1.7)), program)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("has_gpu", [False, True], ids=["cpu", "shared gpu"])
 def test_the_leader_generates_again_when_its_workers_leave(has_gpu):
     async def program(swarm: Swarm) -> None:
