@@ -18,6 +18,7 @@ SETTINGS = {
     "environment.max_turns": 3,
     "environment.max_given_tokens": 128,
     "learner.groups_per_step": 16,
+    "learner.max_in_flight": 8,
     "learner.learning_rate": 1e-3,
     "learner.compute": "float32",
 }

@@ -1,8 +1,8 @@
 """Limit how many groups a worker samples at once in a recipe with a surplus, so that they don't grow stale. No I/O, no clock.
 
-More groups at once make a GPU efficient, but on a CPU they only delay each other, and every new version makes the engine process
-all of them again. They also arrive in bursts, which the leader mistakes for a surplus: it rests its engine, and then has to wait.
-So the limit is steered towards batches that take about as long as a version.
+More groups at once make a GPU efficient, but on a CPU they only delay each other, and every new version makes the engine
+process all of them again. They also arrive in bursts, which the leader mistakes for a surplus: it rests its engine, and then
+has to wait. So the limit is steered towards batches that take about as long as a version.
 
 A GPU may always sample the completions of `max_in_flight` plain groups, and a CPU as many of them as one step has.
 """
