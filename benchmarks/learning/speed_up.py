@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import click
 import tomlkit
+from msgspec.structs import replace
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.recipes import with_changes
@@ -20,6 +21,10 @@ from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.operations.consent import require_consent
+
+MIN_LOAD_S = (
+    1.0  # in a whole run; CPU time is counted in ticks of 10 ms, so less says nothing about the machine's speed
+)
 
 
 class Arm(NamedTuple):
@@ -117,6 +122,7 @@ def speed_up(
     runs = {arm: of_arm for arm in variants if (of_arm := [saved[arm, seed] for seed in seeds if (arm, seed) in saved])}
     if not runs:
         raise ConfigError(f"{raw} has no such run of {chosen.name}; leave out --finished")
+    runs = at_one_speed(runs)
     target, rows = summary(runs, target_step)
     if plot:
         draw(runs, target, chosen.name, plot)
@@ -126,6 +132,27 @@ def speed_up(
     click.echo(f"The target is a held-out reward of {target:.3f}.")
     for row in rows:
         click.echo(_text(row))
+
+
+def at_one_speed(runs: dict[Arm, list[Run]]) -> dict[Arm, list[Run]]:
+    """Scale each run's times, as if the machine had always been as fast as in the first arm's runs.
+
+    On a shared machine, the CPU time of the same work differs by a third from day to day. Every run loads the same number of
+    weights into the engine once a step, so that time shows how fast the machine was.
+    """
+    if any(run.cpu_s["load"] < MIN_LOAD_S for of_arm in runs.values() for run in of_arm):
+        return runs
+
+    def load_s(run: Run) -> float:
+        return run.cpu_s["load"] / run.held_out[-1].step
+
+    usual_s = fmean(map(load_s, next(iter(runs.values()))))
+
+    def scaled(run: Run) -> Run:
+        factor = usual_s / load_s(run)
+        return replace(run, held_out=[replace(point, time_s=point.time_s * factor) for point in run.held_out])
+
+    return {arm: [*map(scaled, of_arm)] for arm, of_arm in runs.items()}
 
 
 def mean_curve(runs: Sequence[Run]) -> list[Point]:

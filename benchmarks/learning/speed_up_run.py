@@ -90,7 +90,7 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
                 run.metrics.setdefault(name, []).append(float(f"{value:.3g}"))
         if step % schedule.every == 0 or step == schedule.num_steps:
             await evaluate(node, run, schedule, step, swarm.now if swarm else node.cpu_s.total(), say)
-    run.cpu_s = {stage: round(seconds, 1) for stage, seconds in node.cpu_s.items()}
+    run.cpu_s = {stage: round(seconds, 3) for stage, seconds in node.cpu_s.items()}
 
 
 class _Sent(NamedTuple):

@@ -57,19 +57,20 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
 
     class Evaluations(TrainerCallback):
         def on_train_begin(self, *args: Any, **_: Any) -> None:
+            node.cpu_s.clear()
             self.total_s = 0.0
             self.began_s = cpu_seconds()
 
         def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
             step = state.global_step
-            if step % schedule.every and step != schedule.num_steps:
-                return
             self.total_s += cpu_seconds() - self.began_s
             path = Path(args.output_dir) / "weights"
             path.unlink(missing_ok=True)
             node.head = DeltaBase(Version(1, step, write_state(others["model"], path)), str(path))
-            call(evaluate(node, run, schedule, step, self.total_s, say))
-            run.cpu_s = {"train": round(self.total_s, 1)}
+            call(node.load())  # not part of TRL's time; it measures the machine's speed, as in the other runs
+            if step % schedule.every == 0 or step == schedule.num_steps:
+                call(evaluate(node, run, schedule, step, self.total_s, say))
+            run.cpu_s = {"train": round(self.total_s, 3), "load": round(node.cpu_s["load"], 3)}
             self.began_s = cpu_seconds()
 
     def fit(scratch: str) -> None:

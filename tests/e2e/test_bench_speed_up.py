@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from benchmarks.harness.report import read_lines
 from benchmarks.learning.race import race
-from benchmarks.learning.speed_up import speed_up, time_to
+from benchmarks.learning.speed_up import Arm, at_one_speed, speed_up, time_to
 from benchmarks.learning.speed_up_run import Point, Run
 from p2prl.recipe import find
 
@@ -26,6 +26,13 @@ def run(command, *words):
 def test_the_time_to_a_reward_is_its_first_crossing():
     curve = [Point(0, 0.0, 0.1), Point(8, 10.0, 0.5), Point(16, 20.0, 0.2), Point(24, 30.0, 0.6)]
     assert [time_to(curve, reward) for reward in (0.3, 0.5, 0.55, 0.7)] == pytest.approx([5.0, 10.0, 28.75, None])
+
+
+def test_a_run_on_a_slower_day_is_timed_as_on_the_first_arms_day():
+    alone = Run("task", "alone", 0, held_out=[Point(8, 80.0, 0.5)], cpu_s={"load": 8.0})
+    swarm = Run("task", "4", 0, held_out=[Point(16, 90.0, 0.5)], cpu_s={"load": 24.0})
+    runs = at_one_speed({Arm("alone"): [alone], Arm("4"): [swarm]})
+    assert [run.held_out[0].time_s for (run,) in runs.values()] == pytest.approx([80.0, 60.0])
 
 
 @pytest.mark.slow
