@@ -253,7 +253,7 @@ def test_56_a_forged_best_completion_of_a_pool_is_in_every_audit(memory_path: Pa
 
     def watched(script, group, places, has_weights):
         evidence = evidence_of(script, group, places, has_weights)
-        audited.append((group.maker, places, max(evidence) > 0))
+        audited.append((group.maker, places, max(evidence) > 0, max(each.reward for each in group.trajectories)))
         return evidence
 
     monkeypatch.setattr(LearnerScript, "_evidence", watched)
@@ -264,11 +264,16 @@ def test_56_a_forged_best_completion_of_a_pool_is_in_every_audit(memory_path: Pa
             me = siege.places[3].peer
             await siege.until(lambda: not leader.context.trust.standing(me).is_restricted, 300)
             cheat.is_proven = True
-            await siege.until(lambda: any(maker == me and is_forged for maker, _, is_forged in audited), 120)
+            await siege.until(lambda: any(maker == me and is_forged for maker, _, is_forged, _ in audited), 120)
             audited.clear()
             await siege.until(lambda: shuts_out(siege, siege.life(3)), 120)
-            assert all(is_forged for maker, places, is_forged in audited if maker == me and places)
-            assert {len(places) for _, places, _ in audited if places} == {4}
+            of_cheat = [
+                (places, is_forged, best) for maker, places, is_forged, best in audited if maker == me and places
+            ]
+            # The forged one is at place 5. It is left out only where an honest success is trained on instead.
+            assert all(best == 1.0 and is_forged == (5 in places) for places, is_forged, best in of_cheat)
+            assert sum(is_forged for _, is_forged, _ in of_cheat) > len(of_cheat) / 2
+            assert {len(places) for _, places, *_ in audited if places} == {4}
             assert not any(shuts_out(siege, siege.life(number)) for number in (1, 2))
 
     run(attack)

@@ -50,6 +50,8 @@ def test_24_a_liar_about_log_probs_is_shut_out_and_the_others_learn_on_at_full_s
     last = leader.status()["training"]["last"]
     assert last["ess_ratio"] > 0.5 and last["lr_multiplier"] > 0.5
     assert row(liar)["refused"] >= 1 and not row(maker)["quarantined"] and row(maker)["refused"] == 0
-    liar.wait(lambda: liar.status()["given"]["refused"].get("unlikely_draws"), "the verdict at the liar")
+    # The liar may be convicted before it knows the leader. It then ignores the verdict, but still learns of its quarantine.
+    liar.wait(lambda: "quarantined" in [each["code"] for each in liar.status()["health"]], "the liar's warning")
+    assert set(liar.status()["given"]["refused"]) <= {"unlikely_draws", "quarantined", "too_old"}
     for node in (liar, maker, leader):
         assert node.end() == 0
