@@ -22,9 +22,8 @@ from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.operations.consent import require_consent
 
-MIN_LOAD_S = (
-    1.0  # in a whole run; CPU time is counted in ticks of 10 ms, so less says nothing about the machine's speed
-)
+# For all loads of a run. CPU time is counted in ticks of 10 ms, so less says nothing about the machine's speed.
+MIN_LOAD_S = 1.0
 
 
 class Arm(NamedTuple):
@@ -137,8 +136,8 @@ def speed_up(
 def at_one_speed(runs: dict[Arm, list[Run]]) -> dict[Arm, list[Run]]:
     """Scale each run's times, as if the machine had always been as fast as in the first arm's runs.
 
-    On a shared machine, the CPU time of the same work differs by a third from day to day. Every run loads the same number of
-    weights into the engine once a step, so that time shows how fast the machine was.
+    On a shared machine, the CPU time of the same work differs from day to day. Every run loads the model's weights into the
+    engine once a step, so that time shows how fast the machine was.
     """
     if any(run.cpu_s["load"] < MIN_LOAD_S for of_arm in runs.values() for run in of_arm):
         return runs
