@@ -24,7 +24,7 @@ POLL_S = 2.0
 BEHIND_S = 20.0  # grace period for being too far behind, as every node is when it joins
 PATIENCE_S = 120.0  # a node is told when none of its groups was trained on for this long,
 PATIENCE_VERSIONS = 10  # or for the duration of this many steps, whichever is longer
-FIRST_VERSION_S = 1800.0  # while the time of a version is not known
+FIRST_VERSION_S = 1800.0  # while the time of a version is not known, unless the leader says that it fails
 MAX_READ = 64  # new versions in one update
 CODES = ("behind", "quarantined", "groups_lost", "groups_wait")
 
@@ -66,6 +66,7 @@ class Facts(NamedTuple):
     waiting_s: float = 0.0  # the same, while groups of it have been waiting
     unadmitted_s: float = 0.0  # since the leader admitted one
     since_new_version_s: float = 0.0  # since it got a new version
+    is_leader_failing: bool = False  # at a learner's duties, by its own account
 
 
 def find(facts: Facts) -> dict[str, Problem]:
@@ -101,7 +102,8 @@ def _explain_wait(facts: Facts) -> Problem:
     if facts.behind and facts.since_new_version_s > facts.patience_s:
         return Problem(f"{since}: it is {facts.behind} versions behind, and gets no newer one", SLOW_CONNECTION)
     if facts.since_new_version_s > facts.patience_s:
-        return Problem(f"{since}: the swarm makes no new version", "the leader's owner should run `p2prl doctor`")
+        cause = "the leader's machine keeps failing" if facts.is_leader_failing else "the swarm makes no new version"
+        return Problem(f"{since}: {cause}", "the leader's owner should run `p2prl doctor`")
     if facts.unadmitted_s > facts.patience_s:
         return Problem(f"{since}: they don't reach the leader, or reach it slowly", SLOW_CONNECTION)
     return Problem(
@@ -181,11 +183,16 @@ class Contribution:
             waiting_s=now - max(trained_at, self._idle_at),
             unadmitted_s=now - max(outcomes.admitted_at, self._idle_at),
             since_new_version_s=now - self._head_changed_at,
+            is_leader_failing=self._is_leader_failing(),
         )
+
+    def _is_leader_failing(self) -> bool:
+        info = self._stores.peers.infos().get(self._stores.leadership.leader)
+        return info is not None and info.num_setbacks > 0
 
     def _patience_s(self) -> float:
         versions = self._stores.versions
         if (head := versions.manifest(versions.head_id)) is None:
-            return FIRST_VERSION_S
+            return PATIENCE_S if self._is_leader_failing() else FIRST_VERSION_S
         version_s = head.metrics.get("wall_s", 0.0) + self._stores.context.recipe.learner.longest_wait_s
         return max(PATIENCE_S, PATIENCE_VERSIONS * version_s)

@@ -42,6 +42,16 @@ def test_the_only_learner_blames_no_worker_for_its_outage(kind, for_s):
     play(scenario(2, 1), program)
 
 
+def test_a_worker_soon_says_that_its_leader_fails_at_the_first_step():
+    async def program(swarm):
+        swarm.places[0].own_faults.append("driver")
+        assert await swarm.until(lambda: 1 in swarm.lives and swarm.lives[1].status().health, 300, 2.0)
+        (problem,) = swarm.lives[1].status().health
+        assert problem.code == "groups_wait" and "the leader's machine keeps failing" in problem.message
+
+    play(scenario(2, 1), program)
+
+
 @pytest.mark.parametrize(("kind", "tool_turns"), [("memory", 0), ("driver", 0), ("judge", 0), ("judge", 2)])
 def test_the_lead_passes_over_broken_learners_to_the_healthy_one(kind, tool_turns):
     async def program(swarm):
