@@ -220,15 +220,17 @@ class RolloutLoop:
         return allowed
 
     def _num_to_fill_in(self) -> int:
-        """Return how many groups of the next batch are left to a leader whose workers don't fill it.
+        """Return how many groups of the next batch are left to a leader that is alone, or only fills in for workers.
 
-        The quota may still be that of many workers who have left. Under it, each step would wait for `longest_wait_s`.
+        The quota may still be that of many workers who have left, and `max_in_flight` may be less than a batch. Under
+        either limit, each step would wait for `longest_wait_s`.
         """
         recipe = self._context.recipe
-        if not self._leadership.leads or recipe.learner.surplus == 1:
+        fills_in = recipe.learner.surplus > 1 or self._leadership.num_members == 1
+        if not (self._leadership.leads and fills_in):
             return 0
         num_supplied = num_slots([row.has_advantage for row in self._groups.to_train() if not row.own], recipe)
-        return min(recipe.learner.max_in_flight, recipe.learner.groups_per_step - num_supplied)
+        return recipe.learner.groups_per_step - num_supplied
 
     async def _wait_for_batches_below(self, number: int) -> None:
         """Wait until fewer than `number` batches are in flight. Re-raises errors of batches and background tasks."""

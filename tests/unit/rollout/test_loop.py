@@ -257,7 +257,9 @@ async def test_where_the_recipe_dictates_draws_each_group_is_drawn_by_its_own_nu
 async def test_a_leader_evaluates_on_held_out_prompts_after_its_first_groups(tmp_path: Path) -> None:
     """One of its sets is gone: only this one has no score, and the status says why."""
     engine = HeldEngine(batch_s=0.005)
-    loop, stores = await make_loop(tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, sets=("gone", "addition"))
+    loop, stores = await make_loop(
+        tmp_path, engine, max_in_flight=GROUPS_PER_BATCH, sets=("gone", "addition"), groups_per_step=GROUPS_PER_BATCH
+    )
     leadership = stores.leadership
     leadership._election = msgspec.structs.replace(leadership._election, role=election.Role.LEADER)
     running = asyncio.create_task(loop.run())

@@ -67,6 +67,17 @@ def test_a_lone_node_trains_on_plain_groups_as_fast_as_without_a_surplus():
     assert play(alone, program) <= play(replace(alone, learning=replace(LEARNING, surplus=1)), program)
 
 
+@pytest.mark.parametrize("surplus", [1, 32])
+def test_a_lone_node_fills_a_batch_that_is_larger_than_max_in_flight(surplus):
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 4, after=1)
+        assert [len(each.group_ids) for each in versions] == [6] * 4
+        assert max(each.metrics["wait_s"] for each in versions) < LEARNING.longest_wait_s / 4
+
+    learning = replace(LEARNING, groups_per_step=6, max_in_flight=2, surplus=surplus)
+    play(replace(SWARM, num_nodes=1, learning=learning), program)
+
+
 @pytest.mark.slow
 def test_a_worker_who_barely_fills_the_batches_never_makes_the_leader_wait():
     async def program(swarm: Swarm) -> None:
