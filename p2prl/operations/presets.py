@@ -74,6 +74,9 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         is_lora = settings.get("learner.training", origin.learner.training) == "lora"
         values["learner.optimiser"] = "adamw"
         values["learner.learning_rate"] = LORA_RATE if is_lora else SMALL_RATE
+    groups_per_step = settings.get("learner.groups_per_step")
+    if isinstance(groups_per_step, int) and groups_per_step > origin.learner.max_in_flight:
+        values["learner.max_in_flight"] = groups_per_step  # or a worker could not keep up with the learner
     if not from_starter:
         return values
     values["learner.max_age"] = presets.MAX_AGE

@@ -161,6 +161,19 @@ def made_from(folder: Path, origin: str, *given: str) -> Path:
     return path
 
 
+@pytest.mark.parametrize(
+    ("given", "max_in_flight"),
+    [
+        (["learner.groups_per_step=16"], 16),
+        (["learner.groups_per_step=2"], 8),
+        (["learner.groups_per_step=16", "learner.max_in_flight=4"], 4),
+    ],
+)
+def test_one_worker_can_fill_a_batch_of_a_new_recipe(tmp_path: Path, given: list[str], max_in_flight: int) -> None:
+    path = made_from(tmp_path, "smollm2-chain-sum", *given)
+    assert recipe.load(path).learner.max_in_flight == max_in_flight
+
+
 @pytest.mark.parametrize("origin", ["addition", "smollm2-chain-sum", "school-maths", "qwen-five-tasks"])
 def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_path: Path, origin: str) -> None:
     path, measured = made_from(tmp_path, origin), recipe_of(RunSpec("default", "fixed", 0, 0))
