@@ -34,10 +34,10 @@ from p2prl.operations.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
 from p2prl.operations.task import Task, make_task, names_data
-from p2prl.operations.tool_files import CodeRequest, read_code
+from p2prl.operations.tool_files import CodeRequest, is_url, read_code
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
-from p2prl.recipe.sections import ToolsSection
+from p2prl.recipe.sections import SURPLUS_SCREENING, ToolsSection
 from p2prl.runtime.paths import Home
 
 
@@ -244,6 +244,9 @@ def _set_presets(document: TOMLDocument, origin: Recipe, request: RecipeRequest,
     """Write the current defaults into the document, and say which values of a named origin they replace."""
     from_starter = is_starter(origin)
     values = apply_presets(origin, request.model or origin.model.source, request.settings, from_starter=from_starter)
+    if "learner.surplus" in values and is_url(request.environment_factory or ""):
+        # This leaves no room for pools. A server with fewer sessions than a pool has episodes would stall the run.
+        values["learner.surplus"] = SURPLUS_SCREENING
     if "objective" in values:
         if keys := keys_selecting_objective(request.model or origin.model.source, request.settings):
             reporter.warn(
