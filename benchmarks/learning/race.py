@@ -111,12 +111,12 @@ def _lap(
                     friend = p2prl.start(founder.invite(), home=friend_home, config=CONFIG | {"node.role": "rollout"})
                 nodes["friend"] = stack.enter_context(friend)
             steps = {0.0: founder.wait_for_version(1, progress=False).training.step}
-            with _throttled(founder.pid, 1 / machines):
-                began = time.monotonic()
-                for number in range(1, num_points + 1):
+            began = time.monotonic()
+            for number in range(1, num_points + 1):
+                with _throttled(founder.pid, 1 / machines):  # a stopped node would refuse to give its status
                     time.sleep(max(0.0, began + seconds * number / num_points - time.monotonic()))
-                    step = steps[round(time.monotonic() - began, 1)] = founder.status().training.step
-                    report.say(f"{'with friends' if has_friends else 'alone'}: version {step}")
+                step = steps[round(time.monotonic() - began, 1)] = founder.status().training.step
+                report.say(f"{'with friends' if has_friends else 'alone'}: version {step}")
             trained = {name: node.status().given.trained for name, node in nodes.items()}
         rows = [row for row in founder.metrics() if row["step"] > 0]
         held_out = [
