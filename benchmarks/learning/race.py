@@ -27,7 +27,7 @@ from p2prl.operations.consent import require_consent
 
 SLICE_S = 0.05  # for which the founder runs between two stops
 TIME_RATIO = 3
-METRICS = ("reward", "age_mean", "pool_size", "wait_s", "wall_s")
+METRICS = ("reward", "age_mean", "pool_size")
 
 
 class Lap(msgspec.Struct, frozen=True):
