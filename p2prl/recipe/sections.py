@@ -204,7 +204,7 @@ class ToolsSection(Section):
 
 class SamplingSection(Section):
     group_size: Annotated[int, Field(ge=2, le=256)] = 8
-    """How many completions are sampled for each prompt."""
+    """How many completions are sampled for each prompt. `learner.surplus` can raise it."""
     max_new_tokens: Annotated[int, Field(ge=1, le=65536)] = 32
     """The most tokens of a completion."""
     temperature: Annotated[float, Field(gt=0, le=10)] = 1.0
@@ -333,7 +333,7 @@ class LearnerSection(Section):
     step waits for others."""
     screening: Annotated[int, Field(ge=1, le=16)] = 1
     """Workers with time to spare generate up to this many times a batch, and the learner trains on the groups whose rewards
-    vary most. 1: they idle instead. `p2prl recipe new` writes 4 for the built-in model."""
+    vary most. 1: only a `surplus` screens. `p2prl recipe new` writes 4 for the built-in model."""
     surplus: Annotated[int, Field(ge=1, le=256)] = 1
     """Workers with time to spare sample up to this many times a batch's completions, and the learner trains on the few
     whose rewards vary most: the leader sets the screening and the size of groups by itself. All completions are scored,
@@ -344,7 +344,8 @@ class LearnerSection(Section):
     """The highest staleness, in versions. Older tokens are masked. A group with only such tokens is refused; with
     verifiable sampling, a group with any. `p2prl recipe new` writes 256."""
     max_in_flight: Annotated[int, Field(ge=1, le=100000)] = 64
-    """A worker idles when this many of its groups wait at the learner, times `screening` where its groups are screened."""
+    """A worker idles when this many of its groups are in flight, times `screening`, or times up to 4 with a `surplus`.
+    A leader that is alone, or whose recipe has a `surplus`, may always fill a batch."""
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
     """The learning rate before the step size factors."""
     optimiser: Literal["adamw", "schedule_free"] = "adamw"

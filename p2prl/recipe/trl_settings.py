@@ -44,7 +44,7 @@ COUNTERPARTS = (
     Counterpart(
         "num_iterations steps_per_generation",
         "",
-        "Workers generate all the time, and each group is trained on once. `learner.max_age` limits its staleness.",
+        "Workers generate all the time, and a group is trained on at most once. `learner.max_age` limits its staleness.",
     ),
     Counterpart(
         "optim", "learner.optimiser=adamw", "There are no 8-bit or paged variants; use LoRA if memory is short."
