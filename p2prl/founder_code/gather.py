@@ -54,7 +54,8 @@ def gather(entry: Path, named: Sequence[Path] = (), source: bytes | None = None)
         module=_dotted(entry, import_root) if is_in_package else MAIN_MODULE,
     )
     taken = {place for path in files for place in (path, *path.parents)}
-    mentioned = {word for text in code.values() for word in words_of(text) if _is_left_out(word, entry.parent, taken)}
+    words = {word for text in code.values() for word in words_of(text, skip_script=True)}
+    mentioned = {word for word in words if _is_left_out(word, entry.parent, taken)}
     modules = {_dotted(path, root): text for path, text in code.items() if path != entry}
     return Gathered(bundle, modules, (*sorted(mentioned), *(os.path.relpath(path, entry.parent) for path in hidden)))
 

@@ -199,13 +199,20 @@ def _variables(node: ast.AST) -> list[str]:
     return [str(key.value)] if isinstance(key, ast.Constant) else []
 
 
-def words_of(source: bytes) -> set[str]:
-    """Return the parameter names and short strings of the file: the spellings by which it may ask for a column."""
+def words_of(source: bytes, *, skip_script: bool = False) -> set[str]:
+    """Return the parameter names and short strings of the file: the spellings by which it may ask for a column.
+
+    `skip_script` leaves out the block under `if __name__ == "__main__"`, which never runs on a node.
+    """
     try:
         with warnings.catch_warnings(action="ignore"):
-            nodes = list(ast.walk(ast.parse(source.decode())))
+            tree = ast.parse(source.decode())
     except (SyntaxError, ValueError):  # a Python file among the data
         return set()
+    for node in tree.body:
+        if skip_script and isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'":
+            node.body = []
+    nodes = list(ast.walk(tree))
     strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
     return strings | {node.arg for node in nodes if isinstance(node, ast.arg)}
 

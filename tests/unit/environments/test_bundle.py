@@ -94,6 +94,13 @@ def test_what_the_code_will_lack_is_named_and_a_lone_file_keeps_its_hash(home):
     assert consent.stored_file(recipe, home).read_text() == text and oldest_release(recipe) == "0.3.0"
 
 
+def test_files_that_only_the_script_part_uses_are_not_named(home):
+    write({"rows.jsonl": "", "words.txt": ""})
+    script = 'if __name__ == "__main__":\n    open("rows.jsonl", "w")\nelse:\n    open("words.txt")\n'
+    _, notes = recipe_with(home, {"rewards.py": "def a(completions): pass\n" + script})
+    assert "words.txt" in notes and "rows.jsonl" not in notes
+
+
 @pytest.mark.parametrize(
     ("text", "functions", "is_chat"),
     [
