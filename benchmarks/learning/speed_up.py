@@ -2,6 +2,8 @@
 
 import asyncio
 import itertools
+import platform
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
@@ -44,6 +46,11 @@ class Arm(NamedTuple):
     @classmethod
     def of(cls, run: Run) -> "Arm":
         return cls(run.machines, run.changes, run.latency_s)
+
+    def steps_like(self, other: "Arm") -> bool:
+        """Whether both are lone machines that differ only in their learning rate, so that their steps do the same work."""
+        differences = {change.partition("=")[0] for change in set(self.changes) ^ set(other.changes)}
+        return self.machines == other.machines == ALONE and differences == {"learner.learning_rate"}
 
     def __str__(self) -> str:
         names = {ALONE: "alone", TRL: "TRL alone", "1": "1 worker"}
@@ -106,7 +113,7 @@ def speed_up(
             base = Run(chosen.name, "base", 0)
             await speed_up_run.evaluate(node, base, schedule, 0, 0.0, report.say)
             for arm, seed in missing:
-                run = Run(chosen.name, arm.machines, seed, arm.changes, arm.latency_s, list(base.held_out))
+                run = Run(chosen.name, arm.machines, seed, arm.changes, arm.latency_s, list(base.held_out), cpu=_cpu())
                 if arm.machines == TRL:
                     from benchmarks.learning.speed_up_trl import train
                 else:
@@ -121,6 +128,8 @@ def speed_up(
     runs = {arm: of_arm for arm in variants if (of_arm := [saved[arm, seed] for seed in seeds if (arm, seed) in saved])}
     if not runs:
         raise ConfigError(f"{raw} has no such run of {chosen.name}; leave out --finished")
+    for arm in on_other_cpus(runs):
+        report.say(f"! {arm}: not all runs had the first arm's CPU, so compare only steps, or start a new --raw file")
     runs = at_one_speed(runs)
     target, rows = summary(runs, target_step)
     if plot:
@@ -133,11 +142,25 @@ def speed_up(
         click.echo(_text(row))
 
 
+def _cpu() -> str:
+    info = Path("/proc/cpuinfo")
+    found = re.search(r"^model name\s*: (.+)", info.read_text(), re.MULTILINE) if info.exists() else None
+    return found[1] if found else platform.machine()
+
+
+def on_other_cpus(runs: dict[Arm, list[Run]]) -> list[Arm]:
+    """Return the arms whose times can't be compared, because loading weights is no measure of speed across models of CPU."""
+    first = next(iter(runs))
+    cpu = runs[first][0].cpu
+    return [arm for arm in runs if not arm.steps_like(first) and any(run.cpu != cpu for run in runs[arm])]
+
+
 def at_one_speed(runs: dict[Arm, list[Run]]) -> dict[Arm, list[Run]]:
     """Scale each run's times, as if the machine had always been as fast as in the first arm's runs.
 
     On a shared machine, the CPU time of the same work differs from day to day. Every run loads the model's weights into the
-    engine once a step, so that time shows how fast the machine was.
+    engine once a step, so that time shows how fast the machine was. Where the steps do the same work as the first arm's,
+    they are simply given the same time.
     """
     if any(run.cpu_s["load"] < MIN_LOAD_S for of_arm in runs.values() for run in of_arm):
         return runs
@@ -145,10 +168,15 @@ def at_one_speed(runs: dict[Arm, list[Run]]) -> dict[Arm, list[Run]]:
     def load_s(run: Run) -> float:
         return run.cpu_s["load"] / run.held_out[-1].step
 
-    usual_s = fmean(map(load_s, next(iter(runs.values()))))
+    def step_s(run: Run) -> float:
+        return run.held_out[-1].time_s / run.held_out[-1].step
+
+    first = next(iter(runs))
+    usual_load_s = fmean(map(load_s, runs[first]))
+    usual_step_s = fmean(step_s(run) * usual_load_s / load_s(run) for run in runs[first])
 
     def scaled(run: Run) -> Run:
-        factor = usual_s / load_s(run)
+        factor = usual_step_s / step_s(run) if Arm.of(run).steps_like(first) else usual_load_s / load_s(run)
         return replace(run, held_out=[replace(point, time_s=point.time_s * factor) for point in run.held_out])
 
     return {arm: [*map(scaled, of_arm)] for arm, of_arm in runs.items()}

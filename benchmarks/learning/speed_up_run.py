@@ -55,6 +55,7 @@ class Run(msgspec.Struct):
     metrics: dict[str, list[float]] = {}
     samples: list[str] = []  # of the last evaluation
     cpu_s: dict[str, float] = {}  # by stage, of all machines
+    cpu: str = ""  # the model of the processor, if it was recorded
 
 
 class Schedule(NamedTuple):

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from benchmarks.harness.report import read_lines
 from benchmarks.learning.race import race
-from benchmarks.learning.speed_up import Arm, at_one_speed, speed_up, time_to
+from benchmarks.learning.speed_up import Arm, at_one_speed, on_other_cpus, speed_up, time_to
 from benchmarks.learning.speed_up_run import Point, Run
 from p2prl.recipe import find
 
@@ -33,6 +33,19 @@ def test_a_run_on_a_slower_day_is_timed_as_on_the_first_arms_day():
     swarm = Run("task", "4", 0, held_out=[Point(16, 90.0, 0.5)], cpu_s={"load": 24.0})
     runs = at_one_speed({Arm("alone"): [alone], Arm("4"): [swarm]})
     assert [run.held_out[0].time_s for (run,) in runs.values()] == pytest.approx([80.0, 60.0])
+
+
+def test_on_another_cpu_only_a_lone_run_at_another_rate_can_be_timed():
+    def on_slow_cpu(arm):
+        return [
+            Run("task", arm.machines, 0, arm.changes, held_out=[Point(4, 70.0, 0.5)], cpu_s={"load": 20.0}, cpu="slow")
+        ]
+
+    alone = Run("task", "alone", 0, held_out=[Point(8, 80.0, 0.5)], cpu_s={"load": 8.0}, cpu="fast")
+    faster, *others = map(Arm.parse, ("alone:learner.learning_rate=1e-4", "alone:sampling.group_size=4", "4"))
+    runs = {Arm("alone"): [alone]} | {arm: on_slow_cpu(arm) for arm in (faster, *others)}
+    assert at_one_speed(runs)[faster][0].held_out[0].time_s == pytest.approx(40.0)
+    assert on_other_cpus(runs) == others
 
 
 @pytest.mark.slow
