@@ -128,12 +128,10 @@ def speed_up(
     runs = {arm: of_arm for arm in variants if (of_arm := [saved[arm, seed] for seed in seeds if (arm, seed) in saved])}
     if not runs:
         raise ConfigError(f"{raw} has no such run of {chosen.name}; leave out --finished")
-    for arm in on_other_cpus(runs):
-        report.say(f"! {arm}: not all runs had the first arm's CPU, so compare only steps, or start a new --raw file")
     runs = at_one_speed(runs)
     target, rows = summary(runs, target_step)
     if plot:
-        draw(runs, target, chosen.name, plot)
+        draw({arm: runs[arm] for arm in runs if arm not in on_other_cpus(runs)}, target, chosen.name, plot)
     if report.as_json:
         report.print_json({"target": target, "arms": rows})
         return
@@ -162,22 +160,26 @@ def at_one_speed(runs: dict[Arm, list[Run]]) -> dict[Arm, list[Run]]:
     engine once a step, so that time shows how fast the machine was. Where the steps do the same work as the first arm's,
     they are simply given the same time.
     """
-    if any(run.cpu_s["load"] < MIN_LOAD_S for of_arm in runs.values() for run in of_arm):
-        return runs
+    first = next(iter(runs))
+    can_scale = all(run.cpu_s["load"] >= MIN_LOAD_S for of_arm in runs.values() for run in of_arm)
 
     def load_s(run: Run) -> float:
-        return run.cpu_s["load"] / run.held_out[-1].step
+        return run.cpu_s["load"] / run.held_out[-1].step if can_scale else 1.0
 
-    def step_s(run: Run) -> float:
-        return run.held_out[-1].time_s / run.held_out[-1].step
-
-    first = next(iter(runs))
     usual_load_s = fmean(map(load_s, runs[first]))
-    usual_step_s = fmean(step_s(run) * usual_load_s / load_s(run) for run in runs[first])
+
+    def time_s(run: Run, point: Point) -> float:
+        return point.time_s * usual_load_s / load_s(run)
+
+    usual_step_s = fmean(time_s(run, run.held_out[-1]) / run.held_out[-1].step for run in runs[first])
 
     def scaled(run: Run) -> Run:
-        factor = usual_step_s / step_s(run) if Arm.of(run).steps_like(first) else usual_load_s / load_s(run)
-        return replace(run, held_out=[replace(point, time_s=point.time_s * factor) for point in run.held_out])
+        has_same_steps = Arm.of(run).steps_like(first)
+        points = [
+            replace(point, time_s=point.step * usual_step_s if has_same_steps else time_s(run, point))
+            for point in run.held_out
+        ]
+        return replace(run, held_out=points)
 
     return {arm: [*map(scaled, of_arm)] for arm, of_arm in runs.items()}
 
@@ -209,13 +211,15 @@ def summary(runs: dict[Arm, list[Run]], target_step: int) -> tuple[float, list[d
     for arm, of_arm in runs.items():
         curve = mean_curve(of_arm)
         time_s = time_to(curve, target)
+        is_comparable = arm not in on_other_cpus(runs)
         rows.append(
             {
                 "name": str(arm),
                 "seeds": [run.seed for run in of_arm],
                 "time_s": time_s,
                 "time_s_by_seed": [time_to(run.held_out, target) for run in of_arm],
-                "speed_up": reference_s / time_s if reference_s and time_s else None,
+                "is_comparable": is_comparable,
+                "speed_up": reference_s / time_s if is_comparable and reference_s and time_s else None,
                 "held_out": {point.step: point.reward for point in curve},
                 "step_s": curve[-1].time_s / curve[-1].step,
                 "staleness": fmean(age for run in of_arm for age in run.metrics.get("age_mean", [0.0])),
@@ -227,6 +231,9 @@ def summary(runs: dict[Arm, list[Run]], target_step: int) -> tuple[float, list[d
 
 def _text(row: dict[str, Any]) -> str:
     curve = ", ".join(f"{step}: {reward:.2f}" for step, reward in row["held_out"].items())
+    if not row["is_comparable"]:
+        advice = "not known to have had the first arm's CPU; to compare times, start a new --raw file"
+        return f"{row['name']}: {advice}; by step, {curve}"
     by_seed = ", ".join("never" if time_s is None else f"{time_s:.0f}" for time_s in row["time_s_by_seed"])
     speed = f"{row['speed_up']:.1f} times as fast" if row["speed_up"] else "does not reach it"
     pace = f"{row['step_s']:.1f} s a step at a staleness of {row['staleness']:.1f}"

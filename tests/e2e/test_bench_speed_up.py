@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from benchmarks.harness.report import read_lines
 from benchmarks.learning.race import race
-from benchmarks.learning.speed_up import Arm, at_one_speed, on_other_cpus, speed_up, time_to
+from benchmarks.learning.speed_up import Arm, at_one_speed, speed_up, summary, time_to
 from benchmarks.learning.speed_up_run import Point, Run
 from p2prl.recipe import find
 
@@ -35,17 +35,16 @@ def test_a_run_on_a_slower_day_is_timed_as_on_the_first_arms_day():
     assert [run.held_out[0].time_s for (run,) in runs.values()] == pytest.approx([80.0, 60.0])
 
 
-def test_on_another_cpu_only_a_lone_run_at_another_rate_can_be_timed():
+@pytest.mark.parametrize("load_s", [20.0, 0.1])
+def test_on_another_cpu_only_a_lone_run_at_another_rate_can_be_timed(load_s):
     def on_slow_cpu(arm):
-        return [
-            Run("task", arm.machines, 0, arm.changes, held_out=[Point(4, 70.0, 0.5)], cpu_s={"load": 20.0}, cpu="slow")
-        ]
+        curve = [Point(0, 0.0, 0.1), Point(4, 70.0, 0.5), Point(8, 100.0, 0.9)]
+        return [Run("task", arm.machines, 0, arm.changes, held_out=curve, cpu_s={"load": load_s}, cpu="slow")]
 
-    alone = Run("task", "alone", 0, held_out=[Point(8, 80.0, 0.5)], cpu_s={"load": 8.0}, cpu="fast")
-    faster, *others = map(Arm.parse, ("alone:learner.learning_rate=1e-4", "alone:sampling.group_size=4", "4"))
-    runs = {Arm("alone"): [alone]} | {arm: on_slow_cpu(arm) for arm in (faster, *others)}
-    assert at_one_speed(runs)[faster][0].held_out[0].time_s == pytest.approx(40.0)
-    assert on_other_cpus(runs) == others
+    alone = Run("task", "alone", 0, held_out=[Point(0, 0.0, 0.1), Point(8, 80.0, 0.5)], cpu_s={"load": 8.0}, cpu="fast")
+    others = map(Arm.parse, ("alone:learner.learning_rate=1e-4", "alone:sampling.group_size=4", "4"))
+    _, rows = summary(at_one_speed({Arm("alone"): [alone]} | {arm: on_slow_cpu(arm) for arm in others}), 8)
+    assert [row["speed_up"] for row in rows] == [1.0, 2.0, None, None]
 
 
 @pytest.mark.slow
