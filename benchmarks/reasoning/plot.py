@@ -11,7 +11,7 @@ from benchmarks.staleness.off_policy_run import Run
 PANELS = {
     "completion_length": "tokens per completion",
     "entropy": "entropy, nats per token",
-    "ess_ratio": "effective sample size, share of the batch",
+    "ess_ratio": "relative effective sample size",
 }
 SMOOTHING = 16  # steps
 
@@ -30,7 +30,7 @@ def draw(by_arm: Mapping[str, Sequence[Run]], path: Path) -> None:
         accuracy.plot(steps, [numpy.mean([run.held_out[step] for run in runs]) for step in steps], style, label=name)
         for axes, (metric, title) in zip(others, PANELS.items(), strict=True):
             values = numpy.mean([run.metrics[metric][: steps[-1]] for run in runs], axis=0)
-            ends = range(min(SMOOTHING, len(values)), len(values) + 1)
+            ends = range(1, len(values) + 1)
             axes.plot(ends, [values[max(0, end - SMOOTHING) : end].mean() for end in ends], style)
             axes.set_title(title)
     figure.supxlabel("training step")

@@ -313,7 +313,8 @@ class LearnerScript:
 
     def _saved_steps(self, copied: protocol.CheckpointFile | None) -> int:
         saved = {path.stem: path.with_suffix(".safetensors") for path in self._checkpoints.glob("*.json")}
-        if copied is not None:
+        # A deposed leader may free its copy during its last step. The real trainer passes over such a copy too.
+        if copied is not None and Path(copied.path).exists() and Path(copied.path).read_bytes().isdigit():
             saved[protocol.checkpoint_paths(self._checkpoints, copied.manifest.version)[0].stem] = Path(copied.path)
         return int(saved[max(saved)].read_text()) if saved else 0
 
