@@ -23,9 +23,11 @@ from p2prl.planning.trainer import (
     GRADIENT_BYTES,
     WEIGHT_BYTES,
     MemoryUse,
+    fastest_tokens,
     learner_memory_use,
     needs_norms,
     num_trained,
+    runs_split_groups_twice,
     saturating_tokens,
 )
 from p2prl.recipe import Recipe
@@ -368,7 +370,8 @@ def _fit_learner(
 
 def _best_micro_batch(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
     """Return the micro-batch size, in tokens, if memory were unlimited."""
-    enough = saturating_tokens(hardware.machine.device, shape.size, needs_norms(recipe.objective))
+    device = hardware.machine.device
+    enough = fastest_tokens(device, saturating_tokens(device, shape.size, needs_norms(recipe.objective)), recipe)
     return max(_min_micro_batch(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
 
 
@@ -420,7 +423,7 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
     # In forward passes, of 2 FLOPs per parameter and token. Backward costs two, or one with LoRA; checkpointing adds one.
     passes = 3 + learner.gradient_checkpointing - (learner.training == "lora")
     group_tokens = _usual_tokens(recipe) / learner.groups_per_step
-    if recipe.objective.name in ("gepo_regress", "gepo_token"):  # a group's log-probs precede its first backward pass
+    if runs_split_groups_twice(recipe.objective):
         passes += max(0.0, 1 - pass_tokens / group_tokens)
     is_cpu = hardware.machine.device == "cpu"
     flops = hardware.num_gpus * (CPU_SHARE if is_cpu else LEARN_SHARE) * hardware.speed.flops

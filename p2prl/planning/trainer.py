@@ -18,6 +18,8 @@ import msgspec
 from p2prl.engines import PRECISIONS
 from p2prl.models.lora_rule import target_names
 from p2prl.models.shape import Shape
+from p2prl.planning.engine import MIN_PROMPT
+from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 
 WEIGHT_BYTES = 2
@@ -165,6 +167,7 @@ NAME = "pass-size"  # the file in which `MicroBatchSize` is saved
 MIN_TOKENS = 64
 PATIENCE = 16  # gradients that must fit before a reduced micro-batch doubles
 MAX_PATIENCE = 4096
+MAX_GROWTH = 4  # of a micro-batch beyond its saturating size; see `fastest_tokens`
 FLOPS = {"cpu": 520 * 10**9, "cuda": 2**46}  # per micro-batch, enough to saturate the device
 
 
@@ -182,6 +185,19 @@ def saturating_tokens_for(module: Any, device: str, needs_norms: bool = False) -
     quantised = (layer for name, layer in module.named_modules() if name.endswith(".quantised"))
     num_values = sum(weight.shape.numel() for weight in (*module.parameters(), *quantised))
     return saturating_tokens(device, num_values, needs_norms)
+
+
+def runs_split_groups_twice(objective: ObjectiveSection) -> bool:
+    """Whether this is a default objective, which needs a whole group's log-probs before its first backward pass."""
+    return objective.name in ("gepo_regress", "gepo_token")
+
+
+def fastest_tokens(device: str, saturating: int, recipe: Recipe) -> int:
+    """Return the best micro-batch size where memory allows it. On a CPU, it grows so that a group need not be split."""
+    if device != "cpu" or not runs_split_groups_twice(recipe.objective):
+        return saturating
+    group_tokens = MIN_PROMPT + recipe.sampling.group_size * recipe.max_completion_tokens
+    return group_tokens if saturating < group_tokens <= MAX_GROWTH * saturating else saturating
 
 
 class MicroBatchSize:

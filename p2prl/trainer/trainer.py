@@ -26,7 +26,7 @@ import torch
 from p2prl.errors import LearnerError, P2prlError
 from p2prl.models.state import fill_state, reserve
 from p2prl.models.tensors import map_state
-from p2prl.planning.trainer import WEIGHT_BYTES, MicroBatchSize, saturating_tokens_for
+from p2prl.planning.trainer import WEIGHT_BYTES, MicroBatchSize, fastest_tokens, saturating_tokens_for
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.accelerator import is_out_of_memory
@@ -72,12 +72,11 @@ class Trainer:
         self._checkpoints = checkpoints
         self._keep_checkpoints = keep_checkpoints
         self._threads = threads
-        enough = saturating_tokens_for(
-            policy.module, policy.work_device.type, recipe_objective(recipe).needs_score_norms
-        )
-        max_tokens = min(recipe.learner.micro_batch_tokens, pass_tokens or enough)
+        device = policy.work_device.type
+        saturating = saturating_tokens_for(policy.module, device, recipe_objective(recipe).needs_score_norms)
+        max_tokens = min(recipe.learner.micro_batch_tokens, pass_tokens or fastest_tokens(device, saturating, recipe))
         self.ranks = policy.ranks
-        self.micro_batch_size = MicroBatchSize(checkpoints, policy.work_device.type, max_tokens)
+        self.micro_batch_size = MicroBatchSize(checkpoints, device, max_tokens)
         self._replayed_step = -math.inf  # step of the last version at which the optimiser was the leader's
         self._has_followed = False
         self._parents = deque[Version](maxlen=2)  # of the last steps, which the daemon may yet discard

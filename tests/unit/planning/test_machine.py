@@ -109,6 +109,17 @@ def test_score_norms_get_smaller_passes_where_they_need_more_memory() -> None:
     assert made.role == "full" and apply_plan(made, NodeConfig()).learner.pass_tokens < plain.pass_tokens / 2
 
 
+def test_a_cpu_keeps_a_group_in_one_micro_batch_where_memory_allows() -> None:
+    values = find("smollm2-chain-sum")[0].model_dump(by_alias=True)
+    values["sampling"]["max_new_tokens"] = 256
+    recipe = Recipe.model_validate(values | {"objective": {"name": "gepo_token"}})
+    small, large = (
+        make_plan(recipe, SMOLLM2, Hardware(Machine("cpu", size, frozenset(["transformers"])), size))
+        for size in (6 * 10**9, 20 * 10**9)
+    )
+    assert small.role == "full" and 0 < small.pass_limit < 8 * 256 < large.pass_tokens
+
+
 def test_cards_are_in_order_of_their_memory() -> None:
     assert [card.memory_bytes for card in KNOWN_GPUS] == sorted(card.memory_bytes for card in KNOWN_GPUS)
 
