@@ -7,11 +7,13 @@ Invariants: the parameters have bf16 values. A master weight is exact unless it 
 where it may be off by one unit in the last place.
 """
 
+import hashlib
 import math
 from collections.abc import Iterator, Mapping
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
@@ -26,6 +28,7 @@ Moments = dict[int, dict[str, Any]]
 EPS = 1e-8
 WARM_STEPS = 5
 SLACK = 1.01  # for rounding
+_NOISE_PERIOD = 65_521  # a prime, so that the rows of a matrix get different residuals
 _SLICE = 2**22  # values of a parameter that are worked on at once
 _CPU_SLICE = 2**17  # for each thread: the passes over a slice then run in its cache
 
@@ -42,7 +45,16 @@ class PartialStepError(LearnerError):
 
 
 class Optimiser:
-    def __init__(self, trained: Mapping[str, Tensor], learner: LearnerSection, device: torch.device) -> None:
+    """With a `seed`, each master weight starts at a random point among those that round to its parameter.
+
+    A step then changes the rounded weights by its own length on average. From the bf16 grid, small steps would change
+    nothing until they add up to half of the grid's spacing.
+    """
+
+    def __init__(
+        self, trained: Mapping[str, Tensor], learner: LearnerSection, device: torch.device, seed: int | None = None
+    ) -> None:
+        self._seed = seed
         self._trained = trained
         self._learner = learner
         self._device = device
@@ -58,8 +70,28 @@ class Optimiser:
     @cached_property
     def _residuals(self) -> dict[str, Tensor]:
         """Allocated at its first use: a learner that only computes gradients for the leader makes no steps."""
-        zeros = partial(torch.zeros, dtype=torch.int16, device=self._device)
-        return {name: zeros(value.shape) for name, value in self._trained.items()}
+        return {name: self._first_residual(name, value.detach()) for name, value in self._trained.items()}
+
+    def _first_residual(self, name: str, value: Tensor) -> Tensor:
+        """Return residuals that are the same on every device, number of ranks and release of torch."""
+        residual = torch.zeros(value.shape, dtype=torch.int16, device=self._device)
+        if self._seed is None:
+            return residual
+        noise = hashlib.shake_128(f"{self._seed} {name}".encode()).digest(2 * _NOISE_PERIOD)
+        period = torch.tensor(numpy.frombuffer(noise, "<i2"), device=self._device).clamp(min=1 - 2**15)  # no ties
+        tile = period.roll(-self._offset(name)).repeat(1 + min(_SLICE, value.numel()) // _NOISE_PERIOD)
+        for part, weights in zip(residual.view(-1).split(len(tile)), value.view(-1).split(len(tile)), strict=True):
+            part.copy_(tile[: len(part)] * (weights.isfinite() & (weights != 0)).to(self._device))
+        return residual
+
+    def _offset(self, name: str) -> int:
+        """Return where this optimiser's values of a parameter begin in the whole parameter."""
+        return 0
+
+    def adopt_parameters(self) -> None:
+        """Call this after the parameters were overwritten. A zero with a negative residual would have the bits of NaN."""
+        for name, residual in vars(self).get("_residuals", {}).items():
+            residual.masked_fill_((self._trained[name] == 0).to(self._device), 0)
 
     def master(self, name: str) -> Tensor:
         """Return a copy of a float32 master, on the parameter's device."""

@@ -71,6 +71,7 @@ class Policy:
         ranks: Ranks | None = None,
         quantises: bool = False,
         fixed: Mapping[str, Tensor] | None = None,
+        random_residuals: bool = False,
     ) -> None:
         """Wrap a module for training.
 
@@ -79,10 +80,12 @@ class Policy:
         * `home`: the device to which the module moves once it is quantised, or this rank's shard with several `ranks`.
         * `quantises`: with LoRA, store the frozen base weights in 4 bits.
         * `fixed`: tensors in each version's file that are not trained, such as stored buffers or an image tower.
+        * `random_residuals`: master weights start off the bf16 grid; see `Optimiser`.
         """
         self.module = module
         self.version = version
         self._learner = learner
+        self._random_residuals = random_residuals
         self.ranks = ranks or Ranks()
         self.bases = bases or {}
         self.fixed = fixed or {}
@@ -122,7 +125,7 @@ class Policy:
         self.shards.train(self._trained)
         if self.ranks.count > 1:
             self._move(torch.device(home or "cpu"))
-        self.optimiser = self._new_optimiser()
+        self.optimiser = self._new_optimiser(version)
         if lora is not None:
             self._reset_adapters()
             self.merge_adapters()
@@ -161,6 +164,7 @@ class Policy:
             ranks=ranks,
             quantises=quantises,
             fixed=fixed,
+            random_residuals=recipe.revision >= 2,
         )
         policy.notes += notes
         return policy
@@ -198,12 +202,13 @@ class Policy:
             for name, value in checked_tensors(weights, shapes, self.fixed):
                 if name in self._trained:
                     copy_into(self._trained[name], value)
-            self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
+            self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser(version)
         else:
             pairs = read_adapters(self.adapters, weights) if version.step else None
-            self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser()
+            self.optimiser = self.optimiser if keeps_optimiser else self._new_optimiser(version)
             self._reset_adapters() if pairs is None else load_adapters(self.adapters, pairs)
             self.merge_adapters()
+        self.optimiser.adopt_parameters()
         self.version = version
 
     def _check_fixed(self, weights: Path) -> None:
@@ -357,6 +362,7 @@ class Policy:
         for adapter in self.adapters.values():
             adapter.update()
 
-    def _new_optimiser(self) -> Optimiser:
-        arguments = self._trained, self._learner, self.device
+    def _new_optimiser(self, version: Version) -> Optimiser:
+        # With one seed for all versions, every restart would favour the same weights.
+        arguments = self._trained, self._learner, self.device, version.step if self._random_residuals else None
         return SharedOptimiser(self.ranks, *arguments) if self.ranks.count > 1 else Optimiser(*arguments)

@@ -185,11 +185,19 @@ class SharedOptimiser(Optimiser):
     """
 
     def __init__(
-        self, ranks: Ranks, trained: Mapping[str, torch.nn.Parameter], learner: LearnerSection, device: torch.device
+        self,
+        ranks: Ranks,
+        trained: Mapping[str, torch.nn.Parameter],
+        learner: LearnerSection,
+        device: torch.device,
+        seed: int | None = None,
     ) -> None:
         self._ranks = ranks
         self._parameters = trained
-        super().__init__(_LocalShards(ranks, trained), learner, device)
+        super().__init__(_LocalShards(ranks, trained), learner, device, seed)
+
+    def _offset(self, name: str) -> int:
+        return self._ranks.number * self._ranks.shard_size(self._parameters[name].shape)
 
     def master(self, name: str) -> Tensor:
         return self._ranks.whole(super().master(name), self._parameters[name].shape)

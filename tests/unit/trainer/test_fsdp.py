@@ -31,6 +31,7 @@ NORMS = {"baseline": "min_variance"}
 EXACT = {
     "plain": ({}, {"optimiser": "schedule_free"}),
     "bfloat16, checkpoints": ({}, {"compute": "bfloat16", "gradient_checkpointing": True}),
+    "random residuals": ({}, {"max_step_kl": 0.01}),
     "more passes": ({"name": "decoupled_ppo", "prox": "recompute", "kl_base": 0.1}, {}),
     "norms": (NORMS, {}),
     "norms, checkpoints": (NORMS, {"gradient_checkpointing": True}),
@@ -44,6 +45,7 @@ def learner_of(ranks: Ranks, folder: Path, objective: dict, learner: dict) -> tu
     given = find("addition")[0].model_dump(by_alias=True)
     given["objective"] |= objective
     given["learner"] |= learner
+    given["revision"] = 2 if "max_step_kl" in learner else 1
     recipe = Recipe.model_validate(given)
     policy = Policy.load(recipe, folder / "models", ranks=ranks)
     return Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=52), policy

@@ -151,7 +151,7 @@ def test_a_new_leader_continues_with_the_same_adapters(adapted, recipe, tools, t
     elsewhere = Policy.load(rate, tmp_path / "models")
     disturb(elsewhere, 7)
     adapted._learner = rate.learner
-    adapted.optimiser = adapted._new_optimiser()
+    adapted.optimiser = adapted._new_optimiser(adapted.version)
     advance(adapted, rate, tools, 1)
     adapted.write_weights(tmp_path / "one")
     checkpoint.save(adapted, tmp_path / "saved", 1.0)
