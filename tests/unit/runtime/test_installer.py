@@ -1,9 +1,11 @@
 """What `p2prl --install` asks of pip or uv, on pretended machines."""
 
+import os
 import platform
 import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,10 +14,11 @@ import pytest
 from click.testing import CliRunner
 
 from p2prl.cli.main import group
-from p2prl.runtime import installer
+from p2prl.runtime import install_log, installer
 from p2prl.runtime.program import install_command
 
 ROOT = Path(__file__).parents[3]
+REAL_RUN = subprocess.run
 
 
 class Machine:
@@ -28,6 +31,7 @@ class Machine:
         self.card = ""
         self.uv = None
         self.pip_config = ""
+        self.torch_versions = ""
         self.free_bytes = 10**11
         self.reaches_torch = True
         self.fails = "no command"
@@ -48,7 +52,14 @@ class Machine:
             self.commands.append(line)
             self.lock = Path(command[command.index("-c") + 1]).read_text() if "-c" in command else self.lock
         said = self.card if command[0] == "nvidia-smi" else self.pip_config
+        if "index versions torch" in line:
+            said = f"Available versions: {self.torch_versions}\n"
         return SimpleNamespace(returncode=int(self.fails in line), stdout=said, stderr="")
+
+
+@pytest.fixture(autouse=True)
+def logs_in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
 
 @pytest.fixture
@@ -127,6 +138,62 @@ def test_an_installed_package_leaves_the_users_versions_alone(machine: Machine, 
     assert installer.main("lora") == 0
     (command,) = machine.commands
     assert command.endswith("peft>=0.17") and "\npeft==" in machine.lock and "\ntorch==" not in machine.lock
+
+
+@pytest.mark.parametrize(
+    ("versions", "size"),
+    [("99.0, PIN+cpu, PIN", "1.6 GB"), ("99.0+cpu, PIN", "5.5 GB"), ("PIN+cu130, PIN+cpu", "5.5 GB"), ("", "5.5 GB")],
+)
+def test_the_announced_size_is_that_of_the_torch_that_pip_takes(machine: Machine, capsys, versions, size) -> None:
+    machine.reaches_torch = False
+    machine.pip_config = "global.find-links='/wheels'"
+    machine.torch_versions = versions.replace("PIN", installer._pin("torch").partition("==")[2])
+    assert installer.main("tasks") == 0
+    assert f"{size} on disk" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_details_go_to_a_log_that_is_named_on_failure(machine: Machine, monkeypatch, tmp_path, capfd, exit_code):
+    machine.packages["torch"] = "2.13.0"
+    machine.uv = shutil.which("false")
+    monkeypatch.setattr(subprocess, "run", REAL_RUN)
+    monkeypatch.setattr(installer, "PIP", ("sh", "-c", f"seq 500; echo the cause >&2; exit {exit_code}"))
+    monkeypatch.setattr(installer, "BASE_CHECK", "pass")
+    assert installer.main("plots") == exit_code
+    out, err = capfd.readouterr()
+    logs = list(tmp_path.glob("*.log"))
+    assert out == ""
+    if exit_code:
+        assert str(logs[0]) in err and "the cause" in err and len(err.splitlines()) < 20
+        assert len(logs[0].read_text().splitlines()) == 501
+    else:
+        assert logs == [] and len(err.splitlines()) < 8
+
+
+def test_progress_is_shown_while_the_installer_still_runs(monkeypatch, tmp_path) -> None:
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    monkeypatch.setattr(install_log, "REPEAT_S", 0.01)
+    monkeypatch.setenv("TERM", "dumb")
+    with pipe.open("r+b", buffering=0) as shown:
+        monkeypatch.setattr(install_log, "say", lambda text: shown.write(f"{text}\n".encode()))
+        script = (
+            'echo "Downloading torch (2GiB)"; while read -r line; do case $line in *torch*) exit; esac; done < "$0"'
+        )
+        assert install_log.InstallLog().run("installing", ["sh", "-c", script, str(pipe)])
+
+
+@pytest.mark.parametrize(
+    ("output", "fact"),
+    [
+        ("Collecting a\nProcessing /b.whl\nCollecting c", "3"),
+        ("Collecting torch\nDownloading https://example.org/torch-2.0%2Bcpu-cp311.whl (190 MB)", " torch (190 MB)"),
+        ("Downloading nvidia-cublas (403MiB)\nDownloading numpy (16MiB)\nDownloaded numpy", "nvidia-cublas (403MiB)"),
+        ("Downloading a-1.whl (1 kB)\nInstalling collected packages: a", "unpacking"),
+    ],
+)
+def test_the_progress_follows_the_output_of_pip_and_uv(output: str, fact: str) -> None:
+    assert fact in install_log.activity(output.splitlines())
 
 
 def test_every_extra_is_listed() -> None:
