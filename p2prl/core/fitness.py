@@ -3,6 +3,10 @@
 A duty has a setback when it fails several times in a row for a while. One success ends the row, so a bad group among good
 ones causes none. Nodes announce their number of setbacks, and those with the fewest rank first for the lead. It therefore
 reaches a healthy learner however many are broken. Where all fail, as with a shared judge, it moves ever more rarely.
+
+What anybody with a new key could cause does not count. That covers a new key's episodes, those that were lost with a
+process that another group ended, and a full environment server. It also covers a new key's groups on which the reward code
+fails, unless that code has not worked yet, or also fails on a group that it scored before.
 """
 
 import math

@@ -2,6 +2,11 @@
 
 The canonical file is the JSON Lines form that peers exchange (`canonical`). A layout says which columns hold the prompt and
 the reference answer.
+
+From revision 2 of a recipe on, the hash that chooses the test rows ignores outer spaces and how accents are encoded, and a
+new test set is filled up to 16 prompts, or to a fifth of the data if that is less. With an environment, the whole row
+counts in place of its prompt. A row that occurs ten times or more is then a game whose tasks `reset` draws, and its copies
+go into both sets. A file that an earlier release split by the prompt stays so.
 """
 
 import contextlib

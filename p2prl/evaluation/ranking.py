@@ -1,4 +1,10 @@
-"""Compares the versions of a run by their held-out scores: the best one, a collapse, a plateau. Pure."""
+"""Compares the versions of a run by their held-out scores: the best one, a collapse, a plateau. Pure.
+
+Scores stay comparable across a successor unless it changes the data, prompts, rewards, tools, temperature, length limit,
+stop strings, `eval.prompts` or `revision`. A reward may also depend on `learner.last_version` or the group size. After a
+change of these, earlier scores count unless the successor's first version now scores clearly differently. That check needs
+both scores of that version, so `export --best` also warns if the code reads `trainer_state`.
+"""
 
 import math
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,11 @@
-"""Turns an evaluation's completions into its score, for a node, `eval` and `recipe try` alike. Pure."""
+"""Turns an evaluation's completions into its score, for a node, `eval` and `recipe try` alike. Pure.
+
+A standard error treats all rows with the same prompt as one sample. If all of n prompts score alike, it is 1 / (n + 1),
+times the score if that exceeds 1.
+
+A node repeats an evaluation once if it fails on over a tenth of its completions. The version can't become the best if it
+still scores a fifth fewer completions than earlier evaluations did, or loses nine tenths of them.
+"""
 
 import math
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,8 @@
-"""A reward process as the daemon sees it, together with the programs that its code starts and its temporary files."""
+"""A reward process as the daemon sees it, together with the programs that its code starts and its temporary files.
+
+Programs and temporary files count against `reward.memory`. They are measured at intervals, so they can pass the limit
+briefly.
+"""
 
 import asyncio
 import contextlib

@@ -1,6 +1,9 @@
 """What a home keeps for meeting through the IPFS network: its owner's consent, servers, and each swarm's secret.
 
 `meeting_for` is the only way from a home to that network, and leads nowhere without consent.
+
+A home has one secret for each recipe, and joining with another one replaces it. An invite names three servers after
+`#via=`.
 """
 
 import contextlib

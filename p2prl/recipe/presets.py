@@ -1,4 +1,8 @@
-"""The settings that new recipes start from. docs/learning.md explains the objective."""
+"""The settings that new recipes start from. docs/learning.md explains the objective.
+
+Shipped recipes keep the settings of their release, so that their swarm ids stay the same. A copy of `addition`,
+`smollm2-chain-sum`, `school-maths` or `qwen-five-tasks` gets today's; `smollm2-sums` has those of 0.5.0.
+"""
 
 from typing import Any
 

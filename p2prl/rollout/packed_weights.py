@@ -2,6 +2,8 @@
 
 A decoding step of few rows mostly waits for its weights, and these have half the bytes. Products are still float32, and
 float16 holds a bfloat16 weight exactly unless it is tiny or huge, so the engine's precision does not change.
+
+A CPU's step is not compiled, since torch cannot compile these multiplications and they take most of the time.
 """
 
 from collections import Counter

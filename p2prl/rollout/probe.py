@@ -2,6 +2,8 @@
 
 An engine that generates from wrong weights raises no error, and the learner would train on its rollouts. So the engine
 samples a few completions in its usual way, and `models.reference` scores them.
+
+A node probes its engine after the first version has loaded, and again after the first weight update.
 """
 
 import gc

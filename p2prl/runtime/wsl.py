@@ -1,4 +1,8 @@
-"""Recognise Windows' subsystem for Linux, and say what a node there needs from Windows."""
+"""Recognise Windows' subsystem for Linux, and say what a node there needs from Windows.
+
+When a GPU's memory is full, WSL uses RAM instead, which is very slow. The trainer and the transformers engine therefore
+leave 1 GiB of it free.
+"""
 
 import os
 import platform

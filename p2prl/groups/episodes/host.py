@@ -2,6 +2,8 @@
 
 Each round is played once: a repeated request gets the first answer, whatever turns it carries. The prompt and the seed are
 drawn in secret at each opening, so a worker that starts over, here or at another host, has learnt nothing about its new task.
+
+One worker may have half of the `reward.episodes` open episodes, and all newcomers together a quarter.
 """
 
 import asyncio

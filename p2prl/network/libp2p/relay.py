@@ -7,6 +7,10 @@ p2pd, the libp2p daemon, has both sides of the protocol, and two bugs that this 
   `own_limit` asks, and the session starts p2pd again where the wrong one won.
 * It takes three minutes to use a relay, and never looks at its limit. So `Relays` makes the reservations itself, at the peers
   that this node has dialled, and calls a peer that it can't reach through these same peers.
+
+The node that began the swarm relays any amount unless it starts with `--join`, and so does one with a public address or
+with `swarm.address`. Others keep the small limit until a member with a public address has confirmed that they can be
+reached.
 """
 
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false

@@ -2,6 +2,12 @@
 
 p2pd resolves all of a peer's names, one after another, before it dials any of its IP addresses. Most IPFS servers
 advertise names under one domain, so an outage of that domain would stop every search.
+
+Denying DNS needs Landlock (Linux 5.13), and has no effect if a name server listens on 127.0.0.1.
+
+The bootstrap nodes go by the names in Kubo's list and by those of their operator, IPNI. It runs four of Kubo's six, so the
+two lists have separate domains but share machines. Only a home without remembered servers or a recent invite depends on
+them.
 """
 
 import asyncio
