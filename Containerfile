@@ -1,4 +1,4 @@
-# A node for servers and rented GPUs; docs/node.md says how to run it.
+# A node for servers and rented GPUs; docs/installation.md says how to run it.
 #   docker build -f Containerfile -t p2prl .
 #   docker build -f Containerfile -t p2prl:cuda --build-arg VARIANT=cuda .
 ARG VARIANT=cpu

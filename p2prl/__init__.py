@@ -1,6 +1,6 @@
 """Asynchronous, off-policy RL post-training of language models on volunteers' machines.
 
-The Python API is `make_recipe`, `start`, `attach` and `Node` (docs/steering.md). The rest of this is a map of the code.
+The Python API is `make_recipe`, `start`, `attach` and `Node` (docs/python-api.md). The rest of this is a map of the code.
 
 Each kind of state has one owner, which alone writes it, in memory and on disk. Other parts call its methods:
 

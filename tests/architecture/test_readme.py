@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
-    ROOT / "benchmarks" / "README.md",
+    *sorted((ROOT / "benchmarks").rglob("README.md")),
     *sorted((ROOT / "docs").glob("*.md")),
 ]
 COMMANDS = {"bin/p2prl": group, "bin/bench": bench}
@@ -86,7 +86,7 @@ def test_every_setting_exists(page: Path) -> None:
 
 
 def test_the_manual_names_every_route() -> None:
-    rows = re.findall(r"^\| (?:GET|POST)[^|]*", (ROOT / "docs" / "steering.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| (?:GET|POST)[^|]*", (ROOT / "docs" / "http-api.md").read_text(), re.MULTILINE)
     named = {f"/api/v1/{name}" for name in re.findall(r"`([\w-]+)`", "".join(rows))}
     assert named == {route for route in json.loads(LIST.read_text())["routes"] if route.startswith("/api/")}
 

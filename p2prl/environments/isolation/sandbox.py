@@ -115,7 +115,7 @@ class Sandbox:
             raise ConfigError(
                 f"bubblewrap can't isolate programs here ({trial.trouble or 'no output'}); the kernel must allow user "
                 "namespaces. On Ubuntu 24.04 and later, AppArmor forbids them until an administrator gives bwrap a "
-                "profile: see docs/node.md. Or take a recipe that runs no code"
+                "profile: see docs/troubleshooting.md. Or take a recipe that runs no code"
             )
 
     def run(self, program: str, stdin: bytes) -> Outcome:
