@@ -14,6 +14,7 @@ from benchmarks.learning.thinning import thinning
 from benchmarks.learning.tools import tools
 from benchmarks.learning.warm_start import warm_start
 from benchmarks.learning.workers import workers
+from benchmarks.reasoning.animals import animals
 from benchmarks.reasoning.study import reasoning
 from benchmarks.speed.node import node
 from benchmarks.speed.rollout import rollout
@@ -67,6 +68,7 @@ class Benchmarks(click.Group):
         rollout,
         scale,
         shop,
+        animals,
         soak,
         speed_up,
         staleness,

@@ -13,8 +13,9 @@ from benchmarks.harness.report import Report, benchmark
 from benchmarks.reasoning import task
 from benchmarks.reasoning.plot import draw
 from benchmarks.staleness.off_policy import FRESH, steps_to
-from benchmarks.staleness.off_policy_run import Arm, Evaluation, Run
+from benchmarks.staleness.off_policy_run import Arm, Evaluation, Run, recipe_for, schedule
 from benchmarks.staleness.saved_runs import SavedRuns
+from p2prl.errors import ConfigError
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
@@ -40,7 +41,9 @@ RIVALS = {  # the first three as in their recipes NAME-as-published
     show_default=True,
     help="These, or any NAME:KEY=VALUE:... Each but the default is tuned, unless it has a learning_rate.",
 )
-@click.option("--seed", "seeds", default=[0], multiple=True, show_default=True, help="May be given several times.")
+@click.option(
+    "--seed", "seeds", default=[0], multiple=True, type=click.IntRange(0), help="May be given several times [0]."
+)
 @click.option("--rate", "rates", default=[3e-5, 1e-4, 3e-4], multiple=True, show_default=True, help="To tune among.")
 @click.option("--staleness", default="30-34", show_default=True, help="In versions, as for `off-policy`.")
 @click.option("--steps", default=192, show_default=True, type=click.IntRange(1))
@@ -68,21 +71,33 @@ def reasoning(
 
     A rate is chosen on stale runs of seed 0, by the mean accuracy on validation problems over the whole run.
     """
+    from p2prl.trainer.objective_options import check_objective  # which imports torch
+
     evaluation = Evaluation(prompts, num_samples=1, num_validation=prompts // 2)
+    if plot and (plot.suffix not in (".png", ".svg", ".pdf") or not plot.parent.is_dir()):
+        raise ConfigError(f"no plot can be saved as {plot}. Name a .png, .svg or .pdf file in a folder that exists")
+    schedule(staleness, seed=0, num_steps=1, num_groups=1)  # typing errors must show before hours of training
+    recipe = task_recipe(report.home)
+    for name in objectives.split(","):
+        check_objective(recipe_for(recipe, candidates(name, rates)[0]))
     file = raw or report.home.cache / "reasoning.jsonl"
-    saved = SavedRuns(file, task_recipe(report.home), evaluation, steps)
+    saved = SavedRuns(file, recipe, evaluation, steps)
     by_arm: dict[str, list[Run]] = {}
     for name in objectives.split(","):
         grid = [(Arm(objective, staleness), 0) for objective in candidates(name, rates)]
         if len(grid) > 1 and not finished:
             saved.complete(grid, every, report)
         tuned = [run for each in grid if (run := saved.find(*each))]
-        best = max(tuned, key=lambda run: fmean(run.validation.values())).arm if tuned else grid[0][0]
+        if 0 < len(tuned) < len(grid):
+            report.say(f"{name} has run at only {len(tuned)} of the {len(grid)} rates")
+        best = best_arm(tuned, steps) if tuned else grid[0][0]
         for arm in (best, Arm(best.objective, FRESH)):
             if not finished:
                 saved.complete([(arm, seed) for seed in seeds], every, report)
             if runs := [run for seed in seeds if (run := saved.find(arm, seed))]:
                 by_arm[f"{name}, staleness {arm.staleness}"] = runs
+    if not by_arm:
+        raise ConfigError(f"{file} has no runs with these settings. Leave out --finished to make them")
     rows = summary(by_arm, steps, accuracy)
     if plot:
         draw(by_arm, plot)
@@ -126,14 +141,20 @@ def candidates(name: str, rates: Sequence[float]) -> list[str]:
     return [f"{objective}:learning_rate={rate:g}" for rate in rates]
 
 
+def best_arm(runs: Sequence[Run], num_steps: int) -> Arm:
+    """Compare by the evaluations that all runs have, since saved ones may be longer or denser."""
+    common = set(range(num_steps + 1)).intersection(*(run.validation for run in runs))
+    return max(runs, key=lambda run: fmean(run.validation[step] for step in common)).arm
+
+
 def summary(by_arm: dict[str, list[Run]], num_steps: int, accuracy: float) -> list[dict[str, Any]]:
     """Return a row for each run. `kept_share` compares a stale run's final gain with that of the best fresh arm."""
 
     def gain(run: Run) -> float:
         return run.held_out[num_steps] - run.held_out[0]
 
-    fresh = [fmean(map(gain, runs)) for runs in by_arm.values() if runs[0].arm.staleness == FRESH]
-    best = max(fresh, default=0.0)
+    fresh = [(fmean(map(gain, runs)), name) for name, runs in by_arm.items() if runs[0].arm.staleness == FRESH]
+    best, best_name = max(fresh, default=(0.0, None))
     return [
         {
             "name": name,
@@ -142,6 +163,7 @@ def summary(by_arm: dict[str, list[Run]], num_steps: int, accuracy: float) -> li
             "learning_rate": run.settings["learner"]["learning_rate"],
             "accuracy": run.held_out,
             "kept_share": gain(run) / best if best > 0 and run.arm.staleness != FRESH else None,
+            "best_fresh": best_name,
             "steps_to_accuracy": steps_to(run.held_out, accuracy),
         }
         for name, runs in by_arm.items()
@@ -153,5 +175,5 @@ def _text(row: dict[str, Any], accuracy: float) -> str:
     curve = ", ".join(f"{step}: {value:.2f}" for step, value in row["accuracy"].items())
     needed = row["steps_to_accuracy"]
     reached = f"never reaches {accuracy}" if needed is None else f"reaches {accuracy} after {needed:.0f} steps"
-    kept = "" if row["kept_share"] is None else f"; keeps {row['kept_share']:.0%} of the best fresh gain"
+    kept = "" if row["kept_share"] is None else f"; keeps {row['kept_share']:.0%} of the gain of {row['best_fresh']}"
     return f"{row['name']}, seed {row['seed']}, rate {row['learning_rate']:g}: {curve}; {reached}{kept}"

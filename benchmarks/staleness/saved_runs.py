@@ -33,6 +33,8 @@ class SavedRuns:
     def complete(self, wanted: Iterable[tuple[Arm, int]], every: int, report: Report) -> None:
         """Train and save those of the arms and seeds that are missing, with an evaluation after `every` steps."""
         if missing := self.missing(wanted):
+            self._file.parent.mkdir(parents=True, exist_ok=True)
+            self._file.touch()  # an error must come before the training
             asyncio.run(self._train(missing, every, report))
 
     async def _train(self, missing: Sequence[tuple[Arm, int]], every: int, report: Report) -> None:

@@ -28,6 +28,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "rollout",
         "scale",
         "shop",
+        "animals",
         "soak",
         "speed-up",
         "staleness",

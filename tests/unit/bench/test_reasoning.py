@@ -2,14 +2,16 @@
 
 import json
 import random
+import runpy
 from statistics import fmean, median
 
 import pytest
 from click.testing import CliRunner
 
 from benchmarks.harness.report import add_line, read_lines
-from benchmarks.reasoning import study, task
+from benchmarks.reasoning import animals, study, task
 from benchmarks.staleness.off_policy_run import Arm, Evaluation, Run, recipe_for, schedule, settings_of
+from p2prl.errors import ConfigError
 from p2prl.recipe import find
 from p2prl.trainer.objective_options import recipe_objective
 
@@ -57,6 +59,28 @@ def test_the_rate_is_chosen_by_validation_and_gains_compare_with_the_best_fresh_
     result = CliRunner().invoke(study.reasoning, ["--raw", str(tmp_path / "raw"), "--finished", "--json"])
     (stale,) = (row for row in json.loads(result.stdout)["runs"] if row["staleness"] != "0")
     assert (stale["learning_rate"], stale["kept_share"]) == (1e-4, pytest.approx(0.5))
+
+
+@pytest.mark.parametrize(
+    "wrong", ["--objectives=default,gepoo", "--objectives=grpo:lr=1", "--staleness=34-30", "--plot=p.txt", "--finished"]
+)
+def test_wrong_arguments_are_refused_before_any_training(wrong, tmp_path, monkeypatch):
+    monkeypatch.setattr(study, "task_recipe", lambda home: find("smollm2-sums")[0])
+    result = CliRunner().invoke(study.reasoning, ["--raw", str(tmp_path / "raw"), wrong])
+    assert isinstance(result.exception, ConfigError) and not (tmp_path / "raw").exists()
+
+
+def test_a_gain_has_the_standard_error_of_two_proportions():
+    assert animals.gain_text([0, 1] * 50, [1] * 25).endswith("0.50 +- 0.050")
+
+
+def test_the_demonstrations_of_the_animals_are_well_formed_and_right():
+    example = runpy.run_path(str(animals.EXAMPLES / "animals.py"))
+    words = example["ANIMALS"].split()
+    for seed in range(20):
+        question, solution, answer = example["problem"](random.Random(seed), words, example["OTHERS"].split())
+        assert animals.WELL_FORMED.fullmatch(solution) and solution.endswith(f"{answer}.\nThe answer is {answer}.")
+        assert sum(word in question for word in words) == answer
 
 
 @pytest.mark.long
