@@ -20,11 +20,17 @@ _KNOWN = {
     "<|content_thinking|>": "<|content_text|>",
     "<|channel|>analysis<|message|>": "<|channel|>final<|message|>",
 }
-# In the harmony format, a thought also ends where a tool call or an answer in JSON begins.
-_HARMONY_JSON = r"<\|channel\|>(?:final|commentary)[^<]{0,200}(?:<\|constrain\|>[^<]{0,20})?<\|message\|>(?=[{\[])"
+# In the harmony format, a thought also ends where a constrained answer or a tool call begins.
+_HEADER_END = r"[^<]{0,200}(?:<\|constrain\|>[^<]{0,20})?<\|message\|>"
+_HARMONY_JSON = rf"<\|channel\|>(?:final{_HEADER_END}|commentary{_HEADER_END}(?=[{{\[]))"
 _AROUND_ANSWER = re.compile(r"<\|(?:(?:START|END)_(?:RESPONSE|TEXT)|(?:begin|end)_of_solution|end|end_message)\|>")
 _TAG = re.compile(r"[<\[][\w|:/-]{0,30}(?:think|thought|reason)[\w|:/-]{0,30}[>\]]", re.IGNORECASE)
-_CLOSING_TO_OPENING = (("/", ""), ("end", "start"), ("end", "begin"), ("END", "START"), ("END", "BEGIN"))
+# Any other tag needs a closing one in the markup, since it may be a switch such as <no_think>.
+_PLAIN_OPENING = re.compile(r"<(?:\w+:)?(?:think|thinking|thought|reason|reasoning)>", re.IGNORECASE)
+_CLOSING_TO_OPENING = (
+    ("/", ""),
+    *((case("end"), case(word)) for case in (str.lower, str.upper, str.title) for word in ("start", "begin")),
+)
 
 
 class ThoughtMarks:
@@ -45,7 +51,7 @@ class ThoughtMarks:
 def _own_pairs(markup: str) -> dict[str, str]:
     """Return the closing marks by their opening ones. A template may show only one of the two."""
     tags = sorted(set(_TAG.findall(markup)) - {THINK_OPEN, THINK_CLOSE})
-    pairs = {tag: f"</{tag[1:]}" for tag in tags if re.fullmatch(r"<[\w:]+>", tag) and "end" not in tag.lower()}
+    pairs = {tag: f"</{tag[1:]}" for tag in tags if _PLAIN_OPENING.fullmatch(tag)}
     for tag in tags:
         for closing, opening in _CLOSING_TO_OPENING:
             partner = tag.replace(closing, opening, 1)

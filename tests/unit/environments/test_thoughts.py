@@ -20,6 +20,8 @@ MARKS = [
     ("<|START_THINKING|>", "<|END_THINKING|><|START_RESPONSE|>7<|END_RESPONSE|>"),
     ("<|channel|>analysis<|message|>", "<|end|><|start|>assistant<|channel|>final<|message|>7"),
     ("<|channel>thought\n", "<channel|>7"),
+    ("<|channel|>analysis<|message|>", "<|end|><|channel|>final <|constrain|>json<|message|>7"),
+    ("<ThinkStart>", "<ThinkEnd>7"),
     ("<thought>\n", "</thought>7"),
     ("<|plamo:begin_think:plamo|>", "<|plamo:end_think:plamo|>7"),
 ]
@@ -45,6 +47,11 @@ def test_only_the_answer_after_a_thought_counts(tmp_path, opening, ending):
     assert rewards(tmp_path, mention, [opening + text for text in texts]) == (0, 1)
     assert rewards(tmp_path, mention + opening, texts) == (0, 1)
     assert after_reasoning(ThoughtMarks(mention).translate(opening + ending)).strip() == "7"
+
+
+@pytest.mark.parametrize("switch", ["<no_think>", "<think_off>", "<think_on>", "<|nothink|>", "<reasoning_low>"])
+def test_a_switch_opens_no_thought(tmp_path, switch):
+    assert rewards(tmp_path, switch, ["7", f"{switch}<answer>7</answer>"]) == (1, 1)
 
 
 def test_revision_1_and_tags_that_are_not_the_models_keep_their_rewards(tmp_path):
