@@ -37,6 +37,7 @@ from p2prl.runtime.cgroups import CGROUP, memory_limits
 
 GPU_OVERHEAD = GIB
 CPU_OVERHEAD = GIB // 2  # of a process with torch, apart from its model
+GROWTH_SHARE = 0.5  # of the free RAM, for a trainer that keeps groups whole; versions and checkpoints need the rest
 MIN_MICRO_BATCH = 64
 RAM_SHARE = 0.9  # of all RAM, that engine and learner may have on a machine without a GPU
 CHECKPOINT_BYTES = 12  # per trained parameter: its float32 master weight and Adam's moments
@@ -347,6 +348,9 @@ def _fit_learner(
     min_tokens = _min_micro_batch(recipe, shape)
     tokens = _best_micro_batch(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
+    saturating = max(min_tokens, saturating_tokens(device, shape.size, needs_norms(recipe.objective)))
+    if tokens > saturating and learner_memory_use(shape, learner, tokens).total > GROWTH_SHARE * available_bytes:
+        tokens = saturating
     while True:
         needed = learner_memory_use(
             shape, learner, tokens, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus

@@ -10,6 +10,7 @@ from p2prl.engines import BUILT_IN
 from p2prl.models.shape import BUILTIN, MODELS, Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine, Wish
 from p2prl.planning.machine import CPU_OVERHEAD, KNOWN_GPUS, Hardware, MachinePlan, apply_plan, make_plan
+from p2prl.planning.trainer import saturating_tokens
 from p2prl.recipe import Recipe, find
 
 QWEN = find("qwen-five-tasks")[0]
@@ -115,9 +116,9 @@ def test_a_cpu_keeps_a_group_in_one_micro_batch_where_memory_allows() -> None:
     recipe = Recipe.model_validate(values | {"objective": {"name": "gepo_token"}})
     small, large = (
         make_plan(recipe, SMOLLM2, Hardware(Machine("cpu", size, frozenset(["transformers"])), size))
-        for size in (6 * 10**9, 20 * 10**9)
+        for size in (11 * 10**9, 20 * 10**9)
     )
-    assert small.role == "full" and 0 < small.pass_limit < 8 * 256 < large.pass_tokens
+    assert small.pass_limit == saturating_tokens("cpu", SMOLLM2.size) < 8 * 256 < large.pass_tokens
 
 
 def test_cards_are_in_order_of_their_memory() -> None:
