@@ -16,17 +16,19 @@ import dns.asyncresolver
 import dns.exception
 
 LOOKUP_S = 4.0
-MAX_DEPTH = 4
+MAX_NAMES = 64  # that are looked up for one address, however its records are nested
 MAX_RECORDS = 12  # that are followed for one name
 _RECORD_TYPES = {"dns": ("A", "AAAA"), "dns4": ("A",), "dns6": ("AAAA",)}
 _PROTOCOLS = {"A": "ip4", "AAAA": "ip6"}
 
 
-async def resolve(address: str, depth: int = MAX_DEPTH) -> list[str]:
+async def resolve(address: str, max_names: int = MAX_NAMES) -> list[str]:
     """Return the addresses without names that a multiaddr with a peer id stands for. They are not checked."""
     if address.count("/") < 3:
         return []
     _, protocol, name, rest = address.split("/", 3)
+    if protocol.startswith("dns") and not max_names:
+        return []
     if protocol in _RECORD_TYPES:
         kinds = _RECORD_TYPES[protocol]
         return [
@@ -36,9 +38,10 @@ async def resolve(address: str, depth: int = MAX_DEPTH) -> list[str]:
         ]
     if protocol != "dnsaddr":
         return [address]
-    records = await _look_up(f"_dnsaddr.{name}", "TXT") if depth else []
-    named = [record.removeprefix("dnsaddr=") for record in records if record.endswith(f"/{rest}")]
-    results = await asyncio.gather(*(resolve(each, depth - 1) for each in named[:MAX_RECORDS]))
+    records = await _look_up(f"_dnsaddr.{name}", "TXT")
+    named = [record.removeprefix("dnsaddr=") for record in records if record.endswith(f"/{rest}")][:MAX_RECORDS]
+    share = (max_names - 1) // max(2, len(named))  # at most half, which also bounds the depth
+    results = await asyncio.gather(*(resolve(each, share) for each in named))
     return [each for result in results for each in result]
 
 

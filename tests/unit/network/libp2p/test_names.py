@@ -5,7 +5,9 @@ import asyncio
 import dns.asyncresolver
 import dns.message
 import dns.rrset
+import pytest
 
+from p2prl.network.libp2p.ipfs import names
 from p2prl.network.libp2p.ipfs.names import resolve
 
 ZONE = {
@@ -43,3 +45,16 @@ async def test_nested_records_lead_to_one_peers_addresses_and_bad_ones_to_none(m
         assert await resolve("/dnsaddr/loop.test/p2p/A") == await resolve("/dns4/a..test/tcp/1/p2p/A") == []
     finally:
         server.close()
+
+
+@pytest.mark.parametrize("width", [1, 2, 12])
+def test_endlessly_nested_records_cost_few_lookups(monkeypatch, width):
+    asked = []
+
+    async def look_up(name, kind):
+        asked.append(name)
+        return [f"dnsaddr=/dnsaddr/{number}.example/p2p/id" for number in range(width)]
+
+    monkeypatch.setattr(names, "_look_up", look_up)
+    assert asyncio.run(names.resolve("/dnsaddr/example/p2p/id")) == []
+    assert width < len(asked) <= names.MAX_NAMES
