@@ -73,15 +73,17 @@ class Fading:
         self._highest_entropy = 0.0
         self._entropies = deque[float](maxlen=TREND_STEPS)
         self._equal_shares = deque[float](maxlen=TREND_STEPS)
+        self._cut_shares = deque[float](maxlen=LENGTH_STEPS)
 
     def on_version(self, metrics: Mapping[str, float], num_groups: int) -> None:
         self._equal_shares.append(metrics.get("equal_reward_groups", 0.0) / num_groups)
+        self._cut_shares.append(min(1.0, max(0.0, metrics.get("truncated_fraction", 0.0))))
         if metrics.get("entropy", 0.0) > 0:  # a step without a gradient measures none
             self._entropies.append(metrics["entropy"])
         if len(self._entropies) == TREND_STEPS:
             self._check_entropy(fmean(self._entropies))
         if len(self._equal_shares) == TREND_STEPS:
-            self._check_signal(fmean(self._equal_shares))
+            self._check_signal(fmean(self._equal_shares), fmean(self._cut_shares))
 
     def _check_entropy(self, entropy: float) -> None:
         highest = self._highest_entropy = max(self._highest_entropy or self._first_entropy(), entropy)
@@ -95,8 +97,8 @@ class Fading:
             "`p2prl recipe continue`: on harder tasks, with objective.entropy_floor, or with a lower learning rate",
         )
 
-    def _check_signal(self, equal_share: float) -> None:
-        if equal_share <= MOST_GROUPS or {"standstill", "many_truncated"} & self._log.notices.keys():
+    def _check_signal(self, equal_share: float, cut_share: float) -> None:
+        if equal_share <= MOST_GROUPS or "standstill" in self._log.notices or cut_share > MOST_CUT:
             self._log.clear("little_signal")
             return
         self._log.notice(
