@@ -458,12 +458,12 @@ class LearnerLoop:
         return step, (), None
 
     async def _check(self, unit: StepInput) -> protocol.Reply:
-        """Check a member's partial gradient. A failure counts against it only if this node can compute that unit."""
+        """Check a member's partial gradient. A failure counts against it only if this node can compute that unit now."""
         reply = await self._compare(unit)
         if not isinstance(reply, protocol.UntrainableBatch):
             return reply
         own = msgspec.structs.replace(unit, parts=())
-        if await self._member.gradient_file(self._versions.head_id, own, self._compute) is None:
+        if await self._member.gradient_file(self._versions.head_id, own, self._compute, reuses=False) is None:
             raise LearnerError(f"a partial gradient can't be checked: {reply.message}")
         return await self._compare(unit)
 

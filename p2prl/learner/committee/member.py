@@ -102,7 +102,9 @@ class CommitteeMember:
             context.log.blame(error, leader)
         return b""
 
-    async def gradient_file(self, parent_id: Hash, unit: StepInput, compute: Compute) -> Path | None:
+    async def gradient_file(
+        self, parent_id: Hash, unit: StepInput, compute: Compute, *, reuses: bool = True
+    ) -> Path | None:
         """Return the file with the partial gradient of a work unit; None where its groups can't be used."""
         if parent_id != self._parent_id:
             self._parent_id = parent_id
@@ -110,7 +112,7 @@ class CommitteeMember:
         totals = tuple(trajectory.reward for group in unit.groups for trajectory in group.trajectories)
         totals += tuple(reward for name in unit.group_ids if name in unit.pools for reward in unit.pools[name].rewards)
         key = (Lot(0, unit.group_ids, unit.ages, unit.reward_range, pools.packed(unit.group_ids, unit.kept)), totals)
-        if (path := self._files.setdefault(key, None)) is None or not path.is_file():
+        if (path := self._files.setdefault(key, None)) is None or not reuses or not path.is_file():
             path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
             if not await compute(unit, path):
                 return None

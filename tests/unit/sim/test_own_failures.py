@@ -3,9 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from p2prl.environments.scorer import zero_rewards
 from p2prl.errors import P2prlError
+from p2prl.learner.loop import LearnerLoop
 from p2prl.runtime.children import NO_MEMORY
 from p2prl.trainer import protocol
 from p2prl.trust.store import Standing
@@ -128,3 +130,23 @@ def test_a_grader_that_is_broken_from_the_start_blames_no_worker():
         assert not refusals(swarm)
 
     play(scenario(2, 1), program)
+
+
+def test_a_gradient_from_before_the_leaders_outage_is_no_evidence_against_a_member(monkeypatch):
+    check = LearnerLoop._check
+
+    async def program(swarm):
+        has_checked = asyncio.Event()
+
+        async def check_after_a_race(loop, unit):
+            await loop._member.gradient_file(loop._versions.head_id, replace(unit, parts=()), loop._compute)
+            swarm.places[swarm.leader()].own_faults.append("driver")
+            has_checked.set()
+            return await check(loop, unit)
+
+        monkeypatch.setattr(LearnerLoop, "_check", check_after_a_race)
+        assert await swarm.until(has_checked.is_set, 120)
+        faults = swarm.lives[swarm.leader()].context.log.faults
+        assert not await swarm.until(lambda: any(faults.of(place.peer) for place in swarm.places), 20)
+
+    play(scenario(2, 2, committee=2, groups_per_step=8), program)
