@@ -400,6 +400,7 @@ class PeerInfo(Wire, frozen=True):
     can_help: bool = False  # as a member of a committee, which needs less memory than a leader
     leaves: bool = False  # this is its goodbye: the run with this boot id ends
     num_setbacks: Count = 0  # how often it has lately failed at a learner's duties; see `core.fitness`
+    planned_speed: Count = 0  # tokens a second; it compares only with other plans, which assume full-length completions
 
 
 class Hello(Wire, frozen=True):

@@ -33,7 +33,7 @@ SETTINGS = {
     "eval.prompts": 0,
 }
 WELL_FORMED = re.compile(r"(The \w+ word is .+ \d\.\n){7}The answer is \d\.")
-METRICS = ("reward_mean", "completion_length", "entropy", "age_mean", "lr", "step_kl")
+METRICS = ("reward", "completion_length", "entropy", "age_mean", "lr", "step_kl")
 
 
 @benchmark

@@ -106,7 +106,7 @@ class Heirs:
         ours = self._learner(self._me).speed
         learner = self._learners.get(info.peer_id, _Learner())
         theirs = learner.speed if learner.speed and not self._has_stayed(info, now, RETRIAL_S) else learner.best_speed
-        if not theirs and 0 < MIN_CLAIM * own.learn_speed <= info.learn_speed:
+        if not theirs and 0 < MIN_CLAIM * own.planned_speed <= info.planned_speed:
             theirs = MIN_CLAIM * ours
         if not theirs or not self._has_stayed(info, now, STEADY_S):
             return 0.0

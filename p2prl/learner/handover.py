@@ -8,8 +8,6 @@ first. If the heir does not get ready in time, the leader goes on. Releases befo
 import asyncio
 from collections.abc import Callable
 
-import msgspec
-
 from p2prl.core.context import NodeContext
 from p2prl.errors import PeerError
 from p2prl.leadership.heirs import Heirs
@@ -62,7 +60,6 @@ class Handover:
         self._loaded_id = loaded_id
         self._heirs = Heirs(context.me, leadership.token_bytes)
         self._named_at = 0.0
-        self._planned_speed = 0
         self.is_due = False  # whether the heir's trainer runs
         for _, manifest in reversed(list(versions.history())):
             self._heirs.on_version(manifest)
@@ -89,13 +86,11 @@ class Handover:
     def _choose(self) -> str:
         context = self._context
         leadership = self._leadership
-        self._planned_speed = self._planned_speed or context.measures.learn_speed
         followers = [peer for peer in leadership.candidates() if peer not in (context.me, leadership.leader)]
         self._heirs.observe(followers, context.now())
         if not followers or not leadership.leads or self._versions.is_finished:
             return ""
-        # A peer that has not trained yet announces a planned speed, which compares only with another one.
-        own = msgspec.structs.replace(self._peers.describe(self._versions.head), learn_speed=self._planned_speed)
+        own = self._peers.describe(self._versions.head)
         infos = self._peers.infos()
         return self._heirs.choose(own, {peer: infos[peer] for peer in followers}, context.now())
 

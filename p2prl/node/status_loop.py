@@ -27,7 +27,9 @@ class StatusLoop:
         self._stores = stores
         self._loops = loops
         self._plan = plan
-        stores.context.measures.learn_speed = plan.learn_speed if plan else 0  # until it is measured
+        measures = stores.context.measures
+        measures.planned_speed = plan.learn_speed if plan else 0
+        measures.learn_speed = measures.planned_speed  # until it is measured
         self._warn_from = stores.context.now() + (SCORER_S if stores.context.recipe.has_reward_code else DISCOVERY_S)
         self._rates = Rates(started_at=stores.context.unix())
 

@@ -189,6 +189,7 @@ class Peers:
             uplink=context.transport.uplink,
             can_help=context.offers_to_help and context.pause.current is None,
             num_setbacks=context.fitness.num_setbacks,
+            planned_speed=context.measures.planned_speed,
         )
 
     def hello(self) -> Hello:

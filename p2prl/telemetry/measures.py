@@ -22,6 +22,7 @@ class Measures:
         self.metrics = metrics
         self._totals: dict[Counter, int] = {}
         self.learn_speed = 0  # tokens a second, see `records.PeerInfo`
+        self.planned_speed = 0
         self.rollout_speed = 0  # tokens a second in the last minute
         self.step_began_at: float | None = None  # while this node computes a training step
         self.failed_call = ""  # describes the last call of a tool that failed on this node

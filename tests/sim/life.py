@@ -170,7 +170,7 @@ class Life:
         if pace.speeds:
             speed = pace.speeds[place.number % len(pace.speeds)]
             pace = msgspec.structs.replace(pace, lot_group_s=pace.lot_group_s / speed)
-            self.context.measures.learn_speed = int(100 * speed)
+            self.context.measures.learn_speed = self.context.measures.planned_speed = int(100 * speed)
         self.engine = ScriptedChild("engine", lambda setup: EngineScript(setup, pace, gpu))
         base = self.stores.versions.base
         self.learner = ScriptedChild(

@@ -7,8 +7,8 @@ import pytest
 from p2prl.leadership.heirs import KEPT_STEPS, MIN_STEPS, RETRIAL_S, STEADY_S, Heirs
 
 
-def info(peer, learn_speed=100, uplink=0, num_setbacks=0):
-    return SimpleNamespace(peer_id=peer, learn_speed=learn_speed, uplink=uplink, num_setbacks=num_setbacks)
+def info(peer, planned_speed=100, uplink=0, num_setbacks=0):
+    return SimpleNamespace(peer_id=peer, planned_speed=planned_speed, uplink=uplink, num_setbacks=num_setbacks)
 
 
 def publish(heirs, learner, wall_s, num_steps=MIN_STEPS, **metrics):
@@ -36,10 +36,10 @@ def heirs():
 @pytest.mark.parametrize(
     ("wall_s", "announced", "after_s"),
     [
-        (7.0, {"learn_speed": 1}, STEADY_S),
-        (9.0, {"learn_speed": 10**9}, None),
-        (None, {"learn_speed": 200}, STEADY_S),
-        (None, {"learn_speed": 190}, None),
+        (7.0, {"planned_speed": 1}, STEADY_S),
+        (9.0, {"planned_speed": 10**9}, None),
+        (None, {"planned_speed": 200}, STEADY_S),
+        (None, {"planned_speed": 190}, None),
         (1.0, {"uplink": 10**4}, None),
         (1.0, {"num_setbacks": 2}, 4 * STEADY_S),
     ],

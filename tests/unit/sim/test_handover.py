@@ -64,6 +64,16 @@ def test_a_newcomer_that_announces_a_high_speed_keeps_the_lead_only_if_it_has_it
     play(scenario(3, pace=pace, paces={2: replace(pace, step_s=step_s)}, events=(Join(20.0, 2),)), program)
 
 
+def test_a_fast_learner_with_too_few_steps_for_a_measurement_gets_a_trial():
+    async def program(swarm):
+        assert await swarm.until(lambda: swarm.lives and swarm.chain(), 100)
+        await swarm.happen(Rest(0.0, 0, 20.0))
+        assert await swarm.until(lambda: [each.node for each in terms(swarm)] == [0, 1, 0], 300, 5.0)
+        assert terms(swarm)[1].manifest.version.step <= heirs.MIN_STEPS
+
+    play(scenario(2, pace=FAST, paces={1: SLOW}), program)
+
+
 def test_the_leader_goes_on_if_the_optimiser_does_not_arrive(monkeypatch):
     async def fail(standby, leader):
         raise Unreachable("the connection broke")
