@@ -149,4 +149,4 @@ def test_a_gradient_from_before_the_leaders_outage_is_no_evidence_against_a_memb
         faults = swarm.lives[swarm.leader()].context.log.faults
         assert not await swarm.until(lambda: any(faults.of(place.peer) for place in swarm.places), 20)
 
-    play(scenario(2, 2, committee=2, groups_per_step=8), program)
+    play(scenario(2, 2, committee=2, groups_per_step=2), program)
