@@ -148,11 +148,12 @@ def is_running(pid: int) -> bool:
         return False
     try:
         os.kill(pid, 0)
-    except ProcessLookupError:
+        # A node that crashed stays a zombie until the script that started it asks for its exit code.
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except (ProcessLookupError, psutil.NoSuchProcess):
         return False
-    except PermissionError:
+    except (PermissionError, psutil.AccessDenied):
         return True
-    return True
 
 
 def decode(reply: bytes, kind: type[Decoded]) -> Decoded:
