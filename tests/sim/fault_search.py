@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.leadership import heirs
-from p2prl.learner.batch import SHORT_NOTICE
+from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
 from p2prl.node import contribution
 from p2prl.trust.reputation import INNOCENT
 from tests.sim.life import Life
@@ -493,6 +493,8 @@ class _Search:
         facts["weights_gone"] = any(
             (each.node, each.reason) == (number, "weights_gone") for each in swarm.recorder.given_up
         )
+        sizes = [len(each.groups) for each in swarm.chain()[-SHORT_STEPS:]]
+        facts[SHORT_NOTICE] = 2 * max(sizes, default=0) <= self._scenario.learning.groups_per_step
         facts["steps_skipped"] = swarm.lives[number].context.fitness.keeps_failing("train")
         step = swarm.lives[number].stores.versions.head.step
         facts["score_plateau"] = quality(step // 2) > 0.9  # of at most 0.95
