@@ -49,14 +49,19 @@ def gepo_regress(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: f
 
 @objective(per="token", whole_groups=True, ignores_equal_rewards=True)
 def gepo_token(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: float = 0.35) -> Loss:
-    """-(1/N) sum_i sum_t c_i sg(min(r_it^a, 2)) p_it over all N tokens, with the c of `gepo_regress`; the default.
+    """-(1/N) sum_i sum_t c_i sg(w_it) p_it over all N tokens, with the c of `gepo_regress`; the default.
 
     Every token weighs the same, so a long wrong completion is not punished less than a short one. The pull in c fades as
-    completions grow, and each token's importance ratio r takes over: a = min(1, the group's mean length / LONG_TOKENS).
+    completions grow, and each token's importance ratio r takes over: w = min(r^a, 2), with a = min(1, the group's mean
+    length / LONG_TOKENS).
+
+    Where c is positive, w is at least 1, much as in TOPR (arXiv 2503.14286). A good completion thus restores a token that
+    the policy has lost since it was sampled. With w near 0, nothing would do so until newer rollouts arrive.
     """
     coefficient, metrics = _coefficients(batch, logp.detach(), beta, min_spread)
     power = (_group_mean(batch, batch.length * batch.live) / LONG_TOKENS).clamp(max=1.0)
     weight = token_ratio(batch, logp.detach()).pow(power[:, None]).clamp(max=MAX_TOKEN_WEIGHT)
+    weight = torch.where(coefficient[:, None] > 0, weight.clamp(min=1.0), weight)
     return -token_mean(batch, coefficient[:, None] * weight * logp), metrics
 
 

@@ -79,3 +79,15 @@ def test_gepo_token_weighs_all_tokens_alike_and_corrects_each_of_a_long_completi
     stale = -solve("gepo_token", {}, batch, moved)[1] * sum(lengths)
     weights = stale[1, :3] / coefficients(batch, moved)[1]
     assert weights.tolist() == pytest.approx([np.exp(-3 * power), min(np.exp(1.5 * power), 2.0), 1.0])
+
+
+def test_gepo_token_restores_a_step_that_the_policy_has_lost_since_it_was_sampled():
+    """Both completions begin with the same token, whose gradients cancel on-policy."""
+    sampled = torch.full((2, 200), -0.2, dtype=torch.float64)
+    mask = torch.ones_like(sampled, dtype=torch.bool)
+    batch = Batch(torch.zeros(2).long(), mask, sampled, torch.tensor([1.0, 0.0]).double(), mask.long())
+    moved = sampled.clone()
+    moved[:, 0] -= 5.0
+    fresh, stale = (-solve("gepo_token", {}, batch, logp)[1][:, 0] for logp in (sampled, moved))
+    assert fresh.sum().item() == pytest.approx(0.0)
+    assert stale.sum().item() == pytest.approx(fresh[0].item() * (1 - np.exp(-5.0)))
