@@ -104,7 +104,7 @@ async def run_all(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 async def end_tasks(tasks: Iterable[asyncio.Task]) -> None:
     """Cancel the tasks in order, and wait until they have ended.
 
-    Cancellation is repeated, because Python 3.11's `wait_for` swallows one that coincides with its result.
+    Cancellation is repeated, because a library may lose one (see `runtime/waiting.py`).
     """
     ending = dict.fromkeys(tasks)
     while ending:

@@ -53,6 +53,7 @@ from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.text import quote
+from p2prl.runtime.waiting import wait_for
 from p2prl.step_records import STEERED_RATE, StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.versions.chain.manifest import TrainedGroup
@@ -273,7 +274,7 @@ class LearnerLoop:
             self._leadership.allow(self._leadership.quota()._replace(leader_rests=False))
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
+            await wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
 
     def _audit_seed(self) -> Hash:
         """Return a value that differs for each step, although two steps may begin under one head."""

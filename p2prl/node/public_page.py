@@ -26,6 +26,7 @@ from p2prl.planning.footprint import Pace, measured_pace, usual_plan, worker_foo
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import unique_name
 from p2prl.runtime.paths import Home
+from p2prl.runtime.waiting import wait_for
 from p2prl.telemetry.status import PeerRow, Status, role_name
 from p2prl.versions.chain.credit import RECENT_VERSIONS
 from p2prl.versions.chain.tree import first_last_rewards
@@ -110,7 +111,7 @@ async def keep_page_updated(
             fix = f"then run `{context.home.command} swarm page DIR` with --keep or --no-keep"
             context.log.notice(NOTICE, f"the public page is not updated: {error}", fix)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(has_new_card.wait(), WRITE_S)
+            await wait_for(has_new_card.wait(), WRITE_S)
 
 
 def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:

@@ -23,6 +23,7 @@ from p2prl.pipes import AsyncPipe, BlockingPipe, PipeClosed
 from p2prl.runtime import fork_server
 from p2prl.runtime.fork_server import Forked
 from p2prl.runtime.paths import Home
+from p2prl.runtime.waiting import wait_for
 
 KILLED = "killed: another program sent SIGKILL, or the machine ran out of memory"
 MEANINGS = {
@@ -238,7 +239,7 @@ class Child:
         if self._reader is not None:
             self._reader.cancel()
         try:
-            code = await asyncio.wait_for(process.wait(), patience_s)
+            code = await wait_for(process.wait(), patience_s)
         except TimeoutError:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()

@@ -25,6 +25,7 @@ from p2prl.errors import BadRecord, PeerError, Truncated, Unreachable
 from p2prl.network import wire
 from p2prl.network.libp2p.session import NETWORK_ERRORS, Session, peer_bytes
 from p2prl.network.transport import CallHandler, StreamHandler
+from p2prl.runtime.waiting import wait_for
 
 SHARED = "p2prl/"
 T = TypeVar("T")
@@ -220,7 +221,7 @@ class Calls:
         target = peer_bytes(peer)
         calling = self._session().p2p._client.call_unary_handler(target, self.methods.protocol(method), request)
         try:
-            reply = await asyncio.wait_for(calling, timeout_s)
+            reply = await wait_for(calling, timeout_s)
         except TimeoutError:
             raise Unreachable(f"no reply to {method} within {timeout_s:g} s", peer=peer) from None
         except NETWORK_ERRORS as error:

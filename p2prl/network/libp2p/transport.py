@@ -36,6 +36,7 @@ from p2prl.network.meeting import Meeting, MeetingState
 from p2prl.network.transport import ALL_HOSTS, JoinReport, StateHandler, closing
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.waiting import wait_for
 
 MAX_KEPT_ADDRESSES = 32
 MAX_CARRIED_SWARMS = 32
@@ -262,7 +263,7 @@ class Libp2pTransport:
 
     async def peers(self) -> frozenset[str]:
         try:
-            connected = await asyncio.wait_for(self._require_session().p2p.list_peers(), LIST_PEERS_S)
+            connected = await wait_for(self._require_session().p2p.list_peers(), LIST_PEERS_S)
         except (*NETWORK_ERRORS, Unreachable):
             return frozenset()
         routes: dict[str, str] = {}

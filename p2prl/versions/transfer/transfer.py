@@ -160,7 +160,7 @@ class _Download:
                 if self._scheduler.is_hopeless(self._now()):
                     raise self._last_error
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(TICK_S):  # wait_for may swallow our cancellation
+                    async with asyncio.timeout(TICK_S):
                         await self._changed.wait()
                 self._changed.clear()
                 if self._failure is not None:
