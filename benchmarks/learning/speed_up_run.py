@@ -68,8 +68,12 @@ class Schedule(NamedTuple):
 async def evaluate(node: Lockstep, run: Run, schedule: Schedule, step: int, time_s: float, say: Say) -> None:
     groups = await node.held_out(schedule.num_prompts, schedule.num_samples)
     reward = fmean(fmean(each.reward for each in group.answers) for group in groups)
+    record_evaluation(run, step, time_s, reward, [group.answers[0].turns[0].text for group in groups], say)
+
+
+def record_evaluation(run: Run, step: int, time_s: float, reward: float, texts: list[str], say: Say) -> None:
     run.held_out.append(Point(step, round(time_s, 1), round(reward, 4)))
-    run.samples = [group.answers[0].turns[0].text for group in groups[:: max(1, len(groups) // NUM_SAMPLES)]]
+    run.samples = texts[:: max(1, len(texts) // NUM_SAMPLES)]
     say(f"{run.machines} {' '.join(run.changes)} seed {run.seed}: {reward:.3f} after {step} steps and {time_s:.0f} s")
 
 

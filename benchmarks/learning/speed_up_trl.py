@@ -1,16 +1,18 @@
 """TRL's side of `bin/bench speed-up`: GRPOTrainer with the recipe's model, batch size and learning rate, on one core.
 
-It has its default loss, a constant rate, and no reference model, gradient checkpointing or logging. Prompts, rewards and
-evaluations come from the same processes as in the other runs.
+It has its default loss, a constant rate, and no reference model, gradient checkpointing or logging. Prompts and rewards come
+from the same processes as in the other runs. Its own float32 weights answer the held-out prompts, since rounding them to a
+bfloat16 version would drop small updates.
 """
 
 import asyncio
 import importlib
 import random
 import tempfile
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from importlib.util import find_spec
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -18,15 +20,18 @@ from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
 
 from benchmarks.harness.lockstep import Lockstep, cpu_seconds
 from benchmarks.harness.report import Say
-from benchmarks.learning.speed_up_run import Run, Schedule, evaluate
+from benchmarks.learning.speed_up_run import Run, Schedule, record_evaluation
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import ConfigError
+from p2prl.evaluation import conditions
 from p2prl.models.load import prepare
 from p2prl.models.tensors import write_state
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.step_records import DeltaBase
+
+EVAL_ROWS = 32  # completions that are generated at once
 
 
 async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
@@ -36,7 +41,8 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
     source = random.Random(run.seed)
     num_prompts = node.environment.ready.num_prompts or HELD_OUT_FROM
     indices = [source.randrange(num_prompts) for _ in range(schedule.num_steps * recipe.learner.groups_per_step)]
-    prompts = {prompt.index: prompt.token_ids for prompt in await node.environment.prompts(indices)}
+    held_out = await conditions.held_out_sample(node.environment, recipe, schedule.num_prompts)
+    prompts = {prompt.index: prompt.token_ids for prompt in await node.environment.prompts([*indices, *held_out])}
     loop = asyncio.get_running_loop()
     size = recipe.sampling.group_size
 
@@ -48,12 +54,19 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
             return (await node.environment.run_reward_code(item)).totals
         return (await node.environment.score_items((item,)))[0].rewards
 
-    def rewards(completion_ids: list[list[int]], index: list[int], **_: Any) -> list[float]:
+    def rewards(completion_ids: list[list[int]], index: list[int], size: int = size, **_: Any) -> list[float]:
         items = (
             ScoringItem(index[first], prompts[index[first]], tuple(map(tuple, completion_ids[first : first + size])))
             for first in range(0, len(index), size)
         )
         return [reward for item in items for reward in call(score(item))]
+
+    def evaluate(model: Any, tokenizer: Any, step: int, time_s: float) -> None:
+        num_groups, group_size = conditions.whole_groups(recipe, schedule.num_samples or 1)
+        rows = [index for index in held_out for _ in range(num_groups * group_size)]
+        completions = complete(model, tokenizer, [prompts[index] for index in rows], recipe, not schedule.num_samples)
+        texts = tokenizer.batch_decode(completions, skip_special_tokens=True)
+        record_evaluation(run, step, time_s, fmean(rewards(completions, rows, group_size)), texts, say)
 
     class Evaluations(TrainerCallback):
         def on_train_begin(self, *args: Any, **_: Any) -> None:
@@ -69,7 +82,7 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
             node.head = DeltaBase(Version(1, step, write_state(others["model"], path)), str(path))
             call(node.load())  # not part of TRL's time; it measures the machine's speed, as in the other runs
             if step % schedule.every == 0 or step == schedule.num_steps:
-                call(evaluate(node, run, schedule, step, self.total_s, say))
+                evaluate(others["model"], others["processing_class"], step, self.total_s)
             run.cpu_s = {"train": round(self.total_s, 3), "load": round(node.cpu_s["load"], 3)}
             self.began_s = cpu_seconds()
 
@@ -110,3 +123,28 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
 
     with tempfile.TemporaryDirectory() as scratch:
         await asyncio.to_thread(fit, scratch)
+
+
+def complete(
+    model: Any, tokenizer: Any, prompts: Sequence[Sequence[int]], recipe: Recipe, is_greedy: bool
+) -> list[list[int]]:
+    """Return a completion of each prompt, up to and including its end token. The training's random numbers stay as they are."""
+    end = tokenizer.eos_token_id
+    completions = []
+    with torch.random.fork_rng():
+        for first in range(0, len(prompts), EVAL_ROWS):
+            batch = {"input_ids": [list(prompt) for prompt in prompts[first : first + EVAL_ROWS]]}
+            inputs = tokenizer.pad(batch, padding_side="left", return_tensors="pt")
+            generated = model.generate(
+                **inputs,
+                do_sample=True,
+                temperature=recipe.sampling.temperature,
+                top_k=1 if is_greedy else recipe.sampling.top_k,
+                top_p=recipe.sampling.top_p,
+                max_new_tokens=recipe.sampling.max_new_tokens,
+                eos_token_id=end,
+                pad_token_id=end,
+                use_cache=True,
+            )
+            completions += generated[:, inputs["input_ids"].shape[1] :].tolist()
+    return [tokens[: tokens.index(end) + 1] if end in tokens else tokens for tokens in completions]

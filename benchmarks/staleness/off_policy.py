@@ -100,6 +100,7 @@ def summary(runs: Sequence[Run], fresh: Sequence[Run], num_steps: int, reward: f
         "name": f"{arm.objective}, staleness {arm.staleness}" + (f", screening {arm.screening}" * (arm.screening > 1)),
         "seeds": [run.seed for run in runs],
         "held_out": {step: {"reward": fmean(rewards), "by_seed": rewards} for step, rewards in by_step.items()},
+        "mean_gain": fmean(fmean(by_step[step]) - fmean(by_step[0]) for step in common if 0 < step <= num_steps),
         "share_of_gain": gain(runs) / gain(fresh) if gain(fresh) > 0 else None,
         "steps_to_reward": steps_to({step: fmean(rewards) for step, rewards in by_step.items()}, reward),
         "samples": runs[0].samples,
@@ -121,9 +122,10 @@ def _text(row: dict[str, Any], num_steps: int, reward: float) -> str:
     by_seed = ", ".join(f"{each:.3f}" for each in row["held_out"][num_steps]["by_seed"])
     share = row["share_of_gain"]
     kept = "no fresh gain to compare with" if share is None else f"{share:.0%} of the fresh gain"
+    gained = f"a mean gain of {row['mean_gain']:.3f} over the run"
     needed = row["steps_to_reward"]
     reached = f"never reaches {reward}" if needed is None else f"reaches {reward} after {needed:.0f} steps"
-    return f"{row['name']}: {curve}; at step {num_steps}, {by_seed} by seed and {kept}; {reached}"
+    return f"{row['name']}: {curve}; at step {num_steps}, {by_seed} by seed and {kept}; {reached}; {gained}"
 
 
 def draw(rows: Sequence[dict[str, Any]], path: Path) -> None:

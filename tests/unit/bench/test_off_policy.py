@@ -38,3 +38,5 @@ def test_the_share_of_the_gain_compares_equal_seeds_at_equal_steps():
     row = summary([run("4", 0, 0.2, 0.5, 0.9)], [run("0", 0, 0.2, 0.6), run("0", 1, 0.2, 1.0)], 10, 0.35)
     assert row["share_of_gain"] == pytest.approx(0.75)
     assert row["steps_to_reward"] == pytest.approx(5)
+    assert row["mean_gain"] == pytest.approx(0.3)
+    assert summary([run("0", 0, 0.2, 0.5, 0.9)], [], 20, 0.35)["mean_gain"] == pytest.approx(0.5)
