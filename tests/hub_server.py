@@ -10,7 +10,7 @@ import base64
 import hashlib
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -54,6 +54,7 @@ class Hub:
     state: str = ""  # an X-Error-Code, like GatedRepo
     cut_at: list[int] = field(default_factory=list)
     asked: list[tuple[str, str, str]] = field(default_factory=list)
+    before_weights: Callable[[], object] = lambda: None  # may block, as a slow hub does
     made: list[dict] = field(default_factory=list)  # requests for new models
     uploaded: dict[str, bytes] = field(default_factory=dict)  # by path below the hub
 
@@ -132,6 +133,8 @@ def _handler(hub: Hub) -> type[BaseHTTPRequestHandler]:
             self.end_headers()
             if self.command == "HEAD":
                 return
+            if self.path.endswith(".safetensors"):
+                hub.before_weights()
             if hub.cut_at and self.path.endswith(".safetensors"):
                 self.wfile.write(body[begin : max(begin, hub.cut_at.pop(0))])
                 self.close_connection = True

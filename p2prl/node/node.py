@@ -26,7 +26,7 @@ from p2prl.core.context import NodeContext, make_context
 from p2prl.core.gate import Gate
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Admission, Members
-from p2prl.core.pause import Pause
+from p2prl.core.pause import Pause, read_limits
 from p2prl.core.ports import Ports
 from p2prl.core.roster import Rosters
 from p2prl.core.supervisor import end_tasks
@@ -44,6 +44,7 @@ from p2prl.node import disk, overuse
 from p2prl.node.base_model import prepare_base
 from p2prl.node.card_keeper import keep_card_current
 from p2prl.node.control import Control
+from p2prl.node.hub_download import limits_allow_hub
 from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
 from p2prl.node.peer_files import (
@@ -407,7 +408,9 @@ async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: S
     ):
         inner = make_transport(*open_identity(home, recipe), config, recipe.swarm_id)
         await inner.use_meeting(meeting)
-        await download_from_peers(recipe, home, _for_downloads(inner, home, config, recipe), addresses)
+        transport = _for_downloads(inner, home, config, recipe)
+        may_use_hub = limits_allow_hub(config, read_limits(home.limits_file))
+        await download_from_peers(recipe, home, transport, addresses, may_use_hub=may_use_hub)
     if lacks_initial_weights(recipe, home):
         raise SwarmUnreachable(
             f"{recipe.name} starts from version {recipe.start.step}, whose weights neither this disk nor any peer that "

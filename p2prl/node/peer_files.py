@@ -14,10 +14,12 @@ import sys
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 from blake3 import blake3
 
+from p2prl.core.supervisor import end_tasks
 from p2prl.data.rows import DATA_ENDINGS, data_hash, find_data
 from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unreachable
 from p2prl.founder_code.consent import stored_file
@@ -26,6 +28,8 @@ from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folde
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport, closing, join_or_meet
 from p2prl.node.disk import require_disk_space, space_for_versions
+from p2prl.node.hub_download import RAM_RATIO, download_from_hub, wait_until_slow
+from p2prl.planning.hardware import free_memory
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape, quote
@@ -171,8 +175,13 @@ async def download_from_peers(
     addresses: Sequence[str],
     say: Say = print_line,
     with_model: bool = True,
+    *,
+    may_use_hub: bool = False,
 ) -> bool:
-    """Return whether peers had the model. Raises PreflightFailed when the disk is too small for it."""
+    """Return whether the model has arrived. Raises PreflightFailed when the disk is too small for it.
+
+    With `may_use_hub`, a model of the Hub comes from there if that is faster.
+    """
     reported = set[str]()
 
     def blame(error: PeerError) -> None:
@@ -197,14 +206,20 @@ async def download_from_peers(
                 break
             await asyncio.sleep(RETRY_S)
         if with_model and lacks_model(recipe, home):
-            has_model = await _download_model(recipe, home, transport, peers, blame, say)
+            has_model = await _download_model(recipe, home, transport, peers, blame, say, may_use_hub)
     finally:
         await transport.stop()
     return has_model
 
 
 async def _download_model(
-    recipe: Recipe, home: Home, transport: MeteredTransport, peers: Sequence[str], blame: Blame, say: Say
+    recipe: Recipe,
+    home: Home,
+    transport: MeteredTransport,
+    peers: Sequence[str],
+    blame: Blame,
+    say: Say,
+    may_use_hub: bool,
 ) -> bool:
     parts = home.models / f".{recipe.model.files[:32]}.peers"
     try:
@@ -212,7 +227,20 @@ async def _download_model(
         size = files.num_bytes
         require_disk_space([(home.models, size), space_for_versions(home.cache, size)])
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
-        paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
+        downloads = DownloadContext(blame=blame, progress=_progress(say))
+        from_peers = partial(fetch_files, transport, files, peers, parts, downloads)
+        if may_use_hub and recipe.model.source.startswith("hf:") and free_memory() >= RAM_RATIO * size:
+            fetching = asyncio.create_task(from_peers(), name="fetch the model")
+            try:
+                peers_s = await wait_until_slow(fetching, transport, downloads, size)
+            finally:
+                await end_tasks([fetching])
+            if peers_s is None:
+                paths = fetching.result()
+            else:
+                paths = await download_from_hub(recipe, files, parts / "hub", peers_s, say) or await from_peers()
+        else:
+            paths = await from_peers()
     except PeerError as error:
         say(f"the model does not come from peers ({str(error)[:200]}); trying its source")
         return False
