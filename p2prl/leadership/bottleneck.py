@@ -8,6 +8,7 @@ IDLE_FROM = 0.15  # of the learner's time
 OWN_FROM = 0.25  # of the trained groups
 UNSCORED_FROM = 3.0  # batches; a judge that keeps up may work on fewer at once
 UNPULLED_FROM = 0.75
+READY_FROM = 2.0  # steps; the groups of the next one should always wait
 
 
 class Bottleneck(NamedTuple):
@@ -38,11 +39,16 @@ class Signs(NamedTuple):
     are_pools_late: bool
     can_select_more: bool
     uses_surplus: bool  # by the recipe
+    ready: float = 0.0  # steps whose groups wait now; no mean, which would keep the shortage of the start
 
 
 def find(signs: Signs) -> int:
     """Return the code of the bottleneck."""
-    if signs.is_scoring_full or signs.unscored >= max(UNSCORED_FROM, signs.unpulled):
+    if signs.is_scoring_full:
+        return SCORING
+    if signs.ready >= READY_FROM:  # whoever generated them, the earlier stages keep up
+        return TRAINING if signs.uses_surplus else NO_SELECTION
+    if signs.unscored >= max(UNSCORED_FROM, signs.unpulled):
         return SCORING
     if signs.unpulled >= UNPULLED_FROM:
         return NETWORK

@@ -64,6 +64,15 @@ def test_a_worker_samples_more_groups_at_once_only_while_they_are_quick(on_gpu, 
     assert [window.max_groups(size, on_gpu=on_gpu) for size in (8, 16, 64)] == least
 
 
+@pytest.mark.parametrize("sign", ["idle_share", "own_share", "unpulled", "are_pools_late", "can_select_more"])
+def test_training_is_the_limit_while_several_batches_wait(sign):
+    calm = dict.fromkeys(bottleneck.Signs._fields, False)
+    signs = bottleneck.Signs(**calm | {"uses_surplus": True, sign: True})
+    assert bottleneck.find(signs._replace(ready=1.0)) == bottleneck.find(signs) != bottleneck.TRAINING
+    assert bottleneck.find(signs._replace(ready=3.0)) == bottleneck.TRAINING
+    assert bottleneck.find(signs._replace(ready=3.0, uses_surplus=False)) == bottleneck.NO_SELECTION
+
+
 @pytest.mark.parametrize("code", [-1.0, 99.0, float("nan"), float("inf")])
 def test_an_unknown_bottleneck_is_not_shown(code):
     assert bottleneck.stated_in({bottleneck.METRIC: code}) == bottleneck.stated_in({}) == ("", "")
