@@ -133,6 +133,7 @@ def status_text(status: Status, now: datetime) -> str:
     screened_out = f"{work.screened_out} compared but not kept, " if work.screened_out else ""
     carried_over = f", and {work.carried_over} left from before it" if work.carried_over else ""
     too_old = f"{work.too_old} grew too old, " if work.too_old else ""
+    last_steps = {0: "steps", 1: "step"}.get(work.share_steps, f"{work.share_steps} steps")
     state = "waiting" if status.state.is_idle else status.state.now
     if swarm.no_leader and status.state.now == "working":
         state = "no leader"
@@ -157,7 +158,7 @@ def status_text(status: Status, now: datetime) -> str:
                     + screened_out + f"{work.waiting} not used yet, "
                     + too_old + f"refused: {refused or 'none'}",
         "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
-                     + (f": you supplied {percent(work.share)} of the data in the last 32 steps" if work.share else ""),
+                     + (f": you supplied {percent(work.share)} of the data in the last {last_steps}" if work.share else ""),
         "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "

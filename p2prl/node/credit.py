@@ -31,7 +31,9 @@ class Shares:
     """Each node's share of the recent training data. It comes from signed manifests, so all nodes agree on it."""
 
     def __init__(self, newest_first: Iterable[Manifest]) -> None:
-        self._groups = Counter(chain.from_iterable(each.makers for each in islice(newest_first, RECENT_VERSIONS)))
+        makers = [each.makers for each in islice(newest_first, RECENT_VERSIONS)]
+        self.num_steps = len(makers)
+        self._groups = Counter(chain.from_iterable(makers))
         self._total = self._groups.total()
 
     def of(self, peer: str) -> float | None:

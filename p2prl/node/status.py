@@ -201,6 +201,7 @@ def _rates(stores: Stores, rates: Rates) -> status.RateStatus:
 def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
     # Screened-out groups count as used: they competed for a batch with groups whose rewards varied more.
     num_used = stores.groups.outbox.outcomes.num_trained + stores.groups.outbox.outcomes.num_screened_out
+    shares = Shares(manifest for _, manifest in stores.versions.history())
     return status.GivenStatus(
         groups=stores.groups.outbox.counts.groups,
         admitted=max(stores.groups.outbox.counts.admitted, num_used),  # the leader's verdicts come late, or get lost
@@ -210,17 +211,14 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         too_old=stores.groups.outbox.counts.too_old,
         tokens=num_tokens,
         sent_bytes=sum(stores.context.transport.traffic().sent.values()),
-        share=_shares(stores).of(stores.context.me),
+        share=shares.of(stores.context.me),
+        share_steps=shares.num_steps,
         screened_out=stores.groups.outbox.outcomes.num_screened_out,
         carried_over=stores.groups.outbox.counts.carried_over,
         use=_rollout_use(stores),
         run_groups=stores.contributors.groups_of(stores.context.me),
         achievement=stores.achievement.text(),
     )
-
-
-def _shares(stores: Stores) -> Shares:
-    return Shares(manifest for _, manifest in stores.versions.history())
 
 
 def _rollout_use(stores: Stores) -> str:

@@ -122,6 +122,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     carried_over: int = 0  # generated before this start, and still waiting then
     run_groups: int = 0  # of `training.counted_groups`, so over all starts and recipes
     achievement: str = ""  # how the model has changed since this node joined, for display
+    share_steps: int = 0  # how many steps `share` covers; 0 from a daemon before 0.6.0
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):

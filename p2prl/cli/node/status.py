@@ -65,7 +65,7 @@ def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool)
     """List the peers this node knows, or only those whose id or name begins with PEER.
 
     STATE says who is online, and whether the connection is direct or relayed. RUN is a peer's part of the whole run's
-    training data, and SHARE its part of the last 32 steps'. STALENESS is how many steps its version is behind.
+    training data, and SHARE its part of the recent steps'. STALENESS is how many steps its version is behind.
 
     ACCEPTED and REFUSED count the groups that this node has checked since it started. TRUST falls with each refused group,
     and a peer with too little trust is ignored for some hours. FAULTS counts signs of cheating, such as false rewards.

@@ -304,7 +304,7 @@ function contribution({ status: { node, given, swarm, training }, credit, recipe
     <section id="gave">
       <h2>Your contribution</h2>
       <dl>
-        ${given.share === null ? nothing : row('Your part', `${percent(given.share)} of the last 32 steps' training data`)}
+        ${given.share === null ? nothing : row('Your part', `${percent(given.share)} of the recent training data`)}
         ${credit ? [row('Used today', trained(credit.today)), row('Used in all', trained(credit.ever))] : nothing}
         ${row('Since this start', [`${count(given.groups, 'group')} generated`, ...outcomes].join(', '))}
         ${row('Sent', `${bytes(given.sent_bytes)} since this start`)}

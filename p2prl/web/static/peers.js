@@ -188,7 +188,7 @@ function details(node) {
   const rows = [
     row('Id', node.peer_id),
     row('Version', node.behind ? `${node.version}, ${staleness(node)} behind` : node.version || '-'),
-    row('Last 32 steps', `${percent(node.share)} of the training data`),
+    row('Recent steps', `${percent(node.share)} of the training data`),
   ];
   if (node.isOwn) return rows;
   const checked = `${count(node.groups, 'group')} accepted, ${number(node.refused)} refused; trust ${percent(

@@ -13,7 +13,7 @@ from p2prl.models.shape import MODELS
 from p2prl.operations.gpus import hypothetical_hardware
 from p2prl.operations.speed_up import predict
 from p2prl.planning.machine import make_plan
-from p2prl.telemetry.status import Status, TrainingStatus
+from p2prl.telemetry.status import GivenStatus, Status, TrainingStatus
 from tests.unit.cli.test_recipe_command import made_from
 
 
@@ -40,6 +40,12 @@ def test_plan_shows_the_speed_up(tmp_path):
 def test_a_founder_who_says_what_a_surplus_is_for_gets_no_pools(tmp_path, setting):
     path = made_from(tmp_path, "smollm2-chain-sum", setting)
     assert "surplus" not in path.read_text() and len(recipes.load(path).pool_sizes) == 1
+
+
+@pytest.mark.parametrize(("num_steps", "text"), [(1, "step"), (3, "3 steps"), (0, "steps")])
+def test_the_status_says_how_many_steps_a_share_covers(num_steps, text):
+    given = GivenStatus(use="used", share=0.5, share_steps=num_steps)
+    assert f"of the data in the last {text}\n" in status_text(Status(given=given), datetime.now(UTC))
 
 
 def test_the_status_says_what_limits_the_run_once_that_is_known():

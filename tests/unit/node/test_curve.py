@@ -36,6 +36,7 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
         chain = [manifest for _, manifest in versions.history()][::-1]  # as the public page reads it
         assert first_last_rewards(chain, reversed(chain)) == (own.training.reward_first, own.training.reward_last)
         assert Shares(reversed(chain)).of(stores.context.me) == own.given.share
+        assert own.given.share_steps == len(chain) < 32
         for most in (256, 4):
             monkeypatch.setattr(curve, "MAX_POINTS", most)
             # As after a restart: it has seen nothing.
