@@ -15,7 +15,6 @@ import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import takewhile
 from pathlib import Path
 
 import msgspec
@@ -44,6 +43,7 @@ from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sour
 from p2prl.versions.chain.publish_plan import changes_nothing
 from p2prl.versions.chain.recovery import find_recoveries
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
+from p2prl.versions.chain.tree import BASE_ID, is_valid_under
 from p2prl.versions.transfer.partial import content_path
 from p2prl.versions.weight_files import why_state_invalid
 
@@ -437,16 +437,14 @@ def _chain_to(home: Home, recipe: Recipe, manifest_id: Hash | None) -> Chain:
 
 
 def _valid_part(chain: Chain, roster: Roster) -> Chain:
-    """Return the chain as far as `tree.ValidVersions` accepts it; nothing if it does not lead through the resume point."""
-    ids = [codec.ZERO_HASH, *(signed.id for signed in chain)]
-    if roster.go_on_from not in ids:
-        return []
-
-    def is_valid(signed: codec.SignedRecord[Manifest]) -> bool:
-        return roster.covers(signed.record.learner, signed.record.roster)
-
-    num_kept = ids.index(roster.go_on_from)
-    return [*chain[:num_kept], *takewhile(is_valid, chain[num_kept:])]
+    """Return the chain up to its last valid version; nothing if it does not lead through the resume point."""
+    is_valid = roster.go_on_from == BASE_ID
+    num_kept = 0
+    for count, signed in enumerate(chain, start=1):
+        is_valid = is_valid_under(roster, signed.id, signed.record, is_parent_valid=is_valid)
+        if is_valid:
+            num_kept = count
+    return chain[:num_kept]
 
 
 def _hashes_in(folder: Path) -> set[Hash]:

@@ -54,12 +54,13 @@ def order_key(num_groups: int, version: Version, is_valid: bool = True) -> Order
     return is_valid, num_groups, version.term, version.step, -int.from_bytes(version.hash, "big")
 
 
-class ValidVersions:
-    """The versions that are valid under the founder's roster, its signed list of learners.
+def is_valid_under(roster: Roster, manifest_id: bytes, made: Manifest | TreeNode, *, is_parent_valid: bool) -> bool:
+    """Whether a version is the one that the roster resumes from, or a descendant that only its learners have made."""
+    return manifest_id == roster.go_on_from or (is_parent_valid and roster.covers(made.learner, made.roster))
 
-    These are the version that the roster resumes from, and its descendants made by those learners. Without a roster, all
-    versions are valid.
-    """
+
+class ValidVersions:
+    """The versions that are valid under the founder's roster, its signed list of learners. Without one, all are."""
 
     def __init__(self) -> None:
         self._roster: Roster | None = None
@@ -79,8 +80,7 @@ class ValidVersions:
         """Assess a new link, after its parent."""
         if self._roster is None:
             return
-        is_made_by_learner = self._roster.covers(link.learner, link.roster)
-        if link.id == self._roster.go_on_from or (link.parent_id in self._ids and is_made_by_learner):
+        if is_valid_under(self._roster, link.id, link, is_parent_valid=link.parent_id in self._ids):
             self._ids.add(link.id)
 
     def forget(self, manifest_id: bytes) -> None:
