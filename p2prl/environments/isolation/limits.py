@@ -195,7 +195,7 @@ class LimitGuard:
             raise
         except MemoryError:
             raise RewardFailed(f"the environment wanted more than {self._limits.memory_bytes} bytes") from None
-        except BaseException as error:  # noqa: BLE001  # third-party code; a timeout in a group of tasks is one too
+        except BaseException as error:  # third-party code; a timeout in a group of tasks is one too
             raise RewardFailed(f"the environment raised {type(error).__name__}: {_message(error)}") from error
 
 

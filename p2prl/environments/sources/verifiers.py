@@ -146,14 +146,14 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
     try:
         known = parameters(name, params)
         env_kind = loaders.environment_class(name)
-    except Exception as error:  # noqa: BLE001  # another package's code
+    except Exception as error:  # another package's code
         raise ConfigError(f"{owner} can't be loaded: {described(error)}; ask its author") from error
     refuse_unknown(params, known, owner)
     try:
         taskset_params = {key: value for key, value in params.items() if key != "env"}
         env = env_kind(loaders.resolve_env_config({**params.get("env", {}), "taskset": taskset_params | {"id": name}}))
         tasks = list(itertools.islice(env.taskset, MAX_TASKS))
-    except Exception as error:  # noqa: BLE001  # another package's code
+    except Exception as error:  # another package's code
         raise ConfigError(
             f"{owner} can't be made from {quote(dict(params))}: {described(error)}; correct its parameters"
         ) from error

@@ -21,7 +21,7 @@ def jsonl(path, rows, split=""):
     return DataFile(path, split)
 
 
-def converted(*files, options=ConvertOptions()):  # noqa: B008
+def converted(*files, options=ConvertOptions()):
     target = files[0].path.with_name("converted")
     result = convert(files, target, options)
     return [json.loads(line) for line in target.read_text().splitlines()], " ".join(result.notes), result

@@ -70,7 +70,7 @@ class Hostile:
         while True:
             try:
                 hang()
-            except Exception:  # noqa: BLE001, S112  # what careless third-party code does
+            except Exception:  # noqa: BLE001  # what careless third-party code does
                 continue
 
 

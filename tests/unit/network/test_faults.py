@@ -25,4 +25,4 @@ def test_passing_identities_and_made_up_kinds_are_bounded(monkeypatch) -> None:
         faults.count(f"kind {number}", f"peer {number}", float(number))
     assert len(faults.by_kind) <= room.MAX_KINDS + 1 and faults.by_kind["other"] > 900
     assert faults.of("peer 0") == 0 and faults.of("peer 999") == 1
-    assert len(faults._logged) <= 10  # noqa: SLF001
+    assert len(faults._logged) <= 10
