@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from p2prl.models.shape import Shape
 from p2prl.planning.engine import MIN_PROMPT, Machine
-from p2prl.planning.machine import MIN_VERSION_S, Hardware, MachinePlan, make_plan, spare_ram
+from p2prl.planning.machine import Hardware, MachinePlan, make_plan, spare_ram
 from p2prl.planning.resources import (
     CHECKPOINT_SIZE_RATIO,
     CHECKPOINT_VERSIONS,
@@ -39,6 +39,9 @@ USUAL_RAM_BYTES = 16 * 10**9
 KEPT_STATES = 4  # the newest version, two anchors and the best version, where none is in memory
 KEPT_COPIES = 2  # the same where they are: the copy that the newest version follows from, and the best version
 VERSION_WRITE_BYTES = 200_000  # that the database and the file system write for each version, in whole pages
+# Fitted to lone leaders of the built-in model, with 8 and 32 groups a step.
+GROUP_WRITE_BYTES = 32_000  # that a leader writes for each group
+MIN_STEP_S = 0.4
 # What the database keeps, rounded from the limits of its tables.
 JOURNAL_BYTES = 5 * 10**6  # SQLite's write-ahead log, and empty tables
 MANIFEST_BYTES = 2000
@@ -200,7 +203,7 @@ def worker_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache
 def learner_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache_bytes: int) -> LearnerFootprint:
     """Like `worker_footprint`. Without a measured pace, this machine is taken to make versions as fast as it can."""
     if pace is None or not pace.is_measured:
-        pace = guessed_pace(plan)._replace(version_s=max(plan.learn_s, plan.publish_s, MIN_VERSION_S))
+        pace = guessed_pace(plan)._replace(version_s=max(plan.learn_s, plan.publish_s, MIN_STEP_S))
     num_wanted = MEMORY_STATES + NUM_UPCOMING if recipe.sampling.is_verifiable else LEADER_STATES + recipe.eval.average
     spare_bytes = spare_ram(plan, plan.role)
     is_in_memory = spare_bytes >= LEADER_STATES * plan.version_bytes
@@ -209,12 +212,14 @@ def learner_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cach
         CHECKPOINT_VERSIONS * pace.version_s, checkpoint_interval_s(plan.version_bytes)
     )
     per_copy = _versions_per_copy(plan, pace, cache_bytes) if is_in_memory else 1
+    groups_per_s = (pace.version_groups or recipe.learner.groups_per_step) / pace.version_s
+    leading_bytes_per_s = checkpoint_bytes / checkpoint_s + GROUP_WRITE_BYTES * groups_per_s
     return LearnerFootprint(
         memory_bytes=plan.learner_memory.total,
         # A copy of the optimiser waits there while the standby downloads it.
         version_ram_bytes=min(spare_bytes, num_wanted * plan.version_bytes + checkpoint_bytes) * is_in_memory,
         disk_bytes=max(worker_footprint(recipe, plan, pace, cache_bytes).disk_bytes, plan.disk_bytes),
-        daily_write_bytes=_daily_version_writes(plan, pace, per_copy) + int(DAY_S / checkpoint_s * checkpoint_bytes),
+        daily_write_bytes=_daily_version_writes(plan, pace, per_copy) + int(DAY_S * leading_bytes_per_s),
     )
 
 

@@ -64,7 +64,7 @@ def describe_learner_use(recipe: Recipe, home: Home, settings: NodeConfig) -> st
         return f"This machine is too small to train the model: {plan.no_learner}."
     return (
         f"While it trains, this machine needs {learner_footprint(recipe, plan, None, settings.storage.cache)}. "
-        "The writes are a guess: a tiny model, whose versions come quickly, can write over ten times as much."
+        "The writes are a guess, since the swarm's pace is not known yet."
     )
 
 

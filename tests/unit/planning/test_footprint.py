@@ -8,7 +8,7 @@ import pytest
 
 from p2prl.models.shape import BUILTIN
 from p2prl.node.swarm_news import News
-from p2prl.planning.footprint import Pace, daily_traffic, measured_pace, usual_plan, worker_footprint
+from p2prl.planning.footprint import Pace, daily_traffic, learner_footprint, measured_pace, usual_plan, worker_footprint
 from p2prl.runtime import codec
 from tests.unit.cli.homes import RECIPE, add_versions, make_home
 from tests.unit.cli.test_weights import p2prl
@@ -45,6 +45,18 @@ def test_the_estimate_is_within_a_factor_of_two_of_a_measured_worker():
     for told, measured in ((use.traffic.down, 1.95e9), (use.traffic.up, 0.86e9), (use.memory_bytes, 664e6)):
         assert measured / 2 < told < 2 * measured
     assert "guess" not in f"{use.traffic} {use.disk_text}"
+
+
+@pytest.mark.parametrize(
+    ("num_groups", "pace", "measured"), [(32, Pace(0.62, 115_000, 3.6), 257e9), (8, Pace(0.22, 150_000, 3.6), 317e9)]
+)
+def test_a_leaders_daily_writes_are_within_a_factor_of_two_of_measured_ones(num_groups, pace, measured):
+    """Real lone nodes after `swarm create addition`, by the kernel's count for all their processes."""
+    learner = RECIPE.learner.model_copy(update={"groups_per_step": num_groups, "learning_rate": 0.0015})
+    recipe = RECIPE.model_copy(update={"learner": learner})
+    for known in (None, pace):
+        told = learner_footprint(recipe, usual_plan(recipe, BUILTIN), known, 10**10).daily_write_bytes
+        assert measured / 2 < told < 2 * measured
 
 
 def test_the_guess_before_the_first_version_is_near_that_worker_too():
