@@ -44,14 +44,12 @@ class Signs(NamedTuple):
 
 def find(signs: Signs) -> int:
     """Return the code of the bottleneck."""
-    if signs.is_scoring_full:
-        return SCORING
-    if signs.ready >= READY_FROM:  # whoever generated them, the earlier stages keep up
-        return TRAINING if signs.uses_surplus else NO_SELECTION
-    if signs.unscored >= max(UNSCORED_FROM, signs.unpulled):
+    if signs.is_scoring_full or signs.unscored >= max(UNSCORED_FROM, signs.unpulled):
         return SCORING
     if signs.unpulled >= UNPULLED_FROM:
         return NETWORK
+    if signs.ready >= READY_FROM:  # whoever made them, generation keeps up
+        return TRAINING if signs.uses_surplus else NO_SELECTION
     if signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM:
         return GENERATION
     if not signs.uses_surplus:

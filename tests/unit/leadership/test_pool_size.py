@@ -64,7 +64,7 @@ def test_a_worker_samples_more_groups_at_once_only_while_they_are_quick(on_gpu, 
     assert [window.max_groups(size, on_gpu=on_gpu) for size in (8, 16, 64)] == least
 
 
-@pytest.mark.parametrize("sign", ["idle_share", "own_share", "unpulled", "are_pools_late", "can_select_more"])
+@pytest.mark.parametrize("sign", ["idle_share", "own_share", "are_pools_late", "can_select_more"])
 def test_training_is_the_limit_while_several_batches_wait(sign):
     calm = dict.fromkeys(bottleneck.Signs._fields, False)
     signs = bottleneck.Signs(**calm | {"uses_surplus": True, sign: True})
