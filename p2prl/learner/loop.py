@@ -534,7 +534,7 @@ class LearnerLoop:
         if not partial_grads:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
         waited = waited_s / max(report.wall_s, MIN_S)
-        pool_size, code = self._surplus.after_step(self._batches.pool_size, step.groups)
+        pool_size, code = self._surplus.after_step(self._batches.pool_size, step.groups, len(screened_out))
         report.metrics[bottleneck.METRIC] = code
         quota = self._demand.after_step(self._leadership.quota(), ages, waited, self._leadership.num_members)
         self._leadership.allow(quota._replace(leader_rests=self._surplus.leader_rests))

@@ -47,7 +47,7 @@ class Surplus:
     def leader_rests(self) -> bool:
         return self._context.recipe.learner.surplus > 1 and self._sizer.is_supplied(self._context.now())
 
-    def after_step(self, pool_size: int, trained: Sequence[Group]) -> tuple[int, int]:
+    def after_step(self, pool_size: int, trained: Sequence[Group], num_screened_out: int) -> tuple[int, int]:
         """Return the pool size under the new version, and the code of the bottleneck. `pool_size` is its parent's."""
         context = self._context
         learner = context.recipe.learner
@@ -61,6 +61,8 @@ class Surplus:
         own_share = fmean(group.maker == context.me for group in trained)
         self._recent.append((own_share, num_unscored / learner.groups_per_step, num_unpulled / learner.groups_per_step))
         own_share, unscored, unpulled = map(fmean, zip(*self._recent, strict=True))
+        # The groups that this step has used still count as waiting.
+        num_waiting = sum(not context.trust.standing(row.maker).is_restricted for row in self._groups.to_train())
         signs = bottleneck.Signs(
             idle_share=self._sizer.idle_share,
             own_share=own_share,
@@ -70,5 +72,6 @@ class Surplus:
             are_pools_late=self._sizer.is_late,
             can_select_more=self._sizer.can_use_more,
             uses_surplus=learner.max_screening > 1,
+            ready=num_waiting / (len(trained) + num_screened_out) - 1,
         )
         return size, bottleneck.find(signs)

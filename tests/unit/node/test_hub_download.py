@@ -91,7 +91,7 @@ async def test_peers_go_on_when_the_hub_fails(join, hub, monkeypatch, cause):
 @pytest.mark.parametrize("cause", ["quick peers", "limits", "memory"])
 async def test_the_hub_is_not_asked_without_need_or_means(join, hub, monkeypatch, cause):
     if cause == "quick peers":
-        monkeypatch.setattr(hub_download, "SLOW_S", 1e4)
+        monkeypatch.setattr(hub_download, "SLOW_S", 1e9)  # a busy machine may pass no byte in one measurement
     if cause == "memory":
         monkeypatch.setattr(peer_files, "free_memory", lambda: 1000)
     said, _ = await join(up=2e5, may_use_hub=cause != "limits")

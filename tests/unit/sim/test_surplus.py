@@ -56,6 +56,17 @@ def test_friends_surplus_becomes_pools_and_the_reported_reward_is_the_pools(monk
     play(replace(SWARM, learning=replace(LEARNING, scorers=scorers)), program)
 
 
+def test_a_leader_that_also_generates_asks_for_no_workers_while_batches_wait():
+    async def program(swarm: Swarm) -> None:
+        seen = []
+        for step in range(1, 7):
+            await last_versions(swarm, step, after=0)
+            seen.append(swarm.lives[0].status().training)
+        assert {each.bottleneck for each in seen if each.buffered >= 3 * LEARNING.groups_per_step} == {"training"}
+
+    play(replace(SWARM, pace=replace(PACE, group_s=0.2), learning=replace(LEARNING, surplus=1)), program)
+
+
 def test_a_lone_node_trains_on_plain_groups_as_fast_as_without_a_surplus():
     async def program(swarm: Swarm) -> float:
         versions = await last_versions(swarm, 12, after=0)
