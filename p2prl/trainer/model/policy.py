@@ -96,6 +96,7 @@ class Policy:
         if learner.gradient_checkpointing:
             checkpoint_layers(module)
         self.adapters: dict[str, Adapter] = {}
+        self._is_merge_due = False
         lora = lora_of(learner)
         with torch.no_grad():
             for value in module.parameters():
@@ -245,6 +246,8 @@ class Policy:
         try:
             if is_offloaded:
                 self._move(self.work_device)
+            if self._is_merge_due:
+                self.merge_adapters()
             yield
         except Exception as error:
             traceback.clear_frames(error.__traceback__)  # they hold the activations, and through those the weights
@@ -357,10 +360,17 @@ class Policy:
                 self.optimiser.set_master(name + half, value.detach().clone())
 
     def merge_adapters(self) -> None:
-        """Make the module run on the trained parameters, after these have changed."""
+        """Make the module run on the trained parameters, after these have changed.
+
+        An offloaded policy does that when it next computes, since the CPU would need many seconds for each version.
+        """
         self.shards.release()
+        self._is_merge_due = True
+        if self.is_offloaded:
+            return
         for adapter in self.adapters.values():
             adapter.update()
+        self._is_merge_due = False
 
     def _new_optimiser(self, version: Version) -> Optimiser:
         # With one seed for all versions, every restart would favour the same weights.
