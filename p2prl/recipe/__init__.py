@@ -226,6 +226,16 @@ class Recipe(Section):
         return range(group_size, max(group_size, largest) + 1, group_size)
 
     @property
+    def plans_sharing(self) -> bool:
+        """Whether the leader decides for each step if a committee shares it."""
+        return self.learner.committee > 1 and self.revision > 1
+
+    @property
+    def replays_steps(self) -> bool:
+        """Whether every step is made of partial gradients in files, from which the standby repeats it."""
+        return self.learner.committee > 1 and self.revision == 1
+
+    @property
     def weighs_pools(self) -> bool:
         """Whether all who compute gradients can weight a pool's completions. A committee member of 0.5.0 can't."""
         return self.learner.committee == 1 or self.revision > 1

@@ -155,7 +155,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
             others.check_replies(reply)
         pipe.send(reply)
         # The next step would have to fault all of its memory in again, which takes a sixth of a small one.
-        is_in_step = isinstance(request, protocol.Train | protocol.Compute | protocol.Check | protocol.Audit)
+        is_in_step = isinstance(request, protocol.OnGroups)
         if not (is_in_step and select.select([pipe], [], [], IDLE_S)[0]):
             trim_heap()
     return 0

@@ -81,12 +81,26 @@ class Train(msgspec.Struct, frozen=True, tag=True):
 
     The trainer writes the new weights to `snapshot`, and the daemon publishes them. Without that path, the trainer stores
     the version and the deltas that the step asks for. `copied` is a former leader's checkpoint, to take the optimiser from.
+    `is_summed`: the gradient is the sum of the `Add` requests before.
     """
 
     id: int
     step: StepInput
     snapshot: str = ""
     copied: CheckpointFile | None = None
+    is_summed: bool = False
+
+
+class Add(msgspec.Struct, frozen=True, tag=True):
+    """Add the partial gradient of a work unit to the step's sum, which `is_first` begins anew.
+
+    With `unit.parts`, it is read from that file, and left out if its norm exceeds `max_norm`. Otherwise it is computed here.
+    """
+
+    id: int
+    unit: StepInput
+    is_first: bool
+    max_norm: float = math.inf
 
 
 class Compute(msgspec.Struct, frozen=True, tag=True):
@@ -176,6 +190,11 @@ class UntrainableBatch(msgspec.Struct, frozen=True, tag=True):
     bad_groups: tuple[Hash, ...] = ()
 
 
+class Added(msgspec.Struct, frozen=True, tag=True):
+    id: int
+    norm: float
+
+
 class Computed(msgspec.Struct, frozen=True, tag=True):
     id: int
 
@@ -221,12 +240,14 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
     message: str
 
 
-Request = Setup | Follow | Train | Compute | Check | Audit | Checkpoint | Stop
+OnGroups = Train | Add | Compute | Check | Audit
+Request = Setup | Follow | OnGroups | Checkpoint | Stop
 Reply = (
     Ready
     | Followed
     | Trained
     | UntrainableBatch
+    | Added
     | Computed
     | Checked
     | BadPartials

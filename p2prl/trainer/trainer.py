@@ -42,6 +42,7 @@ from p2prl.trainer.model.policy import PartialStepError, Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.old_weights import OldWeights
 from p2prl.trainer.parallel import partials
+from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.protocol import Note, has_later_checkpoint
 from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
@@ -84,6 +85,7 @@ class Trainer:
         self._optimiser_is_free = threading.Event()  # cleared while a thread reads it for a checkpoint
         self._optimiser_is_free.set()
         self._window = divergence.Window()
+        self._sum = GradientSum(policy, recipe)
         self._clip_note_at = 0  # no note on clipping before this step
 
     def report_progress(self, progressed: Callable[[], None]) -> None:
@@ -97,6 +99,8 @@ class Trainer:
             torch.cuda.empty_cache()
 
     def handle(self, request: protocol.Request) -> protocol.Reply:
+        if not _continues_sum(request):
+            self._sum.clear()
         match request:
             case protocol.Follow(id, path, version, steps, copied) if steps or copied:
                 return protocol.Followed(id, version, tuple(self._replay(steps, copied, Path(path), version)))
@@ -104,6 +108,8 @@ class Trainer:
                 return protocol.Followed(id, version, tuple(self._follow(Path(path), version)))
             case protocol.Train():
                 return self._train(request)
+            case protocol.Add(id, unit, _, max_norm):
+                return protocol.Added(id, self._add(unit, max_norm))
             case protocol.Compute(id, unit, path):
                 self._compute(unit, Path(path))
                 return protocol.Computed(id)
@@ -233,6 +239,14 @@ class Trainer:
         self._check_parent(step)
         return collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
 
+    def _add(self, unit: StepInput, max_norm: float) -> float:
+        rows = self._rows(unit)
+        if unit.parts:
+            return self._sum.add_file(unit, rows, Path(unit.parts[0].path), max_norm)
+        with self._policy.on_compute_device():
+            own = self._gradient(rows)
+        return self._sum.add_own(unit, own)
+
     def _compute(self, unit: StepInput, path: Path) -> None:
         """Write the partial gradient of a work unit."""
         rows = self._rows(unit)
@@ -240,7 +254,7 @@ class Trainer:
             partial_grad = self._whole_gradient(rows)
             sample = partials.weights_sample(self._policy, unit)
             if self.ranks.number == 0:
-                partials.write(path, partial_grad, unit, self._recipe.learner, sample)
+                partials.write(path, partial_grad, unit, self._recipe, sample)
 
     def _check(self, number: int, unit: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
         """Compare another learner's partial gradient of a work unit with ours. Raises BadPartials."""
@@ -256,7 +270,7 @@ class Trainer:
             if self.ranks.number:
                 return protocol.Checked(number, ())
             floor = partials.noise_floor(partial_grad, self._recipe)
-            theirs = by_group(partials.check(self._policy, path, partial_grad, unit, self._recipe.learner, floor), size)
+            theirs = by_group(partials.check(self._policy, path, partial_grad, unit, self._recipe, floor), size)
         return protocol.Checked(
             number, by_group(partial_grad, size), partials.looks_old(theirs, by_group(partial_grad, size), older)
         )
@@ -289,7 +303,7 @@ class Trainer:
                 if snapshot is not None and not self.ranks.number:
                     snapshot = stack.enter_context(held_open(snapshot))
             stack.enter_context(policy.on_compute_device())
-            partial_grad, result = self._step(rows, step, snapshot, timestamps)
+            partial_grad, result = self._step(rows, request, snapshot, timestamps)
             stored = self._store(step, snapshot)
         policy.version = Version(step.term, step.parent.step + 1, stored.hash)
         timestamps.append(time.perf_counter())
@@ -310,14 +324,18 @@ class Trainer:
         return protocol.Trained(request.id, report, (*restored, *notes, *_warnings(stored.notes)))
 
     def _step(
-        self, rows: Rows, step: StepInput, snapshot: Path | None, timestamps: list[float]
+        self, rows: Rows, request: protocol.Train, snapshot: Path | None, timestamps: list[float]
     ) -> tuple[PartialGradient, Step]:
         """Compute a gradient and take the step. Return the partial gradient without its tensors."""
         policy = self._policy
         learner = self._recipe.learner
+        step = request.step
         with ThreadPoolExecutor(1) as pool:
             reserving = pool.submit(self._reserve, snapshot)
-            partial_grad = partials.merge_files(policy, step, learner) if step.parts else self._gradient(rows)
+            if request.is_summed:
+                partial_grad = self._sum.take(step)
+            else:
+                partial_grad = partials.merge_files(policy, step, learner) if step.parts else self._gradient(rows)
             measure = partial(measure_rho_on, policy, step)
             known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
         window, movement = self._measure_movement(rows)
@@ -427,6 +445,16 @@ class Trainer:
         )
 
 
+def _continues_sum(request: protocol.Request) -> bool:
+    """Whether a request may belong to the shared step under way. Any other frees the sum of one that was given up."""
+    match request:
+        case protocol.Add():
+            return not request.is_first
+        case protocol.Train():
+            return request.is_summed
+    return not isinstance(request, protocol.Follow | protocol.Audit)
+
+
 def reply_to(learner: Trainer, request: protocol.Request) -> protocol.Reply:
     """Handle a request; a failure is a reply too."""
     reply = _reply_or_failure(request, partial(learner.handle, request))
@@ -456,9 +484,7 @@ def _reply_or_failure(request: protocol.Request, handle: Callable[[], protocol.R
         message = f"{type(error).__name__}: {error}"
         if is_out_of_memory(error):
             return protocol.Failed(number, NO_MEMORY)
-        if isinstance(request, protocol.Train | protocol.Compute | protocol.Check | protocol.Audit) and not isinstance(
-            error, (P2prlError, OSError)
-        ):
+        if isinstance(request, protocol.OnGroups) and not isinstance(error, (P2prlError, OSError)):
             return protocol.UntrainableBatch(number, message)
         return protocol.Failed(number, message)
 

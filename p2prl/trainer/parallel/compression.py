@@ -9,7 +9,8 @@ the recipe allows, not by what the bytes claim.
 """
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -25,6 +26,13 @@ _RUN = 2**20  # entries that are coded at once
 _SLICE = 2**22  # values that are scanned at once
 _NUM_KEYS = 2**15  # magnitudes are compared by the upper half of a float32, without its sign
 _HEAD = struct.Struct("<I")
+
+
+class Run(NamedTuple):
+    """Some entries of the flat vector, by rising index."""
+
+    indices: np.ndarray | range
+    values: np.ndarray
 
 
 def encode(gradient: Sequence[Tensor], share: float, bits: int) -> bytes:
@@ -47,6 +55,10 @@ def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int, b
     If `gradient` has only shards, `begins` gives each shard's offset in the flat vector, followed by the vector's length.
     """
     num_values = begins[-1] if begins else sum(value.numel() for value in gradient)
+    add_runs(decode(data, num_values, share, bits), gradient, begins)
+
+
+def decode(data: memoryview, num_values: int, share: float, bits: int) -> Iterator[Run]:
     left = num_sent(num_values, share)
     last_index = -1
     while data:
@@ -58,7 +70,7 @@ def add(data: memoryview, gradient: Sequence[Tensor], share: float, bits: int, b
         last_index = int(indices[-1])
         if last_index >= num_values:
             raise BadRecord("a partial gradient has an entry past the end of the gradient")
-        _add_at(gradient, indices, values, begins)
+        yield Run(indices, values)
 
 
 def sparsify(gradient: Sequence[Tensor], share: float, bits: int) -> None:
@@ -67,19 +79,24 @@ def sparsify(gradient: Sequence[Tensor], share: float, bits: int) -> None:
     for value in gradient:
         value.zero_()
     steps, magnitudes = _rounded(values, 2 ** (bits - 1) - 1)
-    _add_at(gradient, indices, np.sign(values) * np.repeat(steps, BLOCK)[: len(values)] * magnitudes)
+    add_runs([Run(indices, np.sign(values) * np.repeat(steps, BLOCK)[: len(values)] * magnitudes)], gradient)
 
 
-def _add_at(gradient: Sequence[Tensor], indices: np.ndarray, values: np.ndarray, begins: Sequence[int] = ()) -> None:
+def add_runs(runs: Iterable[Run], gradient: Sequence[Tensor], begins: Sequence[int] = ()) -> None:
     sizes = np.array([value.numel() for value in gradient])
     firsts = np.array(begins[:-1]) if begins else sizes.cumsum() - sizes
-    low = np.searchsorted(indices, firsts)
-    high = np.searchsorted(indices, firsts + sizes)
-    for number in np.flatnonzero(high - low):
-        of_tensor = slice(low[number], high[number])
-        flat = gradient[number].view(-1)
-        index = torch.from_numpy(indices[of_tensor] - firsts[number]).to(flat.device)
-        flat[index] += torch.from_numpy(values[of_tensor]).to(flat.device)
+    bounds = np.stack([firsts, firsts + sizes])
+    for indices, values in runs:
+        is_dense = isinstance(indices, range)
+        low, high = (bounds - indices.start).clip(0, len(indices)) if is_dense else np.searchsorted(indices, bounds)
+        for number in np.flatnonzero(high - low):
+            of_tensor = slice(low[number], high[number])
+            flat = gradient[number].view(-1)
+            added = torch.from_numpy(values[of_tensor]).to(flat.device)
+            if is_dense:
+                flat[max(0, indices.start - firsts[number]) :][: len(added)].add_(added)
+            else:
+                flat[torch.from_numpy(indices[of_tensor] - firsts[number]).to(flat.device)] += added
 
 
 # -- choice ---------------------------------------------------------------------------------------------------------

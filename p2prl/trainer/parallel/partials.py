@@ -9,7 +9,7 @@ ratios. A file that contradicts them is named, and then nothing is trained.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,7 +29,7 @@ from p2prl.trainer.logprobs import all_logprobs
 from p2prl.trainer.metrics import PartialGradient, by_group, merge, summary, with_log_ratios
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
-from p2prl.trainer.parallel import compression
+from p2prl.trainer.parallel import compression, dense
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 
 # Tolerances between a member's partial gradient and the leader's recomputation.
@@ -169,7 +169,23 @@ class BadPartials(LearnerError):
         self.found = found
 
 
-def write(path: Path, partial_grad: PartialGradient, unit: StepInput, learner: LearnerSection, sample: bytes) -> None:
+def _is_dense(recipe: Recipe) -> bool:
+    return recipe.plans_sharing and recipe.learner.part_share == 1
+
+
+def encode(gradient: Sequence[Tensor], recipe: Recipe) -> bytes:
+    if _is_dense(recipe):
+        return dense.encode(gradient, recipe.learner.part_bits)
+    return compression.encode(gradient, recipe.learner.part_share, recipe.learner.part_bits)
+
+
+def decode(data: memoryview, num_values: int, recipe: Recipe) -> Iterator[compression.Run]:
+    if _is_dense(recipe):
+        return dense.decode(data, num_values, recipe.learner.part_bits)
+    return compression.decode(data, num_values, recipe.learner.part_share, recipe.learner.part_bits)
+
+
+def write(path: Path, partial_grad: PartialGradient, unit: StepInput, recipe: Recipe, sample: bytes) -> None:
     """Write the partial gradient of a work unit, with its `weights_sample`.
 
     Raises LearnerError for one that would spoil a step.
@@ -184,18 +200,14 @@ def write(path: Path, partial_grad: PartialGradient, unit: StepInput, learner: L
         sums=partial_grad.sums,
         weights_sample=sample,
     )
-    gradient = (
-        compression.encode(partial_grad.gradient, learner.part_share, learner.part_bits)
-        if partial_grad.gradient
-        else b""
-    )
+    gradient = encode(partial_grad.gradient, recipe) if partial_grad.gradient else b""
     path.write_bytes(head_bytes(head) + gradient)
 
 
 def merge_files(
     policy: Policy, step: StepInput, learner: LearnerSection, *, is_repeated: bool = False
 ) -> PartialGradient:
-    """Return the merged partial gradient of `step.parts`. Raises BadPartials.
+    """Return the merged partial gradient of `step.parts`, in a committee of revision 1. Raises BadPartials.
 
     `is_repeated`: the leader has accepted these partial gradients, and the policy may differ from their parent by rounding.
     """
@@ -212,7 +224,9 @@ def merge_files(
         try:
             rows = collate(unit, learner.max_age, policy.vocab_size)
             sample = b"" if is_repeated else weights_sample(policy, unit)
-            partial_grad = _read(Path(file.path), unit, rows, gradient, learner, begins, sample)
+            partial_grad, data = read_head(Path(file.path), unit, rows, sample)
+            if partial_grad.num_completions:
+                compression.add(data, gradient, learner.part_share, learner.part_bits, begins)
             partial_grads.append(
                 replace(
                     partial_grad, log_ratios=tuple((first + group, value) for group, value in partial_grad.log_ratios)
@@ -236,19 +250,22 @@ def claimed_ratios(path: Path, unit: StepInput, rows: Rows) -> Ratios:
 
 
 def check(
-    policy: Policy, path: Path, mine: PartialGradient, unit: StepInput, learner: LearnerSection, floor: float = 0.0
+    policy: Policy, path: Path, mine: PartialGradient, unit: StepInput, recipe: Recipe, floor: float = 0.0
 ) -> PartialGradient:
     """Return a partial gradient without its tensors, if it is like the one that was computed here.
 
     Raises BadPartials, as number 0.
     """
+    learner = recipe.learner
     if mine.faults:
         raise LearnerError(mine.faults[0])
     gradient = [torch.zeros_like(value) for value in mine.gradient]
     if mine.gradient:
         compression.sparsify(mine.gradient, learner.part_share, learner.part_bits)
     try:
-        theirs = _read(path, unit, collate(unit, learner.max_age, policy.vocab_size), gradient, learner)
+        theirs, data = read_head(path, unit, collate(unit, learner.max_age, policy.vocab_size))
+        if theirs.num_completions:
+            compression.add_runs(decode(data, sum(map(torch.numel, gradient)), recipe), gradient)
     except BadRecord as error:
         raise BadPartials({0: str(error)}) from None
     if fault := difference(replace(theirs, gradient=gradient), mine, is_float32(learner), floor):
@@ -256,25 +273,16 @@ def check(
     return theirs
 
 
-def _read(
-    path: Path,
-    unit: StepInput,
-    rows: Rows,
-    gradient: list[Tensor],
-    learner: LearnerSection,
-    begins: Sequence[int] = (),
-    sample: bytes = b"",
-) -> PartialGradient:
-    """Return a partial gradient without its tensors, which are added to `gradient`."""
+def read_head(path: Path, unit: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartialGradient, memoryview]:
+    """Return a partial gradient without its tensors, and their bytes. Raises BadRecord."""
     head, partial_grad, data = _open(path, unit, rows, sample)
-    if partial_grad.num_completions:
-        compression.add(data, gradient, learner.part_share, learner.part_bits, begins)
-    return replace(
+    partial_grad = replace(
         with_log_ratios(partial_grad, head.log_ratios),
         ess=EssState.of(torch.tensor([value for values in head.log_ratios for value in values], dtype=torch.float64)),
         ess_weights=EssState(*head.ess_weights),
         sums=head.sums | partial_grad.sums,
     )
+    return partial_grad, data
 
 
 def _open(path: Path, unit: StepInput, rows: Rows, sample: bytes = b"") -> tuple[PartHead, PartialGradient, memoryview]:

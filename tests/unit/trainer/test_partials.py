@@ -136,7 +136,7 @@ def test_a_thinned_step_of_all_weights_has_a_higher_rate(
     policy = Policy.load(recipe, tmp_path / "models")
     step = tools.make_step(policy, 2, 1)
     alone = compute_gradient(policy, collate(step, 8), recipe)
-    partials.write(path := tmp_path / "part", alone, step, recipe.learner, weights_sample(policy, step))
+    partials.write(path := tmp_path / "part", alone, step, recipe, weights_sample(policy, step))
     shared = msgspec.structs.replace(step, parts=(PartFile(str(path), 2),))
     merged = partials.merge_files(policy, shared, recipe.learner)
     one, thinned = (apply_gradient(policy, part, recipe, 1.0).metrics["lr"] for part in (alone, merged))
@@ -211,7 +211,7 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
     def passes(part: PartialGradient) -> bool:
-        partials.write(path, part, unit, recipe.learner, weights_sample(policy, unit))
+        partials.write(path, part, unit, recipe, weights_sample(policy, unit))
         reply = reply_to(learner, protocol.Check(5, unit, str(path)))
         if isinstance(reply, protocol.BadPartials):
             return False
@@ -243,7 +243,7 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
     rounded = dataclasses.replace(rows.batch, behavior_logp=rows.batch.behavior_logp - rounding)
     mine, theirs = (compute_gradient(policy, each, recipe) for each in (rows, dataclasses.replace(rows, batch=rounded)))
     assert difference(theirs, mine)
-    partials.write(path, theirs, unit, recipe.learner, weights_sample(policy, unit))
+    partials.write(path, theirs, unit, recipe, weights_sample(policy, unit))
     reply = reply_to(learner, protocol.Check(5, unit, str(path)))
     assert isinstance(reply, protocol.Checked if passes else protocol.BadPartials)
     for found, true in zip(reply.log_ratios, by_group(mine, 6), strict=True) if passes else ():
@@ -267,7 +267,7 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
     unit, masters = msgspec.structs.replace(unit, parent=policy.version), policy.masters
     before = DeltaBase(first.report.version, first.report.path)
     for part, is_old in ((old, True), (compute_gradient(policy, collate(unit, 8), recipe), False)):
-        partials.write(tmp_path / "part", part, unit, recipe.learner, weights_sample(policy, unit))
+        partials.write(tmp_path / "part", part, unit, recipe, weights_sample(policy, unit))
         reply = reply_to(learner, protocol.Check(3, unit, str(tmp_path / "part"), before))
         assert isinstance(reply, protocol.Checked) and reply.looks_old == is_old
     assert all(torch.equal(master, masters[key]) for key, master in policy.masters.items())

@@ -56,7 +56,7 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
         tmp_path / "part",
         compute_gradient(policy, collate(step, 64), recipe),
         step,
-        recipe.learner,
+        recipe,
         weights_sample(policy, step),
     )
     shared = msgspec.structs.replace(step, parts=(PartFile(str(tmp_path / "part"), 8),))

@@ -1,0 +1,77 @@
+"""The leader's running sum of one step's partial gradients. Its own are exact, and a member's is added once it has arrived.
+
+A file that is refused leaves the sum as it was. The tensors lie where the policy rests, so a shared GPU stays free.
+"""
+
+import math
+from dataclasses import replace
+from itertools import chain
+from pathlib import Path
+
+import torch
+
+from p2prl.errors import BadRecord, LearnerError
+from p2prl.recipe import Recipe
+from p2prl.records import Hash
+from p2prl.step_records import StepInput
+from p2prl.trainer.collate import Rows
+from p2prl.trainer.metrics import PartialGradient, merge
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.optimiser import slices_of
+from p2prl.trainer.parallel import compression, partials
+
+
+class GradientSum:
+    def __init__(self, policy: Policy, recipe: Recipe) -> None:
+        self._policy = policy
+        self._recipe = recipe
+        self._gradient: list[torch.Tensor] = []
+        self._metrics = PartialGradient()
+        self._group_ids: tuple[Hash, ...] = ()
+
+    def clear(self) -> None:
+        self._gradient = []
+        self._metrics = PartialGradient()
+        self._group_ids = ()
+
+    def add_own(self, unit: StepInput, own: PartialGradient) -> float:
+        """Add a partial gradient that was computed here, and return its norm."""
+        norm = math.hypot(*map(_norm, chain.from_iterable(map(slices_of, own.gradient))))
+        for total, value in zip(self._gradient, own.gradient, strict=False):  # either may be empty
+            total.add_(value.to(total.device))
+        self._gradient = self._gradient or [value.to(self._policy.device).contiguous() for value in own.gradient]
+        self._count(unit, own)
+        return math.hypot(*self._policy.ranks.all_gather(norm))
+
+    def add_file(self, unit: StepInput, rows: Rows, path: Path, max_norm: float) -> float:
+        """Return the norm of a member's partial gradient, and add it unless that exceeds `max_norm`. Raises BadPartials."""
+        policy = self._policy
+        begins = policy.ranks.begins(policy.trained)
+        try:
+            theirs, data = partials.read_head(path, unit, rows, partials.weights_sample(policy, unit))
+            runs = [*partials.decode(data, begins[-1], self._recipe)] if theirs.num_completions else []
+        except BadRecord as error:
+            raise partials.BadPartials({0: str(error)}) from None
+        norm = math.hypot(*(_norm(torch.from_numpy(run.values)) for run in runs))
+        if norm <= max_norm:
+            self._gradient = self._gradient or [policy.shards.zeros(value) for value in policy.trained]
+            compression.add_runs(runs, self._gradient, begins)
+            self._count(unit, theirs)
+        return norm
+
+    def take(self, step: StepInput) -> PartialGradient:
+        """Return the sum on the policy's device, and keep nothing. The step lists its groups in the order of addition."""
+        if step.group_ids != self._group_ids:
+            raise LearnerError("the summed gradient is of other groups than the step")
+        whole = replace(self._metrics, gradient=[value.to(self._policy.device) for value in self._gradient])
+        self.clear()
+        return whole
+
+    def _count(self, unit: StepInput, added: PartialGradient) -> None:
+        ratios = tuple((len(self._group_ids) + group, value) for group, value in added.log_ratios)
+        self._metrics = merge([self._metrics, replace(added, gradient=[], log_ratios=ratios)])
+        self._group_ids += unit.group_ids
+
+
+def _norm(values: torch.Tensor) -> float:
+    return torch.linalg.vector_norm(values, dtype=torch.float64).item()

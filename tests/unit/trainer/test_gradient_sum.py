@@ -1,0 +1,123 @@
+"""In revision 2, a shared step is a lone learner's up to quantisation, and an unshared one is that bit for bit."""
+
+import contextlib
+import math
+import random
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from msgspec.structs import replace
+
+from p2prl.errors import BadRecord, LearnerError
+from p2prl.learner.committee.leader import unit_of
+from p2prl.recipe import Recipe, find, presets
+from p2prl.step_records import STEERED_RATE, PartFile
+from p2prl.trainer import protocol
+from p2prl.trainer.model.policy import Policy
+from p2prl.trainer.parallel import compression, dense
+from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.version_files import Folders
+from tests.unit.trainer.conftest import make_step
+from tests.unit.trainer.test_partials import relative_error
+
+
+def trainer_of(folder, name="addition-lora", **learner):
+    values = find(name)[0].model_dump(by_alias=True) | {"revision": 2, "objective": presets.HUB_OBJECTIVE}
+    values["learner"] |= {"committee": 3, "part_share": 1.0, "max_step_kl": 1e-5, "warmup_steps": 8} | learner
+    values["learner"] |= {"groups_per_step": 6}
+    recipe = Recipe.model_validate(values)
+    return Trainer(recipe, Policy.load(recipe, folder / "models"), Folders(folder, folder), folder / "checkpoints")
+
+
+def computed(member, step, group_ids, path):
+    unit = unit_of(step, group_ids)
+    member.handle(protocol.Compute(0, unit, str(path)))
+    return replace(unit, parts=(PartFile(str(path), len(group_ids)),))
+
+
+def applied(trainer, request):
+    """Return a step's report, and the gradient that the optimiser got."""
+    seen = []
+    apply = trainer._policy.apply
+    trainer._policy.apply = lambda gradient, rate: (seen.extend(map(torch.clone, gradient)), apply(gradient, rate))
+    return trainer.handle(request).report, seen
+
+
+@pytest.mark.parametrize(("name", "bits", "error"), [("addition-lora", 4, 0.2), ("addition", 8, 0.015)])
+def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(tmp_path, name, bits, error):
+    lone = trainer_of(tmp_path, name, committee=1)
+    leader, member = (trainer_of(tmp_path, name, part_bits=bits) for _ in range(2))
+    stale = make_step(lone._policy, 6, 9, age=5)
+    for seed in range(5):  # the brake measures in the sixth step
+        request = protocol.Train(0, make_step(lone._policy, 6, seed))
+        report = lone.handle(request).report
+        assert leader.handle(request).report.version == report.version
+    assert all(map(torch.equal, lone._policy.masters.values(), leader._policy.masters.values()))
+    member.handle(protocol.Follow(0, report.path, report.version))
+    step = replace(stale, parent=report.version)
+    ids = step.group_ids
+    units = [unit_of(step, ids[:1]), computed(member, step, ids[1:4], tmp_path / "a"), unit_of(step, ids[4:5])]
+    for number, unit in enumerate([*units, computed(member, step, ids[5:], tmp_path / "b")]):
+        leader.handle(protocol.Add(0, unit, is_first=not number))
+    assert isinstance(leader.handle(protocol.Check(0, units[1], str(tmp_path / "a"))), protocol.Checked)
+    shared, gradient = applied(leader, protocol.Train(0, step, is_summed=True))
+    alone, wanted = applied(lone, protocol.Train(0, step))
+    assert 0 < relative_error(gradient, wanted) < error
+    assert alone.metrics["lr"] <= 6 / 8 * alone.metrics[STEERED_RATE] < 6 / 8 * lone._recipe.learner.learning_rate
+    for metric in ("lr", STEERED_RATE, "step_kl", "tokens", "lr_multiplier", "loss"):
+        assert shared.metrics[metric] == pytest.approx(alone.metrics[metric], rel=1e-4), metric
+    assert shared.metrics["grad_norm"] == pytest.approx(alone.metrics["grad_norm"], rel=error / 4)
+    for ours, theirs in zip(shared.log_ratios, alone.log_ratios, strict=True):
+        assert sorted(ours) == pytest.approx(sorted(theirs), abs=1e-4)
+
+
+@pytest.mark.parametrize("share", [1.0, 0.01])
+def test_refused_gradients_and_abandoned_steps_leave_no_trace(tmp_path, share):
+    lone, leader, member = (trainer_of(tmp_path, "addition", part_share=share) for _ in range(3))
+    step = make_step(lone._policy, 6, 1)
+    unit = computed(member, step, step.group_ids, tmp_path / "a")
+    norm = leader.handle(protocol.Add(0, unit, True)).norm
+    assert isinstance(
+        reply_to(leader, protocol.Train(0, unit_of(step, step.group_ids[1:]), is_summed=True)), protocol.Failed
+    )
+    assert 0.3 < norm / leader.handle(protocol.Add(0, step, True)).norm < 1.1
+    assert leader.handle(protocol.Add(0, unit, False, norm / 2)).norm == norm
+    path = Path(unit.parts[0].path)
+    path.write_bytes(path.read_bytes() + b"x")
+    assert isinstance(reply_to(leader, protocol.Add(0, unit, False)), protocol.BadPartials)
+    member._policy.trained[0].data.mul_(2)
+    computed(member, step, step.group_ids, path)
+    assert "other weights" in reply_to(leader, protocol.Add(0, unit, False)).found[0]
+    summed = leader.handle(protocol.Train(0, step, is_summed=True))
+    assert summed.report.version == lone.handle(protocol.Train(0, step)).report.version
+
+
+@pytest.mark.parametrize("bits", range(3, 9))
+def test_dense_blocks_round_to_half_a_step_also_into_shards(bits):
+    flat = torch.rand(300_001, generator=torch.Generator().manual_seed(0)) * 2 - 1
+    flat[:1000] = 0
+    data = dense.encode(flat.split([7, 270_000, 29_994]), bits)
+    assert len(data) <= protocol.gradient_bytes(len(flat), 1.0, bits)
+    shards = [torch.zeros(5), torch.zeros(100_000), torch.zeros(1)]
+    begins = [2, 170_000, 300_000, len(flat)]
+    compression.add_runs(dense.decode(memoryview(data), len(flat), bits), shards, begins)
+    for shard, begin in zip(shards, begins, strict=False):
+        assert (shard - flat[begin:][: len(shard)]).abs().max() <= 0.501 / (2 ** (bits - 1) - 1)
+
+
+def test_damaged_dense_blocks_are_refused_or_finite():
+    with pytest.raises(LearnerError):
+        dense.encode([torch.tensor([1.0, math.nan])], 4)
+    data = dense.encode([torch.linspace(-1, 1, 600)], 4)
+    for bad in (*(data[:end] for end in range(len(data))), b"\xff" * 4 + data[4:], dense.encode([torch.ones(600)], 8)):
+        with pytest.raises(BadRecord):
+            list(dense.decode(memoryview(bad), 600, 4))
+    source = random.Random(0)
+    for _ in range(2000):
+        damaged = bytearray(data)
+        damaged[source.randrange(len(data))] = source.randrange(256)
+        with contextlib.suppress(BadRecord):
+            (run,) = dense.decode(memoryview(damaged), 600, 4)
+            assert np.isfinite(run.values).sum() == 600
