@@ -100,6 +100,7 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         if is_tiny and objective is presets.TINY_OBJECTIVE and settings.get("learner.optimiser") != "adamw":
             values |= {f"learner.{key}": value for key, value in presets.TINY_LEARNER.items()}
     has_one_learner = settings.get("learner.committee", origin.learner.committee) == 1
-    if (is_like_hub or source.startswith("hf:")) and has_one_learner and origin.learner.compute == "float32":
+    may_round = has_one_learner or settings.get("revision") != 1  # revision 1 keeps a committee in float32
+    if (is_like_hub or source.startswith("hf:")) and may_round and origin.learner.compute == "float32":
         values["learner.compute"] = presets.COMPUTE
     return values

@@ -30,6 +30,12 @@ def test_the_preset_suits_the_model_and_the_settings(source, settings, objective
     assert bool(keys_selecting_objective(source, settings)) == is_silent_choice
 
 
+@pytest.mark.parametrize(("revision", "compute"), [(1, None), (2, "auto")])
+def test_only_a_committee_of_revision_1_keeps_float32(revision, compute):
+    settings = {"learner.committee": 4, "revision": revision}
+    assert apply_presets(find("addition")[0], "hf:a/b", settings, from_starter=True).get("learner.compute") == compute
+
+
 def test_a_shipped_recipe_has_the_presets_for_real_models():
     starter, document = editable_copy(find("smollm2-chain-sum"))
     write_presets(document, starter)
