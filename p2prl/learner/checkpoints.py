@@ -54,7 +54,11 @@ class Checkpoints:
         else:
             interval_s = checkpoint_interval_s(self._versions.max_bytes)
             is_regular = self.is_owed and self._context.now() - self._saved_at >= interval_s
-        if is_regular or learner.is_finished(version.step) or (self._is_requested and learner.committee > 1):
+        if (
+            is_regular
+            or learner.is_finished(version.step)
+            or (self._is_requested and self._context.recipe.replays_steps)
+        ):
             await self.begin(request)
         elif self._is_requested and not self.is_saving:
             await self.begin(request, is_for_standby=True)

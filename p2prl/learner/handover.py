@@ -104,7 +104,7 @@ class Handover:
         heir = self._leadership.heir
         offer = LeadOffer(self._versions.head, self._standby.may_send_to(heir))
         if offer.has_optimiser:
-            await self._standby.checkpoints.begin(request, is_for_standby=self._context.recipe.learner.committee == 1)
+            await self._standby.checkpoints.begin(request, is_for_standby=not self._context.recipe.replays_steps)
             await self._standby.checkpoints.finish()
         if not await self._gets_ready(heir, offer):
             self._end_offer(heir, "it did not get the newest version and the optimiser in time")

@@ -4,7 +4,7 @@ The head is the newest version, a manifest a version's signed record, and the le
 head. Before a step, screening replaces groups that teach little by surplus ones, and audits check that groups were really
 sampled from the policy. A committee of other learners may share the gradient's computation.
 
-A group is in one manifest of a chain. While `publisher.py` turns a step into a version, a single learner goes on with the
+A group is in one manifest of a chain. While `publisher.py` turns a step into a version, the trainer goes on with the
 next step, which is discarded if its parent does not become the head. A group that makes steps fail is found and refused.
 Its worker is blamed only if the trainer failed on its data, and not for lack of memory or disk space.
 """
@@ -31,12 +31,14 @@ from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership import bottleneck
 from p2prl.leadership.demand import QuotaController
 from p2prl.leadership.store import Leadership
+from p2prl.learner.allocation.timings import Timings
 from p2prl.learner.archive import Archive
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.audits import DelegatedAudits
 from p2prl.learner.batch import SHORT_NOTICE, BatchBuilder
 from p2prl.learner.committee.leader import Committee, with_partials
 from p2prl.learner.committee.member import CommitteeMember
+from p2prl.learner.committee.shared_step import SharedSteps
 from p2prl.learner.engine_check import EngineCheck
 from p2prl.learner.handover import Handover
 from p2prl.learner.publisher import MadeStep, Publisher
@@ -114,6 +116,12 @@ class LearnerLoop:
         )
         self._batches = BatchBuilder(
             context, versions, groups, self.audit_queue, self._demand, surplus, lambda: publisher.pending
+        )
+        self._timings = Timings(context.me)
+        self._shared = (
+            SharedSteps(context, peers, versions, leadership, committee, self._timings, lambda: self._batches.parent)
+            if context.recipe.plans_sharing
+            else None
         )
         self._checkpoints = standby.checkpoints
         self.handover = Handover(
@@ -273,8 +281,10 @@ class LearnerLoop:
         if self._leadership.quota().leader_rests and not self._surplus.leader_rests:
             self._leadership.allow(self._leadership.quota()._replace(leader_rests=False))
         self._groups.ready.clear()
+        began = self._context.now()
         with contextlib.suppress(TimeoutError):
             await wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
+        self._timings.lacked_groups(self._context.now() - began)
 
     def _audit_seed(self) -> Hash:
         """Return a value that differs for each step, although two steps may begin under one head."""
@@ -381,9 +391,8 @@ class LearnerLoop:
     async def _after_step(self, made: MadeStep) -> None:
         step = made.step
         report = made.report
-        # Members of a committee need the new version for the next step.
-        is_shared = self._context.recipe.learner.committee > 1
-        await self._publisher.finish(None if is_shared else OVERLAP_FROM * report.wall_s)
+        needs_head = self._context.recipe.replays_steps  # its manifest names the files of the next step
+        await self._publisher.finish(None if needs_head else OVERLAP_FROM * report.wall_s)
         if self._batches.parent != report.version:
             return  # it was discarded
         await self._archive.keep(report, step)
@@ -443,12 +452,10 @@ class LearnerLoop:
 
     async def _train(self, step: StepInput, snapshot: Path):
         """Return the step as made, its partial gradients' receipts, and the trainer's reply: None for a lost round."""
-        if self._context.recipe.learner.committee == 1:
-            copied = self._standby.in_memory
-            reply = await self._request(lambda number: protocol.Train(number, step, str(snapshot), copied))
-            if isinstance(reply, protocol.Trained):
-                self._standby.release_copy()
-            return step, (), reply
+        if self._shared is not None:
+            return await self._shared.make(step, self._request, self._check, partial(self._apply, snapshot))
+        if not self._context.recipe.replays_steps:
+            return step, (), await self._apply(snapshot, step, is_summed=False)
         partial_grads = await self._committee.gather(step, self._compute, self._check)
         while partial_grads:
             shared = with_partials(step, partial_grads)
@@ -457,6 +464,13 @@ class LearnerLoop:
                 return shared, tuple(partial_grad.receipt for partial_grad in partial_grads), reply
             partial_grads = self._committee.refuse(partial_grads, reply.found)
         return step, (), None
+
+    async def _apply(self, snapshot: Path, step: StepInput, is_summed: bool) -> protocol.Reply:
+        copied = self._standby.in_memory
+        reply = await self._request(lambda number: protocol.Train(number, step, str(snapshot), copied, is_summed))
+        if isinstance(reply, protocol.Trained):
+            self._standby.release_copy()
+        return reply
 
     async def _check(self, unit: StepInput) -> protocol.Reply:
         """Check a member's partial gradient. A failure counts against it only if this node can compute that unit now."""

@@ -2,10 +2,9 @@
 
 The head is the newest version. A committee is several learners that each compute a partial gradient of a step.
 
-With a committee, the standby copies one checkpoint and then replays every step from its partial gradients. It fetches them
-from the members that computed them, which spares the leader's uplink. Without a committee there are no partial gradients,
-so the standby copies checkpoints periodically, and loads the newest when it has to make a step. Such copies stay in memory
-where there is room.
+The standby copies checkpoints periodically, and loads the newest when it has to make a step. Such copies stay in memory
+where there is room. In a committee of revision 1, it copies one checkpoint instead, and then replays every step from its
+partial gradients. It fetches them from the members that computed them, which spares the leader's uplink.
 
 Only the standby gets a checkpoint, and only if the connection can carry it within COPY_S. Without one, its optimiser state
 converges to the leader's as it replays steps.
@@ -57,7 +56,7 @@ class Standby:
         self.copied: Version | None = None  # a checkpoint that our learner has yet to load
         self.checkpoints = Checkpoints(context, versions)  # ours, as leader
         self.in_memory: protocol.CheckpointFile | None = None  # the newest copy, where it is not on the disk
-        self._is_single_learner = context.recipe.learner.committee == 1
+        self._only_copies = not context.recipe.replays_steps
         self._newest: Version | None = None  # of the checkpoints that were copied
         self._hurried_at: Version | None = None  # the head at which the leader waits for our copy
         self._urgent_at = -math.inf  # when bytes of a partial gradient went to the leader last
@@ -95,7 +94,7 @@ class Standby:
         is_first = [manifest.parent == copied if copied else manifest.parent_id == loaded_id for manifest in recent]
         missed = recent[: is_first.index(True) + 1] if any(is_first) else []
         steps = ()
-        if self._leadership.stands_by() and all(manifest.parts for manifest in missed):
+        if not self._only_copies and self._leadership.stands_by() and all(manifest.parts for manifest in missed):
             try:
                 steps = tuple([await self._step(manifest) for manifest in reversed(missed)])
             except PeerError as error:
@@ -168,7 +167,7 @@ class Standby:
             if not (is_awaited or self._needs_copy()) or leader in ("", context.me) or not leadership.stands_by():
                 continue
             is_early = leader == last_leader and began < retry_at
-            has_asked = self._is_single_learner and asked_head == self._versions.head_id
+            has_asked = self._only_copies and asked_head == self._versions.head_id
             if (is_early or has_asked) and not is_awaited:
                 continue
             asked_head = self._versions.head_id
@@ -177,19 +176,17 @@ class Standby:
                     if not await self._copy(leader):
                         continue
                 # Resets the backoff, which is multiplied by 4 below, unless a committee's last copy was soon of no use.
-                pause_s = ASK_S / 4 if self._is_single_learner or began - retry_at > COPY_S else pause_s
+                pause_s = ASK_S / 4 if self._only_copies or began - retry_at > COPY_S else pause_s
             except (PeerError, OSError) as error:
                 context.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
             pause_s = 4 * pause_s if leader == last_leader else ASK_S  # each copy costs the leader's uplink
             last_leader = leader
-            retry_at = max(
-                context.now() + pause_s, began + self._is_single_learner * (context.now() - began) / COPY_SHARE
-            )
+            retry_at = max(context.now() + pause_s, began + self._only_copies * (context.now() - began) / COPY_SHARE)
 
     @property
     def lacks_optimiser(self) -> bool:
         """Whether this node could copy a newer optimiser than it has."""
-        if self._is_single_learner:
+        if self._only_copies:
             return self._newest != self._versions.head and not self._saves_traffic()
         return not self._is_exact
 
@@ -215,7 +212,7 @@ class Standby:
         self.in_memory = None
 
     def _needs_copy(self) -> bool:
-        if not self._is_single_learner:
+        if not self._only_copies:
             return not (self._is_exact or self.copied)
         step = self._versions.head.step
         is_behind = self._newest is None or step - self._newest.step not in range(COPY_AFTER)
@@ -224,7 +221,7 @@ class Standby:
     def _saves_traffic(self) -> bool:
         """Whether to skip periodic copies because this node has a traffic limit."""
         limits = self._context.pause.limits
-        return self._is_single_learner and bool(limits.daily_traffic or limits.monthly_traffic)
+        return self._only_copies and bool(limits.daily_traffic or limits.monthly_traffic)
 
     async def _copy(self, leader: str) -> bool:
         """Download the leader's checkpoint; return False while it has no recent one."""
@@ -237,7 +234,7 @@ class Standby:
             return False  # the learner would make the steps up to a later checkpoint twice
         items = context.transport.stream(leader, OPTIMISER, codec.encode(offered.version), max_bytes=max_bytes)
         memory = self._versions.files.memory
-        if (path := memory.create(max_bytes) if self._is_single_learner else None) is not None:
+        if (path := memory.create(max_bytes) if self._only_copies else None) is not None:
             try:
                 await receive_into(items, leader, offered.data_hash, path)
             except BaseException:  # re-raised, a cancellation too
@@ -251,7 +248,7 @@ class Standby:
         else:
             await self._receive_to_disk(items, leader, offered)
         self._newest = offered.version
-        self.copied = None if self._is_single_learner else offered.version
+        self.copied = None if self._only_copies else offered.version
         context.log.info("copied the leader's optimiser", version=str(offered.version))
         return True
 
@@ -280,7 +277,7 @@ class Standby:
         if not self.may_send_to(peer) or self.checkpoints.is_saving:
             return b""
         interval = self._context.recipe.learner.checkpoint_every or CHECKPOINT_VERSIONS
-        recent = range(interval if self._is_single_learner else KEPT_STEPS // 2)
+        recent = range(interval if self._only_copies else KEPT_STEPS // 2)
         newest = self.checkpoints.newest
         if newest is not None and newest.manifest.version.step == self._versions.head.step + 1:
             return b""  # its version is being published
@@ -297,6 +294,6 @@ class Standby:
         is_newest = newest is not None and newest.manifest.version == version
         on_disk, _ = protocol.checkpoint_paths(self._context.home.checkpoints, version)
         async for item in send(self._context, Path(newest.path) if newest and is_newest else on_disk):
-            if self._is_single_learner and self.checkpoints.newest is newest:
+            if self._only_copies and self.checkpoints.newest is newest:
                 self.checkpoints.release()  # the file is open now, and the next copy is of a new one
             yield item

@@ -4,9 +4,13 @@ import time
 
 import psutil
 import pytest
+import tomlkit
 
 from p2prl import recipe
 from p2prl.cli.demo.command import with_committee
+from p2prl.node.stored_versions import read_versions
+from p2prl.recipe import presets
+from p2prl.runtime.paths import Home
 from tests.e2e.test_chaos import address, agree, check_chains
 
 
@@ -84,3 +88,30 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
     left += standby.descendants()
     assert standby.end() == 0
     wait_gone(left)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_leader_of_revision_2_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
+    values = tomlkit.parse(recipe.find("addition-lora")[1]).unwrap() | {
+        "revision": 2,
+        "objective": presets.HUB_OBJECTIVE,
+    }
+    # With tiny micro-batches, training sets the pace.
+    values["learner"] |= {"committee": 2, "part_share": 1.0, "micro_batch_tokens": 64, "max_in_flight": 64}
+    path = tmp_path / "two.toml"
+    path.write_text(tomlkit.dumps(values))
+    leader = make_node("leader").start(recipe=str(path))
+    leader.wait(leader.step, "first version")
+    member = make_node("member").start("--join", address(leader), recipe=str(path))
+    leader.wait(lambda: len(leader.status().get("training", {}).get("learners", ())) == 2, "shared step")
+    goes_on(leader, "nothing")
+    left = member.kill()
+    leader.wait(lambda: not read_versions(Home.locate(leader.home)).chain[-1].parts, "lone step")
+    goes_on(leader, "the member dies")
+    assert leader.end() == 0
+    wait_gone(left)
+    chain = read_versions(Home.locate(leader.home)).chain
+    print([(round(each.metrics["wall_s"], 1), [part.num_groups for part in each.parts]) for each in chain])
+    assert not chain[0].parts and any(len({part.member for part in each.parts}) == 2 for each in chain)
+    assert not any(each.metrics["skipped"] for each in chain) and "can't be used" not in leader.log

@@ -113,6 +113,8 @@ def scenario_of(seed: int) -> Scenario:
         eval_every=16,
         committee=source.choice((1, 1, 3)),
     )
+    if learning.committee > 1 and random.Random(f"revision {seed}").random() < 0.5:
+        learning = msgspec.structs.replace(learning, revision=2)
     if learning.scorers and seed % 2:
         learning = msgspec.structs.replace(learning, tool_turns=3)
     events = list[Event]()

@@ -98,12 +98,14 @@ class ScriptedChild:
         takes_s = script.takes_s(request)
         if isinstance(request, drawing.Generate):
             takes_s, self.delay_s = takes_s + self.delay_s, 0.0
+            if isinstance(script, EngineScript):
+                await script.work_on(request)
         await self._spend(takes_s, timeout_s)
         self.busy_s[type(request)] += takes_s
         if isinstance(request, learning.Train | learning.Compute | learning.Checkpoint) and self.is_disk_bad():
             raise P2prlError("can't write to the disk")
         self._check_alive()
-        if isinstance(request, learning.Train | learning.Compute | learning.Check | learning.Audit):
+        if isinstance(request, learning.OnGroups):
             if "memory" in self.own_faults:
                 raise P2prlError(f"{OWN_FAULT}: {NO_MEMORY}")
             if "driver" in self.own_faults:
@@ -162,6 +164,9 @@ class EngineScript:
         self._free_at = 0.0
         self.ready = drawing.Ready(self._engine.name, VOCAB_SIZE)
 
+    async def work_on(self, request: drawing.Generate) -> None:
+        """Spend the time that is not known in advance."""
+
     def takes_s(self, request: drawing.Request) -> float:
         if isinstance(request, drawing.Generate) and self._pace.group_s:
             now = asyncio.get_running_loop().time()
@@ -205,6 +210,7 @@ class LearnerScript:
     def __init__(self, setup: learning.Setup, pace: Pace, base: Version, gpu: Gpu, lies: bool = False) -> None:
         self._lies, self._checkpoints = lies, Path(setup.checkpoints)
         self._num_steps = 0  # stands for the optimiser
+        self._summed: list[StepInput] = []
         self._gpu, self._recipe_json = gpu, setup.recipe_json
         self._folders, self._pace, self._held = Folders(Path(setup.states), Path(setup.blobs)), pace, base
         self._weights = base_weights(pace)
@@ -212,6 +218,10 @@ class LearnerScript:
         self.ready = learning.Ready(base, "none")
 
     def takes_s(self, request: learning.Request) -> float:
+        if isinstance(request, learning.Add):
+            return 0.0 if request.unit.parts else self._pace.lot_group_s * len(request.unit.groups)
+        if isinstance(request, learning.Train) and self._recipe.plans_sharing and not request.is_summed:
+            return self._step_s(request.step) + self._pace.lot_group_s * len(request.step.groups)
         if isinstance(request, learning.Compute | learning.Check):
             size, probes = len(request.unit.group_ids), isinstance(request, learning.Check) and bool(request.before)
             forward = probes * min(size, 2) / 3  # of two groups under the version before, as in bfloat16
@@ -242,7 +252,7 @@ class LearnerScript:
         return Recipe.model_validate_json(self._recipe_json)
 
     def begin(self, request: learning.Request) -> Callable[[], learning.Reply]:
-        if isinstance(request, learning.Train | learning.Compute) and self._gpu.engine_awake:
+        if isinstance(request, learning.Train | learning.Add | learning.Compute) and self._gpu.engine_awake:
             raise P2prlError("the engine has the GPU")
         if isinstance(request, learning.Checkpoint):  # later requests run beside it
             return partial(self._save, request, self._held, self._num_steps)
@@ -253,18 +263,25 @@ class LearnerScript:
             case learning.Follow(id, path, version, steps, copied):
                 if not Path(path).is_file():
                     raise P2prlError(f"the weights of {version} are not at {path}")
-                if self._num_steps and version.step > self._held.step and self._recipe.learner.committee == 1:
+                if self._num_steps and version.step > self._held.step and not self._recipe.replays_steps:
                     self._num_steps = 0  # another learner's version makes the optimiser useless
                 self._repeat(steps, copied)
                 self._held, self._weights = version, read_version(Path(path))
                 return learning.Followed(id, version)
-            case learning.Train(id, step, snapshot, copied):
+            case learning.Train(id, step, snapshot, copied, is_summed):
                 self._check_parent(step)
+                assert not is_summed or step.group_ids == sum((unit.group_ids for unit in self._summed), ())
                 _check_parts(step)
                 self._num_steps = (self._num_steps or self._saved_steps(copied)) + 1
-                report = self._train(step, snapshot)
+                report = msgspec.structs.replace(self._train(step, snapshot), wall_s=self.takes_s(request))
                 self._held = report.version
                 return learning.Trained(id, report)
+            case learning.Add(id, unit, is_first, max_norm):
+                self._check_parent(unit)
+                _check_parts(unit)
+                norm = math.sqrt(len(unit.groups))
+                self._summed = ([] if is_first else self._summed) + ([unit] if norm <= max_norm else [])
+                return learning.Added(id, norm)
             case learning.Compute(id, unit, path):
                 self._check_parent(unit)
                 begun = asyncio.get_running_loop().time() - self.takes_s(request)

@@ -7,6 +7,8 @@ A work unit (`Lot` on the wire) is a subset of the step's groups, and a round is
 and `WorkScheduler` make the decisions. Partial gradients are files, and no file is read or written on the event loop.
 Downloads are limited to the largest valid size. The leader chooses which partial gradients to verify, by recomputing them,
 only after it has received them.
+
+From revision 2 on, `shared_step.py` runs the rounds, and uses only the membership and the checks from here.
 """
 
 import asyncio
@@ -118,6 +120,9 @@ class CommitteeMembers:
             self._checks_since_failure[peer] += 1
         return is_due
 
+    def is_doubted(self, peer: str) -> bool:
+        return bool(self.strikes[peer] or self._stale_scores[peer])
+
     def is_behind(self, peer: str, looks_old: bool) -> bool:
         """Record a passed check, and return whether the member evidently computes with the previous version's weights.
 
@@ -189,6 +194,8 @@ class Committee:
         self._random = random.Random(context.identity.sign(b"p2prl parts 1\0" + peers.boot_id))
         self._changed = asyncio.Event()
         self._pulls: list[asyncio.Task] = []
+        if context.recipe.plans_sharing:
+            return
         for method, handler in ((WORK_UNIT, self._on_work_request), (PARTIAL, self._on_partial), (BUSY, self._on_busy)):
             context.transport.serve(method, handler)
 
@@ -267,6 +274,8 @@ class Committee:
         self._sync_strikes()
         rows = learner_rows(self._versions.history())
         self._membership.num_partials |= Counter({peer: row.parts for peer, row in rows.items()})
+        if context.recipe.plans_sharing:
+            return batch
         peers = [
             peer for peer in self._eligible() if leadership.is_in_committee(peer) and context.rosters.may_learn(peer)
         ]
@@ -294,7 +303,7 @@ class Committee:
 
     async def gather(self, step: StepInput, compute: Compute, check: Check) -> tuple[GatheredPartial, ...]:
         """Return a step's partial gradients, without those of members that failed a check; () if the round was aborted."""
-        sizes = dict(zip(step.group_ids, map(_num_tokens, step.groups), strict=True))
+        sizes = dict(zip(step.group_ids, map(num_tokens, step.groups), strict=True))
         self._scheduler.begin(sizes, self._inherited, self._context.now())
         self._step = step
         self._parent_id = self._versions.head_id
@@ -314,7 +323,7 @@ class Committee:
             await self._gathered(unit_of(step, unit), work.done_by) for unit, work in self._scheduler.units.items()
         ]
         faults = {
-            n: await self._verify(step, partial_grad, check)
+            n: await self.verify(step, partial_grad, check)
             for n, partial_grad in enumerate(partial_grads)
             if partial_grad.receipt.checked
         }
@@ -339,14 +348,28 @@ class Committee:
     async def _gathered(self, unit: StepInput, peer: str) -> GatheredPartial:
         path = self._files[unit.group_ids]
         size = len(unit.groups)
-        is_stranger = not self._context.rosters.may_learn(peer)
-        is_suspect = self.suspicion.must_recompute(unit, await asyncio.to_thread(reported_ratios, path))
-        chance = 0.0 if is_suspect else self._random.random()
-        checked = peer != self._context.me and self._membership.should_check(peer, is_stranger, chance)
+        checked = await self.should_check(unit, peer, path)
         receipt = PartReceipt(peer, bytes.fromhex(path.name), size, self._scheduler.speeds().get(peer, 0), checked)
         return GatheredPartial(receipt, unit.group_ids, PartFile(str(path), size))
 
-    async def _verify(self, step: StepInput, partial_grad: GatheredPartial, check: Check) -> str:
+    def may_work(self, peer: str) -> bool:
+        return self._membership.gets_work(peer, stops_sampling=False)
+
+    def is_friend(self, peer: str) -> bool:
+        """Whether the peer could lead without anybody's leave, so that checks need to find only faulty machines."""
+        rosters = self._context.rosters
+        return self._context.recipe.plans_sharing and not rosters.founder and rosters.may_learn(peer)
+
+    async def should_check(self, unit: StepInput, peer: str, path: Path, *, is_sample: bool = False) -> bool:
+        """Return whether to compute a partial gradient again. `is_sample`: the step's plan has set time aside for that."""
+        is_stranger = not self._context.rosters.may_learn(peer)
+        is_due = self.suspicion.must_recompute(unit, await asyncio.to_thread(reported_ratios, path)) or is_sample
+        if self.is_friend(peer) and not self._membership.is_doubted(peer):
+            return is_due
+        chance = 0.0 if is_due else self._random.random()
+        return peer != self._context.me and self._membership.should_check(peer, is_stranger, chance)
+
+    async def verify(self, step: StepInput, partial_grad: GatheredPartial, check: Check) -> str:
         """Compute a partial gradient again, and return what is wrong with it."""
         match await check(unit := with_partials(step, [partial_grad])):
             case protocol.Checked(_, log_ratios, looks_old):
@@ -420,10 +443,7 @@ class Committee:
         ):
             step = self._step if request.parent_id == self._parent_id else None
             if step and self._membership.gets_work(peer, request.stops_drawing) and (unit := self._next_unit(peer)):
-                ages = unit_of(step, unit).ages
-                return codec.encode(
-                    Lot(_unit_number(unit), unit, ages, step.reward_range, pools.packed(unit, step.kept))
-                )
+                return codec.encode(lot_of(step, unit))
             if self._context.now() >= ends_at:
                 break
             await self._wait()
@@ -434,7 +454,7 @@ class Committee:
         await self._on_busy(peer)
         if self._step is None or offer.parent_id != self._parent_id or peer not in self._scheduler.busy():
             return b""  # too late
-        unit = next((unit for unit in self._scheduler.units if _unit_number(unit) == offer.number), ())
+        unit = next((unit for unit in self._scheduler.units if unit_number(unit) == offer.number), ())
         if not offer.num_bytes:
             self._scheduler.drop(peer)
         elif self._scheduler.offer(peer, unit, self._context.now()):
@@ -470,10 +490,14 @@ def unit_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
     )
 
 
-def _unit_number(unit: GroupIds) -> int:
+def lot_of(step: StepInput, unit: GroupIds) -> Lot:
+    return Lot(unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range, pools.packed(unit, step.kept))
+
+
+def unit_number(unit: GroupIds) -> int:
     """Return the number of a work unit, which is the same under every leader."""
     return int.from_bytes(codec.content_hash(b"".join(unit))[:6])
 
 
-def _num_tokens(group: Group) -> int:
+def num_tokens(group: Group) -> int:
     return sum(len(group.prompt_ids) + len(trajectory.completion.token_ids) for trajectory in group.trajectories)

@@ -45,14 +45,15 @@ def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up():
 
 
 @pytest.mark.parametrize("has_gpu", [False, True])
-def test_members_help_with_pools_and_never_run_reward_code_without_consent(has_gpu):
+@pytest.mark.parametrize("revision", [1, 2])
+def test_members_help_with_pools_and_never_run_reward_code_without_consent(has_gpu, revision):
     async def program(swarm):
         await asyncio.sleep(100)
         assert await groups_a_minute(swarm, 100) > ALONE
         assert not any(swarm.lives[node].environment.num_scored or health(swarm, node) for node in (1, 2))
 
     pace = replace(PACE, generate_s=0.05, group_s=0.5, has_gpu=has_gpu)
-    play(committee(pace, group_size=4, surplus=32, scorers=(0,)), program)
+    play(committee(pace, group_size=4, surplus=32, scorers=(0,), revision=revision), program)
 
 
 def test_a_member_whose_memory_always_runs_out_loses_its_seat():

@@ -200,16 +200,17 @@ def test_honest_workers_are_not_convicted_for_stale_successes_that_were_selected
 
 
 @pytest.mark.slow
-def test_a_committee_and_its_standby_use_the_completions_that_the_leader_kept():
+def test_a_committee_uses_the_completions_that_the_leader_kept():
     async def program(swarm: Swarm) -> None:
         versions = await last_versions(swarm, 10, after=25)
-        assert all(len(kept) == 2 for each in versions for kept in each.kept) and all(each.kept for each in versions)
+        shared = [each for each in versions if each.parts]
+        assert len(shared) >= 8 and all({*map(len, each.kept)} == {2} for each in shared)
         assert len({part.member for each in versions for part in each.parts}) > 1
         assert not any(each.strikes for each in versions) and not swarm.recorder.faults
         await swarm.kill(swarm.leader())
         last = (await last_versions(swarm, 3, after=swarm.best().head.step))[-1]
-        # The standby has replayed every step, except one whose partial gradients were lost with the leader.
-        assert last.metrics["optimiser_steps"] >= last.version.step - 1
+        first = next(each.manifest for each in swarm.chain() if each.manifest.version.term == last.version.term)
+        assert first.metrics["optimiser_steps"] >= first.version.step - 7, "a recent copy, as of a single learner"
         assert last.pool_size > 4
 
     learning = replace(LEARNING, committee=3, groups_per_step=4, is_dictated=True, revision=2)

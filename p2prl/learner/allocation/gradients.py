@@ -1,0 +1,100 @@
+"""Decide whether sharing a step pays, and who computes the gradient of which groups. Pure functions of expected times.
+
+A group's size is its work in tokens. A machine that gets no group is free to generate.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from p2prl.records import Hash
+from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS
+
+MIN_GAIN = 1.1  # over a lone step, since members also lose time for generation
+MEMBER_GAIN = 1.02  # that a larger team must have over a smaller one
+CHECK_COST = 2.0  # of recomputing a group, in gradients: a check has two more forward passes
+
+
+class Learner(NamedTuple):
+    """The seconds that a learner needs for a token, until it can begin, and to upload its gradient."""
+
+    token_s: float
+    ready_s: float = 0.0
+    send_s: float = 0.0
+    max_groups: float = MAX_UNIT_GROUPS
+
+    def delivery_s(self, num_tokens: float) -> float:
+        return self.ready_s + self.token_s * num_tokens + self.send_s
+
+
+class Estimate(NamedTuple):
+    """All that the decision depends on, beside the batch."""
+
+    leader: str
+    learners: Mapping[str, Learner]  # the leader too
+    alone_token_s: float  # of a lone step, with the optimiser
+    add_s: float = 0.0  # for the leader to add one member's gradient
+    finish_s: float = 0.0  # that shared steps take beyond their plan, with the optimiser
+    supply_s: float = 0.0  # between two batches, while generation sets the pace
+
+
+class Deal(NamedTuple):
+    units: dict[str, tuple[Hash, ...]]
+    end_s: float  # until the last gradient has arrived
+
+
+class Plan(NamedTuple):
+    """The learners of a shared step, and the member whose one group the leader computes again."""
+
+    learners: Mapping[str, Learner]
+    summed_s: float  # until all gradients are added
+    sampled: str = ""
+
+
+def deal(sizes: Mapping[Hash, float], learners: Mapping[str, Learner]) -> Deal:
+    """Give each group, the largest first, to the learner that would then deliver first. Ties go to the first learner."""
+    loads = dict.fromkeys(learners, 0.0)
+    units: dict[str, list[Hash]] = {}
+    for group in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        ends = {
+            peer: learner.delivery_s(loads[peer] + sizes[group])
+            for peer, learner in learners.items()
+            if len(units.get(peer, ())) < learner.max_groups
+        }
+        peer = min(ends, key=ends.__getitem__)
+        loads[peer] += sizes[group]
+        units.setdefault(peer, []).append(group)
+    end_s = max((learners[peer].delivery_s(loads[peer]) for peer in units), default=0.0)
+    places = {group: place for place, group in enumerate(sizes)}
+    return Deal({peer: tuple(sorted(unit, key=places.__getitem__)) for peer, unit in units.items()}, end_s)
+
+
+def plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
+    """Return the smallest team that is about as fast as any, or None if the leader should make the step alone."""
+    total = sum(sizes.values())
+    learners = estimate.learners
+    team = {estimate.leader: learners[estimate.leader]._replace(max_groups=math.inf)}
+    plans = []
+    for peer in sorted(
+        sorted(learners.keys() - team), key=lambda peer: learners[peer].delivery_s(total / len(learners))
+    ):
+        team = team | {peer: learners[peer]}
+        units, end_s = deal(sizes, team)
+        if members := units.keys() - {estimate.leader}:
+            plans.append(Plan(team, end_s + estimate.add_s * len(members)))
+    best_s = min((each.summed_s for each in plans), default=math.inf)
+    alone_s = estimate.alone_token_s * total
+    if alone_s <= max(MIN_GAIN * (best_s + estimate.finish_s), estimate.supply_s):
+        return None
+    return next(each for each in plans if each.summed_s <= MEMBER_GAIN * best_s)
+
+
+def with_sample(chosen: Plan, sizes: Mapping[Hash, float], leader: str, member: str) -> Plan:
+    """Let a member deliver one group early, and leave the leader time to check it while the others still compute."""
+    own = chosen.learners[leader]
+    learners = {
+        **chosen.learners,
+        leader: own._replace(send_s=CHECK_COST * own.token_s * max(sizes.values())),
+        member: chosen.learners[member]._replace(max_groups=1),
+    }
+    return Plan(learners, deal(sizes, learners).end_s, member)

@@ -1,0 +1,139 @@
+"""The leader's measurements of learners and steps, and the estimate that follows from them. No I/O, no clock.
+
+What a peer announces counts only until it has been measured. A member that gets no work can't be measured, so its times
+are forgotten after some steps, which earns it a trial. That wait doubles with each trial that does not last.
+"""
+
+import math
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean, median_low
+from typing import NamedTuple
+
+from p2prl.learner.allocation.gradients import Estimate, Learner
+from p2prl.runtime.bounded import BoundedDict
+
+REMEMBERED = 3  # measurements
+FIRST_RETRY = 4  # steps
+LAST_RETRY = 64
+SHORT_WAIT = 0.1  # of the time between two steps; after a longer wait for groups, generation sets the pace
+MAX_LEARNERS = 256
+MIN_S = 1e-3
+
+
+class Claim(NamedTuple):
+    """Times that follow from announced speeds and links. `slowness` is relative to the leader."""
+
+    slowness: float = 1.0
+    load_s: float = 0.0
+    send_s: float = 0.0
+
+
+def _recent() -> deque[float]:
+    return deque(maxlen=REMEMBERED)
+
+
+@dataclass
+class _Times:
+    token_s: deque[float] = field(default_factory=_recent)
+    send_s: deque[float] = field(default_factory=_recent)
+    load_s: deque[float] = field(default_factory=_recent)
+    num_unused: int = 0  # steps in a row
+    num_used: int = 0
+    retry_after: int = FIRST_RETRY
+
+
+class Timings:
+    def __init__(self, leader: str) -> None:
+        self._leader = leader
+        self._times = BoundedDict[str, _Times](MAX_LEARNERS)
+        self._alone_token_s = _recent()
+        self._add_s = _recent()
+        self._finish_s = _recent()
+        self._cycles = deque[tuple[float, float]](maxlen=REMEMBERED)  # seconds without a batch, and in all
+        self._starved_s = 0.0
+
+    def _of(self, peer: str) -> _Times:
+        if peer not in self._times:
+            self._times[peer] = _Times()
+        return self._times[peer]
+
+    def loaded(self, peer: str, took_s: float) -> None:
+        """Note the time from the end of a step until a member could compute with its version."""
+        self._of(peer).load_s.append(took_s)
+
+    def computed(self, peer: str, num_tokens: float, took_s: float) -> None:
+        """Note the time from the assignment of a work unit until its gradient was ready."""
+        self._of(peer).token_s.append(max(took_s, MIN_S) / num_tokens)
+
+    def sent(self, peer: str, took_s: float) -> None:
+        self._of(peer).send_s.append(took_s)
+
+    def failed(self, peer: str) -> None:
+        """Leave a member out until its next trial."""
+        self._of(peer).token_s.append(math.inf)
+
+    def added(self, took_s: float) -> None:
+        self._add_s.append(took_s)
+
+    def stepped_alone(self, num_tokens: float, took_s: float) -> None:
+        self._alone_token_s.append(max(took_s, MIN_S) / num_tokens)
+        self._of(self._leader).token_s.clear()
+
+    def exceeded_plan(self, by_s: float) -> None:
+        self._finish_s.append(max(0.0, by_s))
+
+    def lacked_groups(self, for_s: float) -> None:
+        self._starved_s += for_s
+
+    def after_step(self, delivered: Collection[str], cycle_s: float) -> None:
+        """Note any step, with the learners whose gradients it used, and the time since the last one ended."""
+        self._cycles.append((self._starved_s, cycle_s))
+        self._starved_s = 0.0
+        for peer, times in self._times.items():
+            is_left_out = peer not in delivered and bool(times.token_s)
+            times.num_unused = times.num_unused + 1 if is_left_out else 0
+            times.num_used = times.num_used + 1 if peer in delivered else 0
+            if times.num_used > 2 * REMEMBERED:
+                times.retry_after = FIRST_RETRY
+            if times.num_unused >= times.retry_after:
+                times.retry_after = min(2 * times.retry_after, LAST_RETRY)
+                times.num_unused = 0
+                times.token_s.clear()
+                times.send_s.clear()
+                self._finish_s.clear()
+
+    def token_s(self, peer: str) -> float:
+        """Infinite until it is measured."""
+        return _expected(self._of(peer).token_s, math.inf)
+
+    def estimate(self, members: Mapping[str, Claim], waited_s: float) -> Estimate | None:
+        """Estimate a step that begins `waited_s` after the last one ended. None until the leader has made one alone."""
+        if not self._alone_token_s:
+            return None
+        alone_token_s = median_low(self._alone_token_s)
+        own_times = self._of(self._leader).token_s or [alone_token_s]
+        own_token_s = median_low(own_times)
+        learners = {self._leader: Learner(own_token_s)}
+        for peer, claim in members.items():
+            times = self._of(peer)
+            learners[peer] = Learner(
+                token_s=_expected(times.token_s, own_token_s * max(1.0, claim.slowness)),
+                ready_s=max(0.0, median_low(times.load_s or [claim.load_s]) - waited_s),
+                send_s=_expected(times.send_s, claim.send_s),
+            )
+        num_starved = sum(wait_s > SHORT_WAIT * total_s for wait_s, total_s in self._cycles)
+        return Estimate(
+            leader=self._leader,
+            learners={peer: learner for peer, learner in learners.items() if math.isfinite(learner.token_s)},
+            alone_token_s=min(alone_token_s, max(own_times)),  # a process's first step may have been slow
+            add_s=median_low(self._add_s or [0.0]),
+            finish_s=median_low(self._finish_s) if len(self._finish_s) > 1 else 0.0,
+            supply_s=fmean(total_s for _, total_s in self._cycles) if num_starved > REMEMBERED / 2 else 0.0,
+        )
+
+
+def _expected(times: deque[float], claimed: float) -> float:
+    """Return a time that rises at once and falls slowly, since all wait for a member that is late."""
+    return max(times[-1], median_low(times)) if times else claimed

@@ -1,0 +1,115 @@
+"""Carry out the plan of one shared step, and time its learners. No I/O, no clock.
+
+A learner's work unit is settled only when it asks, by dealing the free groups again, since members get a version in no
+fixed order. So a member that comes late, or never, leaves its groups to the others. A leader with nothing left to do takes
+over any unit that it can compute sooner than its member is expected to deliver it.
+
+Each group is free, in one learner's unit, or done.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from p2prl.learner.allocation.gradients import Learner, Plan, deal
+from p2prl.learner.allocation.timings import Timings
+from p2prl.records import Hash
+from p2prl.trainer.parallel.messages import GroupIds
+
+DELAY_FACTOR = 2.0  # an overdue learner is assumed to need this multiple of its delay to finish
+
+
+@dataclass
+class Unit:
+    group_ids: GroupIds
+    num_tokens: float
+    begun_at: float
+    offered_at: float | None = None
+
+
+class Round:
+    def __init__(self, leader: str, plan: Plan, sizes: Mapping[Hash, float], timings: Timings, now: float) -> None:
+        self.units: dict[str, Unit] = {}  # those under way
+        self.taken_over: dict[str, Unit] = {}  # by member, which may still be computing it
+        self._leader = leader
+        self._learners = dict(plan.learners)
+        self._sizes = sizes
+        self._free = dict(sizes)
+        self._timings = timings
+        self._began_at = now
+        self._absent = set(plan.learners)  # they have not asked yet
+        self._timed = set[str]()
+
+    @property
+    def is_over(self) -> bool:
+        return not self._free and not self.units
+
+    def ask(self, peer: str, now: float) -> GroupIds:
+        """Return an idle learner's work unit, or (). It gets the same one again if the reply was lost."""
+        if peer not in self._learners:
+            return ()
+        self._absent.discard(peer)
+        if unit := self.units.get(peer):
+            return unit.group_ids if unit.offered_at is None else ()
+        if peer == self._leader and not self._free:
+            self._take_over(now)
+        if group_ids := deal(self._free, self._available(peer, now)).units.get(peer, ()):
+            self.units[peer] = Unit(group_ids, sum(map(self._free.pop, group_ids)), now)
+        return group_ids
+
+    def offer(self, peer: str, now: float) -> None:
+        """Note that a learner has computed its unit. Only its first is timed, since fixed costs dominate a leftover."""
+        unit = self.units[peer]
+        unit.offered_at = now
+        if peer not in self._timed:
+            self._timed.add(peer)
+            self._timings.computed(peer, unit.num_tokens, now - unit.begun_at)
+
+    def arrive(self, peer: str, now: float) -> None:
+        offered_at = self.units.pop(peer).offered_at
+        assert offered_at is not None
+        self._timings.sent(peer, now - offered_at)
+
+    def drop(self, member: str, refused: GroupIds = ()) -> None:
+        """Go on without a member. Its unit is free again, and so are the groups of a gradient that was `refused`."""
+        self._free |= {group: self._sizes[group] for group in refused}
+        self._release(member)
+        self._timings.failed(member)
+
+    def _release(self, member: str) -> None:
+        self._learners.pop(member, None)
+        if unit := self.units.pop(member, None):
+            self._free |= {group: self._sizes[group] for group in unit.group_ids}
+
+    def _available(self, asking: str, now: float) -> dict[str, Learner]:
+        """Return the learners that free groups are kept for: the one that asks, the leader, and those yet to come."""
+        available = {asking: self._learners[asking]._replace(ready_s=0.0)}
+        for peer, learner in self._learners.items():
+            if peer in self._absent:
+                available[peer] = learner._replace(ready_s=_left_s(self._began_at + learner.ready_s, now))
+            elif peer == self._leader:
+                available[peer] = learner._replace(ready_s=self._computing_s(peer, now) if peer in self.units else 0.0)
+        return available
+
+    def _computing_s(self, peer: str, now: float) -> float:
+        unit = self.units[peer]
+        return _left_s(unit.begun_at + unit.num_tokens * self._learners[peer].token_s, now)
+
+    def _take_over(self, now: float) -> None:
+        """Free the unit that gains the most from it. Its member counts as slower than it has been so far."""
+        gains = {}
+        for peer, unit in self.units.items():
+            due_at = unit.begun_at + self._learners[peer]._replace(ready_s=0.0).delivery_s(unit.num_tokens)
+            gains[peer] = DELAY_FACTOR * (now - due_at) - unit.num_tokens * self._learners[self._leader].token_s
+        if max(gains.values(), default=0.0) <= 0:
+            return
+        member = max(gains, key=gains.__getitem__)
+        unit = self.taken_over[member] = self.units[member]
+        if unit.offered_at is None:
+            self._timings.computed(member, unit.num_tokens, DELAY_FACTOR * (now - unit.begun_at))
+        else:
+            self._timings.sent(member, DELAY_FACTOR * (now - unit.offered_at))
+        self._release(member)
+
+
+def _left_s(due_at: float, now: float) -> float:
+    return max(due_at - now, DELAY_FACTOR * (now - due_at))

@@ -1,0 +1,330 @@
+"""Make the leader's steps in a committee of revision 2: alone, or with the members where that pays.
+
+`allocation` plans a step, and `Round` hands out its work units. The leader begins its own unit at once, while the parent
+version is still on its way to the members. Whenever its trainer is free, it adds the gradients that have arrived.
+
+A step is made of its whole batch or not at all: the groups of a gradient that is refused are computed again.
+"""
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from p2prl.core.context import NodeContext
+from p2prl.core.supervisor import end_tasks
+from p2prl.errors import LearnerError, PeerError
+from p2prl.leadership.store import Leadership
+from p2prl.learner.allocation import gradients
+from p2prl.learner.allocation.timings import MAX_LEARNERS, Claim, Timings
+from p2prl.learner.committee.exchange import download
+from p2prl.learner.committee.leader import (
+    SILENT_S,
+    TICK_S,
+    Check,
+    Committee,
+    GatheredPartial,
+    lot_of,
+    num_tokens,
+    unit_number,
+    unit_of,
+    with_partials,
+)
+from p2prl.learner.committee.round import Round, Unit
+from p2prl.peers.store import Peers
+from p2prl.records import Group, Hash, PartReceipt, Version
+from p2prl.runtime import codec
+from p2prl.runtime.bounded import BoundedDict
+from p2prl.runtime.waiting import wait_for
+from p2prl.step_records import PartFile, StepInput
+from p2prl.trainer import protocol
+from p2prl.trainer.parallel.messages import BUSY, PARTIAL, WAIT_S, WORK_UNIT, GroupIds, Lot, LotRequest, PartOffer
+from p2prl.versions.store import Versions
+
+SAMPLE_EVERY = 32  # shared steps, after which one group of one friend is computed again
+MAX_NORM_RATIO = 4.0  # over the largest recent norm that the leader vouches for; a larger gradient is computed again
+NUM_NORMS = 32
+NUM_VERSIONS = 64  # whose loading is timed
+FORWARD_SHARE = 1 / 3  # of a gradient's work, which is all that a group with equal rewards needs
+SENT_SHARE = 0.5  # of the bound on a gradient's bytes, usually
+Request = Callable[[Callable[[int], protocol.Request]], Awaitable[protocol.Reply]]
+Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]  # makes the step; the flag is `Train.is_summed`
+Outcome = tuple[StepInput, tuple[PartReceipt, ...], protocol.Reply | None]
+
+
+@dataclass
+class _Gathering:
+    step: StepInput
+    round: Round
+    sampled: str
+    pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
+    arrived: deque[tuple[str, GroupIds, Path]] = field(default_factory=deque)
+    added: dict[GroupIds, PartReceipt] = field(default_factory=dict)
+
+
+@dataclass
+class _Contact:
+    parent_id: Hash  # that a member's trainer held at its last request
+    asked_at: float
+    heard_at: float
+
+
+class SharedSteps:
+    def __init__(
+        self,
+        context: NodeContext,
+        peers: Peers,
+        versions: Versions,
+        leadership: Leadership,
+        committee: Committee,
+        timings: Timings,
+        parent: Callable[[], Version],
+    ) -> None:
+        """`parent` returns the version that a step must start from, which may not be published yet."""
+        self._context = context
+        self._peers = peers
+        self._versions = versions
+        self._leadership = leadership
+        self._committee = committee
+        self._parent = parent
+        self._timings = timings
+        self._contacts = BoundedDict[str, _Contact](MAX_LEARNERS)
+        self._made_at = BoundedDict[Version, float](NUM_VERSIONS)
+        self._last_began_at = -math.inf
+        self._norms = deque[float](maxlen=NUM_NORMS)  # each over the root of its number of groups
+        self._taken_over = BoundedDict[str, Unit](MAX_LEARNERS)
+        self._sampled_at = BoundedDict[str, float](MAX_LEARNERS)
+        self._num_unsampled = 0  # shared steps
+        self._open: _Gathering | None = None
+        self._changed = asyncio.Event()
+        for method, handler in ((WORK_UNIT, self._on_work_request), (PARTIAL, self._on_partial), (BUSY, self._on_busy)):
+            context.transport.serve(method, handler)
+
+    async def make(self, step: StepInput, request: Request, check: Check, apply: Apply) -> Outcome:
+        """Return the step as made, its receipts, and the trainer's last reply: None if the step is no longer wanted."""
+        now = self._context.now
+        began_at = now()
+        waited_s = began_at - self._made_at.get(step.parent, began_at)
+        sizes = dict(zip(step.group_ids, map(self._size_of, step.groups), strict=True))
+        plan = self._plan(sizes, waited_s)
+        self._last_began_at = began_at
+        self._committee.suspicion.begin()
+        receipts = ()
+        if plan is not None:
+            gathering = _Gathering(step, Round(self._context.me, plan, sizes, self._timings, began_at), plan.sampled)
+            if failure := await self._gather(gathering, request, check):
+                return failure
+            step = unit_of(step, [group for unit in gathering.added for group in unit])
+            receipts = tuple(gathering.added.values())
+        reply = await apply(step, plan is not None)
+        if not isinstance(reply, protocol.Trained):
+            return step, (), reply
+        self._made_at[reply.report.version] = now()
+        # A learner's speed counts completions' tokens only, like that of a lone step, with which it is compared.
+        counted = reply.report.num_tokens / sum(sizes.values())
+        receipts = tuple(
+            replace(each, speed=math.ceil(counted / self._timings.token_s(each.member))) for each in receipts
+        )
+        took_s = now() - began_at
+        if plan is None:
+            self._timings.stepped_alone(sum(sizes.values()), took_s)
+        elif not any(receipt.checked for receipt in receipts):
+            self._timings.exceeded_plan(took_s - plan.summed_s)
+        self._timings.after_step({receipt.member for receipt in receipts}, waited_s + took_s)
+        return step, receipts, reply
+
+    def _size_of(self, group: Group) -> float:
+        objective = self._context.recipe.objective
+        has_gradient = group.has_advantage or objective.kl_base or objective.entropy_floor
+        return max(1.0, num_tokens(group) * (1.0 if has_gradient else FORWARD_SHARE))
+
+    def _plan(self, sizes: Mapping[Hash, float], waited_s: float) -> gradients.Plan | None:
+        me = self._context.me
+        estimate = self._timings.estimate(self._claims(), waited_s)
+        if estimate is None or (plan := gradients.plan(sizes, estimate)) is None:
+            return None
+        self._num_unsampled += 1
+        friends = [peer for peer in plan.learners if peer != me and self._committee.is_friend(peer)]
+        if self._num_unsampled < SAMPLE_EVERY or not friends:
+            return plan
+        self._num_unsampled = 0
+        sampled = min(friends, key=lambda peer: self._sampled_at.get(peer, -math.inf))
+        self._sampled_at[sampled] = self._context.now()
+        return gradients.with_sample(plan, sizes, me, sampled)
+
+    def _claims(self) -> dict[str, Claim]:
+        """Return the members whose trainers have lately asked for work, so none that is still starting."""
+        context = self._context
+        learner = context.recipe.learner
+        since = min(self._last_began_at, context.now() - SILENT_S)
+        head = self._versions.manifest(self._versions.head_id)
+        load_s = head.contents[0].content_bytes / (context.transport.uplink or math.inf) if head else 0.0
+        # The number of parameters is half the bytes of the bf16 weights.
+        max_bytes = protocol.gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
+        infos = self._peers.infos()
+        return {
+            peer: Claim(
+                slowness=context.measures.planned_speed / (infos[peer].planned_speed or math.inf),
+                load_s=load_s,
+                send_s=SENT_SHARE * max_bytes / (infos[peer].uplink or context.transport.uplink or math.inf),
+            )
+            for peer, contact in self._contacts.items()
+            if contact.asked_at >= since and peer in infos and self._committee.may_work(peer)
+        }
+
+    async def _gather(self, gathering: _Gathering, request: Request, check: Check) -> Outcome | None:
+        """Sum the gradients of all groups in the trainer. Return an outcome only if the step can't be made."""
+        step = gathering.step
+        self._open = gathering
+        self._wake()
+        try:
+            while gathering.arrived or not gathering.round.is_over:
+                if self._parent() != step.parent or not self._leadership.leads:
+                    return step, (), None
+                self._drop_silent(gathering.round)
+                if gathering.arrived:
+                    peer, unit, path = gathering.arrived.popleft()
+                    await self._add_arrival(gathering, peer, unit, path, request, check)
+                elif unit := gathering.round.ask(self._context.me, self._context.now()):
+                    reply = await self._add_own(gathering, unit, request)
+                    if not isinstance(reply, protocol.Added):
+                        return unit_of(step, unit), (), reply
+                else:
+                    await self._wait()
+        finally:
+            self._open = None
+            self._taken_over.update(gathering.round.taken_over)
+            await end_tasks(gathering.pulls.values())
+        return None
+
+    def _drop_silent(self, current: Round) -> None:
+        deadline = self._context.now() - SILENT_S - self._leadership.lag_s
+        for peer, contact in self._contacts.items():
+            if peer in current.units and contact.heard_at < deadline:
+                current.drop(peer)
+
+    async def _add_own(self, gathering: _Gathering, unit: GroupIds, request: Request) -> protocol.Reply:
+        context = self._context
+        reply = await request(lambda number: protocol.Add(number, unit_of(gathering.step, unit), not gathering.added))
+        if isinstance(reply, protocol.Added):
+            gathering.round.offer(context.me, context.now())
+            gathering.round.arrive(context.me, context.now())
+            gathering.added[unit] = PartReceipt(context.me, codec.ZERO_HASH, len(unit))
+            self._vouch_for(reply.norm, len(unit))
+        return reply
+
+    async def _add_arrival(
+        self, gathering: _Gathering, peer: str, group_ids: GroupIds, path: Path, request: Request, check: Check
+    ) -> None:
+        """Add a member's gradient or refuse it. A large norm is no fault, but a reason to compute the gradient again."""
+        size = len(group_ids)
+        part = GatheredPartial(PartReceipt(peer, bytes.fromhex(path.name), size), group_ids, PartFile(str(path), size))
+        unit = with_partials(gathering.step, [part])
+
+        async def add(max_norm: float) -> protocol.Reply:
+            began_at = self._context.now()
+            reply = await request(lambda number: protocol.Add(number, unit, not gathering.added, max_norm))
+            self._timings.added(self._context.now() - began_at)
+            return reply
+
+        max_norm = MAX_NORM_RATIO * max(self._norms, default=0.0) * math.sqrt(size)
+        is_due = await self._committee.should_check(unit, peer, path, is_sample=peer == gathering.sampled)
+        reply = None if is_due else await add(max_norm)
+        is_checked = is_due or (isinstance(reply, protocol.Added) and reply.norm > max_norm)
+        if is_checked:
+            fault = await self._committee.verify(gathering.step, part, check)
+            reply = protocol.BadPartials(0, {0: fault}) if fault else await add(math.inf)
+        match reply:
+            case protocol.Added(_, norm):
+                gathering.added[group_ids] = replace(part.receipt, checked=is_checked)
+                if is_checked:
+                    self._vouch_for(norm, size)
+            case protocol.BadPartials(_, found):
+                self._committee.refuse([part], found)
+                gathering.round.drop(peer, group_ids)
+            case _:  # the sum may be half changed
+                self._timings.failed(peer)
+                raise LearnerError(f"a member's gradient can't be added: {reply}")
+
+    def _vouch_for(self, norm: float, num_groups: int) -> None:
+        if 0 < norm < math.inf:
+            self._norms.append(norm / math.sqrt(num_groups))
+
+    def _wake(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def _wait(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            await wait_for(self._changed.wait(), TICK_S)
+
+    # -- calls of members -------------------------------------------------------------------------------------------
+
+    def _open_on(self, parent_id: Hash) -> _Gathering | None:
+        """Return the step under way, if it starts from this manifest."""
+        is_published = self._open is not None and self._open.step.parent == self._versions.head
+        return self._open if is_published and parent_id == self._versions.head_id else None
+
+    async def _on_busy(self, peer: str, body: bytes = b"") -> bytes:
+        self._peers.heard(peer)
+        if peer in self._contacts:
+            self._contacts[peer].heard_at = self._context.now()
+        return b""
+
+    async def _on_work_request(self, peer: str, body: bytes) -> bytes:
+        """Answer with work, or after WAIT_S without."""
+        now = self._context.now
+        parent_id = codec.decode(body, LotRequest).parent_id
+        ends_at = now() + WAIT_S
+        self._peers.heard(peer)
+        while self._leadership.leads and self._committee.may_work(peer):
+            self._note_request(peer, parent_id)
+            if (gathering := self._open_on(parent_id)) and (unit := gathering.round.ask(peer, now())):
+                return codec.encode(lot_of(gathering.step, unit))
+            if parent_id != self._versions.head_id or now() >= ends_at:
+                break
+            await self._wait()
+        return codec.encode(Lot())
+
+    def _note_request(self, peer: str, parent_id: Hash) -> None:
+        """Members ask in lone steps too, so the time in which a version reaches them is known without a trial."""
+        now = self._context.now()
+        if peer in self._contacts and self._contacts[peer].parent_id != parent_id:
+            manifest = self._versions.manifest(parent_id)
+            if manifest is not None and manifest.version in self._made_at:
+                self._timings.loaded(peer, now - self._made_at[manifest.version])
+        self._contacts[peer] = _Contact(parent_id, now, now)
+
+    async def _on_partial(self, peer: str, body: bytes) -> bytes:
+        offer = codec.decode(body, PartOffer)
+        await self._on_busy(peer)
+        if (late := self._taken_over.pop(peer, None)) and unit_number(late.group_ids) == offer.number:
+            self._timings.computed(peer, late.num_tokens, self._context.now() - late.begun_at)
+        gathering = self._open_on(offer.parent_id)
+        unit = gathering.round.units.get(peer) if gathering else None
+        if not gathering or not unit or unit.offered_at is not None or unit_number(unit.group_ids) != offer.number:
+            return b""  # too late
+        if offer.num_bytes:
+            gathering.round.offer(peer, self._context.now())
+            pull = self._pull(gathering, peer, offer)
+            gathering.pulls[peer] = asyncio.create_task(pull, name=f"pull a partial gradient from {peer}")
+        else:
+            gathering.round.drop(peer)
+        return b""
+
+    async def _pull(self, gathering: _Gathering, peer: str, offer: PartOffer) -> None:
+        try:
+            path = await download(self._context, self._versions, [peer], offer.parent_id, offer.part_hash)
+        except PeerError as error:
+            self._context.log.blame(error, peer)
+            gathering.round.drop(peer)
+            return
+        if unit := gathering.round.units.get(peer):  # unless it was taken over meanwhile
+            gathering.round.arrive(peer, self._context.now())
+            gathering.arrived.append((peer, unit.group_ids, path))
+            self._wake()

@@ -1,0 +1,96 @@
+"""A step is shared only where that pays, and each group counts once, whatever the members do."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from p2prl.learner.allocation.gradients import Estimate, Learner, deal, plan, with_sample
+from p2prl.learner.allocation.timings import Claim, Timings
+from p2prl.learner.committee.round import Round
+
+SIZES = {bytes([number]) * 32: 1.0 for number in range(24)}
+EQUAL = Learner(1.0)
+
+
+def estimate(*members, **more):
+    return Estimate("me", {"me": EQUAL} | dict(zip("abcd", members, strict=False)), 1.0, **more)
+
+
+def shares(chosen):
+    return {peer: len(unit) for peer, unit in deal(SIZES, chosen.learners).units.items()}
+
+
+def test_shares_follow_speeds_and_links_and_a_useless_member_gets_none():
+    chosen = plan(SIZES, estimate(Learner(2.0), Learner(1.0, 4.0, 2.0), Learner(30.0)))
+    assert shares(chosen) == {"me": 12, "a": 6, "b": 6} and "c" not in chosen.learners
+
+
+@pytest.mark.parametrize(
+    "known",
+    [
+        estimate(),
+        estimate(Learner(15.0)),
+        estimate(Learner(1.0, 12.0, 9.0)),
+        estimate(EQUAL, add_s=10.0),
+        estimate(EQUAL, finish_s=10.0),
+        estimate(EQUAL, supply_s=25.0),
+    ],
+    ids=["nobody", "slow card", "slow line", "slow decoding", "overruns", "few groups"],
+)
+def test_the_leader_steps_alone_where_sharing_does_not_pay(known):
+    assert plan(SIZES, known) is None
+
+
+def test_a_check_is_planned_beside_the_others_work():
+    chosen = with_sample(plan(SIZES, estimate(*[EQUAL] * 3)), SIZES, "me", "a")
+    assert shares(chosen) == {"me": 7, "a": 1, "b": 8, "c": 8}
+
+
+def test_a_member_that_keeps_failing_is_tried_ever_more_rarely():
+    timings = Timings("me")
+    assert timings.estimate({"a": Claim()}, 0.0) is None
+    timings.stepped_alone(24, 24.0)
+    trials = []
+    for step in range(200):
+        if plan(SIZES, timings.estimate({"a": Claim()}, 0.0)):
+            trials.append(step)
+            timings.failed("a")
+        timings.after_step((), 24.0)
+    assert trials == [0, 4, 12, 28, 60, 124, 188]
+
+
+def test_a_measurement_replaces_a_claim_and_only_a_lack_of_groups_limits_the_supply():
+    timings = Timings("me")
+    timings.stepped_alone(24, 24.0)
+    claims = {"a": Claim(0.01, 2.0, 3.0)}
+    assert timings.estimate(claims, 0.0).learners["a"] == Learner(1.0, 2.0, 3.0)
+    timings.computed("a", 2, 8.0)
+    timings.loaded("a", 6.0)
+    timings.sent("a", 1.0)
+    assert timings.estimate(claims, 1.0).learners["a"] == Learner(4.0, 5.0, 1.0)
+    for lacked_s, supply_s in ((0.0, 0.0), (10.0, 0.0), (10.0, 40.0)):
+        timings.lacked_groups(lacked_s)
+        timings.after_step({"a"}, 40.0)
+        assert timings.estimate(claims, 0.0).supply_s == supply_s
+
+
+TIMES = st.sampled_from([0.5, 1.0, 2.0, 5.0, 1000.0])
+
+
+@settings(deadline=None, max_examples=60)
+@given(st.lists(st.tuples(TIMES, TIMES, TIMES), min_size=1, max_size=4))
+def test_each_group_counts_once_and_wrong_estimates_cost_at_most_half_a_lone_step(members):
+    true = estimate(*(Learner(*times) for times in members)).learners
+    current = Round("me", plan(SIZES, estimate(*[EQUAL] * len(members))), SIZES, Timings("me"), 0.0)
+    done = []
+    for now in (tick / 4 for tick in range(4 * 36)):
+        for peer, learner in true.items():
+            if unit := current.units.get(peer):
+                if unit.offered_at is None and now >= unit.begun_at + unit.num_tokens * learner.token_s:
+                    current.offer(peer, now)
+                if unit.offered_at is not None and now >= unit.offered_at + learner.send_s:
+                    current.arrive(peer, now)
+                    done += unit.group_ids
+            if peer not in current.units and now >= learner.ready_s:
+                assert current.ask(peer, now) == current.ask(peer, now)
+    assert current.is_over and sorted(done) == list(SIZES)

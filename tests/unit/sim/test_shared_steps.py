@@ -1,0 +1,120 @@
+"""Whole nodes of a committee of revision 2, in virtual time."""
+
+import asyncio
+import itertools
+
+import pytest
+from msgspec.structs import replace
+
+from p2prl.learner.committee import shared_step
+from p2prl.trainer import protocol
+from tests.sim import scripted_ports
+from tests.sim.memory_transport import Link
+from tests.sim.programs import scenario, versions_in
+from tests.sim.scenarios import Kill, Leave, OwnFault, Pace, Rest, Sleep
+from tests.sim.scripted_ports import LearnerScript
+from tests.sim.swarm import play
+
+pytestmark = pytest.mark.slow
+PACE = Pace(speeds=(2.0, 1.0, 1.0), lot_group_s=2.0, step_s=0.2, encode_s=0.3)
+ALONE_S = 8.2
+
+
+def three(pace=PACE, num_nodes=3, num_learners=0, **values):
+    usual = {"committee": 3, "revision": 2, "groups_per_step": 8, "group_size": 6, "polls_rarely": False}
+    return scenario(num_nodes, num_learners, pace, **usual | values)
+
+
+def gaps(versions):
+    return [after.at - before.at for before, after in itertools.pairwise(versions)]
+
+
+def parts_of(swarm, node, since=0.0):
+    parts = (part for each in swarm.chain() if each.at > since for part in each.manifest.parts)
+    return [part for part in parts if part.member == swarm.places[node].peer]
+
+
+def test_a_leader_without_members_makes_a_single_learners_requests_at_its_pace():
+    async def program(swarm):
+        made = await versions_in(swarm, 45)
+        assert len(made) > 2 and not any(each.manifest.parts for each in made)
+        return gaps(made), dict(swarm.lives[0].learner.busy_s)
+
+    single = play(three(replace(PACE, step_s=ALONE_S), 1, committee=1), program)
+    assert play(three(num_nodes=1), program) == tuple(map(pytest.approx, single))
+
+
+def test_friends_get_one_unit_a_version_and_are_sampled_in_turn(monkeypatch):
+    async def program(swarm):
+        made = (await versions_in(swarm, 75))[1:]
+        assert sum(gaps(made)) < 0.75 * ALONE_S * len(gaps(made))
+        for node in (1, 2):
+            assert len(made) - 1 <= len(parts_of(swarm, node)) <= len(made) + 1
+            assert [part.num_groups for part in parts_of(swarm, node) if part.checked] == [1]
+        await swarm.kill(0)
+        first, *later = (each.manifest for each in await versions_in(swarm, 50))
+        assert first.metrics["optimiser_steps"] >= first.version.step - 6 and later[-1].parts
+
+    monkeypatch.setattr(shared_step, "SAMPLE_EVERY", 4)
+    play(three(), program)
+
+
+@pytest.mark.parametrize(
+    "mishap",
+    [None, Kill(0, 1), Leave(0, 1), Rest(0, 1, 15), Sleep(0, 1, 15), OwnFault(0, 1, 15, "driver")],
+    ids=["slow", "killed", "leaves", "pauses", "sleeps", "fails"],
+)
+def test_a_members_mishap_delays_one_step_by_at_most_a_step(mishap):
+    async def program(swarm):
+        assert await swarm.until(lambda: len(parts_of(swarm, 1)) > 1, 60, 0.1)
+        await asyncio.sleep(2)
+        before = swarm.chain()[-2:]
+        if mishap:
+            await swarm.happen(mishap)
+        else:
+            swarm.lives[1].learner._script._pace = replace(PACE, lot_group_s=60.0)
+        usual_s, *after = gaps(before + await versions_in(swarm, 30))
+        assert max(after) <= 2 * usual_s and sorted(after)[-2] < ALONE_S
+        if hasattr(mishap, "for_s"):
+            now = swarm.now
+            assert await swarm.until(lambda: parts_of(swarm, 1, now), 60)
+        assert all(len(each.groups) == 8 for each in swarm.chain()) and "false_gradients" not in swarm.recorder.warnings
+
+    play(three(), program)
+
+
+def test_trials_of_slow_lines_that_nobody_announced_cost_less_than_a_twentieth():
+    async def program(swarm):
+        made = await versions_in(swarm, 200)
+        assert sum(gaps(made)) < 1.05 * ALONE_S * len(gaps(made))
+        assert 0 < sum(bool(each.manifest.parts) for each in made) < len(made) / 2
+
+    play(three(replace(PACE, part_bytes=400_000), links={1: Link(up=2e4), 2: Link(up=2e4)}, polls_rarely=True), program)
+
+
+def test_no_step_is_shared_while_generation_sets_the_pace():
+    async def program(swarm):
+        await asyncio.sleep(80)
+        assert {each.manifest.parts for each in await versions_in(swarm, 80)} == {()}
+
+    play(three(replace(PACE, group_s=6.0), polls_rarely=True, longest_wait_s=300.0, max_in_flight=4), program)
+
+
+@pytest.mark.parametrize("num_learners", [0, 3], ids=["friends", "roster"])
+def test_a_large_gradient_is_recomputed_and_only_a_false_one_bars_its_member(monkeypatch, num_learners):
+    def answer(script, request):
+        if isinstance(request, protocol.Add) and request.max_norm < 1e9 and not num_learners:
+            return protocol.Added(request.id, 1e9)
+        return answers(script, request)
+
+    async def program(swarm):
+        assert await swarm.until(lambda: "false_gradients" in swarm.recorder.warnings, 150)
+        now = swarm.now
+        assert await swarm.until(lambda: parts_of(swarm, 2, now), 30) and not parts_of(swarm, 1)
+        assert all(part.checked for part in parts_of(swarm, 2)[: 2 if num_learners else None])
+        assert all(len(each.groups) == 8 for each in swarm.chain())
+
+    answers, honest = LearnerScript.answer, scripted_ports.log_ratios
+    monkeypatch.setattr(LearnerScript, "answer", answer)
+    monkeypatch.setattr(scripted_ports, "log_ratios", lambda step, lies=False: honest(step))
+    play(three(replace(PACE, liars=(1,)), num_learners=num_learners), program)
