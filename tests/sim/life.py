@@ -32,6 +32,7 @@ from p2prl.step_records import StepReport
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.status import Status
 from p2prl.versions.chain.manifest import TrainedGroup
+from tests.sim.cards import CardEngine, CardLearner
 from tests.sim.event_loop import context_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import BadJudge, OwnFaultKind, Pace
@@ -171,10 +172,11 @@ class Life:
             speed = pace.speeds[place.number % len(pace.speeds)]
             pace = msgspec.structs.replace(pace, lot_group_s=pace.lot_group_s / speed)
             self.context.measures.learn_speed = self.context.measures.planned_speed = int(100 * speed)
-        self.engine = ScriptedChild("engine", lambda setup: EngineScript(setup, pace, gpu))
+        engine, learner = (CardEngine, CardLearner) if pace.card else (EngineScript, LearnerScript)
+        self.engine = ScriptedChild("engine", lambda setup: engine(setup, pace, gpu))
         base = self.stores.versions.base
         self.learner = ScriptedChild(
-            "learner", lambda setup: LearnerScript(setup, pace, base, gpu, place.number in pace.liars)
+            "learner", lambda setup: learner(setup, pace, base, gpu, place.number in pace.liars)
         )
         self.learner.is_disk_bad = lambda: place.is_disk_bad
         self.environment = ScriptedEnvironment(pace, has_reward_code=world.recipe.has_reward_code)

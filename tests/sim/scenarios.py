@@ -169,6 +169,21 @@ Passing = Continue | Crash | Rest | Cut | Sleep | Skew | BadDisk | SlowBatch | L
 Event = Kill | Restart | Join | Leave | Partition | Silence | Heal | Passing
 
 
+class Card(msgspec.Struct, frozen=True):
+    """The seconds that work takes on a GPU which engine and trainer share. See `cards.py`."""
+
+    gradient_s: float  # of one completion
+    generate_s: float  # one completion's share of a full engine's time
+    room: float  # completions that the engine has in flight
+    weights_share: float  # of a full decoding step, which fewer completions don't shorten
+    refill_s: float  # to rebuild a full engine's KV cache
+    move_s: float  # one copy of the model goes to the card and back
+    optimiser_s: float
+    merge_s: float  # a version's adapters, which a member merges before it computes
+    encode_s: float  # a partial gradient
+    add_s: float
+
+
 class Pace(msgspec.Struct, frozen=True):
     """How long the scripted children take, in virtual seconds."""
 
@@ -191,6 +206,7 @@ class Pace(msgspec.Struct, frozen=True):
     tool_s: float = 0.1  # the calls of one round
     encode_s: float = 0.0  # from a step's end until its version is announced; the trainer goes on meanwhile
     memory_states: int = 64  # versions that fit into a node's memory
+    card: Card | None = None  # replaces the times of engine and trainer
 
 
 class Learning(msgspec.Struct, frozen=True):
@@ -210,6 +226,7 @@ class Learning(msgspec.Struct, frozen=True):
     eval_every: int = 8
     committee: int = 1
     members: Literal["roster", "any"] = "roster"
+    part_share: float = 0.01
     screening: int = 1
     surplus: int = 1
     last_version: int = 0

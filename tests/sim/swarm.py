@@ -158,6 +158,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             max_in_flight=numbers.max_in_flight,
             committee=numbers.committee,
             members=numbers.members,
+            part_share=numbers.part_share,
             screening=numbers.screening,
             surplus=numbers.surplus,
             last_version=numbers.last_version,
