@@ -367,7 +367,7 @@ class LearnerLoop:
                 self._on_failure(ids, "learner_failed")
                 raise
             if not isinstance(reply, protocol.Trained):
-                if reply is not None:
+                if isinstance(reply, protocol.UntrainableBatch):
                     self._on_untrainable(reply, step.group_ids)
                 return
             sample = [
