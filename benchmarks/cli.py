@@ -28,6 +28,7 @@ from benchmarks.staleness.replay import replay
 from benchmarks.staleness.staleness_study import staleness
 from benchmarks.swarms.faults import faults
 from benchmarks.swarms.learners import learners
+from benchmarks.swarms.sharing import sharing
 from benchmarks.swarms.soak import soak
 from benchmarks.swarms.swarm import swarm
 from benchmarks.traffic.scale import scale
@@ -67,6 +68,7 @@ class Benchmarks(click.Group):
         replay,
         rollout,
         scale,
+        sharing,
         shop,
         animals,
         soak,

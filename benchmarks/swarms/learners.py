@@ -1,167 +1,147 @@
-"""`bin/bench learners`: how much faster several GPUs make versions than one, with and without sharing the steps.
+"""`bin/bench learners`: how many versions an hour a committee of revision 1 makes.
 
-Whole nodes run in virtual time, and train Qwen3 1.7B with LoRA of rank 16. Each GPU both generates and trains, in the times
-that the planner expects of it. No GPU was measured. Files, their pieces and the lines are smaller by the same factor.
+Generation costs nothing here. `bin/bench sharing` counts it, for new recipes.
+
+Learners have 1, .46, .22 and .1 of the fastest one's speed, and so on again. Each receives with 100 Mbit/s.
+
+Modelled: only `WorkScheduler` runs. A member starts when the leader has sent the version twice, and uploads one part at a
+time; the leader checks its share of the parts. Simulated: whole nodes run in virtual time, with their transfers under caps,
+the standby's downloads and a second for the optimiser. Files and lines are smaller by the same factor.
 """
 
-import contextlib
-import sys
-from statistics import fmean
-from typing import NamedTuple
-from unittest import mock
+import heapq
+import itertools
+from collections.abc import Mapping
 
+import async_solipsism
 import click
+import msgspec
 
-from p2prl import recipe as recipes
-from p2prl.models.shape import MODELS
-from p2prl.operations.gpus import hypothetical_hardware
-from p2prl.planning import machine
+from p2prl.learner.committee.leader import CHECKED_SHARE, SILENT_S
+from p2prl.learner.committee.scheduler import WorkScheduler
 from p2prl.planning.resources import DELTA_SHARE
-from p2prl.records import PIECE_BYTES
 from tests.sim import swarm
-from tests.sim.event_loop import VirtualLoop
-from tests.sim.memory_transport import Conditions, Link
-from tests.sim.scenarios import Card, Learning, Pace, Scenario
-from tests.sim.trace import Trace
+from tests.sim.scenarios import Learning, Pace, Scenario
 
-SHAPE = MODELS["Qwen3 1.7B"]
-GPUS = {"4090": "24GB", "3060": "12GB"}
-GROUP_SIZE = 8
-PART_SHARE = 0.171  # of a version's bytes, as measured with addition-lora
-# A desktop is assumed to be three times as fast as the slow core on which `dense.py` took 0.17 and 0.43 s.
-ENCODE_S = 0.06
-ADD_S = 0.15
-MERGE_S = 0.5  # assumed: the base weights cross the bus once more
-DOWN_MBIT = 100
-ONE_WAY_S = 0.05
+LEADER = "00"
+GROUP_TOKENS = 6400  # 8 answers of 800 tokens
+GROUPS = {bytes([number]) * 32: GROUP_TOKENS for number in range(32)}
+SPEEDS = (1.0, 0.46, 0.22, 0.1)
+DOWN = 100e6 / 8
+SIZES, LINES = (1, 2, 4, 8, 16), (10, 100)
+WARM_UP = 3  # versions
 SMALLER = 16
-WARM_UP = 4  # versions
+AGAIN_S = 0.5  # until an idle learner asks again
 
 
-class Case(NamedTuple):
-    gpus: tuple[str, ...]  # the fastest first
-    num_groups: int = 32
-    max_tokens: int = 1024
-    up_mbit: float = 20
-    trainer_speed: float = 1.0
-    surplus: int = 1
+class Model(msgspec.Struct, frozen=True):
+    """`speed` in tokens/s of the fastest learner: prime-rl's 3,690 for 0.6B on an A6000, scaled by size."""
+
+    name: str
+    speed: float
+    part_bytes: float
+    version_bytes: float
 
 
-FOUR = ("4090",) * 4
-CASES = {
-    "4x4090": Case(FOUR),
-    "8x4090": Case(2 * FOUR),
-    "16x3060": Case(("3060",) * 16),
-    "2x4090": Case(FOUR[:2]),
-    "mixed": Case(("4090", "4090", "3060", "3060")),
-    "weak-members": Case(("4090", "3060", "3060", "3060")),
-    "fast-trainer": Case(FOUR, trainer_speed=3.0),
-    "5-mbit": Case(FOUR, up_mbit=5),
-    "2-mbit": Case(FOUR, up_mbit=2),
-    "pools": Case(FOUR, surplus=32),
-    "short": Case(FOUR, 8, 256),
-    "short-pools": Case(FOUR, 8, 256, surplus=32),
-}
+MODELS = (
+    Model("1.5B", 1440, 1.54e9 * 2 * 0.0047, 4e6),  # the largest part of SmolLM2 in results/thinning.jsonl
+    Model("7B LoRA", 388, 0.171 * 81e6, DELTA_SHARE["lora"] * 81e6),  # whole parts, as measured with addition-lora
+)
 
 
-def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
-    """Return a machine's times, and the seconds that it needs for a version alone."""
-    base = recipes.find("qwen-five-tasks")[0]
-    lora = base.learner.lora.model_copy(update={"rank": 16})
-    keys = {"groups_per_step": case.num_groups, "max_in_flight": case.num_groups, "training": "lora", "lora": lora}
-    sections = {
-        "learner": base.learner.model_copy(update=keys),
-        "sampling": base.sampling.model_copy(update={"max_new_tokens": case.max_tokens, "group_size": GROUP_SIZE}),
-        "objective": base.objective.model_copy(update={"name": "gepo_token"}),
-    }
-    recipe = base.model_copy(update=sections)
-    hardware = hypothetical_hardware(GPUS[gpu])
-    plan = machine.make_plan(recipe, SHAPE, hardware)
-    engine = plan.engine
-    assert engine is not None and hardware.speed is not None
-    rows = machine._num_rows(recipe, SHAPE, engine, 1)
-    cache_bytes = engine.cache_bytes / engine.batch_tokens * rows * (32 + case.max_tokens / 2)
-    num_cached = rows * machine.USUAL_LENGTH * case.max_tokens / 2
-    move_s = 2 * plan.model_bytes / machine.BUS_BYTES
-    gradient_s = (plan.learn_s - plan.turn_s) / case.trainer_speed
-    card = Card(
-        gradient_s=gradient_s / (GROUP_SIZE * case.num_groups),
-        generate_s=plan.draw_s / (GROUP_SIZE * case.num_groups),
-        room=rows / machine.USUAL_LENGTH,
-        weights_share=engine.weights_bytes / (engine.weights_bytes + cache_bytes),
-        refill_s=num_cached * 2 * SHAPE.size / (machine.SAMPLING_SHARE * hardware.speed.flops),
-        move_s=move_s,
-        optimiser_s=plan.turn_s - 2 * move_s,
-        merge_s=MERGE_S,
-        encode_s=ENCODE_S,
-        add_s=ADD_S,
+class Lines(msgspec.Struct, frozen=True):
+    """Seconds that a member needs to send a part, that the leader needs to receive one, and until members can begin."""
+
+    up_s: float = 0.0
+    down_s: float = 0.0
+    joins_s: float = 0.0
+
+
+def race(
+    scheduler: WorkScheduler,
+    speeds: Mapping[str, float],
+    now: float,
+    lines: Lines = Lines(),
+    dead: Mapping[str, float] | None = None,
+) -> float:
+    """Run a round with learners of these speeds (tokens/s), and return its end. `dead`: when some of them die."""
+    scheduler.begin(GROUPS, {}, now)
+    dead, line_at, leader_at = dead or {}, dict.fromkeys(speeds, now), now
+    todo: list[tuple[float, str, str, tuple[bytes, ...]]] = sorted(
+        [(now + lines.joins_s * (peer != LEADER), "idle", peer, ()) for peer in speeds]
+        + [(at + SILENT_S, "missed", peer, ()) for peer, at in dead.items()]
     )
+    while not scheduler.is_over:
+        now, event, peer, unit = heapq.heappop(todo)
+        if event == "missed":
+            scheduler.drop(peer)
+        elif dead.get(peer, now) < now:
+            continue
+        elif event == "arrived":
+            scheduler.arrive(peer, unit, now)
+        elif event == "computed":
+            if scheduler.offer(peer, unit, now) and peer != LEADER:
+                line_at[LEADER] = max(now, line_at[LEADER]) + lines.down_s
+                line_at[peer] = max(max(now, line_at[peer]) + lines.up_s, line_at[LEADER])
+            heapq.heappush(todo, (now if peer == LEADER else max(now, line_at[peer]), "arrived", peer, unit))
+            heapq.heappush(todo, (now, "idle", peer, ()))
+        elif unit := scheduler.ask(peer, now):
+            heapq.heappush(todo, (at := now + len(unit) * GROUP_TOKENS / speeds[peer], "computed", peer, unit))
+            leader_at = at if peer == LEADER else leader_at
+        else:
+            heapq.heappush(todo, (now + AGAIN_S, "idle", peer, ()))
+    return max(now, leader_at)
+
+
+def modelled(model: Model, shares: tuple[float, ...], mbit: int, num_versions: int = 16) -> float:
+    """Return the versions an hour of learners with these shares of the model's speed."""
+    up = mbit * 1e6 / 8
+    lines = Lines(model.part_bytes / up, model.part_bytes / DOWN, 2 * model.version_bytes / up)
+    speeds = {f"{number:02}": model.speed * share for number, share in enumerate(shares)}
+    scheduler, ends = WorkScheduler(LEADER), [0.0]
+    for _ in range(WARM_UP + num_versions):
+        over = race(scheduler, speeds, ends[-1], lines)
+        checked = CHECKED_SHARE * sum(work.num_tokens for work in scheduler.units.values() if work.done_by != LEADER)
+        ends.append(over + checked / model.speed)
+    return 3600 * num_versions / (ends[-1] - ends[WARM_UP])
+
+
+def scenario_of(model: Model, size: int, mbit: int, num_versions: int) -> Scenario:
+    group_s = GROUP_TOKENS / model.speed
     pace = Pace(
-        has_gpu=True,
-        speeds=(plan.learn_speed / 100,),
-        part_bytes=int(PART_SHARE * plan.version_bytes / SMALLER),
-        delta_bytes=int(DELTA_SHARE["lora"] * plan.version_bytes / SMALLER),
-        encode_s=plan.publish_s,
-        memory_states=8,
-        card=card,
+        step_s=1.0 + (size == 1) * len(GROUPS) * group_s,
+        lot_group_s=group_s,
+        speeds=SPEEDS,
+        part_bytes=int(model.part_bytes / SMALLER),
+        delta_bytes=int(model.version_bytes / SMALLER),
     )
-    return pace, plan.draw_s + gradient_s + plan.turn_s + plan.publish_s
+    learning = Learning(groups_per_step=len(GROUPS), longest_wait_s=60.0, max_in_flight=96 // size, committee=size)
+    up, down, longest_s = int(mbit * 1e6 / 8 / SMALLER), int(DOWN / SMALLER), 2 * num_versions * len(GROUPS) * group_s
+    return Scenario(size, longest_s, pace=pace, learning=learning, up=up, down=down, num_versions=num_versions)
 
 
-def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Trace:
-    pace, alone_s = pace_of(case, case.gpus[0])
-    scenario = Scenario(
-        num_nodes=len(case.gpus),
-        duration_s=3 * num_versions * alone_s,
-        seed=seed,
-        conditions=Conditions(latency_s=ONE_WAY_S, jitter_s=0.002),
-        pace=pace,
-        paces={node: pace_of(case, gpu)[0] for node, gpu in enumerate(case.gpus)},
-        learning=Learning(
-            group_size=GROUP_SIZE,
-            groups_per_step=case.num_groups,
-            longest_wait_s=3600.0,
-            max_age=256,
-            max_in_flight=case.num_groups,
-            committee=committee,
-            part_share=1.0,
-            surplus=case.surplus,
-            revision=2,
-        ),
-        up=int(case.up_mbit * 1e6 / 8 / SMALLER),
-        links=dict.fromkeys(range(len(case.gpus)), Link(down=DOWN_MBIT * 1e6 / 8 / SMALLER)),
-        num_versions=num_versions,
-    )
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(mock.patch("p2prl.core.supervisor.LAG_PERIOD_S", 10.0))
-        stack.enter_context(mock.patch("p2prl.groups.exchange.TICK_S", 1.0))
-        for name, module in list(sys.modules.items()):
-            if name.startswith("p2prl.versions.") and "PIECE_BYTES" in vars(module):
-                stack.enter_context(mock.patch.object(module, "PIECE_BYTES", PIECE_BYTES // SMALLER))
-        return swarm.run(scenario, VirtualLoop)
-
-
-def speed_up(case: Case, trace: Trace) -> float:
-    """Return the groups a second after the warm-up, over those that the planner expects of the first machine alone."""
-    chain = trace.chain
-    num_batches = sum(len(step.groups) for step in chain[WARM_UP:]) / case.num_groups
-    return pace_of(case, case.gpus[0])[1] * num_batches / (chain[-1].at - chain[WARM_UP - 1].at)
+def simulated(model: Model, size: int, mbit: int, num_versions: int) -> float:
+    faster = MODELS[0].speed / model.speed  # all is sped up to the first model's pace: virtual hours cost real minutes
+    model = Model(model.name, model.speed * faster, model.part_bytes / faster, model.version_bytes / faster)
+    chain = swarm.run(scenario_of(model, size, mbit, WARM_UP + num_versions), async_solipsism.EventLoop).chain
+    num_groups = sum(len(step.groups) for step in chain[WARM_UP:])
+    return 3600 / faster * num_groups / len(GROUPS) / (chain[-1].at - chain[WARM_UP - 1].at)
 
 
 @click.command()
-@click.option("--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only these cases.")
-@click.option("--versions", default=12, type=click.IntRange(1), help="How many versions are timed.")
-@click.option("--unshared/--no-unshared", default=True, help="Also run each case without a committee.")
-def learners(names: tuple[str, ...], versions: int, unshared: bool) -> None:
-    """Simulate how much faster several GPUs make versions than one."""
-    click.echo("| case | seconds alone | workers only | sharing | learners a step | staleness |")
-    click.echo("|---|" + "---:|" * 5)
-    for name in names or CASES:
-        case = CASES[name]
-        workers = f"{speed_up(case, simulate(case, 1, WARM_UP + versions)):.2f}" if unshared else "not run"
-        trace = simulate(case, len(case.gpus), WARM_UP + versions)
-        timed = trace.chain[WARM_UP:]
-        click.echo(
-            f"| {name} | {pace_of(case, case.gpus[0])[1]:.0f} | {workers} | {speed_up(case, trace):.2f} | "
-            f"{fmean(len(step.shares) for step in timed):.1f} | {fmean(step.age_mean for step in timed):.1f} |"
-        )
+@click.option("--simulate", default=0, metavar="VERSIONS", help="Also run whole nodes for so many versions: minutes.")
+@click.option("--size", "sizes", multiple=True, type=click.IntRange(1, 16), default=SIZES, help="Numbers of learners.")
+@click.option("--model", "name", type=click.Choice([model.name for model in MODELS]), help="Only this model.")
+@click.option("--mbit", "lines", multiple=True, type=click.IntRange(1), default=LINES, help="Uplinks in Mbit/s.")
+def learners(simulate: int, sizes: tuple[int, ...], name: str | None, lines: tuple[int, ...]) -> None:
+    """Find how many versions an hour 1 to 16 learners make."""
+    cases = list(itertools.product((model for model in MODELS if name in (None, model.name)), lines))
+    click.echo("| learners | " + " | ".join(f"{model.name}, {mbit} Mbit/s" for model, mbit in cases) + " |")
+    click.echo("|---:|" + "---:|" * len(cases))
+    for size in sizes:
+        row = [
+            f"{modelled(model, (SPEEDS * size)[:size], mbit):.1f}"
+            + (f" / {simulated(model, size, mbit, simulate):.1f}" if simulate else "")
+            for model, mbit in cases
+        ]
+        click.echo(f"| {size} | " + " | ".join(row) + " |")

@@ -90,7 +90,7 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
     wait_gone(left)
 
 
-@pytest.mark.slow
+@pytest.mark.long  # it needs an idle machine, since the leader decides by measured times
 @pytest.mark.timeout(600)
 def test_a_leader_of_revision_2_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
     values = tomlkit.parse(recipe.find("addition-lora")[1]).unwrap() | {
@@ -112,6 +112,5 @@ def test_a_leader_of_revision_2_shares_steps_while_it_has_a_member(make_node, wa
     assert leader.end() == 0
     wait_gone(left)
     chain = read_versions(Home.locate(leader.home)).chain
-    print([(round(each.metrics["wall_s"], 1), [part.num_groups for part in each.parts]) for each in chain])
     assert not chain[0].parts and any(len({part.member for part in each.parts}) == 2 for each in chain)
     assert not any(each.metrics["skipped"] for each in chain) and "can't be used" not in leader.log

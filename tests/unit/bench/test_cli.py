@@ -27,6 +27,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "replay",
         "rollout",
         "scale",
+        "sharing",
         "shop",
         "animals",
         "soak",

@@ -28,8 +28,10 @@ def copy_of_results(tmp_path, monkeypatch):
     [
         ("real-model --runs 0 --raw real-model.jsonl", "0: 0.223"),
         ("long-answers --raw long-answers.jsonl", "0.847"),
+        ("learners --size 1 --mbit 100", "25.3"),
         ("thinning --seeds 2 --versions 1 --prompts 8 --out new.jsonl", "+-"),
-        pytest.param("learners --case short --versions 1 --no-unshared", "| 10 | not run | 1.", marks=pytest.mark.slow),
+        pytest.param("sharing --case short --versions 1 --no-unshared", "| 10 | not run | 1.", marks=pytest.mark.long),
+        pytest.param("learners --size 1 --mbit 100 --simulate 1", "25.3 / ", marks=pytest.mark.long),
     ],
 )
 def test_a_benchmark_prints_its_figure(command, figure):

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.swarms.learners import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
 from p2prl.learner.committee.leader import IDLE_S, REVIEW_S, CommitteeMembers
 from p2prl.learner.committee.scheduler import MAX_UNFINISHED, UNIT_S, WorkScheduler
-from tests.sim.modelled_rounds import GROUPS, LEADER, MODELS, SPEEDS, Lines, modelled, race
 
 PEERS = st.sampled_from("bcdefgh")
 

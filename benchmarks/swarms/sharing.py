@@ -1,0 +1,167 @@
+"""`bin/bench sharing`: how much faster several GPUs make versions than one, with and without sharing the steps.
+
+Whole nodes run in virtual time, and train Qwen3 1.7B with LoRA of rank 16. Each GPU both generates and trains, in the times
+that the planner expects of it. No GPU was measured. Files, their pieces and the lines are smaller by the same factor.
+"""
+
+import contextlib
+import sys
+from statistics import fmean
+from typing import NamedTuple
+from unittest import mock
+
+import click
+
+from p2prl import recipe as recipes
+from p2prl.models.shape import MODELS
+from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.planning import machine
+from p2prl.planning.resources import DELTA_SHARE
+from p2prl.records import PIECE_BYTES
+from tests.sim import swarm
+from tests.sim.event_loop import VirtualLoop
+from tests.sim.memory_transport import Conditions, Link
+from tests.sim.scenarios import Card, Learning, Pace, Scenario
+from tests.sim.trace import Trace
+
+SHAPE = MODELS["Qwen3 1.7B"]
+GPUS = {"4090": "24GB", "3060": "12GB"}
+GROUP_SIZE = 8
+PART_SHARE = 0.171  # of a version's bytes, as measured with addition-lora
+# A desktop is assumed to be three times as fast as the slow core on which `dense.py` took 0.17 and 0.43 s.
+ENCODE_S = 0.06
+ADD_S = 0.15
+MERGE_S = 0.5  # assumed: the base weights cross the bus once more
+DOWN_MBIT = 100
+ONE_WAY_S = 0.05
+SMALLER = 16
+WARM_UP = 4  # versions
+
+
+class Case(NamedTuple):
+    gpus: tuple[str, ...]  # the fastest first
+    num_groups: int = 32
+    max_tokens: int = 1024
+    up_mbit: float = 20
+    trainer_speed: float = 1.0
+    surplus: int = 1
+
+
+FOUR = ("4090",) * 4
+CASES = {
+    "4x4090": Case(FOUR),
+    "8x4090": Case(2 * FOUR),
+    "16x3060": Case(("3060",) * 16),
+    "2x4090": Case(FOUR[:2]),
+    "mixed": Case(("4090", "4090", "3060", "3060")),
+    "weak-members": Case(("4090", "3060", "3060", "3060")),
+    "fast-trainer": Case(FOUR, trainer_speed=3.0),
+    "5-mbit": Case(FOUR, up_mbit=5),
+    "2-mbit": Case(FOUR, up_mbit=2),
+    "pools": Case(FOUR, surplus=32),
+    "short": Case(FOUR, 8, 256),
+    "short-pools": Case(FOUR, 8, 256, surplus=32),
+}
+
+
+def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
+    """Return a machine's times, and the seconds that it needs for a version alone."""
+    base = recipes.find("qwen-five-tasks")[0]
+    lora = base.learner.lora.model_copy(update={"rank": 16})
+    keys = {"groups_per_step": case.num_groups, "max_in_flight": case.num_groups, "training": "lora", "lora": lora}
+    sections = {
+        "learner": base.learner.model_copy(update=keys),
+        "sampling": base.sampling.model_copy(update={"max_new_tokens": case.max_tokens, "group_size": GROUP_SIZE}),
+        "objective": base.objective.model_copy(update={"name": "gepo_token"}),
+    }
+    recipe = base.model_copy(update=sections)
+    hardware = hypothetical_hardware(GPUS[gpu])
+    plan = machine.make_plan(recipe, SHAPE, hardware)
+    engine = plan.engine
+    assert engine is not None and hardware.speed is not None
+    rows = machine._num_rows(recipe, SHAPE, engine, 1)
+    cache_bytes = engine.cache_bytes / engine.batch_tokens * rows * (32 + case.max_tokens / 2)
+    num_cached = rows * machine.USUAL_LENGTH * case.max_tokens / 2
+    move_s = 2 * plan.model_bytes / machine.BUS_BYTES
+    gradient_s = (plan.learn_s - plan.turn_s) / case.trainer_speed
+    card = Card(
+        gradient_s=gradient_s / (GROUP_SIZE * case.num_groups),
+        generate_s=plan.draw_s / (GROUP_SIZE * case.num_groups),
+        room=rows / machine.USUAL_LENGTH,
+        weights_share=engine.weights_bytes / (engine.weights_bytes + cache_bytes),
+        refill_s=num_cached * 2 * SHAPE.size / (machine.SAMPLING_SHARE * hardware.speed.flops),
+        move_s=move_s,
+        optimiser_s=plan.turn_s - 2 * move_s,
+        merge_s=MERGE_S,
+        encode_s=ENCODE_S,
+        add_s=ADD_S,
+    )
+    pace = Pace(
+        has_gpu=True,
+        speeds=(plan.learn_speed / 100,),
+        part_bytes=int(PART_SHARE * plan.version_bytes / SMALLER),
+        delta_bytes=int(DELTA_SHARE["lora"] * plan.version_bytes / SMALLER),
+        encode_s=plan.publish_s,
+        memory_states=8,
+        card=card,
+    )
+    return pace, plan.draw_s + gradient_s + plan.turn_s + plan.publish_s
+
+
+def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Trace:
+    pace, alone_s = pace_of(case, case.gpus[0])
+    scenario = Scenario(
+        num_nodes=len(case.gpus),
+        duration_s=3 * num_versions * alone_s,
+        seed=seed,
+        conditions=Conditions(latency_s=ONE_WAY_S, jitter_s=0.002),
+        pace=pace,
+        paces={node: pace_of(case, gpu)[0] for node, gpu in enumerate(case.gpus)},
+        learning=Learning(
+            group_size=GROUP_SIZE,
+            groups_per_step=case.num_groups,
+            longest_wait_s=3600.0,
+            max_age=256,
+            max_in_flight=case.num_groups,
+            committee=committee,
+            part_share=1.0,
+            surplus=case.surplus,
+            revision=2,
+        ),
+        up=int(case.up_mbit * 1e6 / 8 / SMALLER),
+        links=dict.fromkeys(range(len(case.gpus)), Link(down=DOWN_MBIT * 1e6 / 8 / SMALLER)),
+        num_versions=num_versions,
+    )
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(mock.patch("p2prl.core.supervisor.LAG_PERIOD_S", 10.0))
+        stack.enter_context(mock.patch("p2prl.groups.exchange.TICK_S", 1.0))
+        for name, module in list(sys.modules.items()):
+            if name.startswith("p2prl.versions.") and "PIECE_BYTES" in vars(module):
+                stack.enter_context(mock.patch.object(module, "PIECE_BYTES", PIECE_BYTES // SMALLER))
+        return swarm.run(scenario, VirtualLoop)
+
+
+def speed_up(case: Case, trace: Trace) -> float:
+    """Return the groups a second after the warm-up, over those that the planner expects of the first machine alone."""
+    chain = trace.chain
+    num_batches = sum(len(step.groups) for step in chain[WARM_UP:]) / case.num_groups
+    return pace_of(case, case.gpus[0])[1] * num_batches / (chain[-1].at - chain[WARM_UP - 1].at)
+
+
+@click.command()
+@click.option("--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only these cases.")
+@click.option("--versions", default=12, type=click.IntRange(1), help="How many versions are timed.")
+@click.option("--unshared/--no-unshared", default=True, help="Also run each case without a committee.")
+def sharing(names: tuple[str, ...], versions: int, unshared: bool) -> None:
+    """Simulate how much faster several GPUs make versions than one."""
+    click.echo("| case | seconds alone | workers only | sharing | learners a step | staleness |")
+    click.echo("|---|" + "---:|" * 5)
+    for name in names or CASES:
+        case = CASES[name]
+        workers = f"{speed_up(case, simulate(case, 1, WARM_UP + versions)):.2f}" if unshared else "not run"
+        trace = simulate(case, len(case.gpus), WARM_UP + versions)
+        timed = trace.chain[WARM_UP:]
+        click.echo(
+            f"| {name} | {pace_of(case, case.gpus[0])[1]:.0f} | {workers} | {speed_up(case, trace):.2f} | "
+            f"{fmean(len(step.shares) for step in timed):.1f} | {fmean(step.age_mean for step in timed):.1f} |"
+        )
