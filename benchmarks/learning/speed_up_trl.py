@@ -128,7 +128,7 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
 def complete(
     model: Any, tokenizer: Any, prompts: Sequence[Sequence[int]], recipe: Recipe, is_greedy: bool
 ) -> list[list[int]]:
-    """Return a completion of each prompt, up to and including its end token. The training's random numbers stay as they are."""
+    """Return a completion of each prompt, with its end token. The training's random numbers stay as they are."""
     end = tokenizer.eos_token_id
     completions = []
     with torch.random.fork_rng():

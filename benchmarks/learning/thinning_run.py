@@ -96,7 +96,7 @@ def _with_parts(policy: Policy, step: StepInput, recipe: Recipe, folder: Path) -
             path := folder / f"{step.parent.step % KILL_EVERY}-{first}",
             gradient(policy, unit, recipe),
             unit,
-            recipe,
+            recipe.model_copy(update={"revision": 1}),  # whose files a step is merged from
             weights_sample(policy, unit),
         )
         files.append(PartFile(str(path), len(unit.groups)))
