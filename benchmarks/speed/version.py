@@ -44,7 +44,11 @@ TRL_CONFIGURATIONS = {
 }
 TRIAL_GROUPS = 2  # of the trial that finds TRL's fastest configuration
 TARGETS = {"share_of_bound": 0.5, "times_trl": 3.0, "share_of_vllm": 0.75}
-TARGETS_BY_CASE = {"small": dict.fromkeys(TARGETS), "short": TARGETS | {"share_of_bound": 0.6}, "long": TARGETS}
+TARGETS_BY_CASE = {
+    "small": dict.fromkeys(TARGETS),
+    "short": TARGETS | {"share_of_bound": 0.6},
+    "long": TARGETS | {"share_of_bound": 0.55},
+}
 HOW = {
     "share_of_bound": "the bound's seconds over a version's CPU seconds",
     "times_trl": "CPU seconds of a GRPOTrainer step over those of a version",
