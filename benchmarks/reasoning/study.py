@@ -12,7 +12,7 @@ from msgspec.json import Encoder
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.reasoning import task
 from benchmarks.reasoning.plot import draw
-from benchmarks.staleness.off_policy import FRESH, steps_to
+from benchmarks.staleness.off_policy import FRESH, split_objectives, steps_to
 from benchmarks.staleness.off_policy_run import Arm, Evaluation, Run, recipe_for, schedule
 from benchmarks.staleness.saved_runs import SavedRuns
 from p2prl.errors import ConfigError
@@ -78,12 +78,12 @@ def reasoning(
         raise ConfigError(f"no plot can be saved as {plot}. Name a .png, .svg or .pdf file in a folder that exists")
     schedule(staleness, seed=0, num_steps=1, num_groups=1)  # typing errors must show before hours of training
     recipe = task_recipe(report.home)
-    for name in objectives.split(","):
+    for name in split_objectives(objectives):
         check_objective(recipe_for(recipe, candidates(name, rates)[0]))
     file = raw or report.home.cache / "reasoning.jsonl"
     saved = SavedRuns(file, recipe, evaluation, steps)
     by_arm: dict[str, list[Run]] = {}
-    for name in objectives.split(","):
+    for name in split_objectives(objectives):
         grid = [(Arm(objective, staleness), 0) for objective in candidates(name, rates)]
         if len(grid) > 1 and not finished:
             saved.complete(grid, every, report)

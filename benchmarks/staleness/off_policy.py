@@ -1,6 +1,7 @@
 """`bin/bench off-policy`: what stale rollouts cost a real model, by objective and over several seeds."""
 
 import itertools
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -69,7 +70,7 @@ def off_policy(
     delays = dict.fromkeys([*((delay, screening) for delay in staleness.split(",")), (FRESH, 1)])
     for delay, _ in delays:
         schedule(delay, seed=0, num_steps=1, num_groups=1)  # finds a typing error before hours of training
-    arms = [Arm(objective, *delay) for objective in objectives.split(",") for delay in delays]
+    arms = [Arm(objective, *delay) for objective in split_objectives(objectives) for delay in delays]
     saved = SavedRuns(raw, chosen, evaluation, steps)
     missing = saved.missing((arm, seed) for seed in seeds for arm in arms)
     if missing and not finished:
@@ -84,6 +85,11 @@ def off_policy(
         return
     for row in rows:
         click.echo(_text(row, steps, reward))
+
+
+def split_objectives(text: str) -> list[str]:
+    """Split a list at its commas, except those in a value like `betas=[0.9,0.999]`."""
+    return re.split(r",(?![^\[]*\])", text)
 
 
 def summary(runs: Sequence[Run], fresh: Sequence[Run], num_steps: int, reward: float) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.staleness.off_policy import summary
+from benchmarks.staleness.off_policy import split_objectives, summary
 from benchmarks.staleness.off_policy_run import Arm, Evaluation, Run, recipe_for, schedule
 from p2prl.errors import ConfigError
 from p2prl.recipe import find
@@ -40,3 +40,8 @@ def test_the_share_of_the_gain_compares_equal_seeds_at_equal_steps():
     assert row["steps_to_reward"] == pytest.approx(5)
     assert row["mean_gain"] == pytest.approx(0.3)
     assert summary([run("0", 0, 0.2, 0.5, 0.9)], [], 20, 0.35)["mean_gain"] == pytest.approx(0.5)
+
+
+def test_a_list_of_objectives_keeps_the_commas_of_a_value():
+    names = ["default", "vcpo:betas=[0.9,0.999]:weight_decay=0.1", "grpo:betas=[0.9,0.99]", "gepo"]
+    assert split_objectives(",".join(names)) == names
