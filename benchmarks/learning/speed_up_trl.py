@@ -2,7 +2,8 @@
 
 It has its default loss, a constant rate, and no reference model, gradient checkpointing or logging. Prompts and rewards come
 from the same processes as in the other runs. Its own float32 weights answer the held-out prompts, since rounding them to a
-bfloat16 version would drop small updates.
+bfloat16 version would drop small updates. Completions end only at the tokenizer's end token,
+so choose a task without stop strings.
 """
 
 import asyncio
