@@ -9,6 +9,7 @@ import pytest
 
 from p2prl.errors import P2prlError
 from p2prl.models.state import state_hash
+from p2prl.recipe import find
 from p2prl.records import Version
 from p2prl.rollout import messages as drawing
 from p2prl.runtime.children import ChildDied
@@ -39,7 +40,8 @@ def virtual_time():
 
 def learner(folder: Path) -> LearnerScript:
     folders = [str(folder / name) for name in ("states", "blobs")]
-    return LearnerScript(learning.Setup("{}", "", *folders, str(folder / "checkpoints"), 1), Pace(), BASE, Gpu())
+    recipe = find("addition")[0].model_dump_json(by_alias=True)
+    return LearnerScript(learning.Setup(recipe, "", *folders, str(folder / "checkpoints"), 1), Pace(), BASE, Gpu())
 
 
 def trained(script: LearnerScript, given: StepInput) -> StepReport:
