@@ -25,6 +25,7 @@ from p2prl.recipe.sections import ALL_LINEAR
 
 HALVES = (".lora_a", ".lora_b")
 _BLOCK = 2**22  # elements of a float64 temporary
+_CPU_BLOCK = 2**16  # for each thread, so that the temporaries stay in its cache
 
 Pair = tuple[Tensor, Tensor]  # A [rank, d_in], B [d_out, rank]
 
@@ -133,10 +134,11 @@ def merge(base: Tensor, pair: Pair, scale: float, transposed: bool = False) -> T
     It is on base's device, but for Apple's GPUs, which have no float64: there it is on the CPU.
     """
     result = base.detach().to("cpu" if base.is_mps else base.device, torch.bfloat16, copy=True)
-    rows = result.t() if transposed else result  # [d_out, d_in]
     a, b = (factor.detach().to(result.device, torch.bfloat16).double() for factor in pair)
-    height = max(1, _BLOCK // max(1, rows.shape[1]))
-    for begin in range(0, len(rows), height):
-        part = rows[begin : begin + height]
-        part.copy_((part.double() + scale * (b[begin : begin + height] @ a)).float())
+    left, right = (a.t(), b.t()) if transposed else (b, a)
+    block = min(_BLOCK, _CPU_BLOCK * torch.get_num_threads()) if result.is_cpu else _BLOCK
+    height = max(1, block // max(1, result.shape[1]))
+    right = right.contiguous()
+    for part, rows in zip(result.split(height), left.split(height), strict=True):
+        part.copy_((rows @ right).mul_(scale).add_(part.double()).float())
     return result

@@ -16,6 +16,8 @@ from p2prl.models.lora import is_conv1d
 
 MIN_VALUES = 2**18  # a smaller matrix gains less than the call costs
 MAX_TOTAL_VALUES = 4 * 10**9  # packing takes 10 ns a value, and must end within a load's time limit
+BLOCK_VALUES = 2**22  # packed at once; the allocator reuses such blocks, while larger ones cost page faults at each load
+TRANSPOSED_ROWS = 8  # at once, so that they stay in the cache
 _OPERATORS: Any = torch.ops.quantized
 
 
@@ -26,34 +28,37 @@ class PackedWeight:
         self.shape = layer.weight.shape
         self._layer = layer
         self._is_shared = is_shared
-        self._packed: Any = None
+        self._packed: list[Any] = []  # blocks of outputs
         self.copy_(layer.weight.detach())
 
     def copy_(self, weight: Tensor) -> None:
         """Take another matrix. One that float16 can't hold stays plain."""
         layer = self._layer
-        weight = weight.float()
+        weight = layer.weight.data.copy_(weight) if self._is_shared else weight.float()
         self._set_plain(weight)
         if max(map(abs, weight.aminmax())) <= torch.finfo(torch.float16).max:
-            self._packed = _OPERATORS.linear_prepack_fp16(weight.t() if is_conv1d(layer) else weight)
+            if is_conv1d(layer):
+                weight = torch.cat([rows.t() for rows in weight.split(TRANSPOSED_ROWS)], dim=1)
+            self._packed = [*map(_OPERATORS.linear_prepack_fp16, weight.split(_block_height(weight.shape[1])))]
             layer.forward = self._forward
             if not self._is_shared:  # a model that reads the parameter by itself then fails the probe
                 layer.weight.data = torch.tensor(torch.nan).expand(self.shape)
 
     def unpack(self) -> None:
         weight = self._layer.weight.detach()
-        if self._packed is not None and not self._is_shared:
-            weight = _OPERATORS.linear_unpack_fp16(self._packed)[0].float()
+        if self._packed and not self._is_shared:
+            weight = torch.cat([_OPERATORS.linear_unpack_fp16(block)[0] for block in self._packed]).float()
             weight = weight.t() if is_conv1d(self._layer) else weight
         self._set_plain(weight.contiguous())
 
     def _set_plain(self, weight: Tensor) -> None:
-        self._packed = None
+        self._packed = []
         vars(self._layer).pop("forward", None)
         self._layer.weight.data = weight
 
     def _forward(self, input: Tensor) -> Tensor:
-        output = _OPERATORS.linear_dynamic_fp16(input, self._packed)
+        outputs = [_OPERATORS.linear_dynamic_fp16(input, block) for block in self._packed]
+        output = outputs[0] if len(outputs) == 1 else torch.cat(outputs, dim=-1)
         return output if self._layer.bias is None else output.add_(self._layer.bias)
 
 
@@ -66,6 +71,11 @@ def pack_layers(module: nn.Module) -> dict[str, PackedWeight]:
     num_users = Counter(weight for _, weight in module.named_parameters(remove_duplicate=False))
     layers: dict[Any, Any] = {layer.weight: layer for layer in module.modules() if _is_packable(layer)}
     return {names[weight]: PackedWeight(layer, num_users[weight] > 1) for weight, layer in layers.items()}
+
+
+def _block_height(num_inputs: int) -> int:
+    """Return the outputs of one block: a multiple of 64, since fbgemm's kernels are slower on a remainder."""
+    return 64 * max(1, BLOCK_VALUES // num_inputs // 64)
 
 
 def _is_packable(layer: Any) -> bool:

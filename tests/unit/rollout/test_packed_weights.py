@@ -49,3 +49,14 @@ def test_a_matrix_beyond_float16_stays_plain():
     layer.weight.fill_(2.0**17)
     packed_weights.pack_layers(layer)
     assert (layer(torch.eye(512)) == 2.0**17).all()
+
+
+def test_a_matrix_in_several_blocks_gives_the_same_products_and_unpacks_whole(monkeypatch):
+    monkeypatch.setattr(packed_weights, "BLOCK_VALUES", 2**16)
+    layer = torch.nn.Linear(512, 601, bias=False).requires_grad_(False)
+    weight = torch.randint(-100, 100, (601, 512), generator=torch.Generator().manual_seed(0)).float()
+    (packed,) = packed_weights.pack_layers(layer).values()
+    packed.copy_(weight)
+    assert torch.equal(layer(torch.eye(512)[None]), weight.t()[None])
+    packed.unpack()
+    assert torch.equal(layer.weight, weight)
