@@ -7,7 +7,9 @@ import click
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.long_run import long_run
 from benchmarks.learning.race import race
+from benchmarks.learning.rates import rates
 from benchmarks.learning.real_model import real_model
+from benchmarks.learning.rounding import rounding
 from benchmarks.learning.shop import shop
 from benchmarks.learning.speed_up import speed_up
 from benchmarks.learning.thinning import thinning
@@ -63,10 +65,12 @@ class Benchmarks(click.Group):
         node,
         off_policy,
         race,
+        rates,
         real_model,
         reasoning,
         replay,
         rollout,
+        rounding,
         scale,
         sharing,
         shop,

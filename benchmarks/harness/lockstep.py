@@ -96,11 +96,20 @@ class Lockstep:
         self._steered_rate = 0.0
         self._trained = recipe
         folders = (str(self._folder / name) for name in ("states", "blobs", "checkpoints"))
-        setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self.home.models), *folders, threads=1)
-        await self._trainer.start(setup, timeout_s=TIMEOUT_S)
+        self._setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self.home.models), *folders, threads=1)
+        await self._trainer.start(self._setup, timeout_s=TIMEOUT_S)
         if self.head != self.base:
             self.head = self.base
             await self.load()
+
+    async def restart_trainer(self):
+        """Go on from the head's weights alone, as a learner without a checkpoint does."""
+        head = self.head
+        await self._trainer.stop()
+        await self._trainer.start(self._setup, timeout_s=TIMEOUT_S)
+        await self._trainer.request(
+            lambda number: protocol.Follow(number, head.path, head.version), timeout_s=TIMEOUT_S
+        )
 
     async def generate(self, counters, seed=0, size=0, is_auditable=False):
         """Return a scored group for each counter, of the recipe's size unless `size` is given.
@@ -212,7 +221,7 @@ class Lockstep:
             await self.rollouts.engine.load(Path(self.head.path), self.head.version)
 
     async def held_out(self, num_prompts, num_samples):
-        """Return the loaded version's scored completions of held-out prompts. With 0 samples, they are greedy."""
+        """Return the head's scored completions of held-out prompts. With 0 samples, they are greedy."""
         rollouts = self.rollouts if num_samples else self._greedy
         if not rollouts.engine.alive:
             self._stack.push_async_callback(rollouts.stop)

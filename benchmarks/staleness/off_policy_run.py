@@ -77,7 +77,8 @@ def settings_of(recipe: Recipe) -> dict[str, Any]:
         "sampling": recipe.sampling.model_dump(mode="json", exclude_defaults=True),
         "objective": recipe.objective.model_dump(mode="json", exclude_defaults=True),
         "learner": recipe.learner.model_dump(mode="json", include=set(LEARNER_KEYS))
-        | recipe.learner.model_dump(include={"max_step_kl", "warmup_steps"}, exclude_defaults=True),
+        | recipe.learner.model_dump(include={"max_step_kl", "warmup_steps"}, exclude_defaults=True)
+        | recipe.learner.lora.model_dump(include={"rank", "alpha"}, exclude_defaults=True),
     }
 
 
@@ -113,11 +114,12 @@ async def train(node: Lockstep, run: Run, num_steps: int, every: int, say: Say) 
     stride = max(1000, num_drawn)
     plan = schedule(run.arm.staleness, run.seed, num_steps, num_drawn)
     for step, due in enumerate(delay_distributions.drawn_at(plan)):
+        if due and node.rollouts.engine.version != node.head.version:
+            await node.load()
         groups = await node.generate([stride * later + slot for later, slot in due], run.seed)
         waiting |= {group.counter: group for group in groups}
         batch = [waiting.pop(counter) for counter in sorted(waiting) if counter // stride == step]
         metrics = await node.train(_screened(batch, size), publishes=False)
-        await node.load()
         for name in METRICS:
             run.metrics.setdefault(name, []).append(float(f"{metrics.get(name, 0.0):.3g}"))
         if (step + 1) % every == 0 or step + 1 == num_steps:
