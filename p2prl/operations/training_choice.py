@@ -10,15 +10,15 @@ from msgspec.structs import replace
 from p2prl.config import NodeConfig
 from p2prl.models.shape import Shape
 from p2prl.operations.document import Settings
-from p2prl.operations.presets import LORA_RATE, SMALL_RATE
 from p2prl.planning.machine import Hardware, make_plan, measure_machine
 from p2prl.recipe import LearnerSection, Recipe
+from p2prl.recipe.presets import USUAL_RATES
 from p2prl.runtime.accelerator import first_gpu
 
-SMALL = 135e6  # parameters of the model on which SMALL_RATE and LORA_RATE were measured
+SMALL = 135e6  # parameters of the model on which SMALL_RATES were measured
 LARGE = 400e6  # above this, a model gets the rate that published runs of large models use
-USUAL_RATES = {"full": 1e-6, "lora": 1e-5}
-MAX_FACTOR = 10 / 3  # on the rates of SMALL, for smaller models
+SMALL_RATES = {"full": 3e-5, "lora": 6e-4}
+MAX_RATES = {"full": 1e-4, "lora": 1e-3}
 MAX_STEP_KL = 0.01
 LARGE_STEP_KL = 0.001  # published runs of large models move less than this
 WARMUP_STEPS = 4
@@ -68,7 +68,7 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
         f"{recipe.sampling.group_size} completions, of up to {recipe.sampling.max_new_tokens} tokens."
     )
     if values.get("max_step_kl"):
-        notes[-1] += " The rate falls by itself if steps change the model too much."
+        notes[-1] += " That rate is an upper limit, which the leader lowers by itself where needed."
     return Choice(values, tuple(notes))
 
 
@@ -77,7 +77,7 @@ def learning_rate(learner: LearnerSection, num_parameters: int) -> float:
     if num_parameters > LARGE:
         rate = USUAL_RATES[learner.training]
     else:
-        rate = (LORA_RATE if learner.training == "lora" else SMALL_RATE) * min(MAX_FACTOR, SMALL / num_parameters)
+        rate = min(MAX_RATES[learner.training], SMALL_RATES[learner.training] * SMALL / num_parameters)
     if learner.optimiser == "schedule_free":
         rate *= SCHEDULE_FREE_FACTOR
     return float(f"{rate:.1g}")

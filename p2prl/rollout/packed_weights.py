@@ -16,7 +16,9 @@ from p2prl.models.lora import is_conv1d
 
 MIN_VALUES = 2**18  # a smaller matrix gains less than the call costs
 MAX_TOTAL_VALUES = 4 * 10**9  # packing takes 10 ns a value, and must end within a load's time limit
-BLOCK_VALUES = 2**22  # packed at once; the allocator reuses such blocks, while larger ones cost page faults at each load
+BLOCK_VALUES = (
+    2**22
+)  # packed at once; the allocator reuses such blocks, while larger ones cost page faults at each load
 TRANSPOSED_ROWS = 8  # at once, so that they stay in the cache
 _OPERATORS: Any = torch.ops.quantized
 

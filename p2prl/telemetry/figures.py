@@ -71,7 +71,7 @@ FIGURES: tuple[Figure, ...] = (
     Figure("age_generation", "Causes of staleness", "generation", "Versions that passed while a group was generated."),
     Figure("age_transfer", "Causes of staleness", "transfer", "Versions that passed while weights or rollouts travelled."),
     Figure("age_waiting", "Causes of staleness", "waiting", "Versions that a group waited at the learner; 1 is normal."),
-    Figure("lr", "Learning rate", "applied", "The rate that the optimiser used, after its schedule and all factors.",
+    Figure("lr", "Learning rate", "applied", "The rate after all factors. With max_step_kl, it falls with the entropy.",
            line="exact"),
     Figure("steered_lr", "Learning rate", "before factors", "The recipe's rate, or less while steps exceed max_step_kl.",
            line="exact"),

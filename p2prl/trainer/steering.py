@@ -1,6 +1,6 @@
 """The brake on the learning rate: it falls while steps exceed the recipe's KL divergence, and recovers afterwards. Pure.
 
-The rate never rises above the recipe's, since no one divergence suits all tasks (docs/objective-studies.md). Each version
+The rate never rises above the recipe's, since no one divergence suits all tasks (docs/learning-rates.md). Each version
 states its rate, so the next leader goes on from there. `divergence.py` makes the measurements.
 """
 
@@ -13,7 +13,7 @@ POWER = 0.25  # half of the correction that a measurement suggests, since measur
 MAX_FALL = 4.0
 MAX_RISE = 1.5
 MIN_SHARE = 0.01  # of the recipe's rate
-MIN_FULL_STEPS = 1.0  # in a window; below that, mostly rounding is measured
+MIN_FULL_STEPS = 1.0  # in a window; below that, a small divergence is mostly rounding
 
 
 class Movement(NamedTuple):
@@ -43,7 +43,10 @@ def choose_rate(recipe: Recipe, stated: float, movement: Movement | None) -> Rat
     The divergence is scaled to one step at the full rate, so the brake undoes none of the factors in `step_size.py`.
     """
     rate = allowed_rate(recipe, stated)
-    if movement is None or movement.summed_rate < MIN_FULL_STEPS * rate:
+    if movement is None or not movement.summed_rate:
+        return RateChoice(rate, {})
+    exceeds_limit = movement.divergence > WINDOW**2 * recipe.learner.max_step_kl  # even before it is scaled
+    if movement.summed_rate < MIN_FULL_STEPS * rate and not exceeds_limit:
         return RateChoice(rate, {})
     step_kl = movement.divergence * (rate / movement.summed_rate) ** 2
     factor = (recipe.learner.max_step_kl / step_kl) ** POWER if step_kl else MAX_RISE

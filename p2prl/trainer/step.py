@@ -3,7 +3,7 @@
 A `PartialGradient` has the summed gradient and metrics of some groups. Fresh means on-policy. Score norms are
 per-completion gradient norms. A micro-batch that is not `is_real` is a dummy, which keeps the GPU ranks in step.
 
-rho is the effective sample size as a fraction of the batch. It and the share of unsolved groups scale the step's learning
+rho is the effective sample size as a fraction of the batch. It and the factors in `step_size.py` scale the step's learning
 rate and nothing else. A gradient or a rho that is not finite skips the step, is reported, and leaves the weights unchanged.
 """
 
@@ -236,7 +236,8 @@ def apply_gradient(
     if recipe.revision == 1:
         rate *= selection_factor(pool_multiple)
     if learner.max_step_kl:
-        rate *= batch_factor(partial_grad.num_groups, learner.groups_per_step)
+        mean_entropy = partial_grad.sums.get("entropy", 0.0) / max(1, partial_grad.num_tokens)
+        rate *= batch_factor(partial_grad.num_groups, mean_entropy * partial_grad.divisor("token"), learner)
     rate *= policy.optimiser.warmup_factor * warmup_share(policy.version.step, learner.warmup_steps)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)

@@ -8,6 +8,11 @@ Adam normalises by recent gradients, which has two drawbacks. Steps don't shrink
 import math
 from collections.abc import Sequence
 
+from p2prl.recipe import LearnerSection
+from p2prl.recipe.presets import USUAL_RATES
+
+FULL_BATCH_ENTROPY = 512.0  # nats; docs/learning-rates.md has the runs
+
 
 def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
     """Return the share of unsolved prompts, from each group's lowest reward and its prompt's sampling probability.
@@ -28,9 +33,14 @@ def warmup_share(step: int, warmup_steps: int) -> float:
     return min(1.0, (step + 1) / warmup_steps) if warmup_steps else 1.0
 
 
-def batch_factor(num_groups: int, groups_per_step: int) -> float:
-    """Return the share of the learning rate for a batch that is short of groups. Adam's rate scales with its square root."""
-    return math.sqrt(min(1.0, num_groups / groups_per_step))
+def batch_factor(num_groups: int, entropy: float, learner: LearnerSection) -> float:
+    """Return the share of the learning rate for a small batch. Adam's rate scales with the square root of a batch's size.
+
+    A batch is small if it is short of groups, or if its `entropy`, summed over all tokens, is low. Its gradient then rests
+    on a few uncertain tokens, and full steps undo what the model knows. The rates of large models are low enough for that.
+    """
+    lowest = (USUAL_RATES[learner.training] / learner.learning_rate) ** 2
+    return math.sqrt(min(1.0, num_groups / learner.groups_per_step, max(lowest, entropy / FULL_BATCH_ENTROPY)))
 
 
 def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:

@@ -43,6 +43,8 @@ FLOAT32_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the rat
 # One completion may differ by this multiple of the limit: one false ratio can ruin the effective sample size.
 OUTLIER_FACTOR = 6
 MAX_RHO = 0.1  # difference in the effective sample size ratio
+MAX_ENTROPY_GAP = 0.2  # as a share of the leader's entropy
+ENTROPY_NOISE = 0.02  # nats per token, on top of that
 MAX_ROUNDING = 0.02  # the largest shift of a completion's mean log-prob that `as_rounded` applies
 PROBED = 2  # groups of a work unit that are scored under the version before, too
 NEARER = 2.0  # how many times closer to the previous version the log ratios must be for `looks_old`
@@ -270,6 +272,10 @@ def check(
         raise BadPartials({0: str(error)}) from None
     if fault := difference(replace(theirs, gradient=gradient), mine, is_float32(learner), floor):
         raise BadPartials({0: fault})
+    entropy = mine.sums.get("entropy", 0.0)  # with `max_step_kl`, it scales the learning rate
+    tolerance = MAX_ENTROPY_GAP * entropy + ENTROPY_NOISE * mine.num_tokens
+    if learner.max_step_kl and abs(theirs.sums.get("entropy", 0.0) - entropy) > tolerance:
+        raise BadPartials({0: "its entropy is not that of the version"})
     return theirs
 
 
@@ -306,6 +312,8 @@ def _check(head: PartHead, partial_grad: PartialGradient, rows: Rows) -> None:
     numbers = [*head.sums.values(), *(value for values in head.log_ratios for value in values)]
     if not all(map(math.isfinite, numbers)):
         raise BadRecord("it has numbers that are not finite")
+    if head.sums.get("entropy", 0.0) < -ENTROPY_NOISE * partial_grad.num_tokens:
+        raise BadRecord("its entropy is negative")
     top, total, squares, num = head.ess_weights
     # Weights are relative to the largest, so 1 <= sum of squares <= sum <= count.
     is_possible = math.isfinite(top) and 1 <= squares <= total + _ROUNDING <= num + 2 * _ROUNDING

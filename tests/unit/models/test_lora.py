@@ -114,6 +114,7 @@ def test_blocks_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = merge(base, (a, b), 2.0)
     monkeypatch.setattr("p2prl.models.lora._BLOCK", 20)
     assert torch.equal(merge(base, (a, b), 2.0), whole)
+    assert torch.equal(merge(base.t().contiguous(), (a, b), 2.0, transposed=True), whole.t())
 
 
 def test_layers_of_both_families_are_found() -> None:

@@ -157,6 +157,7 @@ FORGED: tuple[tuple[dict[str, Any], str], ...] = (
     ({"log_ratios": ((0.0,) * 7,)}, "other completions"),
     ({"log_ratios": ((math.inf,) * 8,)}, "not finite"),
     ({"sums": {"loss": math.nan}}, "not finite"),
+    ({"sums": {"entropy": -1e9}}, "negative"),
     ({"ess_weights": (0.0, 8.0, 8.0, 9)}, "impossible"),
     ({"ess_weights": (0.0, 8.0, 0.1, 8)}, "impossible"),
     ({"ess_weights": (math.nan, 8.0, 8.0, 8)}, "impossible"),
@@ -206,7 +207,7 @@ LIES: dict[str, Callable[[PartialGradient, PartialGradient], PartialGradient]] =
 @pytest.mark.slow
 @pytest.mark.parametrize("compute", ["float32", "bfloat16"])
 def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path, compute: str) -> None:
-    recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute})
+    recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute, "max_step_kl": 0.01})
     learner = Trainer(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
@@ -227,6 +228,8 @@ def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, to
     moved = changed(honest, log_ratios=tuple((group, value + 0.02) for group, value in honest.log_ratios))
     assert passes(moved) == (compute == "bfloat16"), "as under the version before"
     assert {name for name, lie in LIES.items() if passes(lie(honest, half))} == set()
+    for factor in (0, 2):
+        assert not passes(changed(honest, sums=honest.sums | {"entropy": factor * honest.sums["entropy"]}))
 
 
 @pytest.mark.parametrize(("rounding", "passes"), [(0.015, True), (-0.015, True), (0.04, False)])

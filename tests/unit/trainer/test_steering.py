@@ -1,5 +1,6 @@
 """The brake lowers a rate that moves the policy too far, by the trainer's own measurements."""
 
+import dataclasses
 import math
 
 import numpy
@@ -13,6 +14,7 @@ from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.steering import MIN_SHARE, WINDOW, Movement, allowed_rate, choose_rate
 from p2prl.trainer.step import apply_gradient, compute_gradient
+from p2prl.trainer.step_size import batch_factor
 from tests.unit.trainer.conftest import make_step
 from tests.unit.trainer.test_snapshots import trainer_of
 
@@ -45,6 +47,10 @@ def test_the_rate_settles_at_the_limit_and_undoes_no_other_factor(start, factor)
 def test_the_rate_never_exceeds_the_recipes_and_stays_on_a_solved_task():
     assert settled_rate(RATE / 10, math.inf) == RATE
     assert settled_rate(RATE / 10, math.inf, factor=0.1) == RATE / 10
+
+
+def test_short_steps_that_still_exceed_the_limit_are_braked():
+    assert 0.1 * settled_rate(RATE, RATE / 50, factor=0.1) <= RATE / 50
 
 
 @pytest.mark.parametrize(("stated", "rate"), [(math.nan, RATE), (-1.0, RATE), (1e9, RATE), (1e-30, MIN_SHARE * RATE)])
@@ -86,11 +92,31 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
     assert divergence.advance(window, policy, rows, recipe)[1] == pytest.approx((wanted, WINDOW * RATE), rel=0.01)
 
 
-def test_a_short_batch_takes_a_short_step_and_a_pool_no_longer_one(policy):
-    recipe = braked(groups_per_step=16)
+@pytest.mark.parametrize(
+    ("num_groups", "entropy", "learner", "factor"),
+    [
+        (4, 5000.0, {}, 1.0),
+        (1, 5000.0, {}, 0.5),
+        (4, 32.0, {}, 0.25),
+        (1, 32.0, {}, 0.25),
+        (4, -1.0, {}, 1e-6 / RATE),
+        (4, math.nan, {"training": "lora"}, 1e-5 / RATE),
+        (4, 32.0, {"learning_rate": 1e-6}, 1.0),
+        (1, 32.0, {"learning_rate": 1e-7}, 0.5),
+    ],
+)
+def test_a_batch_with_few_groups_or_little_entropy_takes_a_short_step(num_groups, entropy, learner, factor):
+    assert batch_factor(num_groups, entropy, braked(**learner).learner) == pytest.approx(factor)
+
+
+@pytest.mark.parametrize("limit", [LIMIT, 0.0], ids=["chosen rate", "founder's rate"])
+def test_a_chosen_rate_follows_the_trainers_entropy_and_a_pool_counts_as_one_group(policy, limit):
+    recipe = braked(max_step_kl=limit)
     gradient = compute_gradient(policy, collate(make_step(policy, 4, 0), 16), recipe)
+    gradient = dataclasses.replace(gradient, unkept_tokens=gradient.num_tokens)
     metrics = apply_gradient(policy, gradient, recipe, 1.0, pool_multiple=4.0).metrics
-    assert metrics["lr"] == pytest.approx(RATE / 2 * metrics["lr_multiplier"] * metrics["unsolved_multiplier"])
+    factor = math.sqrt(2 * metrics["tokens"] * metrics["entropy"] / 512) if limit else 1.0
+    assert metrics["lr"] == pytest.approx(RATE * factor * metrics["lr_multiplier"] * metrics["unsolved_multiplier"])
 
 
 @pytest.mark.slow
