@@ -20,7 +20,7 @@ BOTTLENECKS = (  # a code is a place here, so new ones are appended
     Bottleneck("generation", "the learner waits for rollouts or makes them itself, so more workers speed the run up"),
     Bottleneck("training", "more workers still help, since the learner then picks from more completions"),
     Bottleneck("training", "the workers have time to spare, so only a faster learner or a committee speeds the run up"),
-    Bottleneck("training", "workers' spare time goes unused; `p2prl recipe continue --set learner.surplus=32` uses it"),
+    Bottleneck("training", "workers' spare time goes unused; `p2prl recipe continue --set learner.surplus=4` uses it"),
     Bottleneck("scoring", "the leader needs quicker rewards or tools, more cores, or a higher reward.concurrency"),
     Bottleneck("network", "rollouts wait to reach the leader, so it needs a faster connection or a higher swarm.down"),
     Bottleneck("generation", "larger groups would arrive too late, so faster workers help more than further ones"),

@@ -9,6 +9,7 @@ from tomlkit import TOMLDocument
 from p2prl import recipe as recipes
 from p2prl.operations.document import Settings, editable_copy, replace_objective, set_needs, set_values
 from p2prl.recipe import Recipe, presets
+from p2prl.recipe.sections import SURPLUS_SCREENING
 
 # The starter recipes. They keep older settings, so that their swarm ids don't change.
 FOR_BUILTIN = "addition"
@@ -94,7 +95,7 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
     if not is_tiny:
         values["learner.checkpoint_every"] = presets.CHECKPOINT_EVERY
         if settings.keys().isdisjoint(OWN_SURPLUS_RULES):
-            values["learner.surplus"] = presets.HUB_SURPLUS
+            values["learner.surplus"] = presets.HUB_SURPLUS if settings.get("revision") == 1 else SURPLUS_SCREENING
     if objective := _objective_preset(source, settings):
         values["objective"] = objective
         if is_tiny and objective is presets.TINY_OBJECTIVE and settings.get("learner.optimiser") != "adamw":

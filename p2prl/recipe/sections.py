@@ -336,9 +336,9 @@ class LearnerSection(Section):
     `revision` 1, those whose rewards vary less). 1: only a `surplus` screens. `p2prl recipe new` writes 4 for the
     built-in model."""
     surplus: Annotated[int, Field(ge=1, le=256)] = 1
-    """Workers with time to spare sample up to this many times a batch's completions, and the learner trains on a
-    weighted sample of them: the leader sets the screening and the size of groups by itself. All completions are scored,
-    so lower it for a judge that costs money. `p2prl recipe new` writes 32 for a real model."""
+    """Workers with time to spare sample up to this many times a batch's completions. Up to 4, further groups replace
+    those without a gradient. Above that, groups also grow, and the learner trains on a weighted sample of each. All
+    completions are scored, so lower it for a judge that costs money. `p2prl recipe new` writes 4 for a real model."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one. From `revision` 2 on, a batch that proven workers
     are still filling may take this long for each of its groups."""
@@ -351,8 +351,9 @@ class LearnerSection(Section):
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
     """The learning rate before the step size factors."""
     max_step_kl: Annotated[float, Field(ge=0, le=10)] = 0.0
-    """The leader lowers the rate while a step moves the policy by more than this KL divergence per token; 0: never.
-    `p2prl recipe new` writes it for a real model, unless you give a learning rate."""
+    """The leader lowers the rate while a step moves the policy by more than this KL divergence per token, and for
+    a batch with few groups or little entropy; 0: never. `p2prl recipe new` writes it for a real model, unless you
+    give a learning rate."""
     optimiser: Literal["adamw", "schedule_free"] = "adamw"
     """schedule_free averages the iterates instead of decaying the rate, and needs about four times the rate. It is
     experimental beyond the built-in model."""

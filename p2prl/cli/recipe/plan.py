@@ -177,11 +177,9 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
     ]
     if speed_up.pool_size > recipe.sampling.group_size:
         lines.append(
-            f"it trains on {recipe.sampling.num_kept} of {speed_up.pool_size} completions of a prompt; this gains less "
-            "where prompts are longer than completions, or scoring is slow"
+            f"it trains on {recipe.sampling.num_kept} of {speed_up.pool_size} completions of a prompt; such a step may "
+            "teach less than a plain one, so the run can gain much less than this"
         )
-    elif recipe.learner.surplus == 1:
-        lines.append("with learner.surplus = 32 in the recipe, the workers' spare time would count too")
     return "\n".join(lines)
 
 

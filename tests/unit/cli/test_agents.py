@@ -65,7 +65,12 @@ def test_the_commands_name_the_limits_and_refuse_what_no_worker_can_run(tmp_path
 
 @pytest.mark.parametrize(
     ("options", "largest"),
-    [("game.py", 64), ("http://127.0.0.1:1", 8), ("http://127.0.0.1:1 --set learner.surplus=32", 64)],
+    [
+        ("game.py", 8),
+        ("game.py --set revision=1", 64),
+        ("http://127.0.0.1:1 --set revision=1", 8),
+        ("http://127.0.0.1:1 --set learner.surplus=32", 64),
+    ],
 )
 def test_groups_outgrow_an_openenv_server_only_if_the_founder_asks(tmp_path, options, largest):
     families.write(families.Family("", "", "llama", {"max_position_embeddings": 1024}), tmp_path / "model")

@@ -188,7 +188,7 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
     keys = ("optimiser", "learning_rate") if origin == "addition" else ()
     changed = {key: getattr(measured.learner, key) for key in keys} | FOR_VOLUNTEERS
     if origin != "addition":
-        changed |= {"screening": 1, "checkpoint_every": 0, "surplus": 32}
+        changed |= {"screening": 1, "checkpoint_every": 0, "surplus": 4}
     if origin != "addition" and "compute =" not in recipe.find(origin)[1]:
         changed["compute"] = "auto"
     assert recipe.load(path).learner == recipe.find(origin)[0].learner.model_copy(update=changed)

@@ -22,7 +22,7 @@ LARGE = min(MODELS.values(), key=lambda shape: abs(shape.size - 8e9))
     ("shape", "memory", "given", "training", "rate"),
     [
         (SMOLLM2, "12GB", {}, "full", 3e-5),
-        (SMOLLM2, "12GB", {"training": "lora"}, "lora", 3e-4),
+        (SMOLLM2, "12GB", {"training": "lora"}, "lora", 6e-4),
         (replace(SMOLLM2, num_layers=90), "24GB", {}, "full", 1e-5),
         (replace(SMOLLM2, num_layers=15), "12GB", {}, "full", 5e-5),
         (LARGE, "400GB", {}, "full", 1e-6),
@@ -53,7 +53,7 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     assert "LoRA of rank 16" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
     lora = {"training": "lora", "learning_rate": 1e-3, "max_step_kl": 0.01, "warmup_steps": 4, "part_share": 1.0}
-    assert (made.learner, made.sampling) == (FOR_HUB.learner.model_copy(update=lora), FOR_HUB.sampling)
+    assert (made.learner, made.sampling) == (FOR_HUB.learner.model_copy(update=lora | {"surplus": 4}), FOR_HUB.sampling)
 
 
 @pytest.mark.slow
