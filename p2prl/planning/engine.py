@@ -201,7 +201,9 @@ def _fit(
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
     position_bytes = model.position_bytes(dtype) // num_gpus
     device_limit = MAX_BATCH_TOKENS[device]
-    batch_tokens = min(device_limit, wish.max_batch_tokens or device_limit, usable // max(1, position_bytes))
+    # A saved limit may stem from a passing shortage or a smaller recipe, and must never keep the engine from starting.
+    learnt_limit = max(wish.max_batch_tokens or device_limit, _min_batch_tokens(wish, model.max_positions, needs.block))
+    batch_tokens = min(device_limit, learnt_limit, usable // max(1, position_bytes))
     # An engine with a paged cache keeps one block for itself.
     num_blocks = max(0, batch_tokens // needs.block - (needs.block > 1))
     context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
@@ -230,6 +232,12 @@ def _fit(
     )
 
 
+def _min_batch_tokens(wish: Wish, context: int, block: int) -> int:
+    """Return the size of a cache that holds one group in whole blocks, plus the engine's own block."""
+    needed = min(context, wish.max_new_tokens + MIN_PROMPT)
+    return (wish.group_size * -(-needed // block) + (block > 1)) * block
+
+
 def saturating_rows(device: str, num_parameters: int) -> int:
     """Return the number of concurrent completions beyond which the transformers engine gets no faster."""
     return max(ROWS[0], min(CPU_STEP_FLOPS // (2 * num_parameters), ROWS[1])) if device == "cpu" else ROWS[1]
@@ -242,8 +250,5 @@ def after_kill(plan: Plan, wish: Wish) -> int | None:
     """
     if plan.device != "cpu" or plan.weights_bytes + plan.cache_bytes < KILL_SHARE * plan.free_bytes:
         return None
-    block = find(plan.engine).on[plan.device].block
-    needed = min(plan.context, wish.max_new_tokens + MIN_PROMPT)
-    # One group in whole blocks, plus the engine's own block.
-    min_tokens = (wish.group_size * -(-needed // block) + (block > 1)) * block
+    min_tokens = _min_batch_tokens(wish, plan.context, find(plan.engine).on[plan.device].block)
     return max(min_tokens, plan.batch_tokens // 2) if plan.batch_tokens > min_tokens else None

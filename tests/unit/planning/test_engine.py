@@ -105,7 +105,13 @@ def test_a_plan_fits_what_is_free_and_a_group(free_bytes: int, device, model: Mo
     block = find(plan.engine).on[plan.device].block
     assert (group_size * -(-plan.context // block) + (block > 1)) * block <= plan.batch_tokens, "as engines hand it out"
     assert plan.context >= min(model.max_positions, max_new + 32)
-    assert not wish.max_batch_tokens or plan.batch_tokens <= wish.max_batch_tokens
+    one_group = (group_size * -(-min(model.max_positions, max_new + 32) // block) + (block > 1)) * block
+    assert not wish.max_batch_tokens or plan.batch_tokens <= max(wish.max_batch_tokens, one_group)
+
+
+def test_a_saved_limit_below_one_group_does_not_keep_the_engine_from_starting() -> None:
+    plan = decide(Wish(group_size=8, max_new_tokens=5, max_batch_tokens=176), Machine("cpu", 2**34, PLAIN), BUILTIN)
+    assert (plan.batch_tokens, plan.context) == (8 * 37, 37)
 
 
 @given(st.integers(1, 2**20), st.integers(1, 64), st.integers(1, 4096), st.sampled_from(["transformers", "vllm"]))
