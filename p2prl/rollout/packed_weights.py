@@ -16,9 +16,8 @@ from p2prl.models.lora import is_conv1d
 
 MIN_VALUES = 2**18  # a smaller matrix gains less than the call costs
 MAX_TOTAL_VALUES = 4 * 10**9  # packing takes 10 ns a value, and must end within a load's time limit
-BLOCK_VALUES = (
-    2**22
-)  # packed at once; the allocator reuses such blocks, while larger ones cost page faults at each load
+# Values that are packed at once. The allocator reuses such blocks, while larger ones cost page faults at each load.
+BLOCK_VALUES = 2**22
 TRANSPOSED_ROWS = 8  # at once, so that they stay in the cache
 _OPERATORS: Any = torch.ops.quantized
 
@@ -76,7 +75,7 @@ def pack_layers(module: nn.Module) -> dict[str, PackedWeight]:
 
 
 def _block_height(num_inputs: int) -> int:
-    """Return the outputs of one block: a multiple of 64, since fbgemm's kernels are slower on a remainder."""
+    """Return the number of outputs in one block, which is a multiple of 64."""
     return 64 * max(1, BLOCK_VALUES // num_inputs // 64)
 
 

@@ -37,7 +37,8 @@ def batch_factor(num_groups: int, entropy: float, learner: LearnerSection) -> fl
     """Return the share of the learning rate for a small batch. Adam's rate scales with the square root of a batch's size.
 
     A batch is small if it is short of groups, or if its `entropy`, summed over all tokens, is low. Its gradient then rests
-    on a few uncertain tokens, and full steps undo what the model knows. The rates of large models are low enough for that.
+    on a few uncertain tokens, and full steps undo what the model knows. Low entropy alone never takes the rate
+    below the usual one of large models.
     """
     lowest = (USUAL_RATES[learner.training] / learner.learning_rate) ** 2
     return math.sqrt(min(1.0, num_groups / learner.groups_per_step, max(lowest, entropy / FULL_BATCH_ENTROPY)))
