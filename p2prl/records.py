@@ -16,6 +16,7 @@ from msgspec import Meta
 WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that earlier releases can't skip
 WIRE_SCHEMA = WIRE_SCHEMAS[-1]  # a public name of 0.1.0
 PIECE_BYTES = 4 * 2**20
+MAX_UNIT_GROUPS = 256  # in one learner's part of a step
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
@@ -131,6 +132,7 @@ class Manifest(Wire, frozen=True):
     screened_out: Annotated[tuple[Tag, ...], Meta(max_length=MAX_SCREENED_OUT)] = ()  # prefixes of group ids
     pool_size: Count = 0  # completions in a group that begins under this version; 0: the recipe's. See `groups.pools`
     kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=1024)] = ()  # of each group, only beside `parts`
+    alone_ms: Count = 0  # in which the leader alone would generate these rollouts and train on them; 0: not known
 
 
 class Sampling(Wire, frozen=True):
@@ -285,7 +287,7 @@ class Lease(Wire, frozen=True):
     num_nodes: Count = 0
     members: Annotated[tuple[Tag, ...], Meta(max_length=32)] = ()  # of the leader's committee
     signed_at: Count = 0  # unix seconds by the leader's clock, which exposes replays; 0: not set
-    rations: Annotated[tuple[Count, ...], Meta(max_length=16)] = ()  # see `leadership.quota`
+    rations: Annotated[tuple[Count, ...], Meta(max_length=16)] = ()  # see `allocation.quota`
 
 
 class RosterLearner(Wire, frozen=True):

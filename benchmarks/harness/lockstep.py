@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections import Counter
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import psutil
@@ -19,15 +20,17 @@ from msgspec.structs import replace
 from p2prl.config import NodeConfig, RolloutSection
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.groups import pools, rewards
+from p2prl.learner.committee.leader import unit_of
 from p2prl.node.base_model import prepare_base
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, greedy, standalone_rollouts
+from p2prl.planning.machine import usual_gradient_bytes
 from p2prl.records import Version
 from p2prl.rollout.engine_client import child_environ, engine_child
 from p2prl.rollout.group_sampler import Origin, Sampler, make_group, next_batch
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.memory_files import MemoryFiles
-from p2prl.step_records import STEERED_RATE, DeltaBase, StepInput
+from p2prl.step_records import STEERED_RATE, DeltaBase, PartFile, StepInput
 from p2prl.trainer import protocol
 from p2prl.trust.audits import log_likelihood_ratio
 from p2prl.versions.deltas import delta
@@ -35,6 +38,12 @@ from p2prl.versions.publish import write_contents
 from p2prl.versions.weight_files import path_of
 
 TIMEOUT_S = 3600.0
+
+
+class UnitCost(NamedTuple):
+    compute_s: float
+    add_s: float = 0.0
+    num_bytes: int = 0
 
 
 def cpu_seconds():
@@ -57,6 +66,8 @@ class Lockstep:
         self.recipe = recipe
         self.cpu_s = Counter()
         self.scoring_s = 0.0  # the part of generating that reward code took
+        self.unit_costs = {}  # of the last step, by learner
+        self.published_bytes = 0  # that a worker downloads for the head
         self.home = home
         self._num_old = num_old
         self._old = []
@@ -143,10 +154,11 @@ class Lockstep:
                     )
         return groups
 
-    async def train(self, groups, publishes=True, kept=()):
+    async def train(self, groups, publishes=True, kept=(), units=None, leader=""):
         """Make the next version, with its delta if it `publishes`, and return the step's metrics.
 
-        `kept` has the completions to train on for each group, or () for one that is not a pool.
+        `kept` has the completions to train on for each group, or () for one that is not a pool. A shared step has
+        `units`: the places of each learner's groups. `unit_costs` then has what each took.
         """
         parent = self.head
         if self.recipe.has_reward_code:
@@ -156,15 +168,23 @@ class Lockstep:
         reward_range = rewards.range_in(self._scale)
         step = replace(self._step_of(groups), reward_range=rewards.nonzero_range(reward_range))
         step = pools.with_kept(step, pools.unpacked(step.group_ids, kept), self._trained)
+        self.unit_costs = {}
+        if units:
+            step = await self._sum_gradients(step, units, leader)
         path = (
             self._memory.create(Path(self.base.path).stat().st_size)
             or self._folder / f"version {parent.version.step + 1}"
         )
         with self._stage("train and publish"):
-            train = self._trainer.request(lambda number: protocol.Train(number, step, str(path)), timeout_s=TIMEOUT_S)
+            train = self._trainer.request(
+                lambda number: protocol.Train(number, step, str(path), None, bool(units)), timeout_s=TIMEOUT_S
+            )
             report = (await train).report
             if publishes:  # as a node's daemon does
-                written = write_contents(path, report.version.hash, self._folder / "blobs", (parent,), anchor=False)
+                is_first_adapter = self._trained.learner.training == "lora" and parent == self.base
+                bases = () if is_first_adapter else (parent,)
+                written = write_contents(path, report.version.hash, self._folder / "blobs", bases, anchor=not bases)
+                self.published_bytes = written.contents[0].content_bytes
                 report.metrics.update(written.metrics)
                 self._delta = path_of(self._folder / "blobs", written.contents[0].content_hash)
         self._steered_rate = report.metrics.get(STEERED_RATE, 0.0)
@@ -173,6 +193,32 @@ class Lockstep:
         if len(self._old) > self._num_old:
             self._free(self._old.pop(0))
         return report.metrics | (rewards.step_metrics(groups, reward_range) if reward_range else {})
+
+    async def _sum_gradients(self, step, units, leader):
+        """Return the step with its groups in the order of addition."""
+        added = []
+        path = self._folder / "partial gradient"
+        for peer, places in units.items():
+            unit = unit_of(step, [step.group_ids[place] for place in places])
+            if peer == leader:
+                self.unit_costs[peer] = UnitCost(await self._timed(protocol.Add, unit, not added))
+            else:
+                compute_s = await self._timed(protocol.Compute, unit, str(path))
+                add_s = await self._timed(
+                    protocol.Add, replace(unit, parts=(PartFile(str(path), len(places)),)), not added
+                )
+                self.unit_costs[peer] = UnitCost(compute_s, add_s, path.stat().st_size)
+            added += unit.group_ids
+        return unit_of(step, added)
+
+    async def _timed(self, request, *fields):
+        before_s = self.cpu_s.total()
+        with self._stage("partial gradients"):
+            await self._trainer.request(lambda number: request(number, *fields), timeout_s=TIMEOUT_S)
+        return self.cpu_s.total() - before_s
+
+    def expected_gradient_bytes(self):
+        return usual_gradient_bytes(self._trained, Path(self.head.path).stat().st_size // 2)
 
     async def audit(self, group, indices):
         """Audit some completions of a group, or all for (). Return the log-likelihood ratio of forged to honest."""
@@ -216,9 +262,10 @@ class Lockstep:
         await self.rollouts.engine.load(Path(self.base.path), Version(1, 0, self.base.version.hash))
         await self.rollouts.engine.load(Path(self.head.path), self.head.version)
 
-    async def load(self):
+    async def load(self, state=None):
+        state = state or self.head
         with self._stage("load"):
-            await self.rollouts.engine.load(Path(self.head.path), self.head.version)
+            await self.rollouts.engine.load(Path(state.path), state.version)
 
     async def held_out(self, num_prompts, num_samples):
         """Return the head's scored completions of held-out prompts. With 0 samples, they are greedy."""

@@ -19,11 +19,11 @@ from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.recipes import with_changes
 from benchmarks.harness.report import Report, add_line, benchmark
 from p2prl import recipe as recipes
+from p2prl.allocation.screening import priority, reward_variance
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.groups import pools
-from p2prl.groups.screening import priority, reward_variance
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy
 from p2prl.operations.presets import is_starter, write_presets

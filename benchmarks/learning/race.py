@@ -4,10 +4,10 @@ import contextlib
 import os
 import signal
 import tempfile
-import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import click
@@ -23,19 +23,26 @@ from p2prl import recipe as recipes
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
+from p2prl.node.stored_versions import read_versions
 from p2prl.operations.consent import require_consent
+from p2prl.versions.chain.credit import groups_by_learner
 
-SLICE_S = 0.05  # for which the founder runs between two stops
+TURN_S = 0.1  # for which one machine has the core
+NUM_ROUNDS = 20  # of turns, after which new processes are looked for
 TIME_RATIO = 3
 METRICS = ("reward", "age_mean", "pool_size")
 
 
 class Lap(msgspec.Struct, frozen=True):
-    """Times count from the first version, whose step the first point has."""
+    """Times are each machine's seconds on the core. They count from the first version, whose step the first point has."""
 
     held_out: list[Point]
     trained: dict[str, int]  # groups, by node
     metrics: dict[str, list[float]]  # by step
+    groups_per_minute: float = 0.0  # this and the next two are from the second version on
+    staleness: float = 0.0
+    num_learners: float = 0.0  # of a step
+    shown_speed_up: float | None = None  # by the status, at the end
 
 
 class Race(msgspec.Struct, frozen=True):
@@ -48,9 +55,7 @@ class Race(msgspec.Struct, frozen=True):
 @benchmark
 @click.argument("recipe")
 @click.option("--minutes", default=30.0, show_default=True, type=click.FloatRange(0.1), help="Of the founder alone.")
-@click.option(
-    "--machines", default=4, show_default=True, type=click.IntRange(1, 16), help="That the friends are worth."
-)
+@click.option("--machines", default=4, show_default=True, type=click.IntRange(1, 16), help="With the founder's.")
 @click.option("--points", default=4, show_default=True, type=click.IntRange(1), help="Evaluations of each side.")
 @click.option("--samples", default=2, show_default=True, type=click.IntRange(1), help="For each held-out prompt.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="The race is added to this file.")
@@ -69,18 +74,16 @@ def race(
     plot: Path | None,
     trust_code: Any,
 ) -> None:
-    """Train RECIPE with a founder's node alone, and with friends for a third of that time. It needs two quiet cores.
+    """Train RECIPE with a founder's node alone, and with friends for a third of that time. It needs a quiet core.
 
-    One worker with a whole core stands for the friends. All of the founder's processes share a part of the other core,
-    one over MACHINES, since they are stopped for the rest of the time. Versions are evaluated after the race.
+    The machines take turns on that core, with all their processes, and a turn that a machine doesn't use is lost. Only a
+    machine's own turns count as its time. Friends don't agree to the reward code. Versions are evaluated after the race.
     """
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
     if not finished:
-        if len(os.sched_getaffinity(0)) < 2:
-            raise ConfigError("the race needs two cores, one for each side")
         require_consent(report.home, chosen, recipe, trust_code, Terminal())
-        together = _lap(report, recipe, 60 * minutes / TIME_RATIO, machines, points, samples, has_friends=True)
-        alone = _lap(report, recipe, 60 * minutes, machines, points, samples, has_friends=False)
+        together = _lap(report, recipe, 60 * minutes / TIME_RATIO, machines, points, samples)
+        alone = _lap(report, recipe, 60 * minutes, 1, points, samples)
         add_line(raw, Race(chosen.name, machines, alone, together))
     races = [each for each in read_lines(raw, Race) if (each.task, each.num_machines) == (chosen.name, machines)]
     if not races:
@@ -94,36 +97,47 @@ def race(
         click.echo(_text(each))
 
 
-def _lap(
-    report: Report, recipe: str, seconds: float, machines: int, num_points: int, samples: int, *, has_friends: bool
-) -> Lap:
+def _lap(report: Report, recipe: str, seconds: float, machines: int, num_points: int, samples: int) -> Lap:
     report.home.create()
-    cores = sorted(os.sched_getaffinity(0))
     with tempfile.TemporaryDirectory() as scratch:
-        home = new_home(Path(scratch) / "founder", report.home)
         with contextlib.ExitStack() as stack:
-            with _on_core(cores[0]):
+            with _on_core(min(os.sched_getaffinity(0))):
+                home = new_home(Path(scratch) / "founder", report.home)
                 founder = stack.enter_context(p2prl.start(recipe, home=home, trust_code=True, config=CONFIG))
-            nodes = {"founder": founder}
-            if has_friends:
-                friend_home = new_home(Path(scratch) / "friend", report.home)
-                with _on_core(cores[1]):
-                    friend = p2prl.start(founder.invite(), home=friend_home, config=CONFIG | {"node.role": "rollout"})
-                nodes["friend"] = stack.enter_context(friend)
+                nodes = {"founder": founder}
+                for name in (f"friend{number}" for number in range(1, machines)):
+                    home = new_home(Path(scratch) / name, report.home)
+                    nodes[name] = stack.enter_context(p2prl.start(founder.invite(), home=home, config=CONFIG))
             steps = {0.0: founder.wait_for_version(1, progress=False).training.step}
-            began = time.monotonic()
+            began_at = time.time()
             for number in range(1, num_points + 1):
-                with _throttled(founder.pid, 1 / machines):  # a stopped node would refuse to give its status
-                    time.sleep(max(0.0, began + seconds * number / num_points - time.monotonic()))
-                step = steps[round(time.monotonic() - began, 1)] = founder.status().training.step
-                report.say(f"{'with friends' if has_friends else 'alone'}: version {step}")
+                _take_turns([node.pid for node in nodes.values()], began_at + machines * seconds * number / num_points)
+                step = steps[round((time.time() - began_at) / machines, 1)] = founder.status().training.step
+                report.say(f"{machines} machine(s): version {step}")
+            shown = founder.status().training.speed_up
             trained = {name: node.status().given.trained for name, node in nodes.items()}
         rows = [row for row in founder.metrics() if row["step"] > 0]
+        made = [
+            each
+            for each in read_versions(founder.home).history()
+            if steps[0.0] < each.version.step <= max(steps.values())
+        ]
         held_out = [
             Point(step, time_s, round(founder.evaluate(step, samples=samples).reward, 4))
             for time_s, step in steps.items()
         ]
-    return Lap(held_out, trained, {name: [round(row.get(name, 0.0), 2) for row in rows] for name in METRICS})
+    lap = Lap(held_out, trained, {name: [round(row.get(name, 0.0), 2) for row in rows] for name in METRICS})
+    if len(made) < 2:
+        return lap
+    first, *timed = made
+    minutes = (timed[-1].published_at - first.published_at) / machines / 60
+    return msgspec.structs.replace(
+        lap,
+        groups_per_minute=sum(len(each.group_ids) for each in timed) / minutes,
+        staleness=fmean(each.metrics["age_mean"] for each in timed),
+        num_learners=fmean(len(groups_by_learner(each)) for each in timed),
+        shown_speed_up=shown,
+    )
 
 
 @contextlib.contextmanager
@@ -137,33 +151,25 @@ def _on_core(core: int) -> Iterator[None]:
         os.sched_setaffinity(0, before)
 
 
-@contextlib.contextmanager
-def _throttled(pid: int, share: float) -> Iterator[None]:
-    """Let a process and its descendants run only for a share of the time."""
-    is_over = threading.Event()
-    daemon = psutil.Process(pid)
+def _take_turns(daemons: Sequence[int], until: float) -> None:
+    """Let one daemon after the other run with its descendants, until a unix time."""
+    while time.time() < until:
+        machines = [[daemon, *daemon.children(recursive=True)] for daemon in map(psutil.Process, daemons)]
+        everyone = [process for machine in machines for process in machine]
+        try:
+            _send(everyone, signal.SIGSTOP)
+            for machine in machines * NUM_ROUNDS:
+                _send(machine, signal.SIGCONT)
+                time.sleep(TURN_S)
+                _send(machine, signal.SIGSTOP)
+        finally:
+            _send(everyone, signal.SIGCONT)
 
-    def send(processes: list[psutil.Process], number: int) -> None:
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(number)
 
-    def throttle() -> None:
-        while not is_over.is_set() and daemon.is_running():
-            processes = [daemon, *daemon.children(recursive=True)]
-            for _ in range(10):
-                send(processes, signal.SIGSTOP)
-                time.sleep(SLICE_S * (1 / share - 1))
-                send(processes, signal.SIGCONT)
-                time.sleep(SLICE_S)
-
-    thread = threading.Thread(target=throttle)
-    thread.start()
-    try:
-        yield
-    finally:
-        is_over.set()
-        thread.join()
+def _send(processes: Sequence[psutil.Process], number: int) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
 
 
 def _text(race: Race) -> str:
@@ -171,9 +177,16 @@ def _text(race: Race) -> str:
     together = race.together.held_out[-1]
     reached_s = time_to(race.together.held_out, alone.reward)
     outcome = f"reach that after {reached_s / 60:.1f}" if reached_s else "don't reach that"
+    pace = ""
+    if race.alone.groups_per_minute:
+        lap = race.together
+        pace = (
+            f". They train on {lap.groups_per_minute / race.alone.groups_per_minute:.2f} times as many groups a minute, "
+            f"with {lap.num_learners:.1f} learners a step and at a staleness of {lap.staleness:.1f}"
+        )
     return (
-        f"alone: {alone.reward:.3f} after {alone.time_s / 60:.0f} minutes and {alone.step} versions; friends {outcome}, "
-        f"and have {together.reward:.3f} after {together.time_s / 60:.0f} minutes and {together.step} versions"
+        f"alone: {alone.reward:.3f} after {alone.time_s / 60:.1f} minutes and {alone.step} versions; friends {outcome}, "
+        f"and have {together.reward:.3f} after {together.time_s / 60:.1f} minutes and {together.step} versions{pace}"
     )
 
 
@@ -184,7 +197,7 @@ def _draw(races: list[Race], path: Path) -> None:
     axes = figure.subplots()
     for number, each in enumerate(races):
         sides = (
-            (each.together, f"with {each.num_machines} machines' worth of friends", "C0"),
+            (each.together, f"{each.num_machines} machines", "C0"),
             (each.alone, "alone", "C1"),
         )
         for lap, label, colour in sides:

@@ -2,61 +2,61 @@
 
 import asyncio
 import itertools
+import math
 import platform
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any, NamedTuple
 
 import click
 import tomlkit
-from msgspec.structs import replace
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.recipes import with_changes
 from benchmarks.harness.report import Report, add_line, benchmark, read_lines
 from benchmarks.learning import speed_up_run
-from benchmarks.learning.speed_up_run import ALONE, NUM_OLD, TRL, Point, Run, Schedule
+from benchmarks.learning.speed_up_run import ALONE, TRL, Point, Run, Schedule
+from benchmarks.learning.virtual_swarm import NUM_OLD
 from p2prl import recipe as recipes
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.operations.consent import require_consent
 
-# For all loads of a run. CPU time is counted in ticks of 10 ms, so less says nothing about the machine's speed.
-MIN_LOAD_S = 1.0
+LINE_KEYS = ("latency_s", "up_mbit")
 
 
 class Arm(NamedTuple):
     machines: str
     changes: tuple[str, ...] = ()
     latency_s: float = 0.0
+    up_mbit: float = 0.0
 
     @classmethod
     def parse(cls, text: str) -> "Arm":
-        """Read MACHINES:KEY=VALUE:..., where the keys are the recipe's, or `latency_s`."""
+        """Read MACHINES:KEY=VALUE:..., where the keys are the recipe's, or LINE_KEYS."""
         machines, *changes = text.split(":")
         if machines not in (ALONE, TRL) and not (machines.isdecimal() and int(machines)):
             raise ConfigError(f"{machines!r} is not {ALONE}, {TRL} or a number of workers")
-        latencies = [change for change in changes if change.startswith("latency_s=")]
-        latency_s = float(latencies[-1].partition("=")[2]) if latencies else 0.0
-        return cls(machines, tuple(change for change in changes if change not in latencies), latency_s)
+        values = dict(change.partition("=")[::2] for change in changes)
+        of_recipe = tuple(change for change in changes if change.partition("=")[0] not in LINE_KEYS)
+        try:
+            return cls(machines, of_recipe, *(float(values.get(key, 0)) for key in LINE_KEYS))
+        except ValueError:
+            raise ConfigError(f"in {text!r}, {' and '.join(LINE_KEYS)} must be numbers") from None
 
     @classmethod
     def of(cls, run: Run) -> "Arm":
-        return cls(run.machines, run.changes, run.latency_s)
-
-    def steps_like(self, other: "Arm") -> bool:
-        """Whether both are lone machines that differ only in their learning rate, so that their steps do the same work."""
-        differences = {change.partition("=")[0] for change in set(self.changes) ^ set(other.changes)}
-        return self.machines == other.machines == ALONE and differences == {"learner.learning_rate"}
+        return cls(run.machines, run.changes, run.latency_s, run.up_mbit)
 
     def __str__(self) -> str:
         names = {ALONE: "alone", TRL: "TRL alone", "1": "1 worker"}
         latency = [f"latency {self.latency_s:g} s"] if self.latency_s else []
+        uplink = [f"{self.up_mbit:g} Mbit/s"] if self.up_mbit else []
         changes = (change.partition(".")[2] for change in self.changes)
-        return ", ".join([names.get(self.machines, f"{self.machines} workers"), *changes, *latency])
+        return ", ".join([names.get(self.machines, f"{self.machines} workers"), *changes, *latency, *uplink])
 
 
 @benchmark
@@ -65,12 +65,15 @@ class Arm(NamedTuple):
     "--arms",
     default="alone,trl,1,4,8,32",
     show_default=True,
-    help="Each is alone, trl or a number of workers, followed by any :KEY=VALUE of the recipe, or :latency_s=SECONDS. "
-    "The first is the reference.",
+    help="Each is alone, trl or a number of workers, followed by any :KEY=VALUE of the recipe, :latency_s=SECONDS "
+    "or :up_mbit=UPLINK. The first is the reference.",
 )
 @click.option("--seed", "seeds", default=[0], multiple=True, show_default=True, help="May be given several times.")
 @click.option("--steps", default=48, show_default=True, type=click.IntRange(1), help="Of each new run.")
 @click.option("--target-step", default=48, show_default=True, help="The reference's reward then is the target.")
+@click.option(
+    "--target", "targets", multiple=True, type=float, help="Rewards to time instead. Runs end at the highest."
+)
 @click.option("--every", default=8, show_default=True, type=click.IntRange(1), help="Steps between evaluations.")
 @click.option("--prompts", default=96, show_default=True, type=click.IntRange(1), help="Held-out prompts to evaluate.")
 @click.option("--samples", default=1, show_default=True, type=click.IntRange(0), help="For each of them; 0: greedy.")
@@ -85,6 +88,7 @@ def speed_up(
     seeds: Sequence[int],
     steps: int,
     target_step: int,
+    targets: Sequence[float],
     every: int,
     prompts: int,
     samples: int,
@@ -104,16 +108,24 @@ def speed_up(
     }
     saved = {(Arm.of(run), run.seed): run for run in read_lines(raw, Run) if run.task == chosen.name}
     wanted = [(arm, seed) for seed in seeds for arm in variants]
-    missing = [key for key in wanted if key not in saved or saved[key].held_out[-1].step < steps]
-    schedule = Schedule(steps, every, prompts, samples)
+    schedule = Schedule(steps, every, prompts, samples, max(targets, default=math.inf))
+    missing = [key for key in wanted if key not in saved or not schedule.is_done(saved[key])]
 
     async def run_missing() -> None:
-        async with Lockstep(chosen, report.home, report.say, num_old=NUM_OLD) as node:
+        # An engine is started for one kind of training.
+        for _, keys in itertools.groupby(
+            missing, lambda key: (variants[key[0]].learner.training, variants[key[0]].learner.lora)
+        ):
+            await run_alike([*keys])
+
+    async def run_alike(keys: list[tuple[Arm, int]]) -> None:
+        num_old = NUM_OLD * any(arm.machines.isdecimal() for arm, _ in keys)
+        async with Lockstep(variants[keys[0][0]], report.home, report.say, num_old=num_old) as node:
             await node.pass_probes()
             base = Run(chosen.name, "base", 0)
             await speed_up_run.evaluate(node, base, schedule, 0, 0.0, report.say)
-            for arm, seed in missing:
-                run = Run(chosen.name, arm.machines, seed, arm.changes, arm.latency_s, list(base.held_out), cpu=_cpu())
+            for arm, seed in keys:
+                run = Run(chosen.name, seed=seed, held_out=list(base.held_out), cpu=_cpu(), **arm._asdict())
                 if arm.machines == TRL:
                     from benchmarks.learning.speed_up_trl import train
                 else:
@@ -128,10 +140,12 @@ def speed_up(
     runs = {arm: of_arm for arm in variants if (of_arm := [saved[arm, seed] for seed in seeds if (arm, seed) in saved])}
     if not runs:
         raise ConfigError(f"{raw} has no such run of {chosen.name}; leave out --finished")
-    runs = at_one_speed(runs)
     target, rows = summary(runs, target_step)
     if plot:
-        draw({arm: runs[arm] for arm in runs if arm not in on_other_cpus(runs)}, target, chosen.name, plot)
+        draw({arm: runs[arm] for arm in runs if arm not in on_other_cpus(runs)}, targets or [target], chosen.name, plot)
+    if targets:
+        _show_targets(report, runs, targets)
+        return
     if report.as_json:
         report.print_json({"target": target, "arms": rows})
         return
@@ -147,41 +161,10 @@ def _cpu() -> str:
 
 
 def on_other_cpus(runs: dict[Arm, list[Run]]) -> list[Arm]:
-    """Return the arms whose times can't be compared, because loading weights is no measure of speed across models of CPU."""
+    """Return the arms whose times can't be compared, because they ran on another model of CPU than the first."""
     first = next(iter(runs))
     cpu = runs[first][0].cpu
-    return [arm for arm in runs if not arm.steps_like(first) and any(run.cpu != cpu for run in runs[arm])]
-
-
-def at_one_speed(runs: dict[Arm, list[Run]]) -> dict[Arm, list[Run]]:
-    """Scale each run's times, as if the machine had always been as fast as in the first arm's runs.
-
-    On a shared machine, the CPU time of the same work differs from day to day. Every run loads the model's weights into the
-    engine once a step, so that time shows how fast the machine was. Where the steps do the same work as the first arm's,
-    they are simply given the same time.
-    """
-    first = next(iter(runs))
-    can_scale = all(run.cpu_s["load"] >= MIN_LOAD_S for of_arm in runs.values() for run in of_arm)
-
-    def load_s(run: Run) -> float:
-        return run.cpu_s["load"] / run.held_out[-1].step if can_scale else 1.0
-
-    usual_load_s = fmean(map(load_s, runs[first]))
-
-    def time_s(run: Run, point: Point) -> float:
-        return point.time_s * usual_load_s / load_s(run)
-
-    usual_step_s = fmean(time_s(run, run.held_out[-1]) / run.held_out[-1].step for run in runs[first])
-
-    def scaled(run: Run) -> Run:
-        has_same_steps = Arm.of(run).steps_like(first)
-        points = [
-            replace(point, time_s=point.step * usual_step_s if has_same_steps else time_s(run, point))
-            for point in run.held_out
-        ]
-        return replace(run, held_out=points)
-
-    return {arm: [*map(scaled, of_arm)] for arm, of_arm in runs.items()}
+    return [arm for arm in runs if any(run.cpu != cpu for run in runs[arm])]
 
 
 def mean_curve(runs: Sequence[Run]) -> list[Point]:
@@ -229,28 +212,58 @@ def summary(runs: dict[Arm, list[Run]], target_step: int) -> tuple[float, list[d
     return target, rows
 
 
+def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[float]) -> None:
+    """Compare the median times over the seeds. A run that ends below a target counts as infinitely slow."""
+    rows = []
+    for target in targets:
+        times = {arm: [time_to(run.held_out, target) for run in of_arm] for arm, of_arm in runs.items()}
+        medians = {arm: median(time_s or math.inf for time_s in by_seed) for arm, by_seed in times.items()}
+        for arm, by_seed in times.items():
+            factor = next(iter(medians.values())) / medians[arm]
+            is_known = 0 < factor < math.inf and arm not in on_other_cpus(runs)
+            rows.append(
+                {
+                    "target": target,
+                    "name": str(arm),
+                    "time_s_by_seed": by_seed,
+                    "speed_up": factor if is_known else None,
+                }
+            )
+    if report.as_json:
+        report.print_json({"targets": rows})
+        return
+    for row in rows:
+        speed = f"{row['speed_up']:.1f} times as fast" if row["speed_up"] else "no comparison"
+        click.echo(f"to {row['target']:g}, {row['name']}: {speed} (seconds by seed: {_by_seed(row)})")
+
+
+def _by_seed(row: dict[str, Any]) -> str:
+    return ", ".join("never" if time_s is None else f"{time_s:.0f}" for time_s in row["time_s_by_seed"])
+
+
 def _text(row: dict[str, Any]) -> str:
     curve = ", ".join(f"{step}: {reward:.2f}" for step, reward in row["held_out"].items())
     if not row["is_comparable"]:
         advice = "not known to have had the first arm's CPU; to compare times, start a new --raw file"
         return f"{row['name']}: {advice}; by step, {curve}"
-    by_seed = ", ".join("never" if time_s is None else f"{time_s:.0f}" for time_s in row["time_s_by_seed"])
     speed = f"{row['speed_up']:.1f} times as fast" if row["speed_up"] else "does not reach it"
     pace = f"{row['step_s']:.1f} s a step at a staleness of {row['staleness']:.1f}"
-    return f"{row['name']}: {speed} (seconds by seed: {by_seed}); {pace}; by step, {curve}"
+    return f"{row['name']}: {speed} (seconds by seed: {_by_seed(row)}); {pace}; by step, {curve}"
 
 
-def draw(runs: dict[Arm, list[Run]], target: float, task: str, path: Path) -> None:
+def draw(runs: dict[Arm, list[Run]], targets: Sequence[float], task: str, path: Path) -> None:
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(7.5, 3.6), layout="constrained")
+    figure = Figure(figsize=(7.5, 4.6), layout="constrained")
     axes = figure.subplots()
-    for arm, of_arm in runs.items():
-        curve = mean_curve(of_arm)
-        label = f"{arm} ({len(of_arm)} seeds)" if len(of_arm) > 1 else str(arm)
-        style = "--" if arm.machines in (ALONE, TRL) else "-"
-        axes.plot([each.time_s for each in curve], [each.reward for each in curve], style, marker=".", label=label)
-    axes.axhline(target, color="grey", linestyle=":", linewidth=1)
+    for number, (arm, of_arm) in enumerate(runs.items()):
+        style = f"C{number}" + ("--" if arm.machines in (ALONE, TRL) else "-")
+        for run in of_arm:
+            times = [each.time_s for each in run.held_out]
+            rewards = [each.reward for each in run.held_out]
+            axes.plot(times, rewards, style, marker=".", linewidth=1, label=str(arm) if run is of_arm[0] else None)
+    for target in targets:
+        axes.axhline(target, color="grey", linestyle=":", linewidth=1)
     axes.set(xlabel="seconds, on machines with one core each", ylabel="held-out reward", title=task)
-    figure.legend(frameon=False, loc="outside right center")
+    figure.legend(frameon=False, loc="outside lower center")
     figure.savefig(path, dpi=110)

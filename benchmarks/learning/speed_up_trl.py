@@ -12,7 +12,6 @@ import random
 import tempfile
 from collections.abc import Coroutine, Sequence
 from importlib.util import find_spec
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -27,10 +26,7 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import ConfigError
 from p2prl.evaluation import conditions
 from p2prl.models.load import prepare
-from p2prl.models.tensors import write_state
 from p2prl.recipe import Recipe
-from p2prl.records import Version
-from p2prl.step_records import DeltaBase
 
 EVAL_ROWS = 32  # completions that are generated at once
 
@@ -71,20 +67,15 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
 
     class Evaluations(TrainerCallback):
         def on_train_begin(self, *args: Any, **_: Any) -> None:
-            node.cpu_s.clear()
             self.total_s = 0.0
             self.began_s = cpu_seconds()
 
         def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
             step = state.global_step
             self.total_s += cpu_seconds() - self.began_s
-            path = Path(args.output_dir) / "weights"
-            path.unlink(missing_ok=True)
-            node.head = DeltaBase(Version(1, step, write_state(others["model"], path)), str(path))
-            call(node.load())  # not part of TRL's time; it measures the machine's speed, as in the other runs
             if step % schedule.every == 0 or step == schedule.num_steps:
                 evaluate(others["model"], others["processing_class"], step, self.total_s)
-            run.cpu_s = {"train": round(self.total_s, 3), "load": round(node.cpu_s["load"], 3)}
+            run.cpu_s = {"train": round(self.total_s, 3)}
             self.began_s = cpu_seconds()
 
     def fit(scratch: str) -> None:

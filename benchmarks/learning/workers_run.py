@@ -18,12 +18,12 @@ import torch
 from benchmarks.harness.learner import TERM, Learner, right_answer_probability
 from benchmarks.harness.sampler import Sampler
 from benchmarks.staleness.staleness import RunSpec, recipe_of
+from p2prl.allocation import quota
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.delays import Delays
+from p2prl.allocation.screening import Candidate, reward_variance
+from p2prl.allocation.supply import Queue
 from p2prl.groups import batch_selection
-from p2prl.groups.screening import Candidate, reward_variance
-from p2prl.leadership import quota
-from p2prl.leadership.delays import Delays
-from p2prl.leadership.demand import QuotaController
-from p2prl.learner.screening import Screener
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import MAX_AGE
 from p2prl.records import Group, Version
@@ -62,8 +62,8 @@ class _Swarm:
         self._file = folder / "weights.safetensors"
         self._sampler = Sampler(recipe, folder, seed)
         self._learner = Learner(Policy.load(recipe, folder), recipe)
-        self._demand = QuotaController(recipe.learner, Delays())
-        self._screener = Screener(recipe.learner)
+        self._controller = Controller(recipe, "", Delays())
+        self._group_size = recipe.sampling.group_size
         self._allowance = quota.initial_quota(recipe.learner, num_workers + 1)
         self._places = {str(number): quota.InFlightSlots(self._random.random()) for number in range(num_workers)}
         self._in_flight: dict[bytes, str] = {}  # the worker of each group
@@ -117,14 +117,15 @@ class _Swarm:
         rewards = [each.reward for each in self._groups[entry.id].trajectories]
         return Candidate(entry.id, entry.maker, reward_variance(rewards))
 
+    def _look_for_batch(self) -> bool:
+        supplied = dict.fromkeys(self._in_flight, (self._group_size, 0))
+        has_batch = len(supplied) >= self._section.groups_per_step
+        self._controller.supply.observe(Queue(supplied, len(supplied), has_batch), TICK_S * self._num_ticks)
+        return has_batch
+
     def _step(self) -> None:
-        size = self._section.groups_per_step
-        free_at = self._num_ticks
-        self._demand.free(len(self._in_flight), 0)
-        self._demand.set_num_challengers((self._section.screening - 1) * size)
-        while len(self._in_flight) < size:
+        while not self._look_for_batch():
             self._tick()
-        waited = (self._num_ticks - free_at) / TICKS
         waiting = dict(self._in_flight)
         for _ in range(TICKS):  # while the learner steps
             self._tick()
@@ -134,14 +135,16 @@ class _Swarm:
             for each, worker in waiting.items()
         ]
         drawn = batch_selection.choose(entries, math.inf, self._rules).batch
-        selection = self._screener.select(drawn, [*map(self._candidate, batch_selection.in_order(entries, b""))])
+        candidates = [*map(self._candidate, batch_selection.in_order(entries, b""))]
+        selection = self._controller.screen(drawn, candidates, self._group_size, len(candidates))
         ages = [self._age(each) for each in selection.batch]
         self._train(selection.batch, ages)
         self._ages += ages
-        self._screener.published(selection)
         for each in (*selection.batch, *selection.screened_out):
             del self._in_flight[each], self._groups[each]
-        allowance = self._demand.after_step(self._allowance, ages, waited, len(self._places))
+        now = TICK_S * self._num_ticks
+        self._controller.supply.end_cycle(0.0, now)
+        allowance = self._controller.after_step(self._allowance, selection, ages, len(self._places), now)
         self._allowance = quota.with_floor(allowance, self._section, len(self._places) + 1)
 
     def _train(self, ids: tuple[bytes, ...], ages: list[int]) -> None:

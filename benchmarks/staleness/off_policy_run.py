@@ -14,8 +14,8 @@ from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
 from benchmarks.staleness import delay_distributions
 from benchmarks.staleness.staleness import with_objective
+from p2prl.allocation.screening import Candidate, reward_variance, screen
 from p2prl.errors import ConfigError
-from p2prl.groups.screening import Candidate, reward_variance, screen
 from p2prl.recipe import Recipe, presets
 from p2prl.records import Group
 

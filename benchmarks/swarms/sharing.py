@@ -6,15 +6,20 @@ that the planner expects of it. No GPU was measured. Files, their pieces and the
 
 import contextlib
 import sys
+from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 from unittest import mock
 
 import click
+import msgspec
 
+from benchmarks.harness.report import Report, add_line, benchmark, read_lines
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
 from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.speed_up import predict
+from p2prl.operations.training_choice import SHARING
 from p2prl.planning import machine
 from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import PIECE_BYTES
@@ -44,7 +49,8 @@ class Case(NamedTuple):
     max_tokens: int = 1024
     up_mbit: float = 20
     trainer_speed: float = 1.0
-    surplus: int = 1
+    surplus: int = 4
+    batch_growth: int = 1
 
 
 FOUR = ("4090",) * 4
@@ -61,20 +67,43 @@ CASES = {
     "pools": Case(FOUR, surplus=32),
     "short": Case(FOUR, 8, 256),
     "short-pools": Case(FOUR, 8, 256, surplus=32),
+    "new-4x4090": Case(FOUR, 8, 256, batch_growth=4),
+    "new-4x3060": Case(("3060",) * 4, 8, 256, batch_growth=4),
+    "new-8x3060": Case(("3060",) * 8, 8, 256, batch_growth=4),
 }
 
 
-def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
-    """Return a machine's times, and the seconds that it needs for a version alone."""
+class Result(msgspec.Struct, frozen=True):
+    """Speed-ups over the first machine alone, and means over the timed steps with sharing."""
+
+    case: str
+    num_versions: int
+    alone_s: float
+    workers_only: float | None
+    sharing: float
+    predicted: float | None  # by `plan --workers`, for equal machines with the planned trainer
+    learners: float
+    groups: float
+    staleness: float
+
+
+def recipe_of(case: Case) -> recipes.Recipe:
     base = recipes.find("qwen-five-tasks")[0]
     lora = base.learner.lora.model_copy(update={"rank": 16})
     keys = {"groups_per_step": case.num_groups, "max_in_flight": case.num_groups, "training": "lora", "lora": lora}
+    keys |= SHARING | {"surplus": case.surplus, "batch_growth": case.batch_growth}
     sections = {
+        "revision": 2,
         "learner": base.learner.model_copy(update=keys),
         "sampling": base.sampling.model_copy(update={"max_new_tokens": case.max_tokens, "group_size": GROUP_SIZE}),
         "objective": base.objective.model_copy(update={"name": "gepo_token"}),
     }
-    recipe = base.model_copy(update=sections)
+    return base.model_copy(update=sections)
+
+
+def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
+    """Return a machine's times, and the seconds that it needs for a version alone."""
+    recipe = recipe_of(case)
     hardware = hypothetical_hardware(GPUS[gpu])
     plan = machine.make_plan(recipe, SHAPE, hardware)
     engine = plan.engine
@@ -126,6 +155,7 @@ def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Tr
             committee=committee,
             part_share=1.0,
             surplus=case.surplus,
+            batch_growth=case.batch_growth,
             revision=2,
         ),
         up=int(case.up_mbit * 1e6 / 8 / SMALLER),
@@ -148,20 +178,59 @@ def speed_up(case: Case, trace: Trace) -> float:
     return pace_of(case, case.gpus[0])[1] * num_batches / (chain[-1].at - chain[WARM_UP - 1].at)
 
 
-@click.command()
+def predicted(case: Case) -> float | None:
+    if len(set(case.gpus)) > 1 or case.trainer_speed != 1:
+        return None
+    recipe = recipe_of(case)
+    plan = machine.make_plan(recipe, SHAPE, hypothetical_hardware(GPUS[case.gpus[0]]))
+    return predict(recipe, plan, len(case.gpus) - 1, case.up_mbit).factor
+
+
+def measure(name: str, num_versions: int, with_unshared: bool) -> Result:
+    case = CASES[name]
+    trace = simulate(case, len(case.gpus), WARM_UP + num_versions)
+    timed = trace.chain[WARM_UP:]
+    return Result(
+        case=name,
+        num_versions=len(timed),
+        alone_s=pace_of(case, case.gpus[0])[1],
+        workers_only=speed_up(case, simulate(case, 1, WARM_UP + num_versions)) if with_unshared else None,
+        sharing=speed_up(case, trace),
+        predicted=predicted(case),
+        learners=fmean(len(step.shares) for step in timed),
+        groups=fmean(len(step.groups) for step in timed),
+        staleness=fmean(step.age_mean for step in timed),
+    )
+
+
+@benchmark
 @click.option("--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only these cases.")
 @click.option("--versions", default=12, type=click.IntRange(1), help="How many versions are timed.")
 @click.option("--unshared/--no-unshared", default=True, help="Also run each case without a committee.")
-def sharing(names: tuple[str, ...], versions: int, unshared: bool) -> None:
-    """Simulate how much faster several GPUs make versions than one."""
-    click.echo("| case | seconds alone | workers only | sharing | learners a step | staleness |")
-    click.echo("|---|" + "---:|" * 5)
+@click.option("--raw", type=click.Path(path_type=Path), help="Results to reuse; new ones are added.")
+@click.option("--finished", is_flag=True, help="Only show the results that the file has.")
+def sharing(
+    report: Report, names: tuple[str, ...], versions: int, unshared: bool, raw: Path | None, finished: bool
+) -> None:
+    """Simulate how much faster several GPUs train than one."""
+    saved = {result.case: result for result in read_lines(raw, Result)} if raw else {}
     for name in names or CASES:
-        case = CASES[name]
-        workers = f"{speed_up(case, simulate(case, 1, WARM_UP + versions)):.2f}" if unshared else "not run"
-        trace = simulate(case, len(case.gpus), WARM_UP + versions)
-        timed = trace.chain[WARM_UP:]
-        click.echo(
-            f"| {name} | {pace_of(case, case.gpus[0])[1]:.0f} | {workers} | {speed_up(case, trace):.2f} | "
-            f"{fmean(len(step.shares) for step in timed):.1f} | {fmean(step.age_mean for step in timed):.1f} |"
+        if name not in saved and not finished:
+            saved[name] = measure(name, versions, unshared)
+            report.say(f"{name}: {saved[name].sharing:.2f} times as fast")
+            if raw:
+                add_line(raw, saved[name])
+    results = [saved[name] for name in names or CASES if name in saved]
+    if report.as_json:
+        report.print_json({"cases": results})
+        return
+    click.echo(
+        "| case | versions | seconds alone | workers only | sharing | by `plan` | learners | groups | staleness |"
+    )
+    click.echo("|---|" + "---:|" * 8)
+    for each in results:
+        factors = " | ".join(
+            f"{value:.2f}" if value else "" for value in (each.workers_only, each.sharing, each.predicted)
         )
+        means = f"{each.learners:.1f} | {each.groups:.0f} | {each.staleness:.1f}"
+        click.echo(f"| `{each.case}` | {each.num_versions} | {each.alone_s:.0f} | {factors} | {means} |")

@@ -152,6 +152,8 @@ def status_text(status: Status, now: datetime) -> str:
         "held-out": held_out_text(training),
         "best": best_text(training),
         "staleness": staleness_text(training.last),
+        "pace": training.speed_up and f"about {training.speed_up:.1f} times that of the leader alone"
+                + (f"; this node contributes {training.own_work}" if training.own_work else ""),
         "limit": training.bottleneck and f"{training.bottleneck} sets the pace: {training.advice}",
         "you gave": f"{_count(work.groups, 'group')} since this start{carried_over} ({work.admitted} accepted so far): "
                     f"{work.trained} trained on, "
@@ -223,6 +225,7 @@ PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
     "NAME": lambda peer: peer.name or short(peer.peer_id),
     "ROLE": lambda peer: "quarantine" if peer.quarantined else role_name(peer.role, peer.leader),
+    "WORK": lambda peer: peer.work or "-",
     "STATE": presence_text,
     "DEVICE": lambda peer: device_text(peer.accelerator_bytes),
     "TOKENS/S": lambda peer: "-" if peer.tokens_per_s is None else peer.tokens_per_s,
@@ -253,7 +256,7 @@ NUMBERS = (
 )
 DROPPED_FIRST = (  # on a narrow terminal
     *("SENT", "RECEIVED", "REFUSED", "FAULTS", "ACCEPTED", "VERSION", "TRUST", "PEER", "STALENESS", "SHARE", "LATENCY"),
-    *("TOKENS/S", "DEVICE"),
+    *("WORK", "TOKENS/S", "DEVICE"),
 )
 
 

@@ -1,7 +1,7 @@
 """What became of this node's own rollout groups: for its owner, and for its in-flight quota. No I/O, no clock.
 
 A group is in flight until it is trained on or given up, and the quota limits how many a worker has. In screening, the
-leader picks among surplus groups (`screening.py`).
+leader picks among surplus groups (`allocation.screening`).
 """
 
 import math

@@ -1,7 +1,7 @@
 """Turn surplus rollouts into cheaper steps: sample many completions of a prompt, and train on a weighted few. Pure.
 
 A pool is a group with more completions than the recipe's `group_size`. The leader announces its size with each version
-(`leadership/pool_size.py`), and draws the completions to keep (`pool_sampling.py`). Their advantages come from the whole
+(`allocation/pool_size.py`), and draws the completions to keep (`pool_sampling.py`). Their advantages come from the whole
 pool, and their weights make them count as one plain group. So the expected gradient is that of the pool. Keeping the best
 and the worst would change it: under a length penalty, those are lucky guesses and long mistakes.
 

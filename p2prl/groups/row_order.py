@@ -73,7 +73,8 @@ class RowOrder:
                 num_repeats = num_repeats + 1 if visited[slot] else max(0, num_repeats - 1)
                 visited[slot] = True
         # The last open rows are in flight already. Waiting for them would make all workers draw them again.
-        num_in_flight = self._batch_size * (1 + fmean(step - group.versions[0].step for group in groups))
+        mean_age = fmean(step - group.versions[0].step for group in groups)
+        num_in_flight = max(self._batch_size, len(groups)) * (1 + mean_age)
         if num_repeats >= MAX_REPEATS or numpy.count_nonzero(~visited) <= num_in_flight:
             return self._new_pass(self._number + 1, step)
         return _HEADER.pack(self._number, min(self._first_step, step), num_repeats) + numpy.packbits(visited).tobytes()

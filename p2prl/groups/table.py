@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from p2prl.groups.screening import reward_variance
+from p2prl.allocation.screening import reward_variance
 from p2prl.records import Group, GroupHeader, Rewards, Version
 from p2prl.runtime.database import Database
 from p2prl.versions.chain.manifest import id_range, is_short, short_id

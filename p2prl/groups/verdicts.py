@@ -31,7 +31,7 @@ class VerdictBatch(Wire, frozen=True):
 
     verdicts: tuple[Verdict, ...]
     is_new: bool = False
-    tier: Count | None = None  # see `leadership.delays`
+    tier: Count | None = None  # see `allocation.delays`
 
 
 class Verdicts:

@@ -15,12 +15,12 @@ from collections.abc import Coroutine, Hashable, Iterable
 
 import msgspec
 
+from p2prl.allocation.delays import Delays
+from p2prl.allocation.quota import Quota, initial_quota, with_floor
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.leadership import election
-from p2prl.leadership.delays import Delays
-from p2prl.leadership.quota import Quota, initial_quota, with_floor
 from p2prl.leadership.rank import rank
 from p2prl.network.transport import TopicHandler
 from p2prl.peers.store import Peers

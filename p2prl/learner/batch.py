@@ -1,4 +1,4 @@
-"""Builds the leader's next batch from the waiting groups, and reports the surplus to the in-flight quota."""
+"""Builds the leader's next batch from the waiting groups, and reports them to the controller."""
 
 import asyncio
 import itertools
@@ -6,16 +6,17 @@ import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.screening import Candidate, Selection, priority
+from p2prl.allocation.supply import Queue
 from p2prl.core.context import NodeContext
 from p2prl.groups import batch_selection, pools
-from p2prl.groups.screening import Candidate, priority
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
-from p2prl.leadership.demand import QuotaController
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.publisher import MadeStep
-from p2prl.learner.screening import Screener, Selection
-from p2prl.learner.surplus import Surplus
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
@@ -48,8 +49,7 @@ class BatchBuilder:
         versions: Versions,
         groups: Groups,
         audits: AuditQueue,
-        demand: QuotaController,
-        surplus: Surplus,
+        controller: Controller,
         pending: Callable[[], MadeStep | None] = lambda: None,
     ) -> None:
         """`pending` returns the step that is being published. The next one starts from it, and can't use its groups."""
@@ -58,8 +58,7 @@ class BatchBuilder:
         self._versions = versions
         self._groups = groups
         self._audits = audits
-        self._demand = demand
-        self._surplus = surplus
+        self._controller = controller
         self._rules = batch_selection.rules_of(context.recipe)
         self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
@@ -69,7 +68,6 @@ class BatchBuilder:
         self._num_new_turns = 0  # batches that had a new key's group
         # Groups of new keys that got a turn and still wait, as when their audit had to rebuild old weights first.
         self._had_turn: set[Hash] = set()
-        self.screener = Screener(context.recipe.learner)
         self._entries: list[batch_selection.Entry] = []  # of the last choice
         self._waiting_since: dict[Hash, float] = {}
         self._first_seen: dict[Hash, int] = {}  # by group: the head's step when it was first seen
@@ -104,30 +102,40 @@ class BatchBuilder:
     async def choose(self) -> batch_selection.Choice:
         """Choose the groups of the next step, in a thread: thousands may be waiting."""
         waiting = await self.waiting()
+        rules = replace(self._rules, max_batch=self._controller.max_batch)
 
         def choose() -> batch_selection.Choice:
             candidates = self._entries = self.candidates(waiting)
-            self._demand.free(*batch_selection.num_usable(candidates, self._rules))
-            proven = (entry for entry in candidates if not entry.is_new)
-            self._demand.expired(entry.id for entry in proven if (entry.age or 0) > self._rules.max_age)
             choice = batch_selection.choose(
-                candidates, waiting.now, self._rules, since=self.last_step_at, secret=self._secret
+                candidates, waiting.now, rules, since=self.last_step_at, secret=self._secret
             )
             is_resuming = any(entry.queued == FRONT and entry.id not in choice.dropped for entry in candidates)
             is_owed = is_resuming or self._num_since_new >= NEWCOMER_ONE_IN - 1
             return batch_selection.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
         choice = await asyncio.to_thread(choose)
-        supplied = [row for row in waiting.rows if not row.own and row.maker not in waiting.new]
-        self._surplus.observe(supplied, self.parent.step, has_batch=bool(choice.batch))
+        queue = self._queue_of(waiting, self.parent.step, bool(choice.batch))
+        self._controller.supply.observe(queue, self._context.now())
         return choice
 
+    def _queue_of(self, waiting: Waiting, step: int, has_batch: bool) -> Queue:
+        supplied = (row for row in waiting.rows if not row.own and row.maker not in waiting.new)
+        num_proven, num_new = batch_selection.num_usable(self._entries, self._rules)
+        return Queue(
+            supplied={row.id: (row.num_answers, max(0, step - row.version.step)) for row in supplied},
+            num_proven=num_proven,
+            has_batch=has_batch,
+            num_new=num_new,
+            expired=[
+                entry.id for entry in self._entries if not entry.is_new and (entry.age or 0) > self._rules.max_age
+            ],
+        )
+
     def screen(self, batch: tuple[Hash, ...], awaits_audit: Callable[[Hash], bool]) -> Selection:
-        """Screen the last choice, and tell the quota how many more groups screening could use.
+        """Screen the last choice.
 
         Groups of new keys don't compete, since their completions may be forged. Neither do this node's own: generating a
-        surplus would slow its trainer. While the connection, the checks or the reward code lag, their backlog counts as
-        supply.
+        surplus would slow its trainer.
         """
         learner = self._context.recipe.learner
         if learner.max_screening == 1 or not batch:
@@ -140,14 +148,11 @@ class BatchBuilder:
         )
         proven = [entry for entry in counted if not entry.is_new]
         eligible = [entry for entry in proven if entry.maker != self._context.me and not awaits_audit(entry.id)]
-        num_challengers = (self._surplus.screening(self.pool_size) - 1) * learner.groups_per_step
-        num_wanted = num_challengers * len(eligible) / max(1, len(proven))
         backlog = sum(num for peer, num in self._groups.backlog().items() if not self._is_restricted(peer))
-        self._demand.set_num_challengers(max(0.0, num_wanted - backlog))
         ordered = batch_selection.in_order(eligible, self._secret)
         recipe = self._context.recipe
         candidates = [Candidate(entry.id, entry.maker, priority(entry.reward_variance, recipe)) for entry in ordered]
-        return self.screener.select(batch, candidates, self._surplus.num_spare(self.pool_size, len(candidates)))
+        return self._controller.screen(batch, candidates, self.pool_size, len(proven), backlog)
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
         """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""

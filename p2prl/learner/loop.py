@@ -20,6 +20,9 @@ from pathlib import Path
 
 import msgspec
 
+from p2prl.allocation import bottleneck
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.screening import Selection
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
@@ -28,10 +31,7 @@ from p2prl.groups import pools, rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
-from p2prl.leadership import bottleneck
-from p2prl.leadership.demand import QuotaController
 from p2prl.leadership.store import Leadership
-from p2prl.learner.allocation.timings import Timings
 from p2prl.learner.archive import Archive
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.audits import DelegatedAudits
@@ -41,13 +41,12 @@ from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.committee.shared_step import SharedSteps
 from p2prl.learner.engine_check import EngineCheck
 from p2prl.learner.handover import Handover
+from p2prl.learner.load import LeaderLoad
 from p2prl.learner.publisher import MadeStep, Publisher
 from p2prl.learner.reward_vetting import RewardVetting
-from p2prl.learner.screening import Selection
 from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
 from p2prl.learner.step_metrics import reward_metrics, rollout_metrics
-from p2prl.learner.surplus import Surplus
 from p2prl.learner.suspects import Suspects
 from p2prl.models.lora_rule import targets_warning
 from p2prl.peers.store import Peers
@@ -85,11 +84,11 @@ class LearnerLoop:
         learner: ChildPort,
         threads: int,
         gpu_lock: GpuLock,
-        surplus: Surplus,
+        load: LeaderLoad,
         peers: Peers,
     ) -> None:
         self._context = context
-        self._surplus = surplus
+        self._load = load
         self._progress_due_at = 0.0
         self._versions = versions
         self._leadership = leadership
@@ -108,18 +107,17 @@ class LearnerLoop:
         self._vetting = RewardVetting(context, groups, verdicts)
         self._engines = EngineCheck()
         self._archive = Archive(context)
-        self._demand = QuotaController(context.recipe.learner, leadership.delays)
+        self._controller = Controller(context.recipe, context.me, leadership.delays)
         self._audits = DelegatedAudits(context, versions, leadership, groups, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
         publisher = self._publisher = Publisher(
             context, versions, weights, leadership, groups, committee.strikes, threads
         )
         self._batches = BatchBuilder(
-            context, versions, groups, self.audit_queue, self._demand, surplus, lambda: publisher.pending
+            context, versions, groups, self.audit_queue, self._controller, lambda: publisher.pending
         )
-        self._timings = Timings(context.me)
         self._shared = (
-            SharedSteps(context, peers, versions, leadership, committee, self._timings, lambda: self._batches.parent)
+            SharedSteps(context, peers, versions, leadership, committee, self._controller, lambda: self._batches.parent)
             if context.recipe.plans_sharing
             else None
         )
@@ -153,10 +151,10 @@ class LearnerLoop:
         self._versions.settle()  # saves the newest versions again, in case of an earlier crash
         leadership.stand(leadership.leads and self._trainer.alive)  # one failed step does not end a term
         self._loaded_id = None  # after a failure the state of the learner is unknown
-        self._surplus.interrupt()
+        self._interrupt()
         while context.pause.current is None or leadership.leads:
             if context.pause.reason or not leadership.leads:
-                self._surplus.interrupt()
+                self._interrupt()
                 context.log.clear(SHORT_NOTICE)
             if not context.fitness.num_setbacks and not leadership.leads:
                 context.log.clear(SKIPPED_NOTICE)
@@ -189,11 +187,16 @@ class LearnerLoop:
                     await self._audits.help(self._score)
                 await asyncio.sleep(POLL_S)
 
+    def _interrupt(self) -> None:
+        """Note that this node makes no steps for now. As part of a step, that time would prolong its engine's rest."""
+        self._controller.supply.interrupt()
+        self._load.interrupt()
+
     async def _hand_over(self) -> None:
         await self._publisher.finish()
         if self.handover.is_due and self._loaded_id == self._versions.head_id:
             await self.handover.complete(self._request)
-            self._surplus.interrupt()
+            self._interrupt()
 
     async def _checkpoint_before_stop(self) -> None:
         await self._publisher.finish()
@@ -276,15 +279,12 @@ class LearnerLoop:
                 await self._step(passed, selection)
             self._batches.last_step_at = self._context.now()
             return
-        if raised_quota := self._demand.after_wait(self._leadership.quota(), choice.wait_s, self._context.now()):
-            self._leadership.allow(raised_quota)
-        if self._leadership.quota().leader_rests and not self._surplus.leader_rests:
-            self._leadership.allow(self._leadership.quota()._replace(leader_rests=False))
+        quota = self._leadership.quota()
+        if (changed := self._controller.after_wait(quota, choice.wait_s, self._context.now())) != quota:
+            self._leadership.allow(changed)
         self._groups.ready.clear()
-        began = self._context.now()
         with contextlib.suppress(TimeoutError):
             await wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
-        self._timings.lacked_groups(self._context.now() - began)
 
     def _audit_seed(self) -> Hash:
         """Return a value that differs for each step, although two steps may begin under one head."""
@@ -547,15 +547,29 @@ class LearnerLoop:
         context.measures.trained(report, ages, context.unix())
         if not partial_grads:  # of a gradient that this node computed alone
             context.measures.learned(report.num_tokens, report.wall_s)
-        waited = waited_s / max(report.wall_s, MIN_S)
-        pool_size, code = self._surplus.after_step(self._batches.pool_size, step.groups, len(screened_out))
+        controller = self._controller
+        leadership = self._leadership
+        controller.supply.end_cycle(self._load.take_scoring_s(), context.now())
+        pool_size = controller.choose_pool_size(self._batches.pool_size)
+        leadership.allow(
+            controller.after_step(leadership.quota(), selection, ages, leadership.num_members, context.now())
+        )
+        num_learners = len({context.me, *(receipt.member for receipt in partial_grads)})
+        code = self._load.find_bottleneck(controller, step.groups, len(screened_out), num_learners)
         report.metrics[bottleneck.METRIC] = code
-        quota = self._demand.after_step(self._leadership.quota(), ages, waited, self._leadership.num_members)
-        self._leadership.allow(quota._replace(leader_rests=self._surplus.leader_rests))
         report.metrics.update(self._leadership.quota().in_metrics())
-        self._batches.screener.published(selection)
         scaled = [rewards.normalised(group, step.reward_range) for group in sample]
-        return MadeStep(step, report, trained, scaled, partial_grads, screened_out, pool_size)
+        return MadeStep(step, report, trained, scaled, partial_grads, screened_out, pool_size, self._alone_ms(report))
+
+    def _alone_ms(self, report: StepReport) -> int:
+        """Estimate this machine's time to generate a step's completions and then train on them; 0 if it is not known."""
+        speed = self._context.measures.best_rollout_speed
+        step_s = report.wall_s if self._shared is None else self._shared.alone_s
+        return (
+            round(1000 * (report.num_tokens / speed + step_s))
+            if speed and not self._context.recipe.replays_steps
+            else 0
+        )
 
     def _log_progress(self) -> None:
         context = self._context

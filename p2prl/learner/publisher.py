@@ -41,6 +41,7 @@ class MadeStep(NamedTuple):
     receipts: tuple[PartReceipt, ...] = ()
     screened_out: Sequence[Hash] = ()
     pool_size: int = 0  # under the new version
+    alone_ms: int = 0
 
 
 class Publisher:
@@ -122,6 +123,7 @@ class Publisher:
                 self._strikes(),
                 made.screened_out,
                 made.pool_size,
+                made.alone_ms,
             )
             await self._weights.secure(report.version)
             if not self._is_wanted(report, parent_id) or manifest_id not in versions.tree:

@@ -29,9 +29,9 @@ from p2prl.groups.samples import SampleReader
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
+from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
-from p2prl.learner.surplus import Surplus
 from p2prl.node.contribution import Contribution
 from p2prl.node.losses import Losses
 from p2prl.node.stores import Stores
@@ -214,7 +214,7 @@ class Loops:
             process,
             self._threads,
             self._gpu_lock,
-            Surplus(context, groups, lambda: self._ports.environment.cpu_s / self._threads),
+            LeaderLoad(context, groups, lambda: self._ports.environment.cpu_s / self._threads),
             peers,
         )
         self.supervisor.start("train", partial(self._run_unless_paused, self.learner.run, process))

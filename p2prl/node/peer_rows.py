@@ -8,6 +8,7 @@ import msgspec
 from p2prl.node.contributors import Contributor
 from p2prl.node.credit import Shares
 from p2prl.node.stores import Stores
+from p2prl.node.teamwork import Teamwork
 from p2prl.peers.membership import Member
 from p2prl.telemetry.status import PeerRow
 
@@ -21,15 +22,16 @@ def peer_rows(stores: Stores, heads: Heads = ()) -> Iterator[PeerRow]:
     for peer in (*remembered, *stores.context.log.faults.peers()):
         members.setdefault(peer, Member(peer, since=stores.context.now()))
     shares = Shares(manifest for _, manifest in stores.versions.history())
+    team = Teamwork(manifest for _, manifest in stores.versions.history())
     live = stores.peers.live()
     for peer, member in members.items():
-        row = _row(stores, member, live, shares, heads)
+        row = _row(stores, member, live, shares, team, heads)
         if peer in remembered and not row.was_heard:
             row = _as_remembered(row, remembered[peer], stores.context.unix())
         yield row
 
 
-def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, heads: Heads) -> PeerRow:
+def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, team: Teamwork, heads: Heads) -> PeerRow:
     context = stores.context
     info = member.info
     peer = member.peer_id
@@ -66,6 +68,7 @@ def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, heads: 
         our_share=shares.of(context.me),
         accelerator_bytes=info.accelerator_bytes if info else None,
         tokens_per_s=member.tokens_per_s if is_online else None,
+        work=team.work_of(peer) if is_online else "",
         run_groups=num_groups,
         run_share=num_groups / num_counted if num_counted else None,
         our_run_share=stores.contributors.groups_of(context.me) / num_counted if num_counted else None,

@@ -12,17 +12,18 @@ from itertools import islice
 import msgspec
 
 from p2prl import __version__
+from p2prl.allocation import bottleneck
 from p2prl.core.pause import WHY
 from p2prl.core.supervisor import Supervisor
 from p2prl.evaluation.best import Best, find_best
 from p2prl.evaluation.ranking import best_trained, score_name
 from p2prl.evaluation.results import scores_by_step
-from p2prl.leadership import bottleneck
 from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node import contribution
 from p2prl.node.credit import Shares
 from p2prl.node.loops import Loops
 from p2prl.node.stores import Stores
+from p2prl.node.teamwork import Teamwork
 from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.peers.reach import where_invite_works
 from p2prl.planning.footprint import measured_pace
@@ -63,7 +64,7 @@ def _other_activity(stores: Stores, code: str) -> str:
         return "evaluates a version"
     if leadership.leads:
         return "trains the model"
-    if leadership.is_in_committee(stores.context.me):  # computes a share of the leader's gradient
+    if leadership.is_in_committee(stores.context.me) and "gradients" in _teamwork(stores).work_of(stores.context.me):
         return "helps to train the model"
     return "checks rollouts and stands by to train" if leadership.stands_by() else ""
 
@@ -249,6 +250,7 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
     at_start = stores.evaluation.history.reliable().get(recipe.start.step)
     functions_now = evaluation.score.functions if evaluation else {}
     functions_before = at_start.functions if at_start else {}
+    team = _teamwork(stores)
     return status.TrainingStatus(
         step=stores.versions.head.step,
         next_s=None if began_at is None else stores.context.now() - began_at,
@@ -283,7 +285,13 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
         last_version=recipe.learner.last_version,
         step_s=step_s,
         time_left_s=step_s * steps_left if step_s and recipe.learner.last_version else None,
+        speed_up=team.speed_up if step_s else None,
+        own_work=team.work_of(stores.context.me),
     )
+
+
+def _teamwork(stores: Stores) -> Teamwork:
+    return Teamwork(manifest for _, manifest in stores.versions.history())
 
 
 def _step_s(stores: Stores) -> float | None:

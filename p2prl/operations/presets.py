@@ -86,6 +86,8 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
     max_in_flight = values.get("learner.max_in_flight", origin.learner.max_in_flight)
     if isinstance(groups_per_step, int) and groups_per_step > max_in_flight:
         values["learner.max_in_flight"] = groups_per_step  # or a worker could not keep up with the learner
+    if groups_per_step is not None and origin.learner.batch_growth > 1:
+        values["learner.batch_growth"] = 1
     if not from_starter:
         return values
     values["learner.max_age"] = presets.MAX_AGE

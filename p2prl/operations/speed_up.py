@@ -1,22 +1,51 @@
-"""Predict how much faster a learner makes versions with workers that are as fast as itself. Pure."""
+"""Predict how much faster a machine trains with further machines like itself, over home connections. Pure."""
 
+import math
 from typing import NamedTuple
 
-from p2prl.leadership.pool_size import next_multiple
+from p2prl.allocation import gradients
+from p2prl.allocation.pool_size import next_multiple
 from p2prl.planning.machine import MachinePlan
 from p2prl.recipe import Recipe
 
+UP_MBIT = 20
+DOWN_MBIT = 100
+BYTES_PER_MBIT = 1e6 / 8
+CALLS_S = 0.3  # three round trips, before a transfer or a work unit begins
+HOP_SHARE = 0.6  # of a delta's upload, that each doubling of the members adds; fitted to simulated swarms
+CODING_S = 25e-9  # for each byte of a partial gradient, to encode it or to add it
+
 
 class SpeedUp(NamedTuple):
+    """`factor` compares the groups that are trained on in a given time."""
+
     num_workers: int
     factor: float
     version_s: float
     pool_size: int
     bottleneck: str  # generation or training
+    num_learners: int = 1
+    num_groups: int = 0  # in a step
 
 
-def predict(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedUp:
+def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float = UP_MBIT) -> SpeedUp:
     """The plan's machine must be able to generate and to learn."""
+    unshared = _with_workers(recipe, plan, num_workers)
+    shared = _with_members(recipe, plan, num_workers, up_mbit) if recipe.plans_sharing else None
+    return shared if shared and shared.factor > unshared.factor else unshared
+
+
+def broadcast_s(delta_bytes: float, num_members: int, up_mbit: float = UP_MBIT) -> float:
+    """Return the time in which a version reaches a member, when members pass it on to each other."""
+    return CALLS_S + delta_bytes / (up_mbit * BYTES_PER_MBIT) * (1 + HOP_SHARE * math.log2(num_members))
+
+
+def upload_s(gradient_bytes: float, num_members: int, up_mbit: float = UP_MBIT) -> float:
+    """Return the time in which the members' gradients reach the leader, when all send at once."""
+    return CALLS_S + gradient_bytes / (min(up_mbit, DOWN_MBIT / num_members) * BYTES_PER_MBIT)
+
+
+def _with_workers(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedUp:
     batch_s = plan.draw_s / num_workers  # between two plain batches of the workers
     pool_step_s = max(plan.pool_learn_s, plan.publish_s)
     multiple = next_multiple(1, pool_step_s / batch_s, recipe.max_pool_multiple)
@@ -27,5 +56,49 @@ def predict(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedUp:
         step_s = max(plan.learn_s, plan.publish_s)
         version_s = max(step_s, (plan.draw_s + plan.learn_s) / (num_workers + 1))
         bottleneck = "generation" if version_s > step_s else "training"
-    factor = plan.alone_s / version_s
-    return SpeedUp(num_workers, factor, version_s, multiple * recipe.sampling.group_size, bottleneck)
+    return SpeedUp(
+        num_workers=num_workers,
+        factor=plan.alone_s / version_s,
+        version_s=version_s,
+        pool_size=multiple * recipe.sampling.group_size,
+        bottleneck=bottleneck,
+        num_groups=recipe.learner.groups_per_step,
+    )
+
+
+def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float) -> SpeedUp | None:
+    """Ask the leader's own rules. Each group counts as one token."""
+    learner = recipe.learner
+    batch_size = learner.groups_per_step
+    num_members = min(num_workers, learner.committee - 1)
+    group_s = (plan.learn_s - plan.turn_s - plan.optimiser_s) / batch_size
+    coding_s = CODING_S * plan.gradient_bytes
+    member = gradients.Learner(
+        token_s=group_s,
+        ready_s=plan.publish_s + broadcast_s(plan.delta_bytes, num_members, up_mbit),
+        send_s=coding_s + upload_s(plan.gradient_bytes, num_members, up_mbit),
+    )
+    estimate = gradients.Estimate(
+        leader="",
+        learners={"": gradients.Learner(group_s)} | dict.fromkeys(map(str, range(num_members)), member),
+        alone_token_s=plan.learn_s / batch_size,
+        add_s=coding_s,
+        finish_s=plan.turn_s + plan.optimiser_s,
+        supply_s=(plan.draw_s + plan.learn_s) / (num_workers + 1),
+    )
+    num_groups = gradients.best_batch([1.0] * batch_size, estimate, batch_size, learner.max_batch)
+    growth = num_groups / batch_size
+    shared = gradients.plan({number.to_bytes(4): 1.0 for number in range(num_groups)}, estimate)
+    if shared is None:
+        return None
+    step_s = shared.summed_s + estimate.finish_s
+    version_s = max(step_s, growth * estimate.supply_s + estimate.finish_s)
+    return SpeedUp(
+        num_workers=num_workers,
+        factor=growth * plan.alone_s / version_s,
+        version_s=version_s,
+        pool_size=recipe.sampling.group_size,
+        bottleneck="generation" if version_s > step_s else "training",
+        num_learners=len(shared.learners),
+        num_groups=num_groups,
+    )

@@ -22,6 +22,7 @@ MAX_RATES = {"full": 1e-4, "lora": 1e-3}
 MAX_STEP_KL = 0.01
 LARGE_STEP_KL = 0.001  # published runs of large models move less than this
 WARMUP_STEPS = 4
+SHARING = {"committee": 16, "part_share": 1.0, "batch_growth": 4}
 SCHEDULE_FREE_FACTOR = 4
 IDLE_GPU_SHARE = 0.9  # of a card's memory, beside a desktop
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
@@ -45,7 +46,10 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     notes = []
     if hardware is not None:
         modes = [{key: value for key, value in mode.items() if f"learner.{key}" not in settings} for mode in MODES]
-        fitting = next((mode for mode in modes if _fits(recipe, mode, shape, hardware)), None)
+        fitting = next(
+            (mode for mode in modes if _fits(recipe, mode | _sharing(recipe, mode, shape, settings), shape, hardware)),
+            None,
+        )
         values |= modes[-1] if fitting is None else fitting
         if fitting is None:
             notes.append("This machine has too little memory to train the model. Name those that will with --cards.")
@@ -54,6 +58,7 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
             notes.append(
                 f"Training fits this machine only with {saving}. If others will train, name them with --cards."
             )
+    values |= _sharing(recipe, values, shape, settings)
     learner = recipe.learner.model_copy(update=values)
     if "learner.learning_rate" not in settings:
         values["learning_rate"] = learning_rate(learner, shape.size)
@@ -69,7 +74,30 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     )
     if values.get("max_step_kl"):
         notes[-1] += " That rate is an upper limit, which the leader lowers by itself where needed."
+    if recipe.revision > 1 and "learner.committee" not in settings:
+        notes[-1] += f" {_sharing_note(learner)}"
     return Choice(values, tuple(notes))
+
+
+def _sharing(recipe: Recipe, mode: Settings, shape: Shape, settings: Settings) -> dict[str, object]:
+    """Let members share the steps, unless gradients are so large that each would keep a trainer in memory for nothing."""
+    is_sendable = mode.get("training", recipe.learner.training) == "lora" or shape.size <= LARGE
+    is_wanted = recipe.learner.committee > 1 if "learner.committee" in settings else is_sendable
+    if not is_wanted:
+        return {"committee": 1} if recipe.learner.committee > 1 else {}
+    fixed = {*settings, "learner.batch_growth"} if "learner.groups_per_step" in settings else settings
+    return {key: value for key, value in SHARING.items() if f"learner.{key}" not in fixed}
+
+
+def _sharing_note(learner: LearnerSection) -> str:
+    if learner.training == "lora":
+        return "Other machines share the training wherever that saves time."
+    how = (
+        "only generate rollouts"
+        if learner.committee == 1
+        else "share the training only in long steps or over fast connections"
+    )
+    return f"Other machines {how}, since whole gradients are large. With learner.training=lora, they can share more."
 
 
 def learning_rate(learner: LearnerSection, num_parameters: int) -> float:

@@ -35,6 +35,7 @@ GROUP_BYTES = 600  # beside its completions: signature, versions, announcement
 CHATTER_BYTES_PER_S = 500  # each way: leases, pings, verdicts
 BREAK_FACTOR = 20  # a gap of so many typical ones between two versions is a break, such as a night without nodes
 EARLY_STEPS = 64
+USUAL_UPLINK = 2.5e6  # bytes a second
 USUAL_RAM_BYTES = 16 * 10**9
 KEPT_STATES = 4  # the newest version, two anchors and the best version, where none is in memory
 KEPT_COPIES = 2  # the same where they are: the copy that the newest version follows from, and the best version
@@ -124,6 +125,14 @@ class LearnerFootprint(NamedTuple):
     version_ram_bytes: int  # for versions, at most; 0 where they are written to the disk instead
     disk_bytes: int
     daily_write_bytes: int
+    daily_gradient_bytes: int = 0  # that one member sends to the leader, if every step is shared
+
+    @property
+    def sharing_text(self) -> str:
+        return (
+            f"up to {gigabytes(self.daily_gradient_bytes)} more a day, which a member writes to its disk and uploads. "
+            "The leader downloads that from each member"
+        )
 
     def __str__(self) -> str:
         for_versions = f", up to {gigabytes(self.version_ram_bytes)} of RAM for versions" * bool(self.version_ram_bytes)
@@ -202,6 +211,7 @@ def worker_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache
 
 def learner_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache_bytes: int) -> LearnerFootprint:
     """Like `worker_footprint`. Without a measured pace, this machine is taken to make versions as fast as it can."""
+    sharing_s = pace.version_s if pace and pace.is_measured else max(plan.version_s, plan.gradient_bytes / USUAL_UPLINK)
     if pace is None or not pace.is_measured:
         pace = guessed_pace(plan)._replace(version_s=max(plan.learn_s, plan.publish_s, MIN_STEP_S))
     num_wanted = MEMORY_STATES + NUM_UPCOMING if recipe.sampling.is_verifiable else LEADER_STATES + recipe.eval.average
@@ -220,6 +230,7 @@ def learner_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cach
         version_ram_bytes=min(spare_bytes, num_wanted * plan.version_bytes + checkpoint_bytes) * is_in_memory,
         disk_bytes=max(worker_footprint(recipe, plan, pace, cache_bytes).disk_bytes, plan.disk_bytes),
         daily_write_bytes=_daily_version_writes(plan, pace, per_copy) + int(DAY_S * leading_bytes_per_s),
+        daily_gradient_bytes=int(DAY_S / sharing_s * plan.gradient_bytes),
     )
 
 

@@ -6,6 +6,7 @@ A version is the weights after one training step. Several learners (a committee)
 leader holds the optimiser.
 """
 
+import math
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -50,6 +51,7 @@ SNAPSHOT_S = 1.0  # for each GB of a version, in which the trainer copies and ha
 PUBLISH_S = 4.0  # the same for its delta, with two threads, while the trainer goes on
 USUAL_LEARNER_BYTES = 24 * 10**9  # an RTX 4090, whose pace the daily figures assume
 MIN_VERSION_S = 5.0
+CODED_SHARE = 0.75  # of the bits of a partial gradient's values, that is left after entropy coding
 Fitted = tuple[int, MemoryUse, MemoryUse, str]  # the result of `_fit_learner`
 
 
@@ -130,6 +132,8 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     pool_learn_s: float = 0.0  # as `learn_s`, for a step on the kept completions of pools
     engine_ram_bytes: int = 0  # the peak of its process, without the versions that the node keeps
     learner_ram_bytes: int = 0  # the same
+    gradient_bytes: int = 0  # that a member uploads for a shared step; 0 without a committee
+    optimiser_s: float = 0.0  # the part of `learn_s` from the gradient to the snapshot of the new weights
 
     def ram_bytes(self, role: str) -> int:
         """Return the RAM that the engine and the trainer of a node in this role need."""
@@ -229,7 +233,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     engine, no_engine = _fit_engine(wish, model, hardware)
     needed = learner_memory_use(
         shape, recipe.learner, _min_micro_batch(recipe, shape), norms=needs_norms(recipe.objective)
-    ).total
+    ).total + _sum_bytes(recipe, shape)
     engine_limit = 0
     pass_tokens, learner_memory, offloaded, no_learner = _fit_learner(recipe, shape, hardware, engine, wish)
     if no_learner and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
@@ -286,6 +290,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         version_s=version_s,
         publish_s=publish_s,
         pool_learn_s=pool_learn_s,
+        gradient_bytes=usual_gradient_bytes(recipe, trained),
+        optimiser_s=_optimiser_s(trained, hardware),
         engine_ram_bytes=_engine_ram(shape, hardware, engine, wish, sleeps=not no_learner),
         learner_ram_bytes=_learner_ram(recipe, shape, hardware, learner_memory, offloaded, leads=not only_helps),
         daily_download_bytes=int(86400 / version_s * delta_bytes),
@@ -326,6 +332,8 @@ def _learner_ram(
     passing = LOADING_BYTES * shape.num_embedded
     if recipe.learner.training == "full":
         passing = SAVING_BYTES * shape.num_embedded if leads else _loading_bytes(shape)
+    if leads:  # the sum, and a decoded gradient
+        passing += 2 * _sum_bytes(recipe, shape)
     return hardware.num_gpus * CPU_OVERHEAD + offloaded.total + passing
 
 
@@ -351,11 +359,12 @@ def _fit_learner(
     saturating = max(min_tokens, saturating_tokens(device, shape.size, needs_norms(recipe.objective)))
     if tokens > saturating and learner_memory_use(shape, learner, tokens).total > GROWTH_SHARE * available_bytes:
         tokens = saturating
+    sum_bytes = _sum_bytes(recipe, shape) // num_gpus if leads and not takes_turns else 0
     while True:
         needed = learner_memory_use(
             shape, learner, tokens, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus
         )
-        use = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other)
+        use = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other + sum_bytes)
         if use.total <= available_bytes or tokens == min_tokens:
             break
         tokens = max(min_tokens, tokens // 2)
@@ -432,8 +441,24 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
     is_cpu = hardware.machine.device == "cpu"
     flops = hardware.num_gpus * (CPU_SHARE if is_cpu else LEARN_SHARE) * hardware.speed.flops
     training_s = 2 * passes * shape.num_active * _usual_tokens(recipe) / flops
-    training_s += is_cpu * CPU_OPTIMISER_S * num_trained(shape, learner) / hardware.threads
     if hardware.num_gpus > 1:  # each round of micro-batches gathers the weights twice and reduces the gradient once
         sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
         training_s += -(-_usual_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
-    return training_s + SNAPSHOT_S * WEIGHT_BYTES * num_trained(shape, learner) / 1e9
+    return training_s + _optimiser_s(num_trained(shape, learner), hardware)
+
+
+def _optimiser_s(num_values: int, hardware: Hardware) -> float:
+    value_s = CPU_OPTIMISER_S / hardware.threads if hardware.machine.device == "cpu" else 0.0
+    return num_values * (value_s + SNAPSHOT_S * WEIGHT_BYTES / 1e9)
+
+
+def usual_gradient_bytes(recipe: Recipe, num_values: int) -> int:
+    """Return the size of a member's partial gradient of so many trained weights."""
+    learner = recipe.learner
+    entry_bits = CODED_SHARE * learner.part_bits - math.log2(learner.part_share)  # its value and its position
+    return int(learner.part_share * num_values * entry_bits / 8) if learner.committee > 1 else 0
+
+
+def _sum_bytes(recipe: Recipe, shape: Shape) -> int:
+    """Return the size of a leader's running sum of partial gradients."""
+    return GRADIENT_BYTES * num_trained(shape, recipe.learner) * recipe.plans_sharing

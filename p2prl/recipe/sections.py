@@ -328,6 +328,10 @@ class LoraSection(Section):
 class LearnerSection(Section):
     groups_per_step: Annotated[int, Field(ge=1, le=1024)] = 32
     """The batch size, in groups."""
+    batch_growth: Annotated[int, Field(ge=1, le=16)] = 1
+    """While a committee shares the steps, the leader may double the batch, up to this many times `groups_per_step`. It needs
+    `revision` 2, and has no effect with `last_version` or `fill_step`. `p2prl recipe new` writes 4 beside a committee, unless
+    you set the batch size."""
     fill_step: bool = False
     """Experimental. Groups with equal rewards have no gradient. With true they don't count in `groups_per_step`, so that a
     step waits for others."""
@@ -386,7 +390,8 @@ class LearnerSection(Section):
     gradient_checkpointing: bool = False
     """Compute layers again in the backward pass instead of storing activations: a third slower, far less memory."""
     committee: Annotated[int, Field(ge=1, le=16)] = 1
-    """How many learners compute gradients for each version. The leader alone has the optimiser."""
+    """The most learners that compute gradients for a version. The leader alone has the optimiser. `p2prl recipe new` writes
+    16 for a real model, except for full training of over 400M parameters."""
     members: Literal["roster", "any"] = "roster"
     """roster: only peers that may lead compute gradients. any: other peers fill the rest of the committee."""
     part_share: Annotated[float, Field(gt=0, le=1)] = 0.01
@@ -416,9 +421,15 @@ class LearnerSection(Section):
         return self.screening if self.screening > 1 else min(self.surplus, SURPLUS_SCREENING)
 
     @property
+    def max_batch(self) -> int:
+        """The size up to which a shared batch may grow. A run with an end keeps its size, and so its number of epochs."""
+        is_fixed = self.last_version or self.fill_step
+        return self.groups_per_step if is_fixed else min(self.batch_growth * self.groups_per_step, 1024)
+
+    @property
     def max_groups(self) -> int:
         """The most groups of one version. With `fill_step`, those without a gradient come on top of the others."""
-        return min(MAX_FILLED * self.groups_per_step, 1024) if self.fill_step else self.groups_per_step
+        return min(MAX_FILLED * self.groups_per_step, 1024) if self.fill_step else self.max_batch
 
     def is_finished(self, step: int) -> bool:
         """Whether no version follows that of `step`."""

@@ -12,10 +12,14 @@ is new, with a separate quota, until enough of its groups have been trained on; 
 import asyncio
 import contextlib
 import math
+from collections import deque
 from collections.abc import Sequence
 
 from blake3 import blake3
 
+from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit
+from p2prl.allocation.supply import MIN_S
+from p2prl.allocation.window import SamplingWindow
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.pause import END_S
@@ -28,18 +32,17 @@ from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.store import Groups
-from p2prl.leadership.quota import InFlightSlots, Quota, RationCredit
 from p2prl.leadership.store import REPEAT_S, Leadership
 from p2prl.records import Group, Prompt, Version
 from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
 from p2prl.rollout.held_out import HeldOutScorer
-from p2prl.rollout.pool_window import PoolWindow
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.store import Versions
 
 IDLE_S = 0.2
+NUM_TIMED = 64
 MAX_UNAUDITED_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
 MAX_LOGGED_SKIPS = 100  # distinct skipped prompts that get a warning
 MAX_SKIPPED_IN_A_ROW = 256  # at the end of an epoch, most of the open rows may be those that are too long
@@ -86,8 +89,11 @@ class RolloutLoop:
         phase = blake3(context.me.encode()).digest()[0] / 256  # staggers the workers
         self._in_flight_slots = InFlightSlots(phase)
         self._ration = RationCredit(phase)
-        self._pool_window = PoolWindow(context.recipe)
+        self._window = SamplingWindow(context.recipe)
         self._leader_deadline = context.now() + 1.5 * REPEAT_S  # a leader announces itself every REPEAT_S
+        self._ended = deque[tuple[float, float, int]](
+            maxlen=NUM_TIMED
+        )  # batches: when, after how long, and their tokens
         self.waiting = ""  # why nothing is sampled, for the status
         self.num_tokens = 0  # sampled since the start
 
@@ -143,7 +149,8 @@ class RolloutLoop:
         num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
         if self._awaits_rank():
             size = 0 if self._generating else 1
-        if (max_groups := self._pool_window.max_groups(group_size, on_gpu=self._engine.on_gpu)) is not None:
+        num_nodes = self._leadership.num_members
+        if (max_groups := self._window.max_groups(group_size, num_nodes, on_gpu=self._engine.on_gpu)) is not None:
             size = min(size, max_groups - sum(self._generating.values()))
         num_free = max(0, min(size, self._num_allowed(num_waiting) - num_waiting))
         leadership = self._leadership
@@ -320,12 +327,24 @@ class RolloutLoop:
             groups = self._make_groups(batch)
             if groups:
                 num_versions = self._versions.head.step - groups[0].versions[0].step
-                self._pool_window.finished(num_versions)
+                self._window.finished(num_versions, self._leadership.num_members)
             self.num_tokens += batch.num_tokens
+            self._note_speed(batch)
             context.measures.generated(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
             await self._publish(groups)
         if self._num_skipped >= MAX_SKIPPED_IN_A_ROW:
             await asyncio.sleep(1.0)  # no busy loop
+
+    def _note_speed(self, batch: Batch) -> None:
+        """Keep the engine's best speed. Batches that have ended while this one ran count with their time of overlap."""
+        measures = self._context.measures
+        now = self._context.now()
+        wall_s = max(batch.wall_s, MIN_S)
+        self._ended.append((now, wall_s, batch.num_tokens))
+        overlaps = (
+            num_tokens * min(1.0, max(0.0, at - now + wall_s) / took_s) for at, took_s, num_tokens in self._ended
+        )
+        measures.best_rollout_speed = max(measures.best_rollout_speed, sum(overlaps) / wall_s)
 
     def _on_skip(self, prompt: Prompt, why: str) -> None:
         log = self._context.log

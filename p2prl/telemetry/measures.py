@@ -24,6 +24,7 @@ class Measures:
         self.learn_speed = 0  # tokens a second, see `records.PeerInfo`
         self.planned_speed = 0
         self.rollout_speed = 0  # tokens a second in the last minute
+        self.best_rollout_speed = 0.0  # the highest that the engine has reached
         self.step_began_at: float | None = None  # while this node computes a training step
         self.failed_call = ""  # describes the last call of a tool that failed on this node
 

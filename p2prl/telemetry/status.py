@@ -157,6 +157,8 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     last_version: int = 0  # at which the run ends; 0: it has no end
     step_s: float | None = None  # between recent versions; None while nobody leads
     time_left_s: float | None = None  # until last_version, at that pace
+    speed_up: float | None = None  # the recent pace over that which the leader estimates for itself alone
+    own_work: str = ""  # as `PeerRow.work`, of this node
 
 
 class TrafficStatus(Record, frozen=True, kw_only=True):
@@ -243,6 +245,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     run_groups: int = 0  # of `training.counted_groups`
     run_share: float | None = None
     our_run_share: float | None = None  # as `our_share`
+    work: str = ""  # that the last versions have from it: "rollouts", "gradients" or "rollouts and gradients"
 
     @property
     def is_absent(self) -> bool:

@@ -481,6 +481,7 @@ class Versions:
         strikes: tuple[str, ...] = (),
         screened_out: Sequence[Hash] = (),
         pool_size: int = 0,
+        alone_ms: int = 0,
     ) -> bytes:
         """Make and keep a manifest for our own step from the head, whose files are in place. Return its id, to `adopt`."""
         parent = self.manifest(self.head_id)
@@ -503,6 +504,7 @@ class Versions:
             strikes=strikes,
             screened_out=screened_out,
             pool_size=pool_size,
+            alone_ms=alone_ms,
         )
         signed = context.sign_record(manifest)
         manifest_id = codec.signed_id(signed)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from p2prl.allocation.quota import Quota
 from p2prl.core.supervisor import end_tasks
 from p2prl.groups.admission import refusal
-from p2prl.leadership.quota import Quota
 from p2prl.peers import record_exchange
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
 from p2prl.runtime import codec

@@ -7,9 +7,11 @@ from click.testing import CliRunner
 
 from benchmarks.harness.report import read_lines
 from benchmarks.learning.race import race
-from benchmarks.learning.speed_up import Arm, at_one_speed, speed_up, summary, time_to
+from benchmarks.learning.speed_up import Arm, speed_up, summary, time_to
 from benchmarks.learning.speed_up_run import Point, Run
 from p2prl.recipe import find
+
+DICTATED = 'sampling.draws="dictated"'
 
 
 @pytest.fixture
@@ -28,31 +30,32 @@ def test_the_time_to_a_reward_is_its_first_crossing():
     assert [time_to(curve, reward) for reward in (0.3, 0.5, 0.55, 0.7)] == pytest.approx([5.0, 10.0, 28.75, None])
 
 
-def test_a_run_on_a_slower_day_is_timed_as_on_the_first_arms_day():
-    alone = Run("task", "alone", 0, held_out=[Point(8, 80.0, 0.5)], cpu_s={"load": 8.0})
-    swarm = Run("task", "4", 0, held_out=[Point(16, 90.0, 0.5)], cpu_s={"load": 24.0})
-    runs = at_one_speed({Arm("alone"): [alone], Arm("4"): [swarm]})
-    assert [run.held_out[0].time_s for (run,) in runs.values()] == pytest.approx([80.0, 60.0])
+def test_times_from_another_cpu_are_not_compared():
+    def runs(time_s, cpu):
+        return [Run("task", "", 0, held_out=[Point(0, 0.0, 0.1), Point(8, time_s, 0.5)], cpu=cpu)]
 
-
-@pytest.mark.parametrize("load_s", [20.0, 0.1])
-def test_on_another_cpu_only_a_lone_run_at_another_rate_can_be_timed(load_s):
-    def on_slow_cpu(arm):
-        curve = [Point(0, 0.0, 0.1), Point(4, 70.0, 0.5), Point(8, 100.0, 0.9)]
-        return [Run("task", arm.machines, 0, arm.changes, held_out=curve, cpu_s={"load": load_s}, cpu="slow")]
-
-    alone = Run("task", "alone", 0, held_out=[Point(0, 0.0, 0.1), Point(8, 80.0, 0.5)], cpu_s={"load": 8.0}, cpu="fast")
-    others = map(Arm.parse, ("alone:learner.learning_rate=1e-4", "alone:sampling.group_size=4", "4"))
-    _, rows = summary(at_one_speed({Arm("alone"): [alone]} | {arm: on_slow_cpu(arm) for arm in others}), 8)
-    assert [row["speed_up"] for row in rows] == [1.0, 2.0, None, None]
+    _, rows = summary({Arm("alone"): runs(80, "fast"), Arm("2"): runs(40, "fast"), Arm("4"): runs(20, "slow")}, 8)
+    assert [row["speed_up"] for row in rows] == [1.0, 2.0, None]
 
 
 @pytest.mark.slow
 def test_workers_runs_use_pools_and_audits_and_are_saved(recipe, tmp_path):
     raw = tmp_path / "runs.jsonl"
-    words = [recipe, "--arms", "alone,16", "--steps", 8, "--prompts", 16, "--raw", raw, "--home", tmp_path / "home"]
+    words = [
+        recipe,
+        "--arms",
+        f"alone,16:{DICTATED}",
+        "--steps",
+        8,
+        "--prompts",
+        16,
+        "--raw",
+        raw,
+        "--home",
+        tmp_path / "home",
+    ]
     shown = run(speed_up, *words, "--plot", tmp_path / "plot.png")
-    assert [arm["name"] for arm in shown["arms"]] == ["alone", "16 workers"]
+    assert [arm["name"] for arm in shown["arms"]] == ["alone", '16 workers, draws="dictated"']
     alone, swarm = read_lines(raw, Run)
     assert set(alone.metrics["age_mean"]) == {0} and "pool_size" not in alone.metrics
     assert max(swarm.metrics["pool_size"]) > 8 and "audit" in swarm.cpu_s
@@ -60,10 +63,28 @@ def test_workers_runs_use_pools_and_audits_and_are_saved(recipe, tmp_path):
     assert run(speed_up, *words) == shown and len(read_lines(raw, Run)) == 2
 
 
+@pytest.fixture
+def shared(tmp_path):
+    path = tmp_path / "shared.toml"
+    learner = "groups_per_step = 64\ncommittee = 4\npart_share = 1.0\nsurplus = 4"
+    path.write_text("revision = 2\n" + find("addition")[1].replace("groups_per_step = 32", learner))
+    return str(path)
+
+
+@pytest.mark.slow
+def test_virtual_machines_share_steps_only_over_lines_that_allow_it(shared, tmp_path):
+    raw = tmp_path / "runs.jsonl"
+    words = [shared, "--arms", "3,3:up_mbit=0.01", "--steps", 2, "--prompts", 8, "--target", 2, "--raw", raw]
+    shown = run(speed_up, *words, "--home", tmp_path / "home")
+    assert [row["time_s_by_seed"] for row in shown["targets"]] == [[None], [None]]
+    fast, slow = read_lines(raw, Run)
+    assert fast.metrics["learners"][1] > 1 and slow.metrics["learners"] == [1, 1]
+
+
 @pytest.mark.long
-@pytest.mark.timeout(600)
-def test_real_friends_take_over_generation_and_sample_pools(recipe, tmp_path):
-    words = [recipe, "--minutes", 1, "--points", 1, "--raw", tmp_path / "races.jsonl", "--home", tmp_path / "home"]
+@pytest.mark.timeout(900)
+def test_each_real_friend_contributes_to_a_race(shared, tmp_path):
+    words = [shared, "--minutes", 1, "--points", 1, "--raw", tmp_path / "races.jsonl", "--home", tmp_path / "home"]
     (result,) = run(race, *words, "--plot", tmp_path / "plot.png")["races"]
-    assert max(result["together"]["metrics"]["pool_size"]) > 8 == max(result["alone"]["metrics"]["pool_size"])
-    assert result["together"]["trained"]["friend"] > result["together"]["trained"]["founder"]
+    assert all(result["together"]["trained"][f"friend{number}"] for number in (1, 2, 3))
+    assert result["together"]["groups_per_minute"] > 0 and result["alone"]["num_learners"] == 1

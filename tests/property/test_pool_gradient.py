@@ -12,9 +12,9 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from p2prl.allocation.screening import Candidate, priority, reward_variance, screen
 from p2prl.founder_code.totals import combine
 from p2prl.groups import pools
-from p2prl.groups.screening import Candidate, priority, reward_variance, screen
 from p2prl.recipe import Recipe, find
 from p2prl.records import Segment, Trajectory
 from p2prl.step_records import StepInput

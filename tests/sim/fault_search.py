@@ -114,7 +114,7 @@ def scenario_of(seed: int) -> Scenario:
         committee=source.choice((1, 1, 3)),
     )
     if learning.committee > 1 and random.Random(f"revision {seed}").random() < 0.5:
-        learning = msgspec.structs.replace(learning, revision=2)
+        learning = msgspec.structs.replace(learning, revision=2, committee=16, batch_growth=4)
     if learning.scorers and seed % 2:
         learning = msgspec.structs.replace(learning, tool_turns=3)
     events = list[Event]()

@@ -232,6 +232,7 @@ class Learning(msgspec.Struct, frozen=True):
     last_version: int = 0
     tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
     revision: int = 1
+    batch_growth: int = 1
 
 
 class Scenario(msgspec.Struct, frozen=True):

@@ -161,6 +161,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             part_share=numbers.part_share,
             screening=numbers.screening,
             surplus=numbers.surplus,
+            batch_growth=numbers.batch_growth,
             last_version=numbers.last_version,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),

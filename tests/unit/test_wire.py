@@ -35,7 +35,7 @@ from tests.factories import SWARM, identity, version
 
 GOLDEN = json.loads((Path(__file__).parents[1] / "vectors" / "wire.json").read_text())
 KINDS = {kind.__name__: kind for kind in wire_records()}
-NEWEST = {name.partition(" ")[0]: name for name in sorted(GOLDEN["sealed"])}
+NEWEST = {name.partition(" ")[0]: name for name in sorted(GOLDEN["sealed"], key=lambda name: (len(name), name))}
 
 
 def signed() -> dict[str, msgspec.Struct]:

@@ -295,7 +295,7 @@ class _Runner:
 
 
 def _introduce(home: Home, node: "Node") -> None:
-    from p2prl.cli.recipe.plan import short_text
+    from p2prl.cli.recipe.plan import sharing_text, short_text
     from p2prl.cli.swarm.founder import describe_learners
     from p2prl.peers.invites import is_guest
 
@@ -305,6 +305,8 @@ def _introduce(home: Home, node: "Node") -> None:
     echo(describe_learners(recipe, context.rosters, is_guest=has_joined), err=True)
     if node.plan is not None:
         echo(short_text(node.plan), err=True)
+        if has_joined and context.offers_to_help and not recipe.learner.founder:  # a public swarm has asked already
+            echo(sharing_text(recipe, node.plan, context.config.storage.cache), err=True)
     continuation = (
         f", which continues {recipe.parent.swarm[:8]} from version {recipe.start.step}" if recipe.is_successor else ""
     )

@@ -95,6 +95,7 @@ def plan(
             "worker_version_ram_bytes": use.version_ram_bytes,
             "learner_version_ram_bytes": as_learner.version_ram_bytes,
             "learner_daily_write_bytes": as_learner.daily_write_bytes,
+            "daily_gradient_bytes": as_learner.daily_gradient_bytes,
         }
         footprint |= {"speed_up": speed_up._asdict()} if speed_up else {}
         print_json({"schema": 1, "role": machine_plan.role} | msgspec.to_builtins(machine_plan) | footprint)
@@ -166,15 +167,23 @@ def _footprint_text(plan: "MachinePlan", use: Footprint, as_learner: LearnerFoot
         lines.append(f"a learner's disk needs at least {size(as_learner.disk_bytes)}")
     else:
         lines.append(f"as a learner, this machine needs {as_learner}")
+        if plan.gradient_bytes:
+            lines.append(f"shared gradients of {size(plan.gradient_bytes)} take {as_learner.sharing_text}")
     return "\n".join(lines)
 
 
 def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
+    from p2prl.operations.speed_up import DOWN_MBIT, UP_MBIT
+
     workers = "1 such worker" if speed_up.num_workers == 1 else f"{speed_up.num_workers:,} such workers"
     lines = [
-        f"\nwith {workers}, this machine learns about {speed_up.factor:.1f} times as fast as alone",
+        f"\nwith {workers}, the swarm trains on about {speed_up.factor:.1f} times as many groups as this machine alone",
         f"a version then takes about {format_duration(speed_up.version_s)}, and {speed_up.bottleneck} limits the run",
     ]
+    if recipe.plans_sharing:
+        shared = f"{speed_up.num_learners} machines share each step of {speed_up.num_groups} groups"
+        outcome = shared if speed_up.num_learners > 1 else "sharing the steps would not pay"
+        lines.append(f"with connections of {UP_MBIT} Mbit/s up and {DOWN_MBIT} down, {outcome}")
     if speed_up.pool_size > recipe.sampling.group_size:
         lines.append(
             f"it trains on {recipe.sampling.num_kept} of {speed_up.pool_size} completions of a prompt; such a step may "
@@ -190,6 +199,15 @@ def short_text(plan: "MachinePlan") -> str:
     if plan.no_learner:
         learner = f"too small to learn ({plan.no_learner}); to try it all the same: --role full"
     return f"plan: {engine}; {learner}"
+
+
+def sharing_text(recipe: "Recipe", plan: "MachinePlan", cache_bytes: int) -> str:
+    """Tell a friend what a place in the committee takes."""
+    daily_bytes = learner_footprint(recipe, plan, None, cache_bytes).daily_gradient_bytes
+    return (
+        f"This node keeps a trainer in memory, to help with the training. It uploads about {size(plan.gradient_bytes)} for "
+        f"each shared step, which may be {size(daily_bytes)} a day. To only generate rollouts, add --role rollout"
+    )
 
 
 def fit_text(fitted: Fit) -> str:

@@ -86,6 +86,8 @@ def describe_use(
         if role in ("full", "learner") and not plan.no_learner:  # `no_learner`: why this machine can't train
             as_learner = learner_footprint(recipe, plan, pace, settings.storage.cache)
             rows["if it also trains"] = f"{as_learner}. It trains only if the founder chooses it"
+            if plan.gradient_bytes:
+                rows["shared gradients"] = as_learner.sharing_text
     model = "the model" if plan is None else f"{size(plan.model_bytes)} for the model"
     rows["traffic"] = "not known yet" if pace is None else f"{model}, then {daily_traffic(recipe, pace)}"
     rows["works"] = describe_limits(current)

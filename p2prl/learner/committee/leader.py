@@ -140,6 +140,11 @@ class CommitteeMembers:
         self.strikes[peer] = BARRED_AT if is_soon else min(self.strikes[peer] + 1, BARRED_AT)
         self._checks_since_failure[peer] = 0
 
+    def demote(self, members: Collection[str]) -> None:
+        """Rank members whose work unit failed below other peers, until they deliver again."""
+        for peer in members:
+            self._idle_s[peer] = self._idle_s.get(peer, 0.0) + IDLE_S
+
     def after_step(self, delivered: Collection[str], step_s: float, waited_s: float) -> None:
         """Let one more member sample if groups were missing, and one more learn if they were waiting."""
         for peer in self.members[: self._num_learning]:
@@ -394,6 +399,9 @@ class Committee:
                 self._membership.sent_false_partial(peer)
                 self._context.log.blame(BadRecord(f"sent a partial gradient that can't be used: {why}", peer=peer))
         return tuple(partial_grad for partial_grad in partial_grads if partial_grad.receipt.member not in faulty)
+
+    def demote(self, members: Collection[str]) -> None:
+        self._membership.demote(members)
 
     def published(self, partial_grads: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
         """Note a new version, and send the waiting members to fetch it."""

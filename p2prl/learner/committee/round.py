@@ -10,8 +10,8 @@ Each group is free, in one learner's unit, or done.
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2prl.learner.allocation.gradients import Learner, Plan, deal
-from p2prl.learner.allocation.timings import Timings
+from p2prl.allocation.gradients import Learner, Plan, deal
+from p2prl.allocation.timings import Timings
 from p2prl.records import Hash
 from p2prl.trainer.parallel.messages import GroupIds
 
@@ -30,6 +30,7 @@ class Round:
     def __init__(self, leader: str, plan: Plan, sizes: Mapping[Hash, float], timings: Timings, now: float) -> None:
         self.units: dict[str, Unit] = {}  # those under way
         self.taken_over: dict[str, Unit] = {}  # by member, which may still be computing it
+        self.dropped = set[str]()  # members that failed
         self._leader = leader
         self._learners = dict(plan.learners)
         self._sizes = sizes
@@ -74,6 +75,7 @@ class Round:
         self._free |= {group: self._sizes[group] for group in refused}
         self._release(member)
         self._timings.failed(member)
+        self.dropped.add(member)
 
     def _release(self, member: str) -> None:
         self._learners.pop(member, None)

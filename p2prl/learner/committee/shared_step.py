@@ -16,12 +16,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from p2prl.allocation import gradients
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.timings import MAX_LEARNERS, Claim
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import LearnerError, PeerError
 from p2prl.leadership.store import Leadership
-from p2prl.learner.allocation import gradients
-from p2prl.learner.allocation.timings import MAX_LEARNERS, Claim, Timings
 from p2prl.learner.committee.exchange import download
 from p2prl.learner.committee.leader import (
     SILENT_S,
@@ -37,6 +38,8 @@ from p2prl.learner.committee.leader import (
 )
 from p2prl.learner.committee.round import Round, Unit
 from p2prl.peers.store import Peers
+from p2prl.planning.machine import usual_gradient_bytes
+from p2prl.recipe import Recipe
 from p2prl.records import Group, Hash, PartReceipt, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
@@ -51,7 +54,6 @@ MAX_NORM_RATIO = 4.0  # over the largest recent norm that the leader vouches for
 NUM_NORMS = 32
 NUM_VERSIONS = 64  # whose loading is timed
 FORWARD_SHARE = 1 / 3  # of a gradient's work, which is all that a group with equal rewards needs
-SENT_SHARE = 0.5  # of the bound on a gradient's bytes, usually
 Request = Callable[[Callable[[int], protocol.Request]], Awaitable[protocol.Reply]]
 Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]  # makes the step; the flag is `Train.is_summed`
 Outcome = tuple[StepInput, tuple[PartReceipt, ...], protocol.Reply | None]
@@ -74,6 +76,12 @@ class _Contact:
     heard_at: float
 
 
+def work_of(group: Group, recipe: Recipe) -> float:
+    """Return the work for a group's gradient, in tokens."""
+    has_gradient = group.has_advantage or recipe.objective.kl_base or recipe.objective.entropy_floor
+    return max(1.0, num_tokens(group) * (1.0 if has_gradient else FORWARD_SHARE))
+
+
 class SharedSteps:
     def __init__(
         self,
@@ -82,7 +90,7 @@ class SharedSteps:
         versions: Versions,
         leadership: Leadership,
         committee: Committee,
-        timings: Timings,
+        controller: Controller,
         parent: Callable[[], Version],
     ) -> None:
         """`parent` returns the version that a step must start from, which may not be published yet."""
@@ -92,7 +100,9 @@ class SharedSteps:
         self._leadership = leadership
         self._committee = committee
         self._parent = parent
-        self._timings = timings
+        self._controller = controller
+        self._timings = controller.timings
+        self.alone_s = 0.0  # that the last step took, or would have taken, without members
         self._contacts = BoundedDict[str, _Contact](MAX_LEARNERS)
         self._made_at = BoundedDict[Version, float](NUM_VERSIONS)
         self._last_began_at = -math.inf
@@ -110,7 +120,9 @@ class SharedSteps:
         now = self._context.now
         began_at = now()
         waited_s = began_at - self._made_at.get(step.parent, began_at)
-        sizes = dict(zip(step.group_ids, map(self._size_of, step.groups), strict=True))
+        sizes = {
+            name: work_of(group, self._context.recipe) for name, group in zip(step.group_ids, step.groups, strict=True)
+        }
         plan = self._plan(sizes, waited_s)
         self._last_began_at = began_at
         self._committee.suspicion.begin()
@@ -135,18 +147,13 @@ class SharedSteps:
             self._timings.stepped_alone(sum(sizes.values()), took_s)
         elif not any(receipt.checked for receipt in receipts):
             self._timings.exceeded_plan(took_s - plan.summed_s)
-        self._timings.after_step({receipt.member for receipt in receipts}, waited_s + took_s)
+        self._timings.after_step({receipt.member for receipt in receipts})
+        self.alone_s = self._timings.alone_token_s * sum(sizes.values())
         return step, receipts, reply
-
-    def _size_of(self, group: Group) -> float:
-        objective = self._context.recipe.objective
-        has_gradient = group.has_advantage or objective.kl_base or objective.entropy_floor
-        return max(1.0, num_tokens(group) * (1.0 if has_gradient else FORWARD_SHARE))
 
     def _plan(self, sizes: Mapping[Hash, float], waited_s: float) -> gradients.Plan | None:
         me = self._context.me
-        estimate = self._timings.estimate(self._claims(), waited_s)
-        if estimate is None or (plan := gradients.plan(sizes, estimate)) is None:
+        if (plan := self._controller.plan_step(sizes, self._claims(), waited_s)) is None:
             return None
         self._num_unsampled += 1
         friends = [peer for peer in plan.learners if peer != me and self._committee.is_friend(peer)]
@@ -160,18 +167,17 @@ class SharedSteps:
     def _claims(self) -> dict[str, Claim]:
         """Return the members whose trainers have lately asked for work, so none that is still starting."""
         context = self._context
-        learner = context.recipe.learner
         since = min(self._last_began_at, context.now() - SILENT_S)
         head = self._versions.manifest(self._versions.head_id)
         load_s = head.contents[0].content_bytes / (context.transport.uplink or math.inf) if head else 0.0
         # The number of parameters is half the bytes of the bf16 weights.
-        max_bytes = protocol.gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
+        num_bytes = usual_gradient_bytes(context.recipe, self._versions.max_bytes // 2)
         infos = self._peers.infos()
         return {
             peer: Claim(
                 slowness=context.measures.planned_speed / (infos[peer].planned_speed or math.inf),
                 load_s=load_s,
-                send_s=SENT_SHARE * max_bytes / (infos[peer].uplink or context.transport.uplink or math.inf),
+                send_s=num_bytes / (infos[peer].uplink or context.transport.uplink or math.inf),
             )
             for peer, contact in self._contacts.items()
             if contact.asked_at >= since and peer in infos and self._committee.may_work(peer)
@@ -190,6 +196,7 @@ class SharedSteps:
                 if gathering.arrived:
                     peer, unit, path = gathering.arrived.popleft()
                     await self._add_arrival(gathering, peer, unit, path, request, check)
+                    await asyncio.to_thread(path.unlink, missing_ok=True)  # usually before it has reached the disk
                 elif unit := gathering.round.ask(self._context.me, self._context.now()):
                     reply = await self._add_own(gathering, unit, request)
                     if not isinstance(reply, protocol.Added):
@@ -199,6 +206,7 @@ class SharedSteps:
         finally:
             self._open = None
             self._taken_over.update(gathering.round.taken_over)
+            self._committee.demote(gathering.round.dropped)
             await end_tasks(gathering.pulls.values())
         return None
 

@@ -14,7 +14,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from p2prl.errors import BadRecord
-from p2prl.records import Count, Hash, KeptBytes, Name, Reward, Version, Wire
+from p2prl.records import MAX_UNIT_GROUPS, Count, Hash, KeptBytes, Name, Reward, Version, Wire
 from p2prl.runtime import codec
 from p2prl.step_records import UNIT_RANGE
 from p2prl.trainer.protocol import HEADER_BYTES
@@ -27,7 +27,6 @@ CHECKPOINT = "checkpoint"  # for the standby, the learner next in line to lead, 
 GRADIENT = "gradient"
 OPTIMISER = "optimiser"
 WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
-MAX_UNIT_GROUPS = 256  # groups
 MAX_HELD_UNITS = 64  # that a member brings to a new leader
 _LENGTH = struct.Struct("<I")
 MAX_HEAD_BYTES = _LENGTH.size + HEADER_BYTES

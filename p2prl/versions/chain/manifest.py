@@ -114,6 +114,7 @@ def make_manifest(
     strikes: tuple[str, ...] = (),  # learners whose partial gradients failed a check
     screened_out: Sequence[Hash] = (),  # surplus groups that were discarded in screening
     pool_size: int = 0,
+    alone_ms: int = 0,
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
     # Swarms with reward code or a steered rate have no members of the releases that read fewer metrics.
@@ -143,5 +144,6 @@ def make_manifest(
         strikes=strikes,
         screened_out=tuple(group_id[:PREFIX_BYTES] for group_id in screened_out),
         pool_size=pool_size,
+        alone_ms=alone_ms,
         kept=tuple(bytes(group.kept) for group in groups) if receipts and any(group.kept for group in groups) else (),
     )

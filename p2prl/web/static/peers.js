@@ -52,6 +52,7 @@ export function nodesOf({ status: { node, swarm, policy, given, state, rates, tr
     rtt_s: null,
     presence: 'online',
     tokens_per_s: Math.round(rates.rollout_tokens_per_s),
+    work: training.own_work,
     run_groups: given.run_groups,
     run_share: peers[0]?.our_run_share ?? given.run_groups / training.counted_groups,
   };
@@ -101,6 +102,7 @@ export function peers(state, actions) {
       ${tile('Leader', swarm.no_leader ? html`<span class="warn">none online</span>` : leader)}
       ${tile('Nodes online', number(swarm.num_nodes))} ${tile('Step', number(training.step))}
       ${tile('Median latency', seconds(medianLatency(state.peers)))}
+      ${training.speed_up ? tile('Against the leader alone', `${training.speed_up.toFixed(1)}× the pace`) : nothing}
     </div>
     <section>
       <table id="peers">
@@ -158,6 +160,7 @@ function nodeRow(node, { openPeer, recipe }, toggle) {
         <button class="link" aria-expanded=${isOpen} @click=${toggle}>${node.name || short(node.peer_id)}</button>
         <span class=${node.quarantined ? 'bad' : 'dim'}>${node.quarantined ? 'in quarantine' : roleOf(node)}</span>
         <div class="presence ${COLOURS[node.presence] ?? 'dim'}">${presenceOf(node)}</div>
+        ${node.work ? html`<div class="dim work">${node.work}</div>` : nothing}
       </td>
       <td>
         ${deviceOf(node)}

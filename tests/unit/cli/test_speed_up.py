@@ -2,10 +2,13 @@
 
 import json
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.harness.report import read_lines
+from benchmarks.swarms import sharing
 from p2prl import recipe as recipes
 from p2prl.cli.main import group
 from p2prl.cli.render import status_text
@@ -31,7 +34,7 @@ def test_workers_keep_helping_only_in_a_recipe_with_a_surplus(tmp_path):
 def test_plan_shows_the_speed_up(tmp_path):
     path = made_from(tmp_path, "addition", "learner.surplus=32")
     words = ["--home", str(tmp_path), "plan", str(path), "--workers", "40"]
-    assert "with 40 such workers, this machine learns about" in CliRunner().invoke(group, words).output
+    assert "with 40 such workers, the swarm trains on about" in CliRunner().invoke(group, words).output
     shown = json.loads(CliRunner().invoke(group, [*words, "--json"]).stdout)["speed_up"]
     assert shown["factor"] > 1 and shown["pool_size"] in range(16, 65, 8)
 
@@ -55,3 +58,14 @@ def test_the_status_says_what_limits_the_run_once_that_is_known():
         Status(training=training), now
     )
     assert "limit" not in status_text(Status(), now)
+
+
+def test_the_prediction_is_within_a_quarter_of_the_simulated_swarms():
+    results = [
+        each
+        for each in read_lines(Path(sharing.__file__).parents[1] / "results/sharing.jsonl", sharing.Result)
+        if each.predicted
+    ]
+    assert len(results) > 5
+    for result in results:
+        assert sharing.predicted(sharing.CASES[result.case]) == pytest.approx(result.sharing, rel=0.25), result.case

@@ -42,6 +42,25 @@ def test_the_rate_follows_the_model_and_lora_is_taken_where_nothing_else_fits(sh
     assert ("--cards" in choice.notes[0]) == (shape is LARGE and memory == "24GB")
 
 
+@pytest.mark.parametrize(
+    ("shape", "given", "committee", "max_batch"),
+    [
+        (SMOLLM2, {}, 16, 32),
+        (SMOLLM2, {"groups_per_step": 8}, 16, 8),
+        (SMOLLM2, {"last_version": 9}, 16, 8),
+        (SMOLLM2, {"committee": 1}, 1, 8),
+        (LARGE, {"training": "lora"}, 16, 32),
+        (LARGE, {}, 1, 8),
+        (LARGE, {"committee": 3}, 3, 32),
+    ],
+)
+def test_steps_are_shared_unless_gradients_are_huge_and_a_founders_batch_stays(shape, given, committee, max_batch):
+    recipe = FOR_HUB.model_copy(update={"revision": 2, "learner": FOR_HUB.learner.model_copy(update=given)})
+    choice = choose_training(recipe, shape, None, {f"learner.{key}": value for key, value in given.items()})
+    learner = recipe.learner.model_copy(update=choice.values)
+    assert (learner.committee, learner.max_batch, learner.part_share == 1) == (committee, max_batch, committee > 1)
+
+
 def new(tmp_path, *words):
     return p2prl(tmp_path, "recipe", "new", "mine", "--out", str(tmp_path / "mine.toml"), *map(str, words))
 
@@ -53,7 +72,10 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     assert "LoRA of rank 16" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
     lora = {"training": "lora", "learning_rate": 1e-3, "max_step_kl": 0.01, "warmup_steps": 4, "part_share": 1.0}
-    assert (made.learner, made.sampling) == (FOR_HUB.learner.model_copy(update=lora | {"surplus": 4}), FOR_HUB.sampling)
+    assert (made.learner, made.sampling) == (
+        FOR_HUB.learner.model_copy(update=lora | {"surplus": 4, "committee": 16, "batch_growth": 4}),
+        FOR_HUB.sampling,
+    )
 
 
 @pytest.mark.slow

@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.screening import Selection
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError
 from p2prl.groups.verdicts import Verdicts
-from p2prl.leadership.demand import QuotaController
 from p2prl.learner.batch import RHO_ON_GROUPS, BatchBuilder
+from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
-from p2prl.learner.screening import Selection
-from p2prl.learner.surplus import Surplus
 from p2prl.node.stores import Stores
 from p2prl.records import Version
 from tests import factories
@@ -49,7 +49,7 @@ def loop_of(stores: Stores) -> LearnerLoop:
         nothing,
         1,
         GpuLock(),
-        Surplus(stores.context, stores.groups, float),
+        LeaderLoad(stores.context, stores.groups, float),
         stores.peers,
     )
 
@@ -61,8 +61,7 @@ def next_batch_of(stores: Stores) -> BatchBuilder:
         stores.versions,
         stores.groups,
         audits,
-        QuotaController(stores.context.recipe.learner, stores.leadership.delays),
-        Surplus(stores.context, stores.groups, float),
+        Controller(stores.context.recipe, stores.context.me, stores.leadership.delays),
     )
 
 

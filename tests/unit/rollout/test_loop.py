@@ -8,6 +8,7 @@ from typing import cast
 import msgspec
 import pytest
 
+from p2prl.allocation.quota import Quota
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.environments.spec import open_environment, spec_of
@@ -15,7 +16,6 @@ from p2prl.evaluation.evaluator import Evaluator
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.prompt_assignment import numbers_of, prompt_index
 from p2prl.leadership import election
-from p2prl.leadership.quota import Quota
 from p2prl.node.stores import Stores
 from p2prl.recipe import find
 from p2prl.recipe.sections import MixMember

@@ -28,7 +28,8 @@ async def groups_a_minute(swarm, seconds):
     return sum(len(each.groups) for each in await versions_in(swarm, seconds)) * 60 / seconds
 
 
-def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up():
+@pytest.mark.parametrize("revision", [1, 2])
+def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up(revision):
     async def program(swarm):
         await asyncio.sleep(60)
         faults = (OwnFault(0, 1, 60, kind) for kind in ("memory", "driver", "start"))
@@ -41,7 +42,7 @@ def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up():
         assert await groups_a_minute(swarm, 120) >= 0.75 * ALONE
         assert "false_gradients" not in swarm.recorder.warnings
 
-    play(committee(), program)
+    play(committee(revision=revision), program)
 
 
 @pytest.mark.parametrize("has_gpu", [False, True])
@@ -56,7 +57,8 @@ def test_members_help_with_pools_and_never_run_reward_code_without_consent(has_g
     play(committee(pace, group_size=4, surplus=32, scorers=(0,), revision=revision), program)
 
 
-def test_a_member_whose_memory_always_runs_out_loses_its_seat():
+@pytest.mark.parametrize("revision", [1, 2])
+def test_a_member_whose_memory_always_runs_out_loses_its_seat(revision):
     async def program(swarm):
         def has_seat(node):
             return swarm.lives[0].stores.leadership.is_in_committee(swarm.places[node].peer)
@@ -66,7 +68,7 @@ def test_a_member_whose_memory_always_runs_out_loses_its_seat():
         await swarm.happen(OwnFault(0, member, 1e4, "memory"))
         assert await swarm.until(lambda: has_seat(3 - member), 400, 5.0)
 
-    play(committee(committee=2, polls_rarely=True), program)
+    play(committee(committee=2, polls_rarely=True, revision=revision), program)
 
 
 def test_members_on_slow_lines_do_not_slow_the_leader_down():

@@ -2,11 +2,16 @@
 
 import asyncio
 import itertools
+from datetime import UTC, datetime
+from statistics import fmean
 
 import pytest
 from msgspec.structs import replace
 
+from p2prl.cli.render import status_text
 from p2prl.learner.committee import shared_step
+from p2prl.node.peer_rows import peer_rows
+from p2prl.node.status import Rates, make_status
 from p2prl.trainer import protocol
 from tests.sim import scripted_ports
 from tests.sim.memory_transport import Link
@@ -56,7 +61,7 @@ def test_friends_get_one_unit_a_version_and_are_sampled_in_turn(monkeypatch):
         assert first.metrics["optimiser_steps"] >= first.version.step - 6 and later[-1].parts
 
     monkeypatch.setattr(shared_step, "SAMPLE_EVERY", 4)
-    play(three(), program)
+    play(three(group_size=16), program)  # large groups differ little in their work
 
 
 @pytest.mark.parametrize(
@@ -118,3 +123,34 @@ def test_a_large_gradient_is_recomputed_and_only_a_false_one_bars_its_member(mon
     monkeypatch.setattr(LearnerScript, "answer", answer)
     monkeypatch.setattr(scripted_ports, "log_ratios", lambda step, lies=False: honest(step))
     play(three(replace(PACE, liars=(1,)), num_learners=num_learners), program)
+
+
+@pytest.mark.parametrize("has_gpu", [False, True], ids=["cpu", "gpu"])
+def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(has_gpu):
+    async def program(swarm):
+        made = (await versions_in(swarm, 90))[-8:]
+        assert not swarm.lives[1].environment.num_scored and swarm.recorder.warnings.keys() <= {"no_peers"}
+        alone_s = ALONE_S + 8 * pace.group_s
+        for node in (0, 2):
+            life = swarm.lives[node]
+            shown = make_status(life.stores, life.loops, Rates())
+            assert 1 < shown.training.speed_up == pytest.approx(alone_s / fmean(gaps(made)), rel=0.25)
+            assert "times that of the leader alone; this node contributes" in status_text(shown, datetime.now(UTC))
+            work = {row.peer_id: row.work for row in peer_rows(life.stores)}
+            assert work[swarm.places[1].peer] == "rollouts and gradients"
+
+    pace = replace(PACE, generate_s=0.05, group_s=0.3, has_gpu=has_gpu)
+    play(three(pace, surplus=4, scorers=(0,), polls_rarely=True), program)
+
+
+def test_the_batch_grows_with_the_learners_and_shrinks_without_a_wait_when_they_leave():
+    async def program(swarm):
+        assert {len(each.groups) for each in (await versions_in(swarm, 70))[-3:]} == {4}
+        for node in (1, 2, 3):
+            await swarm.happen(Leave(0, node))
+        made = await versions_in(swarm, 90)
+        assert [len(each.groups) for each in made[-3:]] == [2] * 3 and max(gaps(made)) < 30
+
+    pace = replace(PACE, speeds=(1.1, 1.0, 1.0, 1.0), lot_group_s=4.0)
+    values = {"groups_per_step": 2, "batch_growth": 4, "surplus": 4, "longest_wait_s": 120.0, "polls_rarely": True}
+    play(three(pace, 4, committee=16, **values), program)

@@ -7,8 +7,8 @@ from statistics import fmean, median
 import pytest
 from msgspec.structs import replace
 
+from p2prl.allocation import bottleneck
 from p2prl.groups.outcomes import SCREENED_OUT
-from p2prl.leadership import bottleneck
 from p2prl.rollout.messages import Load
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine

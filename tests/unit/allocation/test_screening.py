@@ -7,7 +7,7 @@ from statistics import fmean
 
 import pytest
 
-from p2prl.groups.screening import SLACK, Candidate, reward_variance, screen
+from p2prl.allocation.screening import SLACK, Candidate, reward_variance, screen
 
 
 def test_of_one_workers_groups_those_with_the_most_variance_are_kept():

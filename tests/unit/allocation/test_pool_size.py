@@ -2,9 +2,12 @@
 
 import pytest
 
-from p2prl.leadership import bottleneck
-from p2prl.leadership.pool_size import PoolSizer
-from p2prl.rollout.pool_window import PoolWindow
+from p2prl.allocation import bottleneck
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.delays import Delays
+from p2prl.allocation.supply import Queue
+from p2prl.allocation.window import SamplingWindow
+from p2prl.learner.load import NEARLY
 from tests.unit.groups.test_pools import with_surplus
 
 RECIPE = with_surplus(groups_per_step=2, max_in_flight=8)  # a plain batch has 16 completions, and pools up to 64
@@ -12,27 +15,28 @@ RECIPE = with_surplus(groups_per_step=2, max_in_flight=8)  # a plain batch has 1
 
 def sizes_of(num_steps, completions_per_s, delay=lambda size: 1, scoring_s=0.0, size=8):
     """Run steps of 1 s, which wait for two groups where workers are too slow. `scoring_s` is for one completion."""
-    sizer = PoolSizer(RECIPE)
+    controller = Controller(RECIPE, "me", Delays())
     now = 0.0
     sizes = []
     for _ in range(num_steps):
         cycle_s = max(1.0, 2 * size / completions_per_s)
-        num_completions = round(min(cycle_s * completions_per_s, 2 * size * sizer.screening(size)))
-        sizer.observe([], 0, False, now)
-        sizer.observe([(num_completions, delay(size))], 2, True, now + cycle_s - 1)
+        num_completions = round(min(cycle_s * completions_per_s, 2 * size * controller.screening(size)))
+        controller.supply.observe(Queue({}, 0, False), now)
+        controller.supply.observe(Queue({b"all": (num_completions, delay(size))}, 2, True), now + cycle_s - 1)
         now += cycle_s
-        size = sizer.after_step(size, scoring_s * num_completions, now)
+        controller.supply.end_cycle(scoring_s * num_completions, now)
+        size = controller.choose_pool_size(size)
         sizes.append(size)
-    return sizes, sizer
+    return sizes, controller
 
 
 @pytest.mark.parametrize(("supply", "size"), [(0.5, 8), (1.5, 8), (4, 24), (8, 48), (1000, 64)])
 def test_pools_settle_where_the_learner_does_not_wait(supply, size):
-    sizes, sizer = sizes_of(20, 16 * supply)
+    sizes, controller = sizes_of(20, 16 * supply)
     assert set(sizes[8:]) == {size}
     assert all(later <= 2 * earlier for earlier, later in zip([8, *sizes], sizes, strict=False))
-    assert sizer.is_supplied(1e9) == (supply > 1)
-    assert sizer.can_use_more == (supply < 1000)
+    assert controller.supply.is_enough(1e9) == (supply > 1)
+    assert controller.pools.can_use_more == (supply < 1000)
 
 
 def test_pools_shrink_at_once_when_workers_have_left():
@@ -40,9 +44,9 @@ def test_pools_shrink_at_once_when_workers_have_left():
 
 
 def test_scoring_takes_at_most_a_third_of_the_leaders_cores():
-    sizes, sizer = sizes_of(30, 16_000, scoring_s=0.01)
-    assert 2 * sizes[-1] * sizer.screening(sizes[-1]) == pytest.approx(33, abs=1)
-    assert sizer.is_scoring_costly
+    sizes, controller = sizes_of(30, 16_000, scoring_s=0.01)
+    assert 2 * sizes[-1] * controller.screening(sizes[-1]) == pytest.approx(33, abs=1)
+    assert controller.supply.batches >= NEARLY * controller.supply.affordable
 
 
 def test_pools_do_not_make_slow_workers_much_staler_but_a_long_way_costs_no_selection():
@@ -54,7 +58,7 @@ def test_pools_do_not_make_slow_workers_much_staler_but_a_long_way_costs_no_sele
 
 @pytest.mark.parametrize(("on_gpu", "least"), [(False, [2, 1, 1]), (True, [8, 4, 1])])
 def test_a_worker_samples_more_groups_at_once_only_while_they_are_quick(on_gpu, least):
-    window = PoolWindow(RECIPE)
+    window = SamplingWindow(RECIPE)
     assert [window.max_groups(size, on_gpu=on_gpu) for size in (8, 16, 64)] == least
     for _ in range(30):
         window.finished(num_versions=0)

@@ -8,18 +8,17 @@ import math
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from statistics import fmean, median_low
+from statistics import median_low
 from typing import NamedTuple
 
-from p2prl.learner.allocation.gradients import Estimate, Learner
+from p2prl.allocation.gradients import Estimate, Learner
+from p2prl.allocation.supply import MIN_S
 from p2prl.runtime.bounded import BoundedDict
 
 REMEMBERED = 3  # measurements
 FIRST_RETRY = 4  # steps
 LAST_RETRY = 64
-SHORT_WAIT = 0.1  # of the time between two steps; after a longer wait for groups, generation sets the pace
 MAX_LEARNERS = 256
-MIN_S = 1e-3
 
 
 class Claim(NamedTuple):
@@ -51,8 +50,6 @@ class Timings:
         self._alone_token_s = _recent()
         self._add_s = _recent()
         self._finish_s = _recent()
-        self._cycles = deque[tuple[float, float]](maxlen=REMEMBERED)  # seconds without a batch, and in all
-        self._starved_s = 0.0
 
     def _of(self, peer: str) -> _Times:
         if peer not in self._times:
@@ -84,13 +81,8 @@ class Timings:
     def exceeded_plan(self, by_s: float) -> None:
         self._finish_s.append(max(0.0, by_s))
 
-    def lacked_groups(self, for_s: float) -> None:
-        self._starved_s += for_s
-
-    def after_step(self, delivered: Collection[str], cycle_s: float) -> None:
-        """Note any step, with the learners whose gradients it used, and the time since the last one ended."""
-        self._cycles.append((self._starved_s, cycle_s))
-        self._starved_s = 0.0
+    def after_step(self, delivered: Collection[str]) -> None:
+        """Note any step, with the learners whose gradients it used."""
         for peer, times in self._times.items():
             is_left_out = peer not in delivered and bool(times.token_s)
             times.num_unused = times.num_unused + 1 if is_left_out else 0
@@ -108,13 +100,16 @@ class Timings:
         """Infinite until it is measured."""
         return _expected(self._of(peer).token_s, math.inf)
 
+    @property
+    def alone_token_s(self) -> float:
+        """The time for a token in a lone step. Later work units bound it, since a process's first step may be slow."""
+        return min(median_low(self._alone_token_s), max(self._of(self._leader).token_s, default=math.inf))
+
     def estimate(self, members: Mapping[str, Claim], waited_s: float) -> Estimate | None:
         """Estimate a step that begins `waited_s` after the last one ended. None until the leader has made one alone."""
         if not self._alone_token_s:
             return None
-        alone_token_s = median_low(self._alone_token_s)
-        own_times = self._of(self._leader).token_s or [alone_token_s]
-        own_token_s = median_low(own_times)
+        own_token_s = median_low(self._of(self._leader).token_s or [self.alone_token_s])
         learners = {self._leader: Learner(own_token_s)}
         for peer, claim in members.items():
             times = self._of(peer)
@@ -123,14 +118,12 @@ class Timings:
                 ready_s=max(0.0, median_low(times.load_s or [claim.load_s]) - waited_s),
                 send_s=_expected(times.send_s, claim.send_s),
             )
-        num_starved = sum(wait_s > SHORT_WAIT * total_s for wait_s, total_s in self._cycles)
         return Estimate(
             leader=self._leader,
             learners={peer: learner for peer, learner in learners.items() if math.isfinite(learner.token_s)},
-            alone_token_s=min(alone_token_s, max(own_times)),  # a process's first step may have been slow
+            alone_token_s=self.alone_token_s,
             add_s=median_low(self._add_s or [0.0]),
             finish_s=median_low(self._finish_s) if len(self._finish_s) > 1 else 0.0,
-            supply_s=fmean(total_s for _, total_s in self._cycles) if num_starved > REMEMBERED / 2 else 0.0,
         )
 
 

@@ -16,14 +16,14 @@ from statistics import fmean
 
 import msgspec
 
-from p2prl.leadership.delays import NUM_TIERS, Delays
-from p2prl.leadership.quota import MIN_QUOTA, Quota
+from p2prl.allocation.delays import NUM_TIERS, Delays
+from p2prl.allocation.quota import MIN_QUOTA, Quota
+from p2prl.allocation.supply import MIN_S, REMEMBERED, Cycle
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe.sections import LearnerSection
 
 SPARE = 1 / 30  # the largest reserve, in batches per version of max_age: small enough that few groups expire
 MIN_RESERVE = 1 / 6  # of a batch
-REMEMBERED = 4  # steps over which the supply is judged
 TREND = 0.5  # weight of a shrinking surplus's trend in its forecast
 # A shortage raises the quota only below a staleness of max_age / this: more groups would just expire.
 STALENESS_MARGIN = 1.5
@@ -38,8 +38,8 @@ MOVING_SHARE = 1 / 4  # of the neighbouring tiers' workers, which may be in a ti
 CAPPED_FROM_WORKERS = 3  # with this many workers, one of them may fill only half of a batch
 
 
-class Supply(msgspec.Struct, frozen=True):
-    """The supply of groups that a learner found when it was free for a step.
+class Stock(msgspec.Struct, frozen=True):
+    """The groups that a learner found when it was free for a step.
 
     `spare` is the number of groups beyond the `wanted` ones of a step, below 0 where some were missing, and `before` that
     number at the last step. `age` is the mean number of versions between the sampling of a group and its training. `waited`
@@ -56,24 +56,24 @@ class Supply(msgspec.Struct, frozen=True):
     reserve: float = 1.0  # the surplus to aim at, in batches
 
 
-def after_step(quota: float, supply: Supply, max_age: int) -> float:
+def after_step(quota: float, stock: Stock, max_age: int) -> float:
     """Return a worker's next quota: a feedback controller that steers the surplus of groups towards the reserve.
 
     A change takes effect after about `age` versions, so it is spread over that delay, and a cut is smaller if the surplus
     is already shrinking. That trend never raises the quota: when groups arrive in bursts, the surplus shrinks at most
     steps. A learner that waits as long as it trains needs twice as many groups.
     """
-    delay = 1 + supply.age
-    goal = supply.wanted * min(supply.reserve, SPARE * max_age)
-    expected = max(supply.spare + TREND * delay * min(0.0, supply.spare - supply.before), min(supply.spare, goal))
-    in_flight = (supply.wanted + supply.challengers) * (1 + delay) + max(0.0, supply.spare)
-    queued = max(0.0, supply.spare) / (supply.wanted + supply.challengers)  # a cut need not wait for these steps
+    delay = 1 + stock.age
+    goal = stock.wanted * min(stock.reserve, SPARE * max_age)
+    expected = max(stock.spare + TREND * delay * min(0.0, stock.spare - stock.before), min(stock.spare, goal))
+    in_flight = (stock.wanted + stock.challengers) * (1 + delay) + max(0.0, stock.spare)
+    queued = max(0.0, stock.spare) / (stock.wanted + stock.challengers)  # a cut need not wait for these steps
     change = (goal - expected) / in_flight / max(2.0, delay - queued)
-    if supply.spare < 0:
-        room = max(0.0, 1 - STALENESS_MARGIN * supply.age / max_age)
-        change = room * max(change, supply.waited / delay)
-    elif supply.spare > 0:
-        change -= min(1.0, supply.expired / supply.wanted) / delay
+    if stock.spare < 0:
+        room = max(0.0, 1 - STALENESS_MARGIN * stock.age / max_age)
+        change = room * max(change, stock.waited / delay)
+    elif stock.spare > 0:
+        change -= min(1.0, stock.expired / stock.wanted) / delay
     return quota * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
 
 
@@ -91,14 +91,14 @@ class _Steering:
         self._count = 0
         self._announced = deque[float](maxlen=1 + max_age)  # under the last versions, the newest first
 
-    def next(self, quota: float, count: int, supply: Supply) -> float:
-        demand = supply.wanted + supply.challengers
-        supply = msgspec.structs.replace(supply, spare=count - demand, before=self._count - demand)
+    def next(self, quota: float, count: int, stock: Stock) -> float:
+        demand = stock.wanted + stock.challengers
+        stock = msgspec.structs.replace(stock, spare=count - demand, before=self._count - demand)
         self._count = count
         # Groups are missing because of the quota under which they were sampled: a rise since then is still on its way.
         self._announced.appendleft(quota)
-        at_sampling = self._announced[min(round(supply.age), len(self._announced) - 1)]
-        return min(after_step(quota, supply, self._max_age), max(quota, MAX_AHEAD * at_sampling))
+        at_sampling = self._announced[min(round(stock.age), len(self._announced) - 1)]
+        return min(after_step(quota, stock, self._max_age), max(quota, MAX_AHEAD * at_sampling))
 
 
 class _Rations:
@@ -110,21 +110,20 @@ class _Rations:
     begin 3. While no group is missing, the slack falls back towards 1 at the rate SQUEEZE.
     """
 
-    def __init__(self, wanted: int, delays: Delays) -> None:
-        self._wanted = wanted
+    def __init__(self, delays: Delays) -> None:
         self._delays = delays
         self._arrivals = deque[Counter[str]](maxlen=REMEMBERED)  # by step
         self._rests = [False] * NUM_TIERS
         self._slack = [1.0] * NUM_TIERS
 
-    def next(self, spare: float, waited: float, num_members: int) -> tuple[float, ...]:
+    def next(self, wanted: int, spare: float, waited: float, num_members: int) -> tuple[float, ...]:
         """`spare`: the surplus at the last step, in batches. `waited`: the time that this step waited, in steps."""
         self._delays.keep_newest(2 * num_members)
         self._arrivals.append(self._delays.take_arrivals())
         tiers = self._delays.tiers()
         num_ranked = sum(tier.num_workers for tier in tiers)
         num_unranked = max(0, num_members - num_ranked)  # they may turn out to be in any tier
-        shares = self._shares(1 / 2 if num_ranked >= CAPPED_FROM_WORKERS else 1.0)
+        shares = self._shares(wanted, 1 / 2 if num_ranked >= CAPPED_FROM_WORKERS else 1.0)
         shortage = min(1.0, max(-spare, waited)) if spare < 0 else 0.0
         least_delay = min((tier.delay for tier in tiers if tier.num_workers), default=math.inf)
         rations = []
@@ -140,47 +139,27 @@ class _Rations:
             num_near = sum(other.num_workers for other in tiers[max(0, number - 1) : number + 2]) - tier.num_workers
             num_workers = max(1, tier.num_workers + num_unranked, MOVING_SHARE * num_near)
             is_freshest = 2 + tier.delay < SLOWER * (2 + least_delay)
-            rations.append(math.inf if is_freshest else min(share * self._wanted / num_workers, rations[-1]))
+            rations.append(math.inf if is_freshest else min(share * wanted / num_workers, rations[-1]))
         return tuple(rations)
 
-    def _shares(self, cap: float) -> list[float]:
+    def _shares(self, wanted: int, cap: float) -> list[float]:
         """Return the share of a batch that each tier has lately supplied, with at most `cap` from one worker."""
         shares = [0.0] * NUM_TIERS
         for worker, count in sum(self._arrivals, Counter[str]()).items():
             if (tier := self._delays.tier_of(worker)) is not None:
-                shares[tier] += min(cap, count / len(self._arrivals) / self._wanted)
+                shares[tier] += min(cap, count / len(self._arrivals) / wanted)
         return shares
 
 
-class QuotaController:
-    """Measures the supply of groups at this node's learner, and derives the next quotas from it."""
+class Demand:
+    """Derives the next quotas from the supply."""
 
     def __init__(self, learner: LearnerSection, delays: Delays) -> None:
         self._learner = learner
-        self._rations = _Rations(learner.groups_per_step, delays)
-        self._is_measured = False  # since the last step
-        self._totals = deque[int](maxlen=REMEMBERED)  # groups of proven workers that waited when the learner was free
-        self._num_new = 0
-        self._expired = set[bytes]()
-        self._challengers = 0.0
+        self._rations = _Rations(delays)
         self._waits_since: float | None = None
         self._proven = _Steering(learner.max_age)
         self._new = _Steering(learner.max_age)
-
-    def free(self, num_proven: int, num_new: int) -> None:
-        """Record how many groups a step may use. Only the first call after a step counts, before any waiting."""
-        if not self._is_measured:
-            self._is_measured = True
-            self._totals.append(num_proven)
-            self._num_new = num_new
-
-    def set_num_challengers(self, num_challengers: float) -> None:
-        """Record how many groups screening could use in addition to the batch."""
-        self._challengers = num_challengers
-
-    def expired(self, group_ids: Iterable[bytes]) -> None:
-        """Count groups of proven workers that grew too old while they waited."""
-        self._expired.update(group_ids)
 
     def after_wait(self, before: Quota, wait_s: float, now: float) -> Quota | None:
         """Return GROWTH times the quota when the learner has waited for `longest_wait_s`, and no step is in sight.
@@ -197,28 +176,36 @@ class QuotaController:
         self._waits_since = now
         return self._bounded(Quota(GROWTH * max(before.proven, MIN_QUOTA), GROWTH * max(before.new, MIN_QUOTA)))
 
-    def after_step(self, before: Quota, ages: Iterable[int], waited: float, num_members: int) -> Quota:
-        """Return the quota after a step on groups of these ages, for which the learner waited so many steps' time."""
-        wanted = self._learner.groups_per_step
-        reserve = reserve_for(self._totals, wanted)
-        supply = Supply(
+    def after_step(
+        self,
+        before: Quota,
+        cycles: Sequence[Cycle],
+        ages: Iterable[int],
+        num_members: int,
+        wanted: int,
+        challengers: float = 0.0,
+    ) -> Quota:
+        """Return the quota after a step on groups of these ages. Screening could use `challengers` beside `wanted` groups."""
+        last = cycles[-1]
+        # The wait for the first batch includes the start of the engines.
+        waited = last.idle_s / max(last.busy_s, MIN_S) if len(cycles) > 1 else 0.0
+        reserve = reserve_for([cycle.num_proven for cycle in cycles], wanted)
+        stock = Stock(
             spare=0.0,
             before=0.0,
             wanted=wanted,
             age=fmean(ages),
             waited=waited,
-            expired=len(self._expired),
+            expired=len(last.expired),
             # Challengers are a reserve too. With some fewer than screening can use, none is left over to wait.
-            challengers=max(0.0, self._challengers - (reserve + 1 / 2) * wanted),
+            challengers=max(0.0, challengers - (reserve + 1 / 2) * wanted),
             reserve=reserve,
         )
         self._waits_since = None
-        self._is_measured = False
-        self._expired = set()
-        num_proven = self._totals[-1] if self._totals else wanted
-        proven = self._proven.next(before.proven, num_proven, supply)
-        new = self._new.next(before.new, self._num_new, Supply(0.0, 0.0, wanted / NEWCOMER_ONE_IN, supply.age, waited))
-        rations = self._rations.next(num_proven / wanted - 1, waited, num_members)
+        num_proven = last.num_proven
+        proven = self._proven.next(before.proven, num_proven, stock)
+        new = self._new.next(before.new, last.num_new, Stock(0.0, 0.0, wanted / NEWCOMER_ONE_IN, stock.age, waited))
+        rations = self._rations.next(wanted, num_proven / wanted - 1, waited, num_members)
         return self._bounded(Quota(proven, min(new, proven), rations))
 
     def _bounded(self, quota: Quota) -> Quota:

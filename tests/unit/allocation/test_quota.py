@@ -11,9 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.traffic.scale import LEARNING, NETWORK
-from p2prl.leadership.delays import Delays
-from p2prl.leadership.demand import QuotaController, Supply, after_step
-from p2prl.leadership.quota import InFlightSlots, Quota, initial_quota
+from p2prl.allocation.delays import Delays
+from p2prl.allocation.demand import Demand, Stock, after_step
+from p2prl.allocation.quota import InFlightSlots, Quota, initial_quota
+from p2prl.allocation.supply import Cycle
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Version
 from tests import factories
@@ -45,26 +46,27 @@ def test_a_small_swarm_has_what_the_recipe_allows() -> None:
 
 @given(st.floats(-32, 5000), st.floats(-32, 5000), st.floats(0, 64), st.integers(1, 1000))
 def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, age: float, max_age: int) -> None:
-    after = after_step(1.0, Supply(spare, before, 32, age), max_age)
+    after = after_step(1.0, Stock(spare, before, 32, age), max_age)
     assert 0.5 <= after <= 1.5
     assert after >= 1.0 or spare > 0
 
 
 def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
-    demand, allowance = QuotaController(LEARNER, Delays()), Quota(12.0, 1.0)
+    demand, allowance = Demand(LEARNER, Delays()), Quota(12.0, 1.0)
+    cycles = []
     for num_usable in [190, 158, 126, 94, 62] * 10:
-        demand.free(num_usable, 0)
-        allowance = demand.after_step(allowance, [6] * 32, 0.0, num_members=8)
+        cycles.append(Cycle(num_usable, 0))
+        allowance = demand.after_step(allowance, cycles[-4:], [6] * 32, 8, 32)
     assert allowance.proven < 10.0
 
 
 def test_expired_groups_lower_it_unless_the_learner_lacks_groups() -> None:
-    assert after_step(1.0, Supply(17, 17, 32, 3, expired=8), 16) < 0.95 < after_step(1.0, Supply(17, 17, 32, 3), 16)
-    assert after_step(1.0, Supply(-1, -1, 32, 3, expired=1000), 16) >= 1.0
+    assert after_step(1.0, Stock(17, 17, 32, 3, expired=8), 16) < 0.95 < after_step(1.0, Stock(17, 17, 32, 3), 16)
+    assert after_step(1.0, Stock(-1, -1, 32, 3, expired=1000), 16) >= 1.0
 
 
 def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> None:
-    waits = Supply(-32, -32, 32, age=3, waited=2.0)
+    waits = Stock(-32, -32, 32, age=3, waited=2.0)
     assert (
         after_step(1.0, waits, max_age=64) > 1.4 > after_step(1.0, msgspec.structs.replace(waits, waited=0.0), 64) > 1
     )
@@ -72,10 +74,9 @@ def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> N
 
 
 def test_it_does_not_rise_again_for_groups_that_were_drawn_before_its_last_rise() -> None:
-    demand, allowed = QuotaController(LEARNER, Delays()), [Quota(1.0, 1.0)]
+    demand, allowed = Demand(LEARNER, Delays()), [Quota(1.0, 1.0)]
     for _ in range(4):
-        demand.free(0, 0)
-        allowed.append(demand.after_step(allowed[-1], [2] * 32, 5.0, num_members=8))
+        allowed.append(demand.after_step(allowed[-1], [Cycle(0, 0, 5.0, 6.0)] * 2, [2] * 32, 8, 32))
     assert [each.proven for each in allowed] == [1.0, 1.5, 1.75, 1.75, 2.625]
 
 
@@ -91,7 +92,7 @@ def test_a_manifest_of_the_leader_carries_it_until_the_next_lease(changes: dict,
 
 
 def test_it_rises_while_no_group_comes_at_all() -> None:
-    demand, allowance, wait_s = QuotaController(LEARNER, Delays()), Quota(1e-9, 1e-9), LEARNER.longest_wait_s
+    demand, allowance, wait_s = Demand(LEARNER, Delays()), Quota(1e-9, 1e-9), LEARNER.longest_wait_s
     for number in range(20):
         allowance = demand.after_wait(allowance, wait_s, number * (wait_s + 1)) or allowance
     assert allowance[:2] == (LEARNER.max_in_flight,) * 2
@@ -100,10 +101,9 @@ def test_it_rises_while_no_group_comes_at_all() -> None:
 
 def test_new_keys_change_only_their_own_allowance() -> None:
     def allowed(num_new: int) -> Quota:
-        demand, allowance = QuotaController(LEARNER, Delays()), Quota(2.0, 1.0)
+        demand, allowance = Demand(LEARNER, Delays()), Quota(2.0, 1.0)
         for _ in range(50):
-            demand.free(40, num_new)
-            allowance = demand.after_step(allowance, [2] * 32, 0.0, num_members=8)
+            allowance = demand.after_step(allowance, [Cycle(40, num_new)], [2] * 32, 8, 32)
         return allowance
 
     crowded, calm = allowed(num_new=4000), allowed(num_new=8)

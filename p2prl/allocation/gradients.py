@@ -4,11 +4,10 @@ A group's size is its work in tokens. A machine that gets no group is free to ge
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from p2prl.records import Hash
-from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS
+from p2prl.records import MAX_UNIT_GROUPS, Hash
 
 MIN_GAIN = 1.1  # over a lone step, since members also lose time for generation
 MEMBER_GAIN = 1.02  # that a larger team must have over a smaller one
@@ -87,6 +86,27 @@ def plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
     if alone_s <= max(MIN_GAIN * (best_s + estimate.finish_s), estimate.supply_s):
         return None
     return next(each for each in plans if each.summed_s <= MEMBER_GAIN * best_s)
+
+
+def best_batch(sizes: Sequence[float], estimate: Estimate, smallest: int, largest: int) -> int:
+    """Return the number of groups like these with which steps teach the most in a given time.
+
+    A batch of n times the size is taken to save the square root of n in steps. So it doubles only while most of a shared
+    step's time is spent on transfers, or while learners get no group.
+    """
+    best = smallest
+    best_cost = math.inf
+    num = smallest
+    while num <= largest and largest > smallest:
+        batch = {index.to_bytes(4): sizes[index % len(sizes)] for index in range(num)}
+        shared = plan(batch, estimate._replace(supply_s=0.0))
+        step_s = shared.summed_s + estimate.finish_s if shared else estimate.alone_token_s * sum(batch.values())
+        cost = max(step_s, estimate.supply_s * num / len(sizes)) / math.sqrt(num)
+        if MIN_GAIN * cost < best_cost:
+            best = num
+            best_cost = cost
+        num *= 2
+    return best
 
 
 def with_sample(chosen: Plan, sizes: Mapping[Hash, float], leader: str, member: str) -> Plan:

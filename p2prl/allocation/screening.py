@@ -14,7 +14,10 @@ from statistics import fmean
 from typing import NamedTuple
 
 from p2prl.recipe import Recipe
+from p2prl.records import MAX_SCREENED_OUT, Hash
+from p2prl.runtime.bounded import BoundedDict
 
+MAX_BALANCES = 16_384  # workers; the one that has been idle longest is forgotten
 SLACK = 4  # batch slots; lets workers with a single waiting group compete with each other
 
 
@@ -83,3 +86,44 @@ def screen(sampled: Sequence[Candidate], challengers: Sequence[Candidate], balan
         screened_out=tuple(group.id for group in ranked if group.id not in kept),
         balances={worker: num - num_kept[worker] for worker, num in entitled.items()},
     )
+
+
+class Selection(NamedTuple):
+    """A batch after screening. `displaced` maps each group that screening added to the group that it replaced."""
+
+    batch: tuple[Hash, ...]
+    displaced: Mapping[Hash, Hash] = {}
+    screened_out: tuple[Hash, ...] = ()
+    balances: Mapping[str, int] = {}
+
+
+class Screener:
+    """Keeps the workers' balances between steps. Only `record` changes them, since a step may fail."""
+
+    def __init__(self) -> None:
+        self._balances = BoundedDict[str, int](MAX_BALANCES)
+
+    def select(self, batch: Sequence[Hash], eligible: Sequence[Candidate], num_spare: int, factor: int) -> Selection:
+        """Screen a random batch with at most `num_spare` further groups, and `factor` for each slot in all.
+
+        `eligible` has the waiting groups that may compete, in selection order.
+        """
+        in_batch = set(batch)
+        sampled = [group for group in eligible if group.id in in_batch]
+        others = [group for group in eligible if group.id not in in_batch]
+        num_challengers = min(num_spare, (factor - 1) * len(sampled), MAX_SCREENED_OUT)
+        result = screen(sampled, others[:num_challengers], self._balances)
+        losers = [group_id for group_id in result.screened_out if group_id in in_batch]
+        winners = [group_id for group_id in result.kept if group_id not in in_batch]
+        replacement = dict(zip(losers, winners, strict=True))
+        return Selection(
+            batch=tuple(replacement.get(group_id, group_id) for group_id in batch),
+            displaced=dict(zip(winners, losers, strict=True)),
+            screened_out=result.screened_out,
+            balances=result.balances,
+        )
+
+    def record(self, selection: Selection) -> None:
+        for worker in selection.balances:
+            self._balances.pop(worker, None)
+        self._balances |= {worker: balance for worker, balance in selection.balances.items() if balance}

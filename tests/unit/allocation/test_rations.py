@@ -5,9 +5,10 @@ import math
 import msgspec
 import pytest
 
-from p2prl.leadership.delays import Delays
-from p2prl.leadership.demand import QuotaController
-from p2prl.leadership.quota import Quota, RationCredit
+from p2prl.allocation.delays import Delays
+from p2prl.allocation.demand import Demand
+from p2prl.allocation.quota import Quota, RationCredit
+from p2prl.allocation.supply import Cycle
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Version
 from tests import factories
@@ -18,15 +19,14 @@ BATCH = 24
 def slow_share(fresh, num_slow=40, num_waiting=BATCH + 2, num_steps=1):
     """Return the share of a batch that slow workers may begin, while fresh ones send so many groups in each step."""
     delays = Delays()
-    demand = QuotaController(LearnerSection(groups_per_step=BATCH, max_age=256), delays)
+    demand = Demand(LearnerSection(groups_per_step=BATCH, max_age=256), delays)
     for number in range(num_slow):
         delays.observe(f"slow {number}", 24)
     for _ in range(num_steps):
         for number, count in enumerate(fresh):
             for _ in range(count):
                 delays.observe(f"fresh {number}", 0)
-        demand.free(num_waiting, 0)
-        quota = demand.after_step(Quota(8.0, 1.0), [1], 0.0, num_slow + len(fresh))
+        quota = demand.after_step(Quota(8.0, 1.0), [Cycle(num_waiting, 0)], [1], num_slow + len(fresh), BATCH)
     assert quota.ration(delays.tier_of("fresh 0")) == math.inf
     return quota.ration(delays.tier_of("slow 0")) * num_slow / BATCH
 

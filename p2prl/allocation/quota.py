@@ -16,7 +16,7 @@ import math
 import sys
 from typing import NamedTuple, Self
 
-from p2prl.leadership.delays import NUM_TIERS
+from p2prl.allocation.delays import NUM_TIERS
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe.sections import IN_FLIGHT, LearnerSection
 from p2prl.records import Lease, Manifest

@@ -24,8 +24,12 @@ BOTTLENECKS = (  # a code is a place here, so new ones are appended
     Bottleneck("scoring", "the leader needs quicker rewards or tools, more cores, or a higher reward.concurrency"),
     Bottleneck("network", "rollouts wait to reach the leader, so it needs a faster connection or a higher swarm.down"),
     Bottleneck("generation", "larger groups would arrive too late, so faster workers help more than further ones"),
+    Bottleneck("training", "several machines share each step, so faster learners or connections speed the run up"),
+    Bottleneck("training", "no other machine can share the steps with a gain; that takes memory and a fast connection"),
 )
-GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS = range(len(BOTTLENECKS))
+GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, SHARED, UNSHARED = range(
+    len(BOTTLENECKS)
+)
 
 
 class Signs(NamedTuple):
@@ -40,6 +44,8 @@ class Signs(NamedTuple):
     can_select_more: bool
     uses_surplus: bool  # by the recipe
     ready: float = 0.0  # steps whose groups wait now; no mean, which would keep the shortage of the start
+    may_share: bool = False  # the leader decides for each step whether to share it
+    is_shared: bool = False  # the last step
 
 
 def find(signs: Signs) -> int:
@@ -48,12 +54,15 @@ def find(signs: Signs) -> int:
         return SCORING
     if signs.unpulled >= UNPULLED_FROM:
         return NETWORK
-    if signs.ready >= READY_FROM:  # whoever made them, generation keeps up
-        return TRAINING if signs.uses_surplus else NO_SELECTION
-    if signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM:
+    is_ready = signs.ready >= READY_FROM  # whoever made the groups, generation keeps up
+    if not is_ready and (signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM):
         return GENERATION
+    if signs.may_share:
+        return SHARED if signs.is_shared else UNSHARED
     if not signs.uses_surplus:
         return NO_SELECTION
+    if is_ready:
+        return TRAINING
     if signs.are_pools_late:
         return SLOW_WORKERS
     return SELECTION if signs.can_select_more else TRAINING

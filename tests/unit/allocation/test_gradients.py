@@ -4,9 +4,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.learner.allocation.gradients import Estimate, Learner, deal, plan, with_sample
-from p2prl.learner.allocation.timings import Claim, Timings
+from p2prl.allocation.gradients import Estimate, Learner, best_batch, deal, plan, with_sample
+from p2prl.allocation.supply import Queue, Supply
+from p2prl.allocation.timings import Claim, Timings
 from p2prl.learner.committee.round import Round
+from tests.unit.groups.test_pools import with_surplus
 
 SIZES = {bytes([number]) * 32: 1.0 for number in range(24)}
 EQUAL = Learner(1.0)
@@ -55,11 +57,11 @@ def test_a_member_that_keeps_failing_is_tried_ever_more_rarely():
         if plan(SIZES, timings.estimate({"a": Claim()}, 0.0)):
             trials.append(step)
             timings.failed("a")
-        timings.after_step((), 24.0)
+        timings.after_step(())
     assert trials == [0, 4, 12, 28, 60, 124, 188]
 
 
-def test_a_measurement_replaces_a_claim_and_only_a_lack_of_groups_limits_the_supply():
+def test_a_measurement_replaces_a_claim():
     timings = Timings("me")
     timings.stepped_alone(24, 24.0)
     claims = {"a": Claim(0.01, 2.0, 3.0)}
@@ -68,10 +70,32 @@ def test_a_measurement_replaces_a_claim_and_only_a_lack_of_groups_limits_the_sup
     timings.loaded("a", 6.0)
     timings.sent("a", 1.0)
     assert timings.estimate(claims, 1.0).learners["a"] == Learner(4.0, 5.0, 1.0)
-    for lacked_s, supply_s in ((0.0, 0.0), (10.0, 0.0), (10.0, 40.0)):
-        timings.lacked_groups(lacked_s)
-        timings.after_step({"a"}, 40.0)
-        assert timings.estimate(claims, 0.0).supply_s == supply_s
+
+
+def test_only_a_repeated_lack_of_groups_limits_the_supply():
+    supply = Supply(with_surplus())
+    for step, (lacked_s, starved_s) in enumerate([(0, 0), (0, 0), (0, 0), (10, 0), (10, 40)]):
+        supply.observe(Queue({}, 0, False), 40 * step)
+        supply.observe(Queue({}, 0, True), 40 * step + lacked_s)
+        supply.end_cycle(0.0, 40 * step + 40)
+        assert supply.starved_s == starved_s
+
+
+@pytest.mark.parametrize(
+    ("num_members", "member", "supply_s", "size"),
+    [
+        (0, EQUAL, 0, 8),
+        (3, EQUAL, 0, 8),
+        (15, EQUAL, 0, 16),
+        (15, Learner(1, 4), 0, 32),
+        (15, Learner(1, 4), 6, 8),
+        (15, Learner(1, 20), 0, 8),
+    ],
+    ids=["alone", "all are busy", "idle learners", "long transfers", "few groups", "very slow lines"],
+)
+def test_a_batch_grows_only_where_that_costs_little_time(num_members, member, supply_s, size):
+    learners = {"me": EQUAL} | dict.fromkeys(map(str, range(num_members)), member)
+    assert best_batch([1.0] * 8, Estimate("me", learners, 1.0, supply_s=supply_s), 8, 32) == size
 
 
 TIMES = st.sampled_from([0.5, 1.0, 2.0, 5.0, 1000.0])

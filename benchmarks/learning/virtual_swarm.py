@@ -1,0 +1,272 @@
+"""A swarm of equal machines with one core each: real work, timed by a virtual clock.
+
+One engine and one trainer stand in for all machines, and each piece of work takes its measured CPU time. The leader's own
+controller decides. Members' gradients are really quantised, and transfers take the time that `plan --workers` assumes for
+their true sizes.
+
+A gradient interrupts its machine's generation. A member's trainer is taken to load a version as fast as its engine.
+Workers are past their probation, and finish a batch under the version that it began with. The daemons' own work, the
+standby's copies and the sampled checks of gradients are left out.
+"""
+
+import math
+from collections import deque
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any
+
+from msgspec.structs import replace
+
+from benchmarks.harness.lockstep import Lockstep
+from p2prl.allocation import gradients, quota
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.delays import Delays
+from p2prl.allocation.screening import Candidate, priority, reward_variance
+from p2prl.allocation.supply import Queue
+from p2prl.allocation.timings import Claim
+from p2prl.allocation.window import SamplingWindow
+from p2prl.errors import P2prlError
+from p2prl.groups import batch_selection, pools
+from p2prl.learner.committee.shared_step import work_of
+from p2prl.operations.speed_up import broadcast_s, upload_s
+from p2prl.records import Group
+from p2prl.step_records import DeltaBase
+from p2prl.trust.audits import AUDIT_ONE_GROUP_IN, LOG_LIMIT
+
+NUM_OLD = 12  # versions that audits and late workers can use
+WORKER_ROWS = 64  # completions that a worker samples at once; one core gets no faster with more
+APPLY_EVERY = 16  # versions between two measurements of a worker's time for a delta
+POLL_S = 0.05
+LEADER = "0"
+
+
+@dataclass
+class _Machine:
+    slots: quota.InFlightSlots
+    window: SamplingWindow
+    free_at: float = 0.0
+    loaded: int = 0  # the step of its engine's weights
+    is_generating: bool = False
+
+
+@dataclass
+class _Sent:
+    worker: str
+    group: Group
+    made_at: float
+    scoring_s: float
+    seen_at: int | None = None  # the step at which the learner first had it
+
+
+class VirtualSwarm:
+    def __init__(self, node: Lockstep, num_workers: int, seed: int, latency_s: float, up_mbit: float) -> None:
+        """Rollouts take `latency_s` to reach the leader. With an `up_mbit` of 0, other transfers take no time."""
+        recipe = node.recipe
+        self.now = 0.0  # when the learner is free
+        self._node = node
+        self._seed = seed
+        self._latency_s = latency_s
+        self._up_mbit = up_mbit
+        self._controller = Controller(recipe, LEADER, Delays())
+        self._selector = pools.Selector(recipe, seed.to_bytes(8))
+        self._quota = quota.initial_quota(recipe.learner, num_workers + 1)
+        self._size = recipe.sampling.group_size
+        self._machines = {
+            str(number): _Machine(quota.InFlightSlots(number / (num_workers + 1)), SamplingWindow(recipe))
+            for number in range(num_workers + 1)
+        }
+        self._members = [*self._machines][1 : recipe.learner.committee] if recipe.plans_sharing else []
+        self._versions = deque[tuple[float, DeltaBase]]([(0.0, node.head)], NUM_OLD)  # and when workers have each
+        self._in_flight: dict[bytes, _Sent] = {}
+        self._load_s = 0.0
+        self._apply_s = 0.0
+        self._scoring_s = 0.0
+        self._num_begun = 0
+        self._num_used = 0
+
+    async def step(self) -> dict[str, Any]:
+        node = self._node
+        controller = self._controller
+        free_at = self.now
+        entries = await self._wait_for_batch()
+        rules = replace(batch_selection.rules_of(node.recipe), max_batch=controller.max_batch)
+        drawn = batch_selection.choose(entries, math.inf, rules).batch
+        eligible = [self._candidate(each) for each in batch_selection.in_order(entries, b"") if each.maker != LEADER]
+        selection = controller.screen(drawn, eligible, self._size, len(entries))
+        groups = {group_id: self._in_flight[group_id].group for group_id in selection.batch}
+        ages = [*map(self._age, groups.values())]
+        audit_s = await self._audit([*selection.batch, *selection.displaced.values()])
+        self._occupy(LEADER, self.now, audit_s + self._scoring_s)
+        self.now += audit_s + self._scoring_s
+        metrics = await self._train(groups, self.now - free_at)
+        await self._generate_until(self.now)
+        sample = [self._in_flight[selection.displaced.get(each, each)].group for each in selection.batch]
+        metrics["reward_mean"] = fmean(each.reward for group in sample for each in group.trajectories)
+        metrics |= {"pool_size": self._size, "batch": len(groups), "groups": len(groups) + len(selection.screened_out)}
+        for group_id in (*selection.batch, *selection.screened_out):
+            del self._in_flight[group_id]
+        controller.supply.end_cycle(self._scoring_s, self.now)
+        self._scoring_s = 0.0
+        self._size = controller.choose_pool_size(self._size)
+        allowed = controller.after_step(self._quota, selection, ages, len(self._machines), self.now)
+        self._quota = quota.with_floor(allowed, node.recipe.learner, len(self._machines))
+        self._publish()
+        return metrics | {"supply": controller.supply.batches}
+
+    async def _train(self, groups: dict[bytes, Group], waited_s: float) -> dict[str, Any]:
+        """Make a step, alone or with members, and move the clock to its end."""
+        node = self._node
+        timings = self._controller.timings
+        began_at = self.now
+        members_at = max(began_at, self._versions[-1][0] + self._load_s)
+        sizes = {group_id: work_of(group, node.recipe) for group_id, group in groups.items()}
+        claim = Claim(1.0, members_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1))
+        plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s)
+        units = gradients.deal(sizes, plan.learners).units if plan else {}
+        places = {peer: [*map([*groups].index, unit)] for peer, unit in units.items()}
+        kept = pools.packed([*groups], self._selector.to_train(groups))
+        before_s = node.cpu_s["train and publish"]
+        metrics = await node.train([*groups.values()], kept=kept, units=places, leader=LEADER)
+        finish_s = node.cpu_s["train and publish"] - before_s
+        costs = node.unit_costs
+        self.now += costs[LEADER].compute_s if LEADER in costs else 0.0
+        members = sorted(costs.keys() - {LEADER}, key=costs.__getitem__)
+        for peer in members:
+            send_s = self._upload_s(costs[peer].num_bytes, len(members))
+            self.now = max(self.now, members_at + costs[peer].compute_s + send_s) + costs[peer].add_s
+            timings.sent(peer, send_s)
+            timings.added(costs[peer].add_s)
+        self.now += finish_s
+        self._occupy(LEADER, began_at, self.now - began_at)
+        if members:
+            await self._generate_until(members_at)
+        for peer, cost in costs.items():
+            timings.computed(peer, sum(map(sizes.__getitem__, units[peer])), cost.compute_s)
+            if peer != LEADER:
+                self._occupy(peer, members_at, cost.compute_s)
+        if plan:
+            timings.exceeded_plan(self.now - began_at - plan.summed_s)
+        else:
+            timings.stepped_alone(sum(sizes.values()), self.now - began_at)
+        timings.after_step(units)
+        return metrics | {"learners": 1 + len(members)}
+
+    def _upload_s(self, num_bytes: float, num_members: int) -> float:
+        return upload_s(num_bytes, num_members, self._up_mbit) if self._up_mbit else 0.0
+
+    def _occupy(self, peer: str, at: float, for_s: float) -> None:
+        """Give a machine other work, which delays the rollouts that it is generating."""
+        machine = self._machines[peer]
+        machine.free_at = max(machine.free_at, at) + for_s
+        for sent in self._in_flight.values():
+            if sent.worker == peer and sent.made_at > at:
+                sent.made_at += for_s
+
+    def _publish(self) -> None:
+        node = self._node
+        if node.head.version.step % APPLY_EVERY == 2:  # an adapter's first version has no delta
+            before_s = node.cpu_s.total()
+            node.apply_delta()
+            self._apply_s = node.cpu_s.total() - before_s
+        workers = [*self._machines][1:]
+        transfer_s = broadcast_s(node.published_bytes, len(workers), self._up_mbit) if self._up_mbit else 0.0
+        self._versions.append((self.now + transfer_s + self._apply_s, node.head))
+        for peer in workers:
+            self._occupy(peer, self.now, self._apply_s + self._load_s * (peer in self._members))
+
+    async def _wait_for_batch(self) -> list[batch_selection.Entry]:
+        step = self._node.head.version.step
+        while True:
+            arrived = self._arrived(self.now)
+            for sent in arrived.values():
+                if sent.seen_at is None:
+                    sent.seen_at = step
+                    self._scoring_s += sent.scoring_s
+            entries = [
+                batch_selection.Entry(
+                    name, sent.worker, self._age(sent.group), 0.0, num_waited=step - (sent.seen_at or 0)
+                )
+                for name, sent in arrived.items()
+            ]
+            supplied = {
+                name: (len(sent.group.trajectories), self._age(sent.group))
+                for name, sent in arrived.items()
+                if sent.worker != LEADER
+            }
+            has_batch = len(arrived) >= self._node.recipe.learner.groups_per_step
+            self._controller.supply.observe(Queue(supplied, len(arrived), has_batch), self.now)
+            if has_batch:
+                return entries
+            self._quota = self._controller.after_wait(self._quota, 0.0, self.now)
+            self.now += POLL_S
+            await self._generate_until(self.now)
+
+    def _arrived(self, at: float) -> dict[bytes, _Sent]:
+        return {name: sent for name, sent in self._in_flight.items() if sent.made_at + self._latency_s <= at}
+
+    def _age(self, group: Group) -> int:
+        return self._node.head.version.step - group.versions[0].step
+
+    async def _generate_until(self, until: float) -> None:
+        """Let the machines begin batches up to this time."""
+        while True:
+            peer, machine = min(self._machines.items(), key=lambda item: item[1].free_at)
+            if machine.free_at >= until:
+                return
+            while len(self._versions) > 1 and self._versions[1][0] <= machine.free_at:
+                self._versions.popleft()
+            state = self._versions[0][1]
+            if machine.is_generating:
+                machine.window.finished(state.version.step - machine.loaded, len(self._machines))
+            num_groups = self._num_to_begin(peer, machine)
+            machine.is_generating = num_groups > 0
+            if machine.is_generating:
+                await self._generate(peer, machine, state, num_groups)
+            else:
+                machine.free_at += POLL_S
+
+    def _num_to_begin(self, peer: str, machine: _Machine) -> int:
+        num_in_flight = sum(sent.worker == peer for sent in self._in_flight.values())
+        if peer == LEADER:  # it only fills in
+            num_supplied = sum(sent.worker != LEADER for sent in self._arrived(machine.free_at).values())
+            allowed = 0 if self._quota.leader_rests else self._node.recipe.learner.groups_per_step - num_supplied
+        else:
+            allowed = machine.slots.now(self._quota.proven, num_in_flight, machine.free_at)
+        window = machine.window.max_groups(self._size, len(self._machines), on_gpu=False)
+        return min(allowed - num_in_flight, max(1, WORKER_ROWS // self._size), window or allowed)
+
+    async def _generate(self, peer: str, machine: _Machine, state: DeltaBase, num_groups: int) -> None:
+        node = self._node
+        if node.rollouts.engine.version != state.version:
+            before_s = node.cpu_s.total()
+            await node.load(state)
+            self._load_s = node.cpu_s.total() - before_s
+        counters = range(self._num_begun, self._num_begun + num_groups)
+        self._num_begun += num_groups
+        before_s = node.cpu_s.total()
+        scoring_before_s = node.scoring_s
+        groups = await node.generate(counters, self._seed, self._size, is_auditable=True)
+        scoring_s = node.scoring_s - scoring_before_s
+        machine.free_at += (
+            node.cpu_s.total() - before_s - scoring_s + self._load_s * (machine.loaded != state.version.step)
+        )
+        machine.loaded = state.version.step
+        for group in groups:
+            self._in_flight[group.counter.to_bytes(32)] = _Sent(peer, group, machine.free_at, scoring_s / len(groups))
+
+    def _candidate(self, entry: batch_selection.Entry) -> Candidate:
+        rewards = [each.reward for each in self._in_flight[entry.id].group.trajectories]
+        return Candidate(entry.id, entry.maker, priority(reward_variance(rewards), self._node.recipe))
+
+    async def _audit(self, group_ids: list[bytes]) -> float:
+        """Audit the usual sample, and return the time that it took."""
+        node = self._node
+        before_s = node.cpu_s.total()
+        for group_id in group_ids if node.recipe.sampling.is_verifiable else ():
+            self._num_used += 1
+            group = self._in_flight[group_id].group
+            is_due = self._num_used % AUDIT_ONE_GROUP_IN == 0 and self._age(group) <= NUM_OLD
+            indices = self._selector.to_audit({group_id: group}).get(group_id, ())
+            if is_due and await node.audit(group, indices) > LOG_LIMIT:
+                raise P2prlError("an honest group failed its audit")
+        return node.cpu_s.total() - before_s

@@ -1,0 +1,82 @@
+"""The leader's decisions about the swarm's work. No I/O, no clock.
+
+Machines' time goes first to the gradients of a step, where sharing it pays, and then to the rollouts of the next batch. What
+is left makes a shared batch larger, then feeds screening, and last of all grows pools. Beyond that, machines rest.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from p2prl.allocation import gradients
+from p2prl.allocation.delays import Delays
+from p2prl.allocation.demand import Demand
+from p2prl.allocation.pool_size import PoolSizer
+from p2prl.allocation.quota import Quota
+from p2prl.allocation.screening import Candidate, Screener, Selection
+from p2prl.allocation.supply import Supply
+from p2prl.allocation.timings import Claim, Timings
+from p2prl.recipe import Recipe
+from p2prl.records import Hash
+
+
+class Controller:
+    """The caller reports what it sees to `supply` and `timings`, and ends the supply's cycle after each step."""
+
+    def __init__(self, recipe: Recipe, leader: str, delays: Delays) -> None:
+        self._learner = recipe.learner
+        self._group_size = recipe.sampling.group_size
+        self.supply = Supply(recipe)
+        self.timings = Timings(leader)
+        self.pools = PoolSizer(recipe, self.supply)
+        self._demand = Demand(recipe.learner, delays)
+        self._screener = Screener()
+        self._num_challengers = 0.0  # that screening could use beside a batch
+        self.max_batch = recipe.learner.groups_per_step  # the next step takes up to so many groups, if they wait
+
+    def plan_step(
+        self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float
+    ) -> gradients.Plan | None:
+        """Return who shares a step on groups of these sizes, or None if the leader makes it alone. Sets `max_batch`."""
+        estimate = self.timings.estimate(members, waited_s)
+        if estimate is None:
+            return None
+        estimate = estimate._replace(supply_s=self.supply.starved_s)
+        learner = self._learner
+        self.max_batch = gradients.best_batch([*sizes.values()], estimate, learner.groups_per_step, learner.max_batch)
+        return gradients.plan(sizes, estimate)
+
+    def screening(self, pool_size: int) -> float:
+        """Return how many groups of this size to ask for, for each of the recipe's batch slots."""
+        if self._learner.surplus == 1:
+            return self._learner.screening
+        return max(1.0, min(self._learner.max_screening, self.supply.affordable * self._group_size / pool_size))
+
+    def screen(
+        self, batch: Sequence[Hash], eligible: Sequence[Candidate], pool_size: int, num_proven: int, backlog: int = 0
+    ) -> Selection:
+        """Screen a random batch. Of the `num_proven` waiting groups, the `eligible` ones may compete.
+
+        The `backlog` is groups that wait for the connection, the checks or the reward code. It counts as supply.
+        """
+        num_slots = self._learner.groups_per_step
+        num_wanted = (self.screening(pool_size) - 1) * num_slots * len(eligible) / max(1, num_proven)
+        self._num_challengers = max(0.0, num_wanted - backlog)
+        num_spare = self.supply.num_spare(pool_size, len(eligible), self.max_batch)
+        return self._screener.select(batch, eligible, num_spare, self._learner.max_screening)
+
+    def choose_pool_size(self, before: int) -> int:
+        """Return the size of the groups that begin under a new version."""
+        return self.pools.after_step(before, self.max_batch / self._learner.groups_per_step)
+
+    def after_step(
+        self, quota: Quota, selection: Selection, ages: Iterable[int], num_members: int, now: float
+    ) -> Quota:
+        """Return the quota after a step on groups of these ages."""
+        self._screener.record(selection)
+        challengers = max(0.0, self._num_challengers + self._learner.groups_per_step - self.max_batch)
+        quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
+        return quota._replace(leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now))
+
+    def after_wait(self, quota: Quota, wait_s: float, now: float) -> Quota:
+        """Return the quota while the learner lacks a batch, and would wait `wait_s` for it."""
+        raised = self._demand.after_wait(quota, wait_s, now)
+        return raised or quota._replace(leader_rests=quota.leader_rests and self.supply.is_enough(now))

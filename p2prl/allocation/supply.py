@@ -1,0 +1,146 @@
+"""The leader's one estimate of the supply of rollouts. No I/O, no clock.
+
+The supply is the scored completions that proven workers deliver while the learner makes one step, in plain batches. So a
+slow link, judge or tool lowers it as slow workers do.
+"""
+
+import math
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import NamedTuple
+
+from p2prl.recipe import Recipe
+from p2prl.records import Hash
+
+REMEMBERED = 4  # steps over which the supply is measured
+MAX_RESERVE = 1  # batches that are left for later steps; more would only grow stale
+MAX_SCORING_LOAD = 1 / 3  # of the leader's cores; beyond it, steps get slower by more than a surplus gains
+PATIENCE = 3.0  # steps' time without a batch, after which the leader generates again
+MIN_PATIENCE_S = 2.0
+SHORT_WAIT = 0.1  # of the time between two steps; after a longer wait for groups, generation sets the pace
+MIN_S = 1e-3
+
+
+class Queue(NamedTuple):
+    """What the learner finds when it looks for a batch."""
+
+    supplied: Mapping[Hash, tuple[int, int]]  # the size and staleness of other, proven workers' groups
+    num_proven: int  # groups that could fill a batch slot, with the leader's own
+    has_batch: bool
+    num_new: int = 0  # those of new keys
+    expired: Collection[Hash] = ()  # of proven workers
+
+
+@dataclass
+class Cycle:
+    """The time from one step's end to the next one's. The two counts are from its start."""
+
+    num_proven: int
+    num_new: int
+    idle_s: float = 0.0
+    total_s: float = 0.0
+    scoring_s: float = 0.0
+    num_completions: int = 0  # that arrived
+    delay: float = 0.0  # their staleness, summed
+    expired: set[Hash] = field(default_factory=set)
+
+    @property
+    def busy_s(self) -> float:
+        return self.total_s - self.idle_s
+
+
+class Supply:
+    def __init__(self, recipe: Recipe) -> None:
+        self._num_slots = recipe.learner.groups_per_step
+        self._batch_size = self._num_slots * recipe.sampling.group_size
+        self.cycles = deque[Cycle](maxlen=REMEMBERED)
+        self._open: Cycle | None = None
+        self._began_at: float | None = None
+        self._idle_since: float | None = None
+        self._waiting = set[Hash]()
+
+    def observe(self, queue: Queue, now: float) -> None:
+        cycle = self._open = self._open or Cycle(queue.num_proven, queue.num_new)
+        cycle.expired.update(queue.expired)
+        for group_id, (size, age) in queue.supplied.items():
+            if group_id not in self._waiting:
+                cycle.num_completions += size
+                cycle.delay += size * age
+        self._waiting = set(queue.supplied)
+        if self._began_at is None:
+            self._began_at = now
+        if queue.has_batch and self._idle_since is not None:
+            cycle.idle_s += now - self._idle_since
+            self._idle_since = None
+        elif not queue.has_batch and self._idle_since is None:
+            self._idle_since = now
+
+    def interrupt(self) -> None:
+        """Forget the time since the last step, because the learner has stopped looking for batches."""
+        self._open = None
+        self._began_at = None
+        self._idle_since = None
+
+    def end_cycle(self, scoring_s: float, now: float) -> None:
+        """`scoring_s` is the CPU time that scoring has taken since the last step, divided by the leader's cores."""
+        cycle = self._open or Cycle(self._num_slots, 0)
+        cycle.total_s = 0.0 if self._began_at is None else now - self._began_at
+        cycle.scoring_s = scoring_s
+        self.cycles.append(cycle)
+        self._open = None
+        self._began_at = now
+
+    @property
+    def batches(self) -> float:
+        """The plain batches that workers deliver in the time of a step."""
+        rate = sum(cycle.num_completions for cycle in self.cycles) / self._total_s
+        return rate * self._step_s / self._batch_size
+
+    @property
+    def affordable(self) -> float:
+        """The `batches` whose scoring would take MAX_SCORING_LOAD."""
+        scoring_s = sum(cycle.scoring_s for cycle in self.cycles)
+        return self.batches * MAX_SCORING_LOAD * self._total_s / scoring_s if scoring_s and self.batches else math.inf
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether the quota holds workers back, so that their supply seems lower than it is."""
+        return len(self._waiting) >= (1 + MAX_RESERVE) * self._num_slots
+
+    @property
+    def delay(self) -> float:
+        """The mean staleness at which completions arrive."""
+        return sum(cycle.delay for cycle in self.cycles) / max(1, sum(cycle.num_completions for cycle in self.cycles))
+
+    @property
+    def idle_share(self) -> float:
+        """The share of its time in which the learner has had no batch."""
+        return sum(cycle.idle_s for cycle in self.cycles) / self._total_s
+
+    @property
+    def starved_s(self) -> float:
+        """The time between two batches while generation sets the pace, and otherwise 0."""
+        cycles = [*self.cycles][1:]  # the oldest may be a term's first, in which the engines start
+        num_starved = sum(cycle.idle_s > SHORT_WAIT * cycle.total_s for cycle in cycles)
+        return fmean(cycle.total_s for cycle in cycles) if num_starved > 1 else 0.0
+
+    def is_enough(self, now: float) -> bool:
+        """Whether workers fill the batches without the leader's own engine."""
+        waited_s = 0.0 if self._idle_since is None else now - self._idle_since
+        return (self.batches >= 1 or self.has_reserve) and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
+
+    def num_spare(self, group_size: int, num_waiting: int, num_slots: int) -> int:
+        """Return how many of the waiting groups can be used up beside a batch, without making a later step wait."""
+        num_arriving = round(self.batches * self._batch_size / group_size)
+        num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches >= 1 else 0
+        return max(0, num_arriving - num_slots, num_excess)
+
+    @property
+    def _total_s(self) -> float:
+        return max(MIN_S, sum(cycle.total_s for cycle in self.cycles))
+
+    @property
+    def _step_s(self) -> float:
+        return fmean([cycle.busy_s for cycle in self.cycles] or [0.0])

@@ -1,0 +1,64 @@
+"""Measures the leader's work beside its steps, which is downloading and scoring groups, and names the bottleneck."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from statistics import fmean
+
+from p2prl.allocation import bottleneck
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.supply import REMEMBERED
+from p2prl.core.context import NodeContext
+from p2prl.groups.reward_queue import SLOW_NOTICE
+from p2prl.groups.store import Groups
+from p2prl.records import Group
+
+NEARLY = 0.7  # of the bound on scoring, from which the status counts it as reached
+
+
+class LeaderLoad:
+    def __init__(self, context: NodeContext, groups: Groups, scoring_s: Callable[[], float]) -> None:
+        """`scoring_s` returns the CPU time that scoring has taken so far, divided by this node's cores."""
+        self._context = context
+        self._groups = groups
+        self._scoring_s = scoring_s
+        self._scoring_before_s: float | None = None
+        self._recent = deque[tuple[float, float, float]](maxlen=REMEMBERED)  # own share, unscored, unpulled
+
+    def interrupt(self) -> None:
+        self._scoring_before_s = None
+
+    def take_scoring_s(self) -> float:
+        """Return the time that scoring has taken since the last call."""
+        total_s = self._scoring_s()
+        before_s = total_s if self._scoring_before_s is None else self._scoring_before_s
+        self._scoring_before_s = total_s
+        return max(0.0, total_s - before_s)  # the total falls when a process ends
+
+    def find_bottleneck(
+        self, controller: Controller, trained: Sequence[Group], num_screened_out: int, num_learners: int
+    ) -> int:
+        """Return the code of the bottleneck. Call this once after each step."""
+        context = self._context
+        learner = context.recipe.learner
+        supply = controller.supply
+        num_unpulled = self._groups.num_unpulled()
+        num_unscored = max(0, self._groups.backlog().total() - num_unpulled)
+        own_share = fmean(group.maker == context.me for group in trained)
+        self._recent.append((own_share, num_unscored / controller.max_batch, num_unpulled / controller.max_batch))
+        own_share, unscored, unpulled = map(fmean, zip(*self._recent, strict=True))
+        # The groups that this step has used still count as waiting.
+        num_waiting = sum(not context.trust.standing(row.maker).is_restricted for row in self._groups.to_train())
+        signs = bottleneck.Signs(
+            idle_share=supply.idle_share,
+            own_share=own_share,
+            unscored=unscored,
+            unpulled=unpulled,
+            is_scoring_full=supply.affordable * NEARLY <= supply.batches or SLOW_NOTICE in context.log.notices,
+            are_pools_late=controller.pools.is_late,
+            can_select_more=controller.pools.can_use_more,
+            uses_surplus=learner.max_screening > 1,
+            ready=num_waiting / (len(trained) + num_screened_out) - 1,
+            may_share=context.recipe.plans_sharing,
+            is_shared=num_learners > 1,
+        )
+        return bottleneck.find(signs)

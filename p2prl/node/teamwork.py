@@ -1,0 +1,33 @@
+"""Tell from the last versions what each machine does, and how the swarm's pace compares with its leader's alone. Pure."""
+
+from collections.abc import Iterable
+from itertools import islice
+from statistics import fmean
+
+from p2prl.planning.footprint import measured_pace
+from p2prl.records import Manifest
+from p2prl.trust.reputation import short_peer_hash
+from p2prl.versions.chain.credit import groups_by_learner
+
+NUM_VERSIONS = 8
+
+
+class Teamwork:
+    def __init__(self, newest_first: Iterable[Manifest]) -> None:
+        self._recent = list(islice(newest_first, NUM_VERSIONS))
+        self._workers = {tag for manifest in self._recent for tag in manifest.makers}
+        self._learners = {peer for manifest in self._recent for peer in groups_by_learner(manifest)}
+
+    def work_of(self, peer: str) -> str:
+        """Return what a machine has contributed: "rollouts", "gradients", both, or ""."""
+        work = {"rollouts": short_peer_hash(peer) in self._workers, "gradients": peer in self._learners}
+        return " and ".join(name for name, is_done in work.items() if is_done)
+
+    @property
+    def speed_up(self) -> float | None:
+        """The pace over that of the leader alone. None while the leader does all the work, or states no time."""
+        timed = [each for each in self._recent if each.alone_ms and each.learner == self._recent[0].learner]
+        pace = measured_pace(timed[::-1])
+        if pace is None or len({*self._workers, *map(short_peer_hash, self._learners)}) < 2:
+            return None
+        return fmean(each.alone_ms for each in timed[:-1]) / 1000 / pace.version_s
