@@ -5,7 +5,8 @@ controller decides. Members' gradients are really quantised, and transfers take 
 their true sizes.
 
 A gradient interrupts its machine's generation. A member's trainer is taken to load a version as fast as its engine.
-Workers are past their probation, and finish a batch under the version that it began with. The daemons' own work, the
+Workers are past their probation, and finish a batch under the version that it began with. No group expires. The
+leader knows when its members will have a version, and its own engine gets it no sooner. The daemons' own work, the
 standby's copies and the sampled checks of gradients are left out.
 """
 
@@ -145,10 +146,12 @@ class VirtualSwarm:
             if peer != LEADER:
                 self._occupy(peer, members_at, cost.compute_s)
         if plan:
+            timings.applied(sum(sizes.values()), finish_s)
             timings.exceeded_plan(self.now - began_at - plan.summed_s)
         else:
             timings.stepped_alone(sum(sizes.values()), self.now - began_at)
         timings.after_step(units)
+        self._controller.resize_batch([*sizes.values()], dict.fromkeys(self._members, claim))
         return metrics | {"learners": 1 + len(members)}
 
     def _upload_s(self, num_bytes: float, num_members: int) -> float:

@@ -6,6 +6,7 @@ timings     each learner's speed and connection
 delays      how stale each worker's groups arrive
 
 gradients   whether a step is shared, who computes which groups, and how large a batch pays
+seats       which members need not keep a trainer
 demand      how many groups workers may have in flight
 screening   which groups of a surplus replace those of a batch
 pool_size   how many completions a group has

@@ -25,7 +25,7 @@ BOTTLENECKS = (  # a code is a place here, so new ones are appended
     Bottleneck("network", "rollouts wait to reach the leader, so it needs a faster connection or a higher swarm.down"),
     Bottleneck("generation", "larger groups would arrive too late, so faster workers help more than further ones"),
     Bottleneck("training", "several machines share each step, so faster learners or connections speed the run up"),
-    Bottleneck("training", "no other machine can share the steps with a gain; that takes memory and a fast connection"),
+    Bottleneck("training", "the leader trains alone; sharing takes another learner, and LoRA or fast connections"),
 )
 GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, SHARED, UNSHARED = range(
     len(BOTTLENECKS)
@@ -46,6 +46,7 @@ class Signs(NamedTuple):
     ready: float = 0.0  # steps whose groups wait now; no mean, which would keep the shortage of the start
     may_share: bool = False  # the leader decides for each step whether to share it
     is_shared: bool = False  # the last step
+    can_grow_pools: bool = False
 
 
 def find(signs: Signs) -> int:
@@ -57,7 +58,7 @@ def find(signs: Signs) -> int:
     is_ready = signs.ready >= READY_FROM  # whoever made the groups, generation keeps up
     if not is_ready and (signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM):
         return GENERATION
-    if signs.may_share:
+    if signs.may_share and (signs.is_shared or is_ready or not signs.can_grow_pools):
         return SHARED if signs.is_shared else UNSHARED
     if not signs.uses_surplus:
         return NO_SELECTION

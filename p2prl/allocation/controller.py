@@ -35,14 +35,20 @@ class Controller:
     def plan_step(
         self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float
     ) -> gradients.Plan | None:
-        """Return who shares a step on groups of these sizes, or None if the leader makes it alone. Sets `max_batch`."""
+        """Return who shares a step on groups of these sizes, or None if the leader makes it alone."""
+        estimate = self._estimate(members, waited_s)
+        return estimate and gradients.plan(sizes, estimate)
+
+    def resize_batch(self, sizes: Sequence[float], members: Mapping[str, Claim]) -> None:
+        """Set `max_batch` after a step on groups of these sizes, for the members that are still there."""
+        if estimate := self._estimate(members, 0.0):
+            self.max_batch = gradients.best_batch(
+                sizes, estimate, self._learner.groups_per_step, self._learner.max_batch
+            )
+
+    def _estimate(self, members: Mapping[str, Claim], waited_s: float) -> gradients.Estimate | None:
         estimate = self.timings.estimate(members, waited_s)
-        if estimate is None:
-            return None
-        estimate = estimate._replace(supply_s=self.supply.starved_s)
-        learner = self._learner
-        self.max_batch = gradients.best_batch([*sizes.values()], estimate, learner.groups_per_step, learner.max_batch)
-        return gradients.plan(sizes, estimate)
+        return estimate and estimate._replace(supply_s=self.supply.starved_s)
 
     def screening(self, pool_size: int) -> float:
         """Return how many groups of this size to ask for, for each of the recipe's batch slots."""

@@ -48,6 +48,7 @@ class Timings:
         self._leader = leader
         self._times = BoundedDict[str, _Times](MAX_LEARNERS)
         self._alone_token_s = _recent()
+        self._apply_token_s = 0.0
         self._add_s = _recent()
         self._finish_s = _recent()
 
@@ -73,6 +74,10 @@ class Timings:
 
     def added(self, took_s: float) -> None:
         self._add_s.append(took_s)
+
+    def applied(self, num_tokens: float, took_s: float) -> None:
+        """Note the time in which the optimiser has made a version from the summed gradients of a step."""
+        self._apply_token_s = took_s / num_tokens
 
     def stepped_alone(self, num_tokens: float, took_s: float) -> None:
         self._alone_token_s.append(max(took_s, MIN_S) / num_tokens)
@@ -103,7 +108,8 @@ class Timings:
     @property
     def alone_token_s(self) -> float:
         """The time for a token in a lone step. Later work units bound it, since a process's first step may be slow."""
-        return min(median_low(self._alone_token_s), max(self._of(self._leader).token_s, default=math.inf))
+        gradient_token_s = max(self._of(self._leader).token_s, default=math.inf)
+        return min(median_low(self._alone_token_s), gradient_token_s + self._apply_token_s)
 
     def estimate(self, members: Mapping[str, Claim], waited_s: float) -> Estimate | None:
         """Estimate a step that begins `waited_s` after the last one ended. None until the leader has made one alone."""

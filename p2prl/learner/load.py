@@ -60,5 +60,6 @@ class LeaderLoad:
             ready=num_waiting / (len(trained) + num_screened_out) - 1,
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
+            can_grow_pools=context.recipe.max_pool_multiple > 1 and controller.pools.can_use_more,
         )
         return bottleneck.find(signs)

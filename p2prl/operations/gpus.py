@@ -130,7 +130,7 @@ def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> 
 
 def learns(plan: MachinePlan) -> bool:
     """Whether the computer can train at a useful speed."""
-    return not plan.no_learner and plan.learn_s < LONGEST_S
+    return not plan.no_learner and not plan.only_helps and plan.learn_s < LONGEST_S
 
 
 def hypothetical_hardware(gpu_memory: str, num_gpus: int = 1) -> Hardware:

@@ -88,6 +88,8 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         values["learner.max_in_flight"] = groups_per_step  # or a worker could not keep up with the learner
     if groups_per_step is not None and origin.learner.batch_growth > 1:
         values["learner.batch_growth"] = 1
+    if settings.get("revision") == 1 and origin.plans_sharing:  # its committee would share every step
+        values |= {"learner.committee": 1, "learner.batch_growth": 1}
     if not from_starter:
         return values
     values["learner.max_age"] = presets.MAX_AGE

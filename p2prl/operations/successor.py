@@ -248,6 +248,8 @@ def _edited_document(
     else:
         document.pop("invite_only", None)
     folder = Path(edited).parent if edited and is_file else None
+    if "learner.groups_per_step" in request.settings and before.learner.batch_growth > 1:
+        set_values(document, {"learner.batch_growth": 1})
     # Settings of the reward come last, since they may give a weight to a function that the file has gained.
     set_values(document, {key: value for key, value in request.settings.items() if not key.startswith("reward")})
     if folder is not None and before.has_reward_code:

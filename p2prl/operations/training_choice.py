@@ -82,22 +82,24 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
 def _sharing(recipe: Recipe, mode: Settings, shape: Shape, settings: Settings) -> dict[str, object]:
     """Let members share the steps, unless gradients are so large that each would keep a trainer in memory for nothing."""
     is_sendable = mode.get("training", recipe.learner.training) == "lora" or shape.size <= LARGE
-    is_wanted = recipe.learner.committee > 1 if "learner.committee" in settings else is_sendable
-    if not is_wanted:
-        return {"committee": 1} if recipe.learner.committee > 1 else {}
-    fixed = {*settings, "learner.batch_growth"} if "learner.groups_per_step" in settings else settings
-    return {key: value for key, value in SHARING.items() if f"learner.{key}" not in fixed}
+    stated = recipe.learner.model_fields_set  # by the founder, here or in the recipe that this one is made from
+    fixed = {"batch_growth": 1} if "learner.groups_per_step" in settings else {}
+    values = SHARING | fixed
+    if not (recipe.learner.committee > 1 if "committee" in stated else is_sendable):
+        values = fixed
+    elif not is_sendable and "learner.committee" not in settings:
+        return {"committee": 1}
+    return {key: value for key, value in values.items() if key not in stated}
 
 
 def _sharing_note(learner: LearnerSection) -> str:
-    if learner.training == "lora":
-        return "Other machines share the training wherever that saves time."
-    how = (
-        "only generate rollouts"
-        if learner.committee == 1
-        else "share the training only in long steps or over fast connections"
-    )
-    return f"Other machines {how}, since whole gradients are large. With learner.training=lora, they can share more."
+    if learner.committee == 1:
+        return (
+            "Other machines only generate rollouts. To share the training, set learner.committee, preferably with LoRA."
+        )
+    growth = f", in steps of up to {learner.max_batch} groups" * (learner.max_batch > learner.groups_per_step)
+    advice = " Over home connections, that usually takes learner.training=lora." * (learner.training == "full")
+    return f"Other machines share the training wherever that saves time{growth}.{advice}"
 
 
 def learning_rate(learner: LearnerSection, num_parameters: int) -> float:

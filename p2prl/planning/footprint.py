@@ -130,8 +130,8 @@ class LearnerFootprint(NamedTuple):
     @property
     def sharing_text(self) -> str:
         return (
-            f"up to {gigabytes(self.daily_gradient_bytes)} more a day, which a member writes to its disk and uploads. "
-            "The leader downloads that from each member"
+            f"up to {gigabytes(self.daily_gradient_bytes)} more a day if every step is shared, which a member writes "
+            "to its disk and uploads. The leader downloads that from each member"
         )
 
     def __str__(self) -> str:

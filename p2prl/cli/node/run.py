@@ -305,7 +305,8 @@ def _introduce(home: Home, node: "Node") -> None:
     echo(describe_learners(recipe, context.rosters, is_guest=has_joined), err=True)
     if node.plan is not None:
         echo(short_text(node.plan), err=True)
-        if has_joined and context.offers_to_help and not recipe.learner.founder:  # a public swarm has asked already
+        may_help = context.offers_to_help and (recipe.may_learn(context.me) or recipe.learner.members == "any")
+        if has_joined and may_help and not recipe.learner.founder:  # a public swarm has asked already
             echo(sharing_text(recipe, node.plan, context.config.storage.cache), err=True)
     continuation = (
         f", which continues {recipe.parent.swarm[:8]} from version {recipe.start.step}" if recipe.is_successor else ""

@@ -72,7 +72,8 @@ def plan(
         raise ConfigError("--gpus belongs to --gpu-memory SIZE. Write both")
     else:
         machine_plan = plan_node(settings, chosen, shape)
-    if workers and (why := machine_plan.no_learner or machine_plan.no_engine):
+    too_small = "it has no memory for the optimiser" * machine_plan.only_helps
+    if workers and (why := machine_plan.no_learner or machine_plan.no_engine or too_small):
         raise ConfigError(
             f"--workers compares with this machine alone, which can't train: {why}. Add --gpu-memory SIZE"
         )
@@ -205,7 +206,7 @@ def sharing_text(recipe: "Recipe", plan: "MachinePlan", cache_bytes: int) -> str
     """Tell a friend what a place in the committee takes."""
     daily_bytes = learner_footprint(recipe, plan, None, cache_bytes).daily_gradient_bytes
     return (
-        f"This node keeps a trainer in memory, to help with the training. It uploads about {size(plan.gradient_bytes)} for "
+        f"This node may keep a trainer in memory, to share the training. It uploads about {size(plan.gradient_bytes)} for "
         f"each shared step, which may be {size(daily_bytes)} a day. To only generate rollouts, add --role rollout"
     )
 

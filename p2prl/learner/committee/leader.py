@@ -21,6 +21,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2prl.allocation.seats import Seats
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, LearnerError, PeerError
@@ -188,6 +189,7 @@ class Committee:
         self._member = member
         self._scheduler = WorkScheduler(context.me)
         self._membership = CommitteeMembers(context.recipe.learner.committee - 1)
+        self._seats = Seats()
         self._step: StepInput | None = None  # while its round is open
         self._parent_id = b""
         self._term = 0  # of the last round
@@ -212,7 +214,7 @@ class Committee:
         while True:
             self._sync_strikes()
             if leadership.leads:
-                ranked = self._eligible()
+                ranked = [peer for peer in self._eligible() if not self._seats.is_released(peer, self._context.now())]
                 self._membership.fill(ranked, {*filter(leadership.is_in_committee, ranked)}, self._context.now())
                 leadership.appoint_committee(self._membership.members)
             await asyncio.sleep(FILL_EVERY_S)
@@ -405,7 +407,10 @@ class Committee:
 
     def published(self, partial_grads: Sequence[PartReceipt], step_s: float, waited_s: float) -> None:
         """Note a new version, and send the waiting members to fetch it."""
-        self._membership.after_step({partial_grad.member for partial_grad in partial_grads}, step_s, waited_s)
+        delivered = {partial_grad.member for partial_grad in partial_grads}
+        self._membership.after_step(delivered, step_s, waited_s)
+        if self._context.recipe.plans_sharing:
+            self._seats.after_step(self._membership.members, delivered, self._context.now())
         self._wake()
 
     def _wake(self) -> None:

@@ -133,6 +133,7 @@ class SharedSteps:
                 return failure
             step = unit_of(step, [group for unit in gathering.added for group in unit])
             receipts = tuple(gathering.added.values())
+        summed_at = now()
         reply = await apply(step, plan is not None)
         if not isinstance(reply, protocol.Trained):
             return step, (), reply
@@ -145,9 +146,12 @@ class SharedSteps:
         took_s = now() - began_at
         if plan is None:
             self._timings.stepped_alone(sum(sizes.values()), took_s)
-        elif not any(receipt.checked for receipt in receipts):
+        else:
+            self._timings.applied(sum(sizes.values()), now() - summed_at)
+        if plan is not None and not any(receipt.checked for receipt in receipts):
             self._timings.exceeded_plan(took_s - plan.summed_s)
         self._timings.after_step({receipt.member for receipt in receipts})
+        self._controller.resize_batch([*sizes.values()], self._claims())
         self.alone_s = self._timings.alone_token_s * sum(sizes.values())
         return step, receipts, reply
 

@@ -72,6 +72,14 @@ def test_a_measurement_replaces_a_claim():
     assert timings.estimate(claims, 1.0).learners["a"] == Learner(4.0, 5.0, 1.0)
 
 
+def test_a_lone_step_is_estimated_with_its_optimiser_after_a_shared_one():
+    timings = Timings("me")
+    timings.stepped_alone(10, 40.0)  # a process's first step
+    timings.computed("me", 5, 5.0)
+    timings.applied(10, 5.0)
+    assert timings.alone_token_s == 1.5
+
+
 def test_only_a_repeated_lack_of_groups_limits_the_supply():
     supply = Supply(with_surplus())
     for step, (lacked_s, starved_s) in enumerate([(0, 0), (0, 0), (0, 0), (10, 0), (10, 40)]):

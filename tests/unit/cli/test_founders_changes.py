@@ -150,6 +150,12 @@ def test_no_lora_target_is_dropped_in_silence():
 
 
 @pytest.mark.slow
+def test_a_batch_that_the_founder_sets_later_stops_growing():
+    found("--set", "learner.committee=4", "--set", "learner.batch_growth=4")
+    assert "batch_growth" in run("recipe", "continue", "--dry-run", "--set", "learner.groups_per_step=6").output
+
+
+@pytest.mark.slow
 def test_only_revision_1_is_warned_of_pools_in_one_call():
     recipe = found(*REWARD, "--set", "learner.surplus=32")
     assert not rule_warnings(Home.locate("home"), recipe)

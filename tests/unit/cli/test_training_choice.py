@@ -59,6 +59,9 @@ def test_steps_are_shared_unless_gradients_are_huge_and_a_founders_batch_stays(s
     choice = choose_training(recipe, shape, None, {f"learner.{key}": value for key, value in given.items()})
     learner = recipe.learner.model_copy(update=choice.values)
     assert (learner.committee, learner.max_batch, learner.part_share == 1) == (committee, max_batch, committee > 1)
+    if shape is SMOLLM2:
+        copied = choose_training(recipe.model_copy(update={"learner": learner}), shape, None, {})
+        assert copied.values.keys().isdisjoint({"committee", "batch_growth"})
 
 
 def new(tmp_path, *words):

@@ -154,3 +154,16 @@ def test_the_batch_grows_with_the_learners_and_shrinks_without_a_wait_when_they_
     pace = replace(PACE, speeds=(1.1, 1.0, 1.0, 1.0), lot_group_s=4.0)
     values = {"groups_per_step": 2, "batch_growth": 4, "surplus": 4, "longest_wait_s": 120.0, "polls_rarely": True}
     play(three(pace, 4, committee=16, **values), program)
+
+
+def test_a_member_that_gets_no_work_frees_its_trainer_until_its_next_trial(monkeypatch):
+    async def program(swarm):
+        def num_trainers():
+            return sum(swarm.lives[node].learner.alive for node in range(3))
+
+        for expected in (3, 2, 3):  # the standby keeps its own
+            assert await swarm.until(lambda expected=expected: num_trainers() == expected, 100, 1.0)
+
+    monkeypatch.setattr("p2prl.allocation.seats.TRIAL_S", 10.0)
+    monkeypatch.setattr("p2prl.allocation.seats.REST_S", 20.0)
+    play(three(replace(PACE, speeds=(8.0, 0.1, 0.1)), polls_rarely=True), program)

@@ -1,0 +1,28 @@
+"""Release committee members that get no work, since each keeps a trainer in memory. No I/O, no clock."""
+
+from collections.abc import Collection
+
+from p2prl.allocation.timings import MAX_LEARNERS
+from p2prl.runtime.bounded import BoundedDict
+
+TRIAL_STEPS = 8
+TRIAL_S = 600.0  # in which a trainer starts, however short the steps are
+REST_S = 3600.0  # until the next trial
+
+
+class Seats:
+    def __init__(self) -> None:
+        self._unused: dict[str, tuple[int, float]] = {}  # for how many steps, and since when
+        self._rests_until = BoundedDict[str, float](MAX_LEARNERS)
+
+    def after_step(self, members: Collection[str], delivered: Collection[str], now: float) -> None:
+        before = {peer: self._unused.get(peer, (0, now)) for peer in members if peer not in delivered}
+        self._unused = {}
+        for peer, (num_steps, since) in before.items():
+            if num_steps >= TRIAL_STEPS and now - since >= TRIAL_S:
+                self._rests_until[peer] = now + REST_S
+            else:
+                self._unused[peer] = num_steps + 1, since
+
+    def is_released(self, peer: str, now: float) -> bool:
+        return now < self._rests_until.get(peer, now)
