@@ -4,6 +4,7 @@ Machines' time goes first to the gradients of a step, where sharing it pays, and
 is left makes a shared batch larger, then feeds screening, and last of all grows pools. Beyond that, machines rest.
 """
 
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 
 from p2prl.allocation import gradients
@@ -17,6 +18,8 @@ from p2prl.allocation.timings import Claim, Timings
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
 
+NUM_RATED = 64
+
 
 class Controller:
     """The caller reports what it sees to `supply` and `timings`, and ends the supply's cycle after each step."""
@@ -29,6 +32,9 @@ class Controller:
         self.pools = PoolSizer(recipe, self.supply)
         self._demand = Demand(recipe.learner, delays)
         self._screener = Screener()
+        self._has_pools = recipe.max_pool_multiple > 1
+        self._is_sharing = False
+        self._useful = deque[bool](maxlen=NUM_RATED)  # whether each recent group had a gradient
         self._num_challengers = 0.0  # that screening could use beside a batch
         self.max_batch = recipe.learner.groups_per_step  # the next step takes up to so many groups, if they wait
 
@@ -37,7 +43,9 @@ class Controller:
     ) -> gradients.Plan | None:
         """Return who shares a step on groups of these sizes, or None if the leader makes it alone."""
         estimate = self._estimate(members, waited_s)
-        return estimate and gradients.plan(sizes, estimate)
+        plan = estimate and gradients.plan(sizes, estimate)
+        self._is_sharing = plan is not None
+        return plan
 
     def resize_batch(self, sizes: Sequence[float], members: Mapping[str, Claim]) -> None:
         """Set `max_batch` after a step on groups of these sizes, for the members that are still there."""
@@ -64,7 +72,12 @@ class Controller:
         The `backlog` is groups that wait for the connection, the checks or the reward code. It counts as supply.
         """
         num_slots = self._learner.groups_per_step
-        num_wanted = (self.screening(pool_size) - 1) * num_slots * len(eligible) / max(1, num_proven)
+        self._useful.extend(group.priority > 0 for group in eligible[:num_slots])
+        factor = self.screening(pool_size)
+        if self._is_sharing and not self._has_pools and any(self._useful):
+            # Members' rollouts slow their gradients, so they only replace the groups that teach nothing.
+            factor = min(factor, len(self._useful) / sum(self._useful))
+        num_wanted = (factor - 1) * num_slots * len(eligible) / max(1, num_proven)
         self._num_challengers = max(0.0, num_wanted - backlog)
         num_spare = self.supply.num_spare(pool_size, len(eligible), self.max_batch)
         return self._screener.select(batch, eligible, num_spare, self._learner.max_screening)
@@ -79,7 +92,8 @@ class Controller:
         """Return the quota after a step on groups of these ages."""
         self._screener.record(selection)
         challengers = max(0.0, self._num_challengers + self._learner.groups_per_step - self.max_batch)
-        quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
+        if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage
+            quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
         return quota._replace(leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now))
 
     def after_wait(self, quota: Quota, wait_s: float, now: float) -> Quota:

@@ -74,7 +74,8 @@ def _fixed_point(value: float, unit: int) -> int:
 def initial_quota(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
     per_worker = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
-    return Quota(per_worker * learner.max_screening, per_worker / NEWCOMER_ONE_IN)
+    screening = learner.max_screening if learner.committee == 1 else 1  # members may have no time to spare
+    return Quota(per_worker * screening, per_worker / NEWCOMER_ONE_IN)
 
 
 def with_floor(quota: Quota, learner: LearnerSection, num_workers: int) -> Quota:

@@ -33,7 +33,7 @@ from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child
 from p2prl.runtime.heap import skip_final_collection
 
-NICENESS = 5
+NICENESS = 10  # above the trainer's: where they share cores, a step waits for the gradient, and not for the rollouts
 HEARTBEAT_S = 5.0  # the daemon considers the engine hung after several missed heartbeats
 
 

@@ -1,10 +1,16 @@
 """A step is shared only where that pays, and each group counts once, whatever the members do."""
 
+import itertools
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2prl.allocation.controller import Controller
+from p2prl.allocation.delays import Delays
 from p2prl.allocation.gradients import Estimate, Learner, best_batch, deal, plan, with_sample
+from p2prl.allocation.quota import Quota
+from p2prl.allocation.screening import Candidate
 from p2prl.allocation.supply import Queue, Supply
 from p2prl.allocation.timings import Claim, Timings
 from p2prl.learner.committee.round import Round
@@ -78,6 +84,25 @@ def test_a_lone_step_is_estimated_with_its_optimiser_after_a_shared_one():
     timings.computed("me", 5, 5.0)
     timings.applied(10, 5.0)
     assert timings.alone_token_s == 1.5
+
+
+@pytest.mark.parametrize(
+    ("members", "priorities", "rises"), [("", (1, 1), True), ("a", (1, 1), False), ("a", (1, 0, 0, 0), True)]
+)
+def test_members_of_a_shared_step_generate_a_surplus_only_to_replace_groups_without_a_gradient(
+    members, priorities, rises
+):
+    controller = Controller(with_surplus(4, committee=2, groups_per_step=12), "me", Delays())
+    controller.timings.stepped_alone(24, 24.0)
+    waiting = [Candidate(name, "a", priority) for name, priority in zip(SIZES, itertools.cycle(priorities))]
+    quota = Quota(20.0, 1.0)
+    for now in range(3):
+        controller.supply.observe(Queue({}, len(waiting), True), now)
+        selection = controller.screen([*SIZES][:12], waiting, 8, len(waiting))
+        controller.plan_step(SIZES, dict.fromkeys(members, Claim()), 0.0)
+        controller.supply.end_cycle(0.0, now + 1)
+        quota = controller.after_step(quota, selection, [1], 2, now + 1)
+    assert (quota.proven > 20) == rises
 
 
 def test_only_a_repeated_lack_of_groups_limits_the_supply():

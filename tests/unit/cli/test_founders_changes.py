@@ -152,7 +152,7 @@ def test_no_lora_target_is_dropped_in_silence():
 @pytest.mark.slow
 def test_a_batch_that_the_founder_sets_later_stops_growing():
     found("--set", "learner.committee=4", "--set", "learner.batch_growth=4")
-    assert "batch_growth" in run("recipe", "continue", "--dry-run", "--set", "learner.groups_per_step=6").output
+    assert continued("--set", "learner.groups_per_step=6")[0].learner.max_batch == 6
 
 
 @pytest.mark.slow
