@@ -30,6 +30,7 @@ from p2prl.versions.chain.credit import groups_by_learner
 TURN_S = 0.1  # for which one machine has the core
 NUM_ROUNDS = 20  # of turns, after which new processes are looked for
 TIME_RATIO = 3
+NUM_PROMPTS = 24  # held out
 METRICS = ("reward", "age_mean", "pool_size")
 
 
@@ -123,7 +124,7 @@ def _lap(report: Report, recipe: str, seconds: float, machines: int, num_points:
             if steps[0.0] < each.version.step <= max(steps.values())
         ]
         held_out = [
-            Point(step, time_s, round(founder.evaluate(step, samples=samples).reward, 4))
+            Point(step, time_s, round(founder.evaluate(step, samples=samples, limit=NUM_PROMPTS).reward, 4))
             for time_s, step in steps.items()
         ]
     lap = Lap(held_out, trained, {name: [round(row.get(name, 0.0), 2) for row in rows] for name in METRICS})

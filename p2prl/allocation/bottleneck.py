@@ -25,7 +25,7 @@ BOTTLENECKS = (  # a code is a place here, so new ones are appended
     Bottleneck("network", "rollouts wait to reach the leader, so it needs a faster connection or a higher swarm.down"),
     Bottleneck("generation", "larger groups would arrive too late, so faster workers help more than further ones"),
     Bottleneck("training", "several machines share each step, so faster learners or connections speed the run up"),
-    Bottleneck("training", "the leader trains alone; sharing takes another learner, and LoRA or fast connections"),
+    Bottleneck("training", "the leader trains alone, since no other learner has the speed and connection to help"),
 )
 GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, SHARED, UNSHARED = range(
     len(BOTTLENECKS)

@@ -143,6 +143,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
         with suppress(PipeClosed):  # the main thread notices that too
             pipe.send(reply)
 
+    has_computed = False  # a member loads one version between two work units
     while not isinstance(request := pipe.receive(), protocol.Stop):
         heartbeat.restart()
         if isinstance(request, protocol.Checkpoint) and learner.can_overlap_checkpoint:
@@ -155,7 +156,8 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
             others.check_replies(reply)
         pipe.send(reply)
         # The next step would have to fault all of its memory in again, which takes a sixth of a small one.
-        is_in_step = isinstance(request, protocol.OnGroups)
+        is_in_step = isinstance(request, protocol.OnGroups) or (has_computed and isinstance(request, protocol.Follow))
+        has_computed = isinstance(request, protocol.Compute)
         if not (is_in_step and select.select([pipe], [], [], IDLE_S)[0]):
             trim_heap()
     return 0
