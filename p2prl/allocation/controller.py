@@ -34,6 +34,9 @@ class Controller:
         self._screener = Screener()
         self._has_pools = recipe.max_pool_multiple > 1
         self._is_sharing = False
+        self._is_held_back = (
+            recipe.learner.committee > 1
+        )  # the first quota has no room for screening; see `initial_quota`
         self._useful = deque[bool](maxlen=NUM_RATED)  # whether each recent group had a gradient
         self._num_challengers = 0.0  # that screening could use beside a batch
         self.max_batch = recipe.learner.groups_per_step  # the next step takes up to so many groups, if they wait
@@ -93,6 +96,9 @@ class Controller:
         self._screener.record(selection)
         challengers = max(0.0, self._num_challengers + self._learner.groups_per_step - self.max_batch)
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage
+            if self._is_held_back and not self._is_sharing:
+                self._is_held_back = False
+                quota = quota._replace(proven=quota.proven * self._learner.max_screening)
             quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
         return quota._replace(leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now))
 
