@@ -40,6 +40,7 @@ class Controller:
         self._useful = deque[bool](maxlen=NUM_RATED)  # whether each recent group had a gradient
         self._num_challengers = 0.0  # that screening could use beside a batch
         self.max_batch = recipe.learner.groups_per_step  # the next step takes up to so many groups, if they wait
+        self._supplied_batch = self.max_batch  # the size that the quota is meant for
 
     def plan_step(
         self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float
@@ -54,7 +55,7 @@ class Controller:
         """Set `max_batch` after a step on groups of these sizes, for the members that are still there."""
         if estimate := self._estimate(members, 0.0):
             self.max_batch = gradients.best_batch(
-                sizes, estimate, self._learner.groups_per_step, self._learner.max_batch
+                sizes, estimate, self._learner.groups_per_step, self._learner.max_batch, self.max_batch
             )
 
     def _estimate(self, members: Mapping[str, Claim], waited_s: float) -> gradients.Estimate | None:
@@ -94,6 +95,10 @@ class Controller:
     ) -> Quota:
         """Return the quota after a step on groups of these ages."""
         self._screener.record(selection)
+        quota = quota._replace(
+            proven=quota.proven * self.max_batch / self._supplied_batch
+        )  # feedback alone is too slow
+        self._supplied_batch = self.max_batch
         challengers = max(0.0, self._num_challengers + self._learner.groups_per_step - self.max_batch)
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage
             if self._is_held_back and not self._is_sharing:

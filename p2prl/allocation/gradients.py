@@ -88,25 +88,23 @@ def plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
     return next(each for each in plans if each.summed_s <= MEMBER_GAIN * best_s)
 
 
-def best_batch(sizes: Sequence[float], estimate: Estimate, smallest: int, largest: int) -> int:
+def best_batch(sizes: Sequence[float], estimate: Estimate, smallest: int, largest: int, current: int = 0) -> int:
     """Return the number of groups like these with which steps teach the most in a given time.
 
     A batch of n times the size is taken to save the square root of n in steps. So it doubles only while most of a shared
-    step's time is spent on transfers, or while learners get no group.
+    step's time is spent on transfers, or while learners get no group. The `current` size stays unless another is
+    clearly better, since the supply takes some steps to follow.
     """
-    best = smallest
-    best_cost = math.inf
+    costs = {smallest: 0.0}
     num = smallest
     while num <= largest and largest > smallest:
         batch = {index.to_bytes(4): sizes[index % len(sizes)] for index in range(num)}
         shared = plan(batch, estimate._replace(supply_s=0.0))
         step_s = shared.summed_s + estimate.finish_s if shared else estimate.alone_token_s * sum(batch.values())
-        cost = max(step_s, estimate.supply_s * num / len(sizes)) / math.sqrt(num)
-        if MIN_GAIN * cost < best_cost:
-            best = num
-            best_cost = cost
+        costs[num] = max(step_s, estimate.supply_s * num / len(sizes)) / math.sqrt(num)
         num *= 2
-    return best
+    good = [num for num, cost in costs.items() if cost <= MIN_GAIN * min(costs.values())]
+    return current if current in good else good[0]
 
 
 def with_sample(chosen: Plan, sizes: Mapping[Hash, float], leader: str, member: str) -> Plan:

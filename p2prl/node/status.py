@@ -64,7 +64,9 @@ def _other_activity(stores: Stores, code: str) -> str:
         return "evaluates a version"
     if leadership.leads:
         return "trains the model"
-    if leadership.is_in_committee(stores.context.me) and "gradients" in _teamwork(stores).work_of(stores.context.me):
+    me = stores.context.me
+    has_work = not stores.context.recipe.plans_sharing or "gradients" in _teamwork(stores).work_of(me)
+    if leadership.is_in_committee(me) and has_work:
         return "helps to train the model"
     return "checks rollouts and stands by to train" if leadership.stands_by() else ""
 

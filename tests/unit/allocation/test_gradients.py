@@ -131,6 +131,11 @@ def test_a_batch_grows_only_where_that_costs_little_time(num_members, member, su
     assert best_batch([1.0] * 8, Estimate("me", learners, 1.0, supply_s=supply_s), 8, 32) == size
 
 
+def test_a_batch_keeps_its_size_while_no_other_is_clearly_better():
+    known = Estimate("me", {"me": EQUAL} | dict.fromkeys(map(str, range(7)), Learner(1, 2)), 1.0)
+    assert [best_batch([1.0] * 8, known, 8, 32, current) for current in (8, 16, 32)] == [8, 16, 32]
+
+
 TIMES = st.sampled_from([0.5, 1.0, 2.0, 5.0, 1000.0])
 
 

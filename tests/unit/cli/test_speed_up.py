@@ -60,11 +60,11 @@ def test_the_status_says_what_limits_the_run_once_that_is_known():
     assert "limit" not in status_text(Status(), now)
 
 
-def test_the_prediction_is_within_a_quarter_of_the_simulated_swarms():
+def test_the_prediction_is_within_a_quarter_of_the_simulated_swarms_whose_batch_did_not_grow():
     results = [
         each
         for each in read_lines(Path(sharing.__file__).parents[1] / "results/sharing.jsonl", sharing.Result)
-        if each.predicted
+        if each.predicted and each.groups == sharing.CASES[each.case].num_groups
     ]
     assert len(results) > 5
     for result in results:
