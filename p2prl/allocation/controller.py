@@ -18,7 +18,7 @@ from p2prl.allocation.timings import Claim, Timings
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
 
-NUM_RATED = 64
+NUM_RATED = 64  # groups, over which the share without a gradient is measured
 
 
 class Controller:
@@ -34,9 +34,8 @@ class Controller:
         self._screener = Screener()
         self._has_pools = recipe.max_pool_multiple > 1
         self._is_sharing = False
-        self._is_held_back = (
-            recipe.learner.committee > 1
-        )  # the first quota has no room for screening; see `initial_quota`
+        # A committee's first quota has no room for screening. It gets that at the first step that is not worth sharing.
+        self._is_held_back = recipe.learner.committee > 1
         self._useful = deque[bool](maxlen=NUM_RATED)  # whether each recent group had a gradient
         self._num_challengers = 0.0  # that screening could use beside a batch
         self.max_batch = recipe.learner.groups_per_step  # the next step takes up to so many groups, if they wait
@@ -95,9 +94,8 @@ class Controller:
     ) -> Quota:
         """Return the quota after a step on groups of these ages."""
         self._screener.record(selection)
-        quota = quota._replace(
-            proven=quota.proven * self.max_batch / self._supplied_batch
-        )  # feedback alone is too slow
+        # Feedback alone would take many steps to follow a new batch size.
+        quota = quota._replace(proven=quota.proven * self.max_batch / self._supplied_batch)
         self._supplied_batch = self.max_batch
         challengers = max(0.0, self._num_challengers + self._learner.groups_per_step - self.max_batch)
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage

@@ -129,7 +129,12 @@ class Supply:
     def is_enough(self, now: float) -> bool:
         """Whether workers fill the batches without the leader's own engine."""
         waited_s = 0.0 if self._idle_since is None else now - self._idle_since
-        return (self.batches >= 1 or self.has_reserve) and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
+        # After a long wait, the mean supply may still count workers that have left.
+        has_stalled = len(self.cycles) > 1 and self.cycles[-1].idle_s >= max(
+            MIN_PATIENCE_S, (PATIENCE - 1) * self._step_s
+        )
+        is_supplied = self.has_reserve or (self.batches >= 1 and not has_stalled)
+        return is_supplied and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
 
     def num_spare(self, group_size: int, num_waiting: int, num_slots: int) -> int:
         """Return how many of the waiting groups can be used up beside a batch, without making a later step wait."""

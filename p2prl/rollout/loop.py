@@ -91,9 +91,8 @@ class RolloutLoop:
         self._ration = RationCredit(phase)
         self._window = SamplingWindow(context.recipe)
         self._leader_deadline = context.now() + 1.5 * REPEAT_S  # a leader announces itself every REPEAT_S
-        self._ended = deque[tuple[float, float, int]](
-            maxlen=NUM_TIMED
-        )  # batches: when, after how long, and their tokens
+        # The last batches: when each ended, how long it took, and its tokens.
+        self._ended = deque[tuple[float, float, int]](maxlen=NUM_TIMED)
         self.waiting = ""  # why nothing is sampled, for the status
         self.num_tokens = 0  # sampled since the start
 

@@ -26,7 +26,8 @@ ALONE_S = 8.2
 
 
 def three(pace=PACE, num_nodes=3, num_learners=0, **values):
-    usual = {"committee": 3, "revision": 2, "groups_per_step": 8, "group_size": 6, "polls_rarely": False}
+    # The scripted trainer takes the same time for each group, so groups are large enough to be alike in their work.
+    usual = {"committee": 3, "revision": 2, "groups_per_step": 8, "group_size": 16, "polls_rarely": False}
     return scenario(num_nodes, num_learners, pace, **usual | values)
 
 
@@ -61,7 +62,7 @@ def test_friends_get_one_unit_a_version_and_are_sampled_in_turn(monkeypatch):
         assert first.metrics["optimiser_steps"] >= first.version.step - 6 and later[-1].parts
 
     monkeypatch.setattr(shared_step, "SAMPLE_EVERY", 4)
-    play(three(group_size=16), program)  # large groups differ little in their work
+    play(three(), program)
 
 
 @pytest.mark.parametrize(
@@ -143,13 +144,15 @@ def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(
     play(three(pace, surplus=4, scorers=(0,), polls_rarely=True), program)
 
 
-def test_the_batch_grows_with_the_learners_and_shrinks_without_a_wait_when_they_leave():
+def test_the_batch_grows_with_the_learners_and_shrinks_when_they_leave():
     async def program(swarm):
         assert {len(each.groups) for each in (await versions_in(swarm, 70))[-3:]} == {4}
         for node in (1, 2, 3):
             await swarm.happen(Leave(0, node))
         made = await versions_in(swarm, 90)
-        assert [len(each.groups) for each in made[-3:]] == [2] * 3 and max(gaps(made)) < 30
+        assert [len(each.groups) for each in made[-3:]] == [2] * 3
+        *others, longest = sorted(gaps(made))
+        assert max(others) < 10 and longest < 40  # the leader waits once, for three steps' time, before it generates
 
     pace = replace(PACE, speeds=(1.1, 1.0, 1.0, 1.0), lot_group_s=4.0)
     values = {"groups_per_step": 2, "batch_growth": 4, "surplus": 4, "longest_wait_s": 120.0, "polls_rarely": True}
