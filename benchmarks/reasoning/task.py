@@ -77,3 +77,11 @@ def _step(name: str, digit: int, total: int, source: random.Random) -> tuple[str
     if is_hurried:
         return f"quickly {name} {digit} makes {result} .", result
     return f"{source.choice(OPENERS)} {name} {digit} , {total} + {digit} = {result} .", result
+
+
+if __name__ == "__main__":
+    import json
+    import sys
+
+    for row in rows(int(sys.argv[1]), sys.argv[2]):  # the number of rows, and a seed such as "train"
+        print(json.dumps(row))
