@@ -351,10 +351,11 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
 def _set_training(
     home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, reporter: Reporter
 ) -> None:
-    """Choose the kind of training and the rate, unless the origin's own were made for this model and this kind."""
+    """Choose the kind of training and the rate, unless the origin's own were made for this model, kind and batch."""
     recipe = recipe_of(document, str(request.path))
     is_new_model = request.model is not None and (is_starter(origin) or recipe.model.hash != origin.model.hash)
-    is_changed = is_new_model or recipe.learner.training != origin.learner.training
+    is_rescaled = bool(origin.learner.max_step_kl) and recipe.batch_scale != origin.batch_scale
+    is_changed = is_new_model or is_rescaled or recipe.learner.training != origin.learner.training
     if recipe.revision > 1 and is_changed and not recipe.model.source.startswith("builtin:"):
         hardware = idle_machine() if is_new_model and request.gpus is None else None
         choice = choose_training(recipe, find_shape(recipe.model.source, home.models), hardware, request.settings)

@@ -3,6 +3,7 @@
 The command line, the wizard and the Python API all come here, with a model from the Hub or from a folder.
 """
 
+import math
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -61,9 +62,9 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     values |= _sharing(recipe, values, shape, settings)
     learner = recipe.learner.model_copy(update=values)
     if "learner.learning_rate" not in settings:
-        values["learning_rate"] = learning_rate(learner, shape.size)
+        values["learning_rate"] = learning_rate(learner, shape.size, recipe.batch_scale)
         if learner.optimiser == "adamw":
-            values["max_step_kl"] = LARGE_STEP_KL if shape.size > LARGE else MAX_STEP_KL
+            values["max_step_kl"] = LARGE_STEP_KL if shape.size > LARGE else round(MAX_STEP_KL * recipe.batch_scale, 3)
             values["warmup_steps"] = learner.warmup_steps or WARMUP_STEPS
         values |= {key: settings[f"learner.{key}"] for key in values if f"learner.{key}" in settings}
     kind = f"LoRA of rank {learner.lora.rank}" if learner.training == "lora" else "Full training"
@@ -102,15 +103,20 @@ def _sharing_note(learner: LearnerSection) -> str:
     return f"Other machines share the training wherever that saves time{growth}.{advice}"
 
 
-def learning_rate(learner: LearnerSection, num_parameters: int) -> float:
-    """Return the rate for a model of this size. Pure."""
+def learning_rate(learner: LearnerSection, num_parameters: int, batch_scale: float) -> float:
+    """Return the rate for a model of this size. Pure.
+
+    With the square root of the batch, a small model learns as much from each completion as in the batch on which its rate
+    was chosen. The usual rate of large models is already that of large batches.
+    """
     if num_parameters > LARGE:
         rate = USUAL_RATES[learner.training]
     else:
         rate = min(MAX_RATES[learner.training], SMALL_RATES[learner.training] * SMALL / num_parameters)
+        rate = float(f"{rate:.1g}") * math.sqrt(batch_scale)
     if learner.optimiser == "schedule_free":
         rate *= SCHEDULE_FREE_FACTOR
-    return float(f"{rate:.1g}")
+    return float(f"{rate:.2g}")
 
 
 def idle_machine() -> Hardware:

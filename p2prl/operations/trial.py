@@ -209,7 +209,7 @@ def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
     is_lora = recipe.learner.training == "lora"
     suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
     if recipe.revision > 1:
-        suggested = learning_rate(recipe.learner, num_parameters)
+        suggested = learning_rate(recipe.learner, num_parameters, recipe.batch_scale)
     with_lora = " with LoRA" if is_lora else ""
     why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
     return Proposal(key, rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why)

@@ -20,6 +20,7 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 
 from p2prl import __version__
 from p2prl.errors import ConfigError
+from p2prl.recipe.presets import MAX_BATCH_SCALE, TUNED_BATCH
 from p2prl.recipe.sections import (
     MIXTURE,
     EnvironmentSection,
@@ -254,6 +255,12 @@ class Recipe(Section):
     def step_tokens(self) -> int:
         """The most tokens of completions that a version learns from."""
         return self.learner.groups_per_step * self.sampling.group_size * self.max_completion_tokens
+
+    @property
+    def batch_scale(self) -> float:
+        """A step's completions, in multiples of the batch on which new recipes' rates were chosen, within the measured range."""
+        num_completions = self.learner.groups_per_step * self.sampling.group_size
+        return min(max(1.0, num_completions / TUNED_BATCH), MAX_BATCH_SCALE)
 
     @property
     def needs_base(self) -> bool:

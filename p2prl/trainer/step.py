@@ -237,7 +237,7 @@ def apply_gradient(
         rate *= selection_factor(pool_multiple)
     if learner.max_step_kl:
         mean_entropy = partial_grad.sums.get("entropy", 0.0) / max(1, partial_grad.num_tokens)
-        rate *= batch_factor(partial_grad.num_groups, mean_entropy * partial_grad.divisor("token"), learner)
+        rate *= batch_factor(partial_grad.num_groups, mean_entropy * partial_grad.divisor("token"), recipe)
     rate *= policy.optimiser.warmup_factor * warmup_share(policy.version.step, learner.warmup_steps)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)

@@ -8,10 +8,10 @@ Adam normalises by recent gradients, which has two drawbacks. Steps don't shrink
 import math
 from collections.abc import Sequence
 
-from p2prl.recipe import LearnerSection
+from p2prl.recipe import Recipe
 from p2prl.recipe.presets import USUAL_RATES
 
-FULL_BATCH_ENTROPY = 512.0  # nats; docs/learning-rates.md has the runs
+FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; docs/learning-rates.md has the runs
 
 
 def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
@@ -33,15 +33,17 @@ def warmup_share(step: int, warmup_steps: int) -> float:
     return min(1.0, (step + 1) / warmup_steps) if warmup_steps else 1.0
 
 
-def batch_factor(num_groups: int, entropy: float, learner: LearnerSection) -> float:
+def batch_factor(num_groups: int, entropy: float, recipe: Recipe) -> float:
     """Return the share of the learning rate for a small batch. Adam's rate scales with the square root of a batch's size.
 
     A batch is small if it is short of groups, or if its `entropy`, summed over all tokens, is low. Its gradient then rests
     on a few uncertain tokens, and full steps undo what the model knows. Low entropy alone never takes the rate
     below the usual one of large models.
     """
+    learner = recipe.learner
     lowest = (USUAL_RATES[learner.training] / learner.learning_rate) ** 2
-    return math.sqrt(min(1.0, num_groups / learner.groups_per_step, max(lowest, entropy / FULL_BATCH_ENTROPY)))
+    entropy_share = entropy / (FULL_BATCH_ENTROPY * recipe.batch_scale)
+    return math.sqrt(min(1.0, num_groups / learner.groups_per_step, max(lowest, entropy_share)))
 
 
 def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:
@@ -53,7 +55,7 @@ def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: floa
 def sparsity_factor(share: float) -> float:
     """Return the learning rate's factor when this share of a gradient's entries is sent: 1 for all of it, 2 from 1 % down.
 
-    Adam moves only the values that got a gradient, so a sparsified step is shorter. docs/objective-studies.md has the runs.
+    Adam moves only the values that got a gradient, so a sparsified step is shorter. benchmarks/learning/README.md has the runs.
     """
     return min(2.0, 1.0 - math.log10(share) / 2)
 

@@ -9,6 +9,7 @@ from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
 from p2prl.operations.gpus import hypothetical_hardware
 from p2prl.operations.training_choice import choose_training
+from p2prl.trainer.step_size import batch_factor
 from tests import families
 from tests.unit.cli.test_own_data import p2prl
 from tests.unit.planning.test_machine import SMOLLM2
@@ -21,10 +22,10 @@ LARGE = min(MODELS.values(), key=lambda shape: abs(shape.size - 8e9))
 @pytest.mark.parametrize(
     ("shape", "memory", "given", "training", "rate"),
     [
-        (SMOLLM2, "12GB", {}, "full", 3e-5),
-        (SMOLLM2, "12GB", {"training": "lora"}, "lora", 6e-4),
-        (replace(SMOLLM2, num_layers=90), "24GB", {}, "full", 1e-5),
-        (replace(SMOLLM2, num_layers=15), "12GB", {}, "full", 5e-5),
+        (SMOLLM2, "12GB", {}, "full", 6e-5),
+        (SMOLLM2, "12GB", {"training": "lora"}, "lora", 1.2e-3),
+        (replace(SMOLLM2, num_layers=90), "24GB", {}, "full", 2e-5),
+        (replace(SMOLLM2, num_layers=15), "12GB", {}, "full", 1e-4),
         (LARGE, "400GB", {}, "full", 1e-6),
         (LARGE, "24GB", {}, "lora", 1e-5),
         (LARGE, "24GB", {"training": "full"}, "full", 1e-6),
@@ -37,9 +38,27 @@ def test_the_rate_follows_the_model_and_lora_is_taken_where_nothing_else_fits(sh
     choice = choose_training(recipe, shape, hypothetical_hardware(memory), settings)
     learner = recipe.learner.model_copy(update=choice.values)
     assert (learner.training, learner.learning_rate) == (training, rate)
-    assert learner.max_step_kl == (0.0 if "learning_rate" in given else 0.001 if shape is LARGE else 0.01)
+    assert learner.max_step_kl == (0.0 if "learning_rate" in given else 0.001 if shape is LARGE else 0.04)
     assert f"{rate:g}" in choice.notes[-1]
     assert ("--cards" in choice.notes[0]) == (shape is LARGE and memory == "24GB")
+
+
+@pytest.mark.parametrize(
+    ("num_groups", "rate", "limit"), [(1, 3e-5, 0.01), (2, 3e-5, 0.01), (4, 4.2e-5, 0.02), (64, 6e-5, 0.04)]
+)
+def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, rate, limit):
+    def chosen(shape):
+        recipe = FOR_HUB.model_copy(
+            update={"learner": FOR_HUB.learner.model_copy(update={"groups_per_step": num_groups})}
+        )
+        values = choose_training(recipe, shape, None, {}).values
+        return recipe.model_copy(update={"learner": recipe.learner.model_copy(update=values)})
+
+    small = chosen(SMOLLM2)
+    assert (small.learner.learning_rate, small.learner.max_step_kl) == (rate, limit)
+    assert rate * batch_factor(num_groups, 128.0, small) == pytest.approx(1.5e-5, rel=0.02)
+    large = chosen(LARGE)
+    assert (large.learner.learning_rate, batch_factor(num_groups, 128.0, large)) == (1e-6, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -74,11 +93,15 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     result = new(tmp_path, "--model", f"folder:{folder}", "--env", "addition", "--set", "learner.training=lora")
     assert "LoRA of rank 16" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
-    lora = {"training": "lora", "learning_rate": 1e-3, "max_step_kl": 0.01, "warmup_steps": 4, "part_share": 1.0}
+    lora = {"training": "lora", "learning_rate": 2e-3, "max_step_kl": 0.04, "warmup_steps": 4, "part_share": 1.0}
     assert (made.learner, made.sampling) == (
         FOR_HUB.learner.model_copy(update=lora | {"surplus": 4, "committee": 16, "batch_growth": 4}),
         FOR_HUB.sampling,
     )
+    smaller = ("--from", str(tmp_path / "mine.toml"), "--set", "learner.groups_per_step=2")
+    p2prl(tmp_path, "recipe", "new", "copy", "--out", str(tmp_path / "copy.toml"), *smaller)
+    copied = recipes.load(tmp_path / "copy.toml").learner
+    assert (copied.learning_rate, copied.max_step_kl) == (1e-3, 0.01)
 
 
 @pytest.mark.slow

@@ -100,7 +100,7 @@ def test_seats_go_to_the_ablest_peers_that_deliver() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
 def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
-    """`fails` of its checks do, as docs/benchmarks.md has measured it."""
+    """`fails` of its checks do, as benchmarks/audits/README.md has measured it."""
     seats, source, num_partials = CommitteeMembers(1), random.Random(0), 50_000
     for _ in range(num_partials):
         seats.num_partials[peer := str(len(seats.barred))] = 100
@@ -113,7 +113,7 @@ def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most:
     ("looks_old", "least", "most"), [(0.926, 33, 40), (0.161, 5000, 10**9)], ids=["liar", "honest"]
 )
 def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least: int, most: int) -> None:
-    """`looks_old` of its checks do, as docs/benchmarks.md has measured it; the honest member's worst case."""
+    """`looks_old` of its checks do, as benchmarks/audits/README.md has measured it; the honest member's worst case."""
     seats, source, num_partials, num_found = CommitteeMembers(1), random.Random(0), 100_000, 0
     for _ in range(num_partials):
         seats.num_partials[peer := str(num_found)] = 100

@@ -97,8 +97,10 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
     [
         (4, 5000.0, {}, 1.0),
         (1, 5000.0, {}, 0.5),
-        (4, 32.0, {}, 0.25),
-        (1, 32.0, {}, 0.25),
+        (4, 64.0, {}, 0.25),
+        (1, 64.0, {}, 0.25),
+        (2, 32.0, {"groups_per_step": 2}, 0.25),
+        (64, 128.0, {"groups_per_step": 64}, 0.25),
         (4, -1.0, {}, 1e-6 / RATE),
         (4, math.nan, {"training": "lora"}, 1e-5 / RATE),
         (4, 32.0, {"learning_rate": 1e-6}, 1.0),
@@ -106,7 +108,7 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
     ],
 )
 def test_a_batch_with_few_groups_or_little_entropy_takes_a_short_step(num_groups, entropy, learner, factor):
-    assert batch_factor(num_groups, entropy, braked(**learner).learner) == pytest.approx(factor)
+    assert batch_factor(num_groups, entropy, braked(**learner)) == pytest.approx(factor)
 
 
 @pytest.mark.parametrize("limit", [LIMIT, 0.0], ids=["chosen rate", "founder's rate"])
@@ -115,7 +117,7 @@ def test_a_chosen_rate_follows_the_trainers_entropy_and_a_pool_counts_as_one_gro
     gradient = compute_gradient(policy, collate(make_step(policy, 4, 0), 16), recipe)
     gradient = dataclasses.replace(gradient, unkept_tokens=gradient.num_tokens)
     metrics = apply_gradient(policy, gradient, recipe, 1.0, pool_multiple=4.0).metrics
-    factor = math.sqrt(2 * metrics["tokens"] * metrics["entropy"] / 512) if limit else 1.0
+    factor = math.sqrt(2 * metrics["tokens"] * metrics["entropy"] / 1024) if limit else 1.0
     assert metrics["lr"] == pytest.approx(RATE * factor * metrics["lr_multiplier"] * metrics["unsolved_multiplier"])
 
 
