@@ -100,7 +100,8 @@ def speed_up(
     """Train RECIPE on one machine, with TRL, and with equal machines as workers, and compare the times to one reward.
 
     All work is real, and time is virtual: each machine has one core, and work takes its measured CPU time. Saved runs are
-    recognised by the recipe's name, the arm and the seed; the newest counts.
+    recognised by the recipe's name, the arm and the seed; the newest counts. An arm changes only the keys that it names,
+    so a fixed rate also needs learner.max_step_kl=0. A machine alone has no surplus, and so no pools.
     """
     chosen, text = recipes.find(recipe, (report.home.recipes,))
     variants = {

@@ -6,8 +6,9 @@ their true sizes.
 
 A gradient interrupts its machine's generation. A member's trainer is taken to load a version as fast as its engine.
 Workers are past their probation, and finish a batch under the version that it began with. No group expires. The
-leader knows when its members will have a version, and its own engine gets it no sooner. The daemons' own work, the
-standby's copies and the sampled checks of gradients are left out.
+leader knows when its members will have a version, and its own engine gets it no sooner. It scores all groups, and
+generates nothing while it waits for gradients. The daemons' own work, the standby's copies and the sampled checks of
+gradients are left out.
 """
 
 import math
@@ -79,6 +80,7 @@ class VirtualSwarm:
         self._members = [*self._machines][1 : recipe.learner.committee] if recipe.plans_sharing else []
         self._versions = deque[tuple[float, DeltaBase]]([(0.0, node.head)], NUM_OLD)  # and when workers have each
         self._in_flight: dict[bytes, _Sent] = {}
+        self._uplink_free_at = 0.0  # of the leader
         self._load_s = 0.0
         self._apply_s = 0.0
         self._scoring_s = 0.0
@@ -173,7 +175,9 @@ class VirtualSwarm:
             self._apply_s = node.cpu_s.total() - before_s
         workers = [*self._machines][1:]
         transfer_s = broadcast_s(node.published_bytes, len(workers), self._up_mbit) if self._up_mbit else 0.0
-        self._versions.append((self.now + transfer_s + self._apply_s, node.head))
+        sent_at = max(self.now, self._uplink_free_at)
+        self._uplink_free_at = sent_at + self._upload_s(node.published_bytes, 1)
+        self._versions.append((sent_at + transfer_s + self._apply_s, node.head))
         for peer in workers:
             self._occupy(peer, self.now, self._apply_s + self._load_s * (peer in self._members))
 

@@ -5,12 +5,13 @@ process all of them again. They also arrive in bursts, which the leader mistakes
 has to wait. So the limit is steered towards batches that take about as long as a version.
 
 A GPU may always sample the completions of `max_in_flight` plain groups, and a CPU as many of them as one step has. Where
-steps are shared, they get shorter with each node, so a CPU has only its share of a step.
+steps are shared, they get shorter with each node, so a CPU has only its share of a step, as long as it stays efficient.
 """
 
 from p2prl.recipe import Recipe
 
 CHANGE = 1.2  # of the limit, for each batch
+EFFICIENT_ROWS = 32  # with fewer completions, a CPU spends most of a decoding step on its fixed costs
 
 
 class SamplingWindow:
@@ -37,4 +38,5 @@ class SamplingWindow:
             self._num_completions = min(before * (1 / CHANGE if num_versions else CHANGE), self._most)
 
     def _least_on_cpu(self, num_nodes: int) -> float:
-        return self._least / num_nodes if self._shares_steps else self._least
+        share = max(self._least / num_nodes, min(self._least, EFFICIENT_ROWS))
+        return share if self._shares_steps else self._least

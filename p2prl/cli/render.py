@@ -167,7 +167,6 @@ def status_text(status: Status, now: datetime) -> str:
                    f"receiving {size(rates.down_bytes_per_s)}/s over the last minute; "
                    f"{size(work.sent_bytes)} sent since this start"
                    + REACHABILITY_TEXT.get(swarm.reachability, "") + IPFS_TEXT.get(swarm.ipfs, ""),
-        "health": _count(len(status.health), "problem") if status.health else "good",
     }  # fmt: skip
     lines = [
         f"{sanitise(node.name)} ({short(sanitise(node.peer_id))}) "
@@ -175,6 +174,7 @@ def status_text(status: Status, now: datetime) -> str:
         f"p2prl {sanitise(status.version)}, running for {running}",
         *(f"{name:<10}{escape(text)}" for name, text in rows.items() if text),
         *(f"learner   {line}" for line in learner_lines(status)),
+        f"health    {_count(len(status.health), 'problem') if status.health else 'good'}",
     ]
     for item in status.health:
         mark = "x" if item.level == "error" else "!"

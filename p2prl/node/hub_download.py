@@ -19,7 +19,7 @@ from p2prl.runtime.waiting import wait_for
 from p2prl.versions.sync.model_files import ModelList
 from p2prl.versions.transfer.transfer import DownloadContext
 
-MEASURE_S = 10.0  # over which the peers' speed is measured
+MEASURE_S = 10.0  # between two measurements of the peers' speed
 SLOW_S = 60.0  # if peers need less, the Hub would save little more than the conversion takes
 CONVERT_S = 600.0  # beyond the peers' time, after which a child process counts as stuck
 RAM_RATIO = 1.5  # free RAM for the conversion, over the size of the model
@@ -37,12 +37,14 @@ async def wait_until_slow(
     fetching: asyncio.Task[dict[str, Path]], transport: MeteredTransport, downloads: DownloadContext, total_bytes: int
 ) -> float | None:
     """Return the seconds that a download from peers still needs, once that is long; None if it ends before."""
+    earlier_bytes = sum(transport.traffic().received.values())
+    elapsed_s = 0.0  # the speed is a mean over all of it, since a short stall would excuse any slowness of the Hub
     while True:
-        earlier_bytes = sum(transport.traffic().received.values())
         await asyncio.wait([fetching], timeout=MEASURE_S)
         if fetching.done():
             return None
-        bytes_per_s = max(1, sum(transport.traffic().received.values()) - earlier_bytes) / MEASURE_S
+        elapsed_s += MEASURE_S
+        bytes_per_s = max(1, sum(transport.traffic().received.values()) - earlier_bytes) / elapsed_s
         for progress in downloads.running.values():
             left_s = (total_bytes - progress.num_bytes) / bytes_per_s
             if left_s > SLOW_S and not progress.reads_disk:

@@ -36,7 +36,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
-from p2prl.operations.training_choice import choose_training, idle_machine
+from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
 from p2prl.recipe.sections import SURPLUS_SCREENING, ToolsSection
@@ -351,17 +351,23 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
 def _set_training(
     home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, reporter: Reporter
 ) -> None:
-    """Choose the kind of training and the rate, unless the origin's own were made for this model, kind and batch."""
+    """Choose the kind of training and the rate, unless the origin's own were made for this model and this kind."""
     recipe = recipe_of(document, str(request.path))
     is_new_model = request.model is not None and (is_starter(origin) or recipe.model.hash != origin.model.hash)
-    is_rescaled = bool(origin.learner.max_step_kl) and recipe.batch_scale != origin.batch_scale
-    is_changed = is_new_model or is_rescaled or recipe.learner.training != origin.learner.training
+    if request.epochs is not None:  # the run gets an end, which keeps its batch from growing
+        recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"last_version": 1})})
+    is_changed = is_new_model or recipe.learner.training != origin.learner.training
     if recipe.revision > 1 and is_changed and not recipe.model.source.startswith("builtin:"):
         hardware = idle_machine() if is_new_model and request.gpus is None else None
         choice = choose_training(recipe, find_shape(recipe.model.source, home.models), hardware, request.settings)
         set_values(document, {f"learner.{key}": value for key, value in choice.values.items()})
         for note in choice.notes:
             reporter.note(note)
+    elif recipe.learner.max_step_kl and recipe.batch_scale != origin.batch_scale:
+        for key, value in follow_batch(recipe, origin, find_shape(recipe.model.source, home.models)).items():
+            if f"learner.{key}" not in request.settings and value != getattr(recipe.learner, key):
+                set_values(document, {f"learner.{key}": value})
+                reporter.note(f"learner.{key} = {value}: it follows the size of the batch")
     learner = document.get("learner")
     if isinstance(learner, dict) and learner.get("training") == "lora" and origin.learner.training != "lora":
         learner.setdefault("part_share", 1.0)  # send whole gradients: adapters learn less from sparsified ones

@@ -64,7 +64,7 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     if "learner.learning_rate" not in settings:
         values["learning_rate"] = learning_rate(learner, shape.size, recipe.batch_scale)
         if learner.optimiser == "adamw":
-            values["max_step_kl"] = LARGE_STEP_KL if shape.size > LARGE else round(MAX_STEP_KL * recipe.batch_scale, 3)
+            values["max_step_kl"] = _step_kl(shape.size, recipe.batch_scale)
             values["warmup_steps"] = learner.warmup_steps or WARMUP_STEPS
         values |= {key: settings[f"learner.{key}"] for key in values if f"learner.{key}" in settings}
     kind = f"LoRA of rank {learner.lora.rank}" if learner.training == "lora" else "Full training"
@@ -117,6 +117,23 @@ def learning_rate(learner: LearnerSection, num_parameters: int, batch_scale: flo
     if learner.optimiser == "schedule_free":
         rate *= SCHEDULE_FREE_FACTOR
     return float(f"{rate:.2g}")
+
+
+def _step_kl(num_parameters: int, batch_scale: float) -> float:
+    return LARGE_STEP_KL if num_parameters > LARGE else round(MAX_STEP_KL * batch_scale, 3)
+
+
+def follow_batch(recipe: Recipe, origin: Recipe, shape: Shape) -> Settings:
+    """Return the rate and the brake for a changed batch, unless the founder has changed either of them. Pure."""
+
+    def chosen(batch_scale: float) -> Settings:
+        return {
+            "learning_rate": learning_rate(origin.learner, shape.size, batch_scale),
+            "max_step_kl": _step_kl(shape.size, batch_scale),
+        }
+
+    is_unchanged = all(getattr(recipe.learner, key) == value for key, value in chosen(origin.batch_scale).items())
+    return chosen(recipe.batch_scale) if is_unchanged else {}
 
 
 def idle_machine() -> Hardware:

@@ -258,7 +258,7 @@ class Recipe(Section):
 
     @property
     def batch_scale(self) -> float:
-        """A step's completions, in multiples of the batch on which new recipes' rates were chosen, within the measured range."""
+        """A step's completions, in multiples of the batch on which new recipes' rates were chosen, within bounds."""
         num_completions = self.learner.groups_per_step * self.sampling.group_size
         return min(max(1.0, num_completions / TUNED_BATCH), MAX_BATCH_SCALE)
 

@@ -67,6 +67,9 @@ class _Gathering:
     pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     arrived: deque[tuple[str, GroupIds, Path]] = field(default_factory=deque)
     added: dict[GroupIds, PartReceipt] = field(default_factory=dict)
+    offered: set[Hash] = field(
+        default_factory=set
+    )  # no two units have the same file, and each is deleted after its use
 
 
 @dataclass
@@ -321,7 +324,8 @@ class SharedSteps:
         unit = gathering.round.units.get(peer) if gathering else None
         if not gathering or not unit or unit.offered_at is not None or unit_number(unit.group_ids) != offer.number:
             return b""  # too late
-        if offer.num_bytes:
+        if offer.num_bytes and offer.part_hash not in gathering.offered:
+            gathering.offered.add(offer.part_hash)
             gathering.round.offer(peer, self._context.now())
             pull = self._pull(gathering, peer, offer)
             gathering.pulls[peer] = asyncio.create_task(pull, name=f"pull a partial gradient from {peer}")

@@ -99,9 +99,12 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
         FOR_HUB.sampling,
     )
     smaller = ("--from", str(tmp_path / "mine.toml"), "--set", "learner.groups_per_step=2")
-    p2prl(tmp_path, "recipe", "new", "copy", "--out", str(tmp_path / "copy.toml"), *smaller)
-    copied = recipes.load(tmp_path / "copy.toml").learner
-    assert (copied.learning_rate, copied.max_step_kl) == (1e-3, 0.01)
+    for name, rate, limit in (("chosen", 1e-3, 0.01), ("edited", 7e-6, 0.04)):
+        p2prl(tmp_path, "recipe", "new", name, "--out", str(tmp_path / f"{name}.toml"), *smaller)
+        copied = recipes.load(tmp_path / f"{name}.toml").learner
+        assert (copied.learning_rate, copied.max_step_kl) == (rate, limit)
+        text = (tmp_path / "mine.toml").read_text()
+        (tmp_path / "mine.toml").write_text(text.replace("learning_rate = 0.002", "learning_rate = 7e-6"))
 
 
 @pytest.mark.slow

@@ -12,7 +12,9 @@ from p2prl.cli.render import status_text
 from p2prl.learner.committee import shared_step
 from p2prl.node.peer_rows import peer_rows
 from p2prl.node.status import Rates, make_status
+from p2prl.runtime import codec
 from p2prl.trainer import protocol
+from p2prl.trainer.parallel.messages import PartOffer
 from tests.sim import scripted_ports
 from tests.sim.memory_transport import Link
 from tests.sim.programs import scenario, versions_in
@@ -86,6 +88,28 @@ def test_a_members_mishap_delays_one_step_by_at_most_a_step(mishap):
             assert await swarm.until(lambda: parts_of(swarm, 1, now), 60)
         assert all(len(each.groups) == 8 for each in swarm.chain()) and "false_gradients" not in swarm.recorder.warnings
 
+    play(three(), program)
+
+
+def test_a_member_that_offers_anothers_gradient_fails_no_step(monkeypatch):
+    async def on_partial(steps, peer, body):
+        offer = codec.decode(body, PartOffer)
+        if first_hashes.setdefault(offer.parent_id, offer.part_hash) != offer.part_hash:
+            copies.append(offer)
+            await asyncio.sleep(0.5)  # the first file arrives, while the leader still computes
+        return await original(steps, peer, codec.encode(replace(offer, part_hash=first_hashes[offer.parent_id])))
+
+    async def program(swarm):
+        await asyncio.sleep(10)
+        for node in (1, 2):
+            swarm.lives[node].learner._script._pace = replace(PACE, lot_group_s=0.3)
+        assert len(await versions_in(swarm, 40)) > 4 and copies
+        assert swarm.recorder.warnings.keys() <= {"no_peers"}
+
+    first_hashes = {}
+    copies = []
+    original = shared_step.SharedSteps._on_partial
+    monkeypatch.setattr(shared_step.SharedSteps, "_on_partial", on_partial)
     play(three(), program)
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2prl.errors import BadRecord, LearnerError
 from p2prl.learner.committee.leader import unit_of
 from p2prl.recipe import Recipe, find, presets
-from p2prl.step_records import STEERED_RATE, PartFile
+from p2prl.step_records import STEERED_RATE, DeltaBase, PartFile
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import compression, dense
@@ -71,6 +71,26 @@ def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(
     assert shared.metrics["grad_norm"] == pytest.approx(alone.metrics["grad_norm"], rel=error / 4)
     for ours, theirs in zip(shared.log_ratios, alone.log_ratios, strict=True):
         assert sorted(ours) == pytest.approx(sorted(theirs), abs=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["addition", "addition-lora"])
+def test_a_float32_member_passes_the_checks_of_a_bfloat16_leader(tmp_path, monkeypatch, name):
+    trainers = []
+    for dtype in ("bfloat16", "float32"):
+        monkeypatch.setattr("p2prl.trainer.model.policy.fastest_dtype", lambda device, dtype=dtype: dtype)
+        trainers.append(trainer_of(tmp_path, name, compute="auto", max_step_kl=0.0))
+    leader, member = trainers
+    reports = []
+    for seed in range(4):
+        step = make_step(member._policy, 6, seed)
+        before = DeltaBase(reports[-2].version, reports[-2].path) if seed > 1 else None
+        for begin in (0, 3):
+            unit = computed(member, step, step.group_ids[begin : begin + 3], tmp_path / "part")
+            assert isinstance(reply_to(leader, protocol.Check(0, unit, unit.parts[0].path, before)), protocol.Checked)
+            leader.handle(protocol.Add(0, unit, is_first=not begin))
+        reports.append(leader.handle(protocol.Train(0, step, is_summed=True)).report)
+        member.handle(protocol.Follow(0, reports[-1].path, reports[-1].version))
 
 
 @pytest.mark.parametrize("share", [1.0, 0.01])
