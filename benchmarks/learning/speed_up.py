@@ -41,7 +41,7 @@ class Arm(NamedTuple):
         if machines not in (ALONE, TRL) and not (machines.isdecimal() and int(machines)):
             raise ConfigError(f"{machines!r} is not {ALONE}, {TRL} or a number of workers")
         values = dict(change.partition("=")[::2] for change in changes)
-        of_recipe = tuple(change for change in changes if change.partition("=")[0] not in LINE_KEYS)
+        of_recipe = tuple(sorted(change for change in changes if change.partition("=")[0] not in LINE_KEYS))
         try:
             return cls(machines, of_recipe, *(float(values.get(key, 0)) for key in LINE_KEYS))
         except ValueError:
@@ -49,7 +49,7 @@ class Arm(NamedTuple):
 
     @classmethod
     def of(cls, run: Run) -> "Arm":
-        return cls(run.machines, run.changes, run.latency_s, run.up_mbit)
+        return cls(run.machines, tuple(sorted(run.changes)), run.latency_s, run.up_mbit)
 
     def __str__(self) -> str:
         names = {ALONE: "alone", TRL: "TRL alone", "1": "1 worker"}

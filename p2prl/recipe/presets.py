@@ -45,4 +45,4 @@ TOOL_TURNS = 5  # of an episode: four rounds of calls, and the answer
 TOOL_RESULT_TOKENS = 2048
 USUAL_RATES = {"full": 1e-6, "lora": 1e-5}  # the learning rates of published runs of large models
 TUNED_BATCH = 16  # completions, on which the rates of small models were chosen (docs/learning-rates.md)
-MAX_BATCH_SCALE = 4.0  # the largest multiple of that batch that was measured
+MAX_BATCH_SCALE = 4.0  # the largest multiple of that batch with which a higher rate was tried
