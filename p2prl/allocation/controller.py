@@ -32,9 +32,7 @@ class Controller:
         self.pools = PoolSizer(recipe, self.supply)
         self._demand = Demand(recipe.learner, delays)
         self._screener = Screener()
-        # From revision 2 on, a spare group can only replace one without a gradient. Pools need spare groups as a margin.
-        self._only_replaces = recipe.revision > 1 and recipe.max_pool_multiple == 1
-        self._screening = 1.0  # the groups for each batch slot that the last step could use
+        self._has_pools = recipe.max_pool_multiple > 1
         self._is_sharing = False
         # A committee's first quota has no room for screening. It gets that at the first step that is not worth sharing.
         self._is_held_back = recipe.learner.committee > 1
@@ -79,19 +77,13 @@ class Controller:
         num_slots = self._learner.groups_per_step
         self._useful.extend(group.priority > 0 for group in eligible[:num_slots])
         factor = self.screening(pool_size)
-        if self._only_replaces and (self._is_sharing or self._learner.surplus > 1) and any(self._useful):
+        if self._is_sharing and not self._has_pools and any(self._useful):
+            # Members' rollouts slow their gradients, so they only replace the groups that teach nothing.
             factor = min(factor, len(self._useful) / sum(self._useful))
-        self._screening = factor
         num_wanted = (factor - 1) * num_slots * len(eligible) / max(1, num_proven)
         self._num_challengers = max(0.0, num_wanted - backlog)
         num_spare = self.supply.num_spare(pool_size, len(eligible), self.max_batch)
         return self._screener.select(batch, eligible, num_spare, self._learner.max_screening)
-
-    @property
-    def can_select_more(self) -> bool:
-        """Whether more workers would improve the batches. The quota leaves up to one batch of replacements missing."""
-        lacks_replacements = self.supply.batches < self._screening - 1
-        return self.pools.can_use_more and (lacks_replacements or not self._only_replaces)
 
     def choose_pool_size(self, before: int) -> int:
         """Return the size of the groups that begin under a new version."""
@@ -109,7 +101,7 @@ class Controller:
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage
             if self._is_held_back and not self._is_sharing:
                 self._is_held_back = False
-                quota = quota._replace(proven=quota.proven * self._screening)
+                quota = quota._replace(proven=quota.proven * self._learner.max_screening)
             quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
         return quota._replace(leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now))
 

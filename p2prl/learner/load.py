@@ -55,7 +55,7 @@ class LeaderLoad:
             unpulled=unpulled,
             is_scoring_full=supply.affordable * NEARLY <= supply.batches or SLOW_NOTICE in context.log.notices,
             are_pools_late=controller.pools.is_late,
-            can_select_more=controller.can_select_more,
+            can_select_more=controller.pools.can_use_more,
             uses_surplus=learner.max_screening > 1,
             ready=num_waiting / (len(trained) + num_screened_out) - 1,
             may_share=context.recipe.plans_sharing,

@@ -87,18 +87,12 @@ def test_a_lone_step_is_estimated_with_its_optimiser_after_a_shared_one():
 
 
 @pytest.mark.parametrize(
-    ("revision", "members", "priorities", "rises"),
-    [
-        (1, "", (1, 1), True),
-        (2, "", (1, 1), False),
-        (2, "", (1, 0, 0, 0), True),
-        (2, "a", (1, 1), False),
-        (2, "a", (1, 0, 0, 0), True),
-    ],
+    ("members", "priorities", "rises"), [("", (1, 1), True), ("a", (1, 1), False), ("a", (1, 0, 0, 0), True)]
 )
-def test_workers_generate_a_surplus_only_to_replace_groups_without_a_gradient(revision, members, priorities, rises):
-    recipe = with_surplus(4, committee=2, groups_per_step=12).model_copy(update={"revision": revision})
-    controller = Controller(recipe, "me", Delays())
+def test_members_of_a_shared_step_generate_a_surplus_only_to_replace_groups_without_a_gradient(
+    members, priorities, rises
+):
+    controller = Controller(with_surplus(4, committee=2, groups_per_step=12), "me", Delays())
     controller.timings.stepped_alone(24, 24.0)
     waiting = [Candidate(name, "a", priority) for name, priority in zip(SIZES, itertools.cycle(priorities))]
     quota = Quota(20.0, 1.0)
@@ -108,7 +102,7 @@ def test_workers_generate_a_surplus_only_to_replace_groups_without_a_gradient(re
         controller.plan_step(SIZES, dict.fromkeys(members, Claim()), 0.0)
         controller.supply.end_cycle(0.0, now + 1)
         quota = controller.after_step(quota, selection, [1], 2, now + 1)
-    assert (quota.proven > 20) == controller.can_select_more == rises
+    assert (quota.proven > 20) == rises
 
 
 def test_only_a_repeated_lack_of_groups_limits_the_supply():
