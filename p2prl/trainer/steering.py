@@ -4,6 +4,7 @@ The rate never rises above the recipe's, since no one divergence suits all tasks
 states its rate, so the next leader goes on from there. `divergence.py` makes the measurements.
 """
 
+import math
 from typing import NamedTuple
 
 from p2prl.recipe import Recipe
@@ -45,8 +46,9 @@ def choose_rate(recipe: Recipe, stated: float, movement: Movement | None) -> Rat
     rate = allowed_rate(recipe, stated)
     if movement is None or not movement.summed_rate:
         return RateChoice(rate, {})
-    exceeds_limit = movement.divergence > WINDOW**2 * recipe.learner.max_step_kl  # even before it is scaled
-    if movement.summed_rate < MIN_FULL_STEPS * rate and not exceeds_limit:
+    # A larger batch raises the recipe's rate and limit, but that must not make more steps count as too short to measure.
+    exceeds_limit = movement.divergence > WINDOW**2 * recipe.learner.max_step_kl / recipe.batch_scale  # even unscaled
+    if movement.summed_rate < MIN_FULL_STEPS * rate / math.sqrt(recipe.batch_scale) and not exceeds_limit:
         return RateChoice(rate, {})
     step_kl = movement.divergence * (rate / movement.summed_rate) ** 2
     factor = (recipe.learner.max_step_kl / step_kl) ** POWER if step_kl else MAX_RISE
