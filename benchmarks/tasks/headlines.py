@@ -1,6 +1,6 @@
 """Summaries for a base model: say in eight tokens who has moved, what their job is, and where they live now.
 
-`python headlines.py` prints the rows, whose people are made up. No rule or default was chosen on this task.
+`python headlines.py` prints the rows, whose people are made up. No default was tuned on this task.
 """
 
 import re
