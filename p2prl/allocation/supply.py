@@ -16,6 +16,7 @@ from p2prl.records import Hash
 
 REMEMBERED = 4  # steps over which the supply is measured
 MAX_RESERVE = 1  # batches that are left for later steps; more would only grow stale
+FLUCTUATION = 2  # a surplus of up to this many times the smallest recent one is no burst
 MAX_SCORING_LOAD = 1 / 3  # of the leader's cores; beyond it, steps get slower by more than a surplus gains
 PATIENCE = 3.0  # steps' time without a batch, after which the leader generates again
 MIN_PATIENCE_S = 2.0
@@ -55,6 +56,7 @@ class Supply:
     def __init__(self, recipe: Recipe) -> None:
         self._num_slots = recipe.learner.groups_per_step
         self._batch_size = self._num_slots * recipe.sampling.group_size
+        self._keeps_reserve = recipe.learner.surplus > 1
         self.cycles = deque[Cycle](maxlen=REMEMBERED)
         self._open: Cycle | None = None
         self._began_at: float | None = None
@@ -137,7 +139,13 @@ class Supply:
         return is_supplied and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
 
     def num_spare(self, group_size: int, num_waiting: int, num_slots: int) -> int:
-        """Return how many of the waiting groups can be used up beside a batch, without making a later step wait."""
+        """Return how many of the waiting groups can be used up beside a batch, without making a later step wait.
+
+        A leader that always generates needs no reserve, which would only grow stale. It uses up any surplus that lasts.
+        """
+        if not self._keeps_reserve:
+            surpluses = [cycle.num_proven - num_slots for cycle in self.cycles][1 - REMEMBERED :]
+            return FLUCTUATION * max(0, min(surpluses, default=0))
         num_arriving = round(self.batches * self._batch_size / group_size)
         num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches >= 1 else 0
         return max(0, num_arriving - num_slots, num_excess)

@@ -68,7 +68,7 @@ def test_the_page_of_a_real_swarm_on_three_screens(make_node, tmp_path: Path) ->
         expect(page.locator(".charts h2")).to_contain_text(CURVES, timeout=SLOW_MS)
         page.click("nav a[href='#peers']")
         peer = page.locator("#peers tbody tr").nth(1)
-        expect(peer).to_contain_text(re.compile(r"online, direct\s+CPU\s+[\d,]+ tokens/s"), timeout=SLOW_MS)
+        expect(peer).to_contain_text(re.compile(r"online, direct\s*rollouts\s+CPU\s+[\d,]+ tokens/s"), timeout=SLOW_MS)
         os.killpg(second.process.pid, signal.SIGHUP)  # as a closed terminal does
         assert second.process.wait(60) == 0
         expect(peer).to_contain_text(re.compile(r"left \d+ s ago.* [1-9][\d,]* groups", re.DOTALL), timeout=SLOW_MS)
