@@ -32,7 +32,7 @@ CONCERNS = {
     "p2prl/evaluation/": f"{SWARMS} unit/cli/test_eval.py",
     "p2prl/founder_code/": "unit/environments/* unit/sim/test_reward_code.py unit/sim/test_hosted_* e2e/test_own_task.py",
     "p2prl/groups/": f"{SWARMS} e2e/test_hostile.py e2e/test_liar.py",
-    "p2prl/allocation/": f"{SWARMS} unit/learner e2e/test_bench_speed_up.py",
+    "p2prl/allocation/": f"{SWARMS} unit/learner/* e2e/test_bench_speed_up.py",
     "p2prl/leadership/": f"{SWARMS} e2e/test_chaos.py e2e/test_founder.py",
     "p2prl/learner/": f"{SWARMS} e2e/test_committee.py e2e/test_liar.py",
     "p2prl/models/": "unit/test_model_families.py e2e/test_model_families.py e2e/test_hub_model.py",
