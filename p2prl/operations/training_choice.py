@@ -106,8 +106,8 @@ def _sharing_note(learner: LearnerSection) -> str:
 def learning_rate(learner: LearnerSection, num_parameters: int, batch_scale: float) -> float:
     """Return the rate for a model of this size. Pure.
 
-    With the square root of the batch, a small model learns as much from each completion as in the batch on which its rate
-    was chosen. The usual rate of large models is already that of large batches.
+    A small model's rate was chosen on a small batch, and grows with the square root of `batch_scale`, as is usual for Adam.
+    The rate of large models comes from runs with large batches, so it stays.
     """
     if num_parameters > LARGE:
         rate = USUAL_RATES[learner.training]

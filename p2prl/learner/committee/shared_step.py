@@ -67,9 +67,8 @@ class _Gathering:
     pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     arrived: deque[tuple[str, GroupIds, Path]] = field(default_factory=deque)
     added: dict[GroupIds, PartReceipt] = field(default_factory=dict)
-    offered: set[Hash] = field(
-        default_factory=set
-    )  # no two units have the same file, and each is deleted after its use
+    # The hashes of the offered files. Each file is deleted after its use, so a second offer of one is refused.
+    offered: set[Hash] = field(default_factory=set)
 
 
 @dataclass
