@@ -114,6 +114,18 @@ def test_only_a_repeated_lack_of_groups_limits_the_supply():
         assert supply.starved_s == starved_s
 
 
+@pytest.mark.parametrize(("growth", "num_steps"), [(-1, 17), (0, 17), (8, 2)])
+def test_a_shortage_lasts_until_groups_pile_up_but_not_for_ever(growth, num_steps):
+    supply = Supply(with_surplus())
+    starved = []
+    for step in range(30):
+        supply.observe(Queue({}, 40 + growth * step, False), 40 * step)
+        supply.observe(Queue({}, 40 + growth * step, True), 40 * step + 10 * (step < 3))
+        starved.append(supply.starved_s)
+        supply.end_cycle(0.0, 40 * step + 40)
+    assert starved == [0] * 3 + [40] * num_steps + [0] * (27 - num_steps)
+
+
 @pytest.mark.parametrize(
     ("num_members", "member", "supply_s", "size"),
     [
