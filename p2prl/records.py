@@ -71,7 +71,7 @@ class Content(Wire, frozen=True):
     """A downloadable file from which a version's weights can be built. Any peer that has it serves it in pieces.
 
     `kind`: "anchor" for the whole state file, "delta" for the changes since the version `base`. `pieces`: the blake3 of each
-    PIECE_BYTES. `content_hash` names the file: it is the blake3 of `content_bytes` and `pieces`.
+    piece (`versions/chain/pieces.py`). `content_hash` names the file: it is the blake3 of `content_bytes` and `pieces`.
     """
 
     kind: Annotated[str, Meta(max_length=16)]

@@ -174,7 +174,9 @@ class VirtualSwarm:
             node.apply_delta()
             self._apply_s = node.cpu_s.total() - before_s
         workers = [*self._machines][1:]
-        transfer_s = broadcast_s(node.published_bytes, len(workers), self._up_mbit) if self._up_mbit else 0.0
+        transfer_s = (
+            broadcast_s(node.recipe, node.published_bytes, len(workers), self._up_mbit) if self._up_mbit else 0.0
+        )
         sent_at = max(self.now, self._uplink_free_at)
         self._uplink_free_at = sent_at + self._upload_s(node.published_bytes, 1)
         self._versions.append((sent_at + transfer_s + self._apply_s, node.head))

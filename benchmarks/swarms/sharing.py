@@ -5,7 +5,6 @@ that the planner expects of it. No GPU was measured. Files, their pieces and the
 """
 
 import contextlib
-import sys
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -165,9 +164,7 @@ def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Tr
     with contextlib.ExitStack() as stack:
         stack.enter_context(mock.patch("p2prl.core.supervisor.LAG_PERIOD_S", 10.0))
         stack.enter_context(mock.patch("p2prl.groups.exchange.TICK_S", 1.0))
-        for name, module in list(sys.modules.items()):
-            if name.startswith("p2prl.versions.") and "PIECE_BYTES" in vars(module):
-                stack.enter_context(mock.patch.object(module, "PIECE_BYTES", PIECE_BYTES // SMALLER))
+        stack.enter_context(mock.patch("p2prl.versions.chain.pieces.PIECE_BYTES", PIECE_BYTES // SMALLER))
         return swarm.run(scenario, VirtualLoop)
 
 

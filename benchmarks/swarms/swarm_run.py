@@ -43,12 +43,9 @@ WARM_UP = 8  # versions, in which new keys become proven
 LIMIT_S = 1e6
 SMALLER = 1024
 SCALED = {
-    "chain.contents": ("PIECE_BYTES",),
-    "transfer.messages": ("PIECE_BYTES",),
-    "transfer.partial": ("PIECE_BYTES",),
-    "transfer.piece_scheduler": ("PIECE_BYTES",),
-    "transfer.serve": ("PIECE_BYTES", "SMALL_BYTES", "MIN_ITEM_BYTES", "MAX_ITEM_BYTES"),
-    "transfer.transfer": ("PIECE_BYTES", "SMALL_BYTES", "MIN_ITEM_BYTES", "FIRST_ITEM_BYTES", "MIN_SPEED"),
+    "chain.pieces": ("PIECE_BYTES",),
+    "transfer.serve": ("SMALL_BYTES", "MIN_ITEM_BYTES", "MAX_ITEM_BYTES"),
+    "transfer.transfer": ("SMALL_BYTES", "MIN_ITEM_BYTES", "FIRST_ITEM_BYTES", "MIN_SPEED"),
 }
 
 

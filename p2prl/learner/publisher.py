@@ -145,7 +145,10 @@ class Publisher:
         began = self._context.now()  # by the node's clock, so that a simulation repeats exactly
         with versions.reading(*(base.version for base in bases)):
             blobs = self._context.home.blobs
-            written = await asyncio.to_thread(write_contents, state, name, blobs, bases, is_anchor, self._threads)
+            small_pieces = self._context.recipe.plans_sharing
+            written = await asyncio.to_thread(
+                write_contents, state, name, blobs, bases, is_anchor, self._threads, small_pieces
+            )
         for note in written.notes:
             self._context.log.warning("learner", note=note)
         report.metrics.update(written.metrics, encode_s=self._context.now() - began)

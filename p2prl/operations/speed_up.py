@@ -7,12 +7,14 @@ from p2prl.allocation import gradients
 from p2prl.allocation.pool_size import next_multiple
 from p2prl.planning.machine import MachinePlan
 from p2prl.recipe import Recipe
+from p2prl.versions.chain.pieces import piece_size
 
 UP_MBIT = 20
 DOWN_MBIT = 100
 BYTES_PER_MBIT = 1e6 / 8
 CALLS_S = 0.3  # three round trips, before a transfer or a work unit begins
 HOP_SHARE = 0.6  # of a delta's upload, that each doubling of the members adds; fitted to simulated swarms
+HOP_PIECES = 6  # the most that it adds, fitted likewise
 CODING_S = 25e-9  # for each byte of a partial gradient, to encode it or to add it
 
 
@@ -35,9 +37,10 @@ def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float 
     return shared if shared and shared.factor > unshared.factor else unshared
 
 
-def broadcast_s(delta_bytes: float, num_members: int, up_mbit: float = UP_MBIT) -> float:
+def broadcast_s(recipe: Recipe, delta_bytes: int, num_members: int, up_mbit: float = UP_MBIT) -> float:
     """Return the time in which a version reaches a member, when members pass it on to each other."""
-    return CALLS_S + delta_bytes / (up_mbit * BYTES_PER_MBIT) * (1 + HOP_SHARE * math.log2(num_members))
+    hop_bytes = min(HOP_SHARE * delta_bytes, HOP_PIECES * piece_size(delta_bytes, small=recipe.plans_sharing))
+    return CALLS_S + (delta_bytes + hop_bytes * math.log2(num_members)) / (up_mbit * BYTES_PER_MBIT)
 
 
 def upload_s(gradient_bytes: float, num_members: int, up_mbit: float = UP_MBIT) -> float:
@@ -75,7 +78,7 @@ def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: 
     coding_s = CODING_S * plan.gradient_bytes
     member = gradients.Learner(
         token_s=group_s,
-        ready_s=plan.publish_s + broadcast_s(plan.delta_bytes, num_members, up_mbit),
+        ready_s=plan.publish_s + broadcast_s(recipe, plan.delta_bytes, num_members, up_mbit),
         send_s=coding_s + upload_s(plan.gradient_bytes, num_members, up_mbit),
     )
     estimate = gradients.Estimate(

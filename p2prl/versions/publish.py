@@ -32,7 +32,13 @@ class Written(NamedTuple):
 
 
 def write_contents(
-    state: Path, name: Hash, blobs: Path, bases: Sequence[DeltaBase], anchor: bool, threads: int = 1
+    state: Path,
+    name: Hash,
+    blobs: Path,
+    bases: Sequence[DeltaBase],
+    anchor: bool,
+    threads: int = 1,
+    small_pieces: bool = False,
 ) -> Written:
     """Write a delta from each of `bases` to the state with the hash `name`, into the folder `blobs`. Raises StoreError."""
     began = time.perf_counter()
@@ -46,7 +52,7 @@ def write_contents(
         with ExitStack() as undo:
             for number, base in enumerate(distinct.values()):
                 try:
-                    content, info = _write_delta(base, state, name, blobs, threads, undo)
+                    content, info = _write_delta(base, state, name, blobs, threads, small_pieces, undo)
                 except (DeltaError, BadRecord) as error:
                     notes.append(f"no delta from {base.version}: {error}")
                     continue
@@ -85,7 +91,7 @@ def _remove(path: Path) -> None:
 
 
 def _write_delta(
-    base: DeltaBase, state: Path, name: Hash, blobs: Path, threads: int, undo: ExitStack
+    base: DeltaBase, state: Path, name: Hash, blobs: Path, threads: int, small_pieces: bool, undo: ExitStack
 ) -> tuple[Content | None, delta.DeltaInfo]:
     """Return no content when the delta is hardly smaller than the state."""
     staged = staged_path(blobs, f"delta{get_ident()}")  # the thread of a cancelled publication may still be writing
@@ -96,7 +102,7 @@ def _write_delta(
             raise BadRecord("its weights on this machine are corrupt, so the delta would be wrong")
         if info.num_bytes > MAX_DELTA_SHARE * state.stat().st_size:
             return None, info
-        content = content_of(staged, DELTA, base.version)
+        content = content_of(staged, DELTA, base.version, small_pieces=small_pieces)
         keep_file(staged, path_of(blobs, content.content_hash), undo)
         return content, info
     finally:

@@ -262,7 +262,8 @@ def why_state_invalid(path: Path, name: Hash) -> str:
 def why_content_invalid(path: Path, name: Hash) -> str:
     """Return the reason why a file is not the content with this hash, "" when it is. Old releases hashed the whole file."""
     try:
-        if hash_file(path) == name or blake3(max_threads=blake3.AUTO).update_mmap(path).digest() == name:
+        is_named_by_pieces = any(hash_file(path, small_pieces=small) == name for small in (False, True))
+        if is_named_by_pieces or blake3(max_threads=blake3.AUTO).update_mmap(path).digest() == name:
             return ""
         return "its hash is another"
     except OSError as error:

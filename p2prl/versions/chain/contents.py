@@ -14,7 +14,8 @@ from blake3 import blake3
 from p2prl.errors import BadRecord
 from p2prl.models.lora_rule import Lora
 from p2prl.models.state import TensorLocation, open_state
-from p2prl.records import PIECE_BYTES, Content, Hash, Version
+from p2prl.records import Content, Hash, Version
+from p2prl.versions.chain.pieces import piece_size, piece_size_of
 from p2prl.versions.transfer.messages import MAX_PIECES
 
 _DOMAIN = b"p2prl content 1\0"
@@ -25,31 +26,32 @@ def content_name(content_bytes: int, pieces: Sequence[Hash]) -> Hash:
     return blake3(_DOMAIN + content_bytes.to_bytes(8, "big") + b"".join(pieces)).digest()
 
 
-def content_of(path: Path, kind: str, base: Version | None) -> Content:
+def content_of(path: Path, kind: str, base: Version | None, *, small_pieces: bool = False) -> Content:
     """Describe a file as a version's signed record lists it."""
-    num_bytes, pieces = _read(path)
+    num_bytes, pieces = _read(path, small_pieces)
     return Content(kind, base, content_name(num_bytes, pieces), num_bytes, pieces)
 
 
-def hash_file(path: Path) -> Hash:
+def hash_file(path: Path, *, small_pieces: bool = False) -> Hash:
     """Return the `content_hash` of a file. Raises OSError."""
-    return content_name(*_read(path))
+    return content_name(*_read(path, small_pieces))
 
 
 def check_content(content: Content, max_bytes: int) -> None:
     """Raise BadRecord for a content that contradicts itself or is too large."""
-    expected = -(-content.content_bytes // PIECE_BYTES)
+    expected = -(-content.content_bytes // piece_size_of(content))
     if not 0 < content.content_bytes <= max_bytes or len(content.pieces) != expected or expected > MAX_PIECES:
         raise BadRecord(f"a content of {content.content_bytes} bytes in {len(content.pieces)} pieces")
     if content.content_hash != content_name(content.content_bytes, content.pieces):
         raise BadRecord(f"a content whose name {content.content_hash.hex()[:16]} does not match its pieces")
 
 
-def _read(path: Path) -> tuple[int, tuple[Hash, ...]]:
+def _read(path: Path, small_pieces: bool) -> tuple[int, tuple[Hash, ...]]:
     num_bytes = 0
     pieces = []
+    size = piece_size(path.stat().st_size, small=small_pieces)
     with path.open("rb") as file:
-        while piece := file.read(PIECE_BYTES):
+        while piece := file.read(size):
             pieces.append(blake3(piece).digest())
             num_bytes += len(piece)
     return num_bytes, tuple(pieces)

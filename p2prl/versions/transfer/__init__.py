@@ -1,4 +1,4 @@
-"""Move the files of versions between peers, in pieces of 4 MiB.
+"""Move the files of versions between peers, in pieces of up to 4 MiB.
 
 How a content (a weight delta, or full weights) is downloaded, in the order of calls:
 

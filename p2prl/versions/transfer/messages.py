@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from p2prl.records import PIECE_BYTES, Count, Hash, PeerId, Wire
+from p2prl.records import Count, Hash, PeerId, Wire
 
 HAVE = "have"
 PIECES = "weights"
@@ -60,8 +60,3 @@ def to_bits(indexes: Iterable[int], num_pieces: int) -> bytes:
 def from_bits(bits: bytes, num_pieces: int) -> frozenset[int]:
     """Return the indexes of the set bits, without those beyond the last piece."""
     return frozenset(index for index in range(min(num_pieces, 8 * len(bits))) if bits[index // 8] >> index % 8 & 1)
-
-
-def piece_bytes(content_bytes: int, index: int) -> int:
-    """Return the length of a piece; the last one may be shorter."""
-    return max(0, min(PIECE_BYTES, content_bytes - index * PIECE_BYTES))

@@ -13,8 +13,8 @@ from pathlib import Path
 from blake3 import blake3
 
 from p2prl.errors import StoreError
-from p2prl.records import PIECE_BYTES, Content, Hash
-from p2prl.versions.transfer.messages import piece_bytes
+from p2prl.records import Content, Hash
+from p2prl.versions.chain.pieces import piece_bytes, piece_size_of
 
 PART = ".part"
 LIST = ".have"  # earlier releases kept a list of pieces beside each partial file
@@ -61,6 +61,7 @@ class PartialFile:
 
     def __init__(self, content: Content, folder: Path) -> None:
         self.content = content
+        self.piece_size = piece_size_of(content)
         self.path, _ = part_paths(folder, content.content_hash)
         self.target = content_path(folder, content.content_hash)
         self.have: set[int] = set()  # pieces that are verified and written
@@ -83,12 +84,13 @@ class PartialFile:
         offset = 0
         while offset < self.content.content_bytes:
             try:
-                index = os.lseek(file, offset, os.SEEK_DATA) // PIECE_BYTES  # skips the holes
+                index = os.lseek(file, offset, os.SEEK_DATA) // self.piece_size  # skips the holes
             except OSError:  # only a hole follows
                 return
-            if blake3(os.pread(file, PIECE_BYTES, index * PIECE_BYTES)).digest() == self.content.pieces[index]:
+            piece = os.pread(file, self.piece_size, index * self.piece_size)
+            if blake3(piece).digest() == self.content.pieces[index]:
                 self.have.add(index)
-            offset = (index + 1) * PIECE_BYTES
+            offset = (index + 1) * self.piece_size
 
     def put(self, index: int, data: bytes | memoryview) -> bool:
         """Write one piece; False when its hash is not the listed one."""
@@ -97,7 +99,7 @@ class PartialFile:
         if index not in self.have:
             try:
                 with self.path.open("r+b", buffering=0) as file:
-                    offset = index * PIECE_BYTES
+                    offset = index * self.piece_size
                     if os.pwrite(file.fileno(), data, offset) != len(data):
                         raise OSError("a piece could not be written whole")
                     if sys.platform == "linux":  # start to write to the disk now, so that the sync at the end is short
@@ -111,8 +113,8 @@ class PartialFile:
     def num_bytes(self) -> int:
         """Number of bytes in the pieces that are here."""
         last = len(self.content.pieces) - 1
-        missing = PIECE_BYTES - piece_bytes(self.content.content_bytes, last) if last in self.have else 0
-        return PIECE_BYTES * len(self.have) - missing
+        missing = self.piece_size - piece_bytes(self.content, last) if last in self.have else 0
+        return self.piece_size * len(self.have) - missing
 
     def finish(self) -> Path:
         """Give the whole file its name."""

@@ -15,8 +15,9 @@ from itertools import islice
 
 import msgspec
 
-from p2prl.records import PIECE_BYTES, Content
-from p2prl.versions.transfer.messages import MAX_NAMED, MAX_REQUESTED, piece_bytes
+from p2prl.records import Content
+from p2prl.versions.chain.pieces import piece_bytes, piece_size_of
+from p2prl.versions.transfer.messages import MAX_NAMED, MAX_REQUESTED
 
 MAX_HOLDERS = 1024
 NUM_HOLDERS = 12  # no more peers are asked once so many holders are known
@@ -162,8 +163,8 @@ class PieceScheduler:
             self._missing.discard(state.current)
             self._verifying.add(state.current)
         state.expected.discard(state.current)
-        if state.num_bytes == PIECE_BYTES:  # the speed of a short piece says little
-            speed = PIECE_BYTES / max(now - state.began, 1e-3)
+        if state.num_bytes == piece_size_of(self._content):  # the speed of a short piece says little
+            speed = state.num_bytes / max(now - state.began, 1e-3)
             self._speed = 0.5 * (self._speed + speed) if self._speed else speed
         state.current = None
         state.began = now
@@ -290,13 +291,13 @@ class PieceScheduler:
         left_s, index = max(expected, default=(0.0, 0))
         limit_s = PAUSE_FACTOR * SILENT_S
         if self._speed:
-            limit_s = LATE_FACTOR * piece_bytes(self._content.content_bytes, index) / self._speed + LATE_S
+            limit_s = LATE_FACTOR * piece_bytes(self._content, index) / self._speed + LATE_S
         return [index] if left_s > limit_s else []
 
     def _left_s(self, stream: PieceStream, index: int, now: float) -> float:
         """Estimate the seconds until a stream has delivered a piece; by its pauses while the usual speed is unknown."""
         before = {index} if index == stream.current else stream.expected
-        num_bytes = sum(piece_bytes(self._content.content_bytes, piece) for piece in before) - stream.num_bytes
+        num_bytes = sum(piece_bytes(self._content, piece) for piece in before) - stream.num_bytes
         by_rate = (now - stream.began) * num_bytes / stream.num_bytes if stream.num_bytes and self._speed else 0.0
         return max(by_rate, PAUSE_FACTOR * (now - stream.moved))
 

@@ -16,10 +16,11 @@ from blake3 import blake3
 from p2prl.errors import BadRecord, Unreachable
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import MAX_ITEM_BYTES
-from p2prl.records import PIECE_BYTES, Hash
+from p2prl.records import Hash
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.waiting import wait_for
+from p2prl.versions.chain.pieces import listed_piece_size
 from p2prl.versions.transfer.messages import (
     HAVE,
     MAX_NAMED,
@@ -113,7 +114,7 @@ class PieceServer:
                 yield codec.encode(PieceHead(index, 0, (referrals or ())[-MAX_NAMED:]))
                 continue
             with policy.upload(name, index, peer, now()) as upload:
-                data, digest = await asyncio.to_thread(self._read, name, index)
+                data, digest = await asyncio.to_thread(self._read, name, index, len(pieces))
                 if digest != pieces[index]:
                     if self._on_damage is not None:
                         await self._on_damage(name)
@@ -136,14 +137,15 @@ class PieceServer:
             return LocalPieces()
         return LocalPieces(partial.content.pieces, partial.have, partial.content.content_bytes <= SMALL_BYTES)
 
-    def _read(self, content_hash: Hash, index: int) -> tuple[bytes, Hash]:
+    def _read(self, content_hash: Hash, index: int, num_pieces: int) -> tuple[bytes, Hash]:
         """Return a piece and its hash. Raises Unreachable."""
         partial = self.partials.get(content_hash)  # its file may get its final name at any time
         for path in (self._find(content_hash), *((partial.path, partial.target) if partial else ())):
             try:
                 if path is not None:
                     with path.open("rb", buffering=0) as file:
-                        data = os.pread(file.fileno(), PIECE_BYTES, index * PIECE_BYTES)
+                        size = listed_piece_size(os.fstat(file.fileno()).st_size, num_pieces)
+                        data = os.pread(file.fileno(), size, index * size)
                     return data, blake3(data).digest()
             except OSError:
                 continue

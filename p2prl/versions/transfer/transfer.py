@@ -18,10 +18,11 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, P2prlError, PeerError, Truncated, Unreachable
 from p2prl.network.metered_transport import MeteredTransport, closing
 from p2prl.network.transport import MAX_ITEM_BYTES
-from p2prl.records import PIECE_BYTES, Content
+from p2prl.records import Content
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.versions.chain.contents import check_content
+from p2prl.versions.chain.pieces import piece_bytes
 from p2prl.versions.transfer.messages import (
     HAVE,
     MIN_ITEM_BYTES,
@@ -32,7 +33,6 @@ from p2prl.versions.transfer.messages import (
     PieceHead,
     PieceRequest,
     from_bits,
-    piece_bytes,
 )
 from p2prl.versions.transfer.partial import PartialFile, content_path
 from p2prl.versions.transfer.piece_scheduler import PATIENCE_S, SILENT_S, Ask, PieceScheduler, Start, Stop
@@ -247,7 +247,7 @@ class _Download:
         stream = start.stream
         item_bytes = min(self._node.item_bytes, self._transport.down_item_bytes())
         request = PieceRequest(self._content.content_hash, start.indexes, item_bytes, start.without)
-        max_bytes = len(start.indexes) * (PIECE_BYTES + MAX_HEAD_BYTES)
+        max_bytes = len(start.indexes) * (self._partial.piece_size + MAX_HEAD_BYTES)
         items = self._transport.stream(start.peer, PIECES, codec.encode(request), max_bytes=max_bytes)
         async with closing(items):
             async for item in items:
@@ -255,7 +255,7 @@ class _Download:
                 if not head.num_bytes:
                     scheduler.refused(stream, head.index, head.ask)
                 elif scheduler.begins(stream, head.index, self._now()):
-                    buffer = self._buffers.pop() if self._buffers else bytearray(PIECE_BYTES)
+                    buffer = self._buffers.pop() if self._buffers else bytearray(self._partial.piece_size)
                     await self._read_piece(start, head, items, buffer)
                     await self._slots.acquire()
                     scheduler.arrived(stream, self._now())
@@ -290,7 +290,7 @@ class _Download:
             raise self._protocol_error(start.peer, str(error)) from None
         if head.index not in start.indexes:
             raise self._protocol_error(start.peer, f"piece {head.index} was not requested")
-        if head.num_bytes not in (0, piece_bytes(self._content.content_bytes, head.index)):
+        if head.num_bytes not in (0, piece_bytes(self._content, head.index)):
             raise self._protocol_error(start.peer, f"piece {head.index} does not have {head.num_bytes} bytes")
         return head
 

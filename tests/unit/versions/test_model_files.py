@@ -12,6 +12,7 @@ from p2prl.models.state import Payload, write_payloads
 from p2prl.records import PIECE_BYTES
 from p2prl.runtime import codec
 from p2prl.versions.chain.contents import content_of
+from p2prl.versions.chain.pieces import piece_bytes
 from p2prl.versions.sync.model_files import (
     METHOD,
     ModelFile,
@@ -21,7 +22,7 @@ from p2prl.versions.sync.model_files import (
     list_files,
     serve_model,
 )
-from p2prl.versions.transfer.messages import PIECES, PieceHead, PieceRequest, piece_bytes
+from p2prl.versions.transfer.messages import PIECES, PieceHead, PieceRequest
 from p2prl.versions.transfer.transfer import DownloadContext
 from tests.unit.test_wire import GOLDEN
 from tests.unit.version_nodes import Node, Swarm
@@ -116,7 +117,7 @@ async def test_a_false_piece_is_refused_and_its_peer_blamed(swarm: Swarm, tmp_pa
         request = codec.decode(body, PieceRequest)
         content = next(file.content for file in files.files if file.content.content_hash == request.content_hash)
         for index in request.indexes:
-            num_bytes = piece_bytes(content.content_bytes, index)
+            num_bytes = piece_bytes(content, index)
             yield codec.encode(PieceHead(index, num_bytes))
             for at in range(0, num_bytes, request.item_bytes):
                 yield bytes(min(request.item_bytes, num_bytes - at))
