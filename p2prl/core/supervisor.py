@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2prl.errors import P2prlError
+from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.clock import Clock
 from p2prl.telemetry.node_log import NodeLog
 
@@ -61,7 +62,7 @@ class Supervisor:
             report(lag_s)
 
     async def _run_with_restarts(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        backoff_s = FIRST_PAUSE_S
+        num_failures = 0
         recovery = None
         while True:
             started = self._clock.monotonic()
@@ -75,8 +76,7 @@ class Supervisor:
                 self._log.error(f"loop {name} failed", why=error[:500])
                 self._log.debug("traceback", exc=traceback.format_exc()[-4000:])
             lasted_s = self._clock.monotonic() - started
-            if lasted_s > STEADY_S:
-                backoff_s = FIRST_PAUSE_S
+            num_failures = 1 if lasted_s > STEADY_S else num_failures + 1
             health = self.health[name]
             if recovery is not None:
                 recovery.cancel()
@@ -84,8 +84,7 @@ class Supervisor:
             health.error = error[:500]
             health.restarts += 1
             health.failed_at = self._clock.unix()
-            await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, LONGEST_PAUSE_S)
+            await asyncio.sleep(backoff_s(num_failures, FIRST_PAUSE_S, LONGEST_PAUSE_S))
             # A loop is healthy again only after it has run for longer than it did before its last failure.
             healthy_after_s = min(lasted_s, STEADY_S) + RECOVERY_S
             recovery = asyncio.get_running_loop().call_later(healthy_after_s, setattr, health, "ok", True)

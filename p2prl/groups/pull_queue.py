@@ -25,6 +25,7 @@ from operator import attrgetter
 import msgspec
 
 from p2prl.records import Announcement, GroupHeader
+from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.versions.chain.manifest import PREFIX_BYTES, is_short, short_id
 
@@ -381,7 +382,7 @@ class PullQueue:
         entry.attempts += 1
         entry.given_up = entry.attempts >= self._rules.max_attempts
         untried = any(failures == 0 for failures in entry.sources.values())
-        pause_s = min(self._rules.backoff_s * 2 ** min(entry.attempts - 1, 16), self._rules.max_backoff_s)
+        pause_s = backoff_s(entry.attempts, self._rules.backoff_s, self._rules.max_backoff_s)
         entry.next_at = now if untried else now + pause_s
         return entry.given_up
 

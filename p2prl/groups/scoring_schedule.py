@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from statistics import median_low
 
+from p2prl.runtime.backoff import backoff_s
+
 NEW_KEYS = ""  # their common account
 HALF_LIFE_S = 60.0  # of the time that an account has used
 FORGET_S = 600.0
@@ -17,6 +19,7 @@ SLOW_FROM_S = 2.0
 SLOW_SHARE = 0.25  # of the scoring time, for all slow accounts together
 SMOOTHING = 0.25
 DOWN_AFTER = 3  # consecutive failures
+FIRST_BACKOFF_S = 2.0
 MAX_BACKOFF_S = 60.0
 
 
@@ -110,4 +113,4 @@ class Breaker:
 
     def probed(self, now: float) -> None:
         self.num_probes += 1
-        self.probe_at = now + min(MAX_BACKOFF_S, 2.0 ** min(self.num_probes, 16))
+        self.probe_at = now + backoff_s(self.num_probes, FIRST_BACKOFF_S, MAX_BACKOFF_S)

@@ -16,6 +16,7 @@ from p2prl.founder_code.consent import may_score, stored_consent
 from p2prl.node.stores import Stores
 from p2prl.peers.lineage_exchange import LineageExchange
 from p2prl.recipe import Recipe
+from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.releases import UPDATE
 
@@ -157,7 +158,7 @@ class Succession:
     def _obstacle(self, recipe: Recipe) -> str:
         failure = self.failure
         if failure and failure.swarm == recipe.swarm_id:
-            pause_s = min(MAX_RETRY_S, RETRY_S * 2 ** min(failure.times - 1, 10))
+            pause_s = backoff_s(failure.times, RETRY_S, MAX_RETRY_S)
             if self._context.now() - self._started_at < pause_s:
                 return f"it can't start here: {failure.why}"
         return self._extra_resources.get(recipe.swarm_id, "")

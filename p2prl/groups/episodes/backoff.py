@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from p2prl.runtime.backoff import backoff_s
+
 FREE_LOSSES = 1  # in a row, before the first pause
 FIRST_PAUSE_S = 5.0
 MAX_PAUSE_S = 160.0
@@ -14,8 +16,7 @@ class _Losses:
 
     @property
     def pause_s(self) -> float:
-        doublings = self.count - FREE_LOSSES - 1
-        return 0.0 if doublings < 0 else min(FIRST_PAUSE_S * 2 ** min(doublings, 16), MAX_PAUSE_S)
+        return backoff_s(self.count - FREE_LOSSES, FIRST_PAUSE_S, MAX_PAUSE_S)
 
 
 class Backoff:

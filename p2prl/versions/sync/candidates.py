@@ -9,6 +9,7 @@ from collections import OrderedDict
 
 import msgspec
 
+from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.bounded import BoundedDict
 
 FIRST_PAUSE_S = 1.0
@@ -30,7 +31,7 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class _Pause(msgspec.Struct, frozen=True):
-    length_s: float
+    num_failures: int
     until: float
 
 
@@ -79,10 +80,9 @@ class HeadCandidates:
     def failed(self, candidate: Candidate, leader: str, now: float) -> None:
         """Schedule another try after a pause, unless the holder names another head before."""
         before = self._pauses.pop(candidate.holder, None)
-        length_s = FIRST_PAUSE_S if before is None else min(2 * before.length_s, LONGEST_PAUSE_S)
-        if candidate.holder == leader:
-            length_s = FIRST_PAUSE_S
-        self._pauses[candidate.holder] = _Pause(length_s, now + length_s)
+        num_failures = 1 if before is None or candidate.holder == leader else before.num_failures + 1
+        pause_s = backoff_s(num_failures, FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        self._pauses[candidate.holder] = _Pause(num_failures, now + pause_s)
         self.resume(candidate, leader)
 
     def resume(self, candidate: Candidate, leader: str) -> None:
