@@ -23,6 +23,7 @@ from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.recipe import Recipe
 from p2prl.runtime.children import ChildDied, trim_log
 from p2prl.runtime.paths import Home
+from p2prl.runtime.tasks import TaskSet
 
 MAX_CALLS_S = 720.0  # for all calls of a round, since other groups wait for the process
 START_TIMEOUT_S = 600.0  # for imports, and a reward model from a slow disk
@@ -62,7 +63,7 @@ class RewardClient:
         self._environ = self._variables()
         self._stderr = stderr
         self._setup: messages.Setup | None = None
-        self._telling = set[asyncio.Task]()
+        self._telling = TaskSet()
         # Each process would put its own copy of a reward model on the GPU.
         self._pool = Pool(self._spawn, 1 if settings.device == "gpu" else settings.concurrency, settings.memory)
 
@@ -211,9 +212,7 @@ class RewardClient:
             with contextlib.suppress(P2prlError):
                 await self.ask(make, holder)
 
-        task = asyncio.create_task(send(), name="close episodes")
-        self._telling.add(task)
-        task.add_done_callback(self._telling.discard)
+        self._telling.start(send(), "close episodes")
 
     async def _request(self, child: RewardProcess, make: Callable[[int], object], what: str, timeout_s: float) -> Any:
         try:

@@ -22,6 +22,7 @@ from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Verdict, Version
 from p2prl.runtime import codec
+from p2prl.runtime.tasks import TaskSet
 from p2prl.versions.store import Versions
 
 MAX_VERSIONS = 16  # versions asked for at a time
@@ -108,7 +109,7 @@ class AdmissionLoop:
         )
         self.max_bytes = admission.max_bytes(rules)
         self._unknown = UnknownVersions(context, learn)
-        self._awaiting_manifests: dict[asyncio.Task, None] = {}
+        self._awaiting_manifests = TaskSet()
         self._arrived: asyncio.Queue[ArrivedGroup] = asyncio.Queue(MAX_ARRIVED)
         self._control: Group | None = None  # an admitted group, whose rewards a working environment gives again
 
@@ -141,8 +142,7 @@ class AdmissionLoop:
             and not self._context.trust.standing(signed.signer).is_quarantined
         ):
             learning = self._fetch_versions_then_queue(ArrivedGroup(signed, data), unknown, (peer, signed.signer))
-            self._awaiting_manifests[task := asyncio.create_task(learning, name="a group of unknown versions")] = None
-            task.add_done_callback(lambda done: self._awaiting_manifests.pop(done, None))
+            self._awaiting_manifests.start(learning, "a group of unknown versions")
         else:
             await self._arrived.put(ArrivedGroup(signed, data))
 

@@ -12,7 +12,7 @@ time limit while its bytes keep coming, so a slow uplink only delays a worker's 
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import islice
 from typing import Annotated
@@ -33,6 +33,7 @@ from p2prl.peers.store import Peers
 from p2prl.records import Announcement, Count, GroupHeader, Hash, PeerId, Version, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
+from p2prl.runtime.tasks import TaskSet
 from p2prl.runtime.waiting import wait_for
 from p2prl.versions.store import Versions
 
@@ -173,7 +174,7 @@ class GroupExchange:
         self._verdicts = verdicts
         self.rewards = RewardExchange(context, leadership, groups)
         self._wake = asyncio.Event()
-        self._tasks: dict[asyncio.Task, None] = {}
+        self._tasks = TaskSet()
         self._random = random.Random(context.me)
         self._reannounce_s = REANNOUNCE_S
         self._digests = Digests(context, peers, versions, leadership, groups, self._random)
@@ -208,15 +209,11 @@ class GroupExchange:
                 next_digest = now + DIGEST_S
                 self._groups.expire()
                 for peer, body in self._digests.due():  # in parallel: a silent peer delays no other
-                    self._start(self._ask_digest(peer, body), f"digest of {peer}")
+                    self._tasks.start(self._ask_digest(peer, body), f"digest of {peer}")
             self._verdicts.send()
 
     async def stop(self) -> None:
         await end_tasks(self._tasks)
-
-    def _start(self, call: Coroutine[None, None, None], name: str) -> None:
-        self._tasks[task := asyncio.create_task(call, name=name)] = None
-        task.add_done_callback(lambda done: self._tasks.pop(done, None))
 
     async def _ask_digest(self, peer: str, body: bytes) -> None:
         await self._digests.ask(peer, body, self._admission.max_bytes)
@@ -232,7 +229,7 @@ class GroupExchange:
 
     def _announce_to(self, headers: Sequence[GroupHeader], validators: AbstractSet[str], are_new: bool = False) -> None:
         for validator in sorted(validators):
-            self._start(self._announce(validator, headers, are_new), f"announce groups to {validator}")
+            self._tasks.start(self._announce(validator, headers, are_new), f"announce groups to {validator}")
 
     async def _announce(self, validator: str, headers: Sequence[GroupHeader], are_new: bool) -> None:
         context = self._context
@@ -322,7 +319,7 @@ class GroupExchange:
             for pull in self._groups.to_pull(
                 PULL_LIMIT, lambda peer: self._context.trust.standing(peer).is_new, self._context.trust.limit_key, busy
             ):
-                self._start(self._pull(pull), f"pull from {pull.peer}")
+                self._tasks.start(self._pull(pull), f"pull from {pull.peer}")
 
     async def _pull(self, pull: pull_queue.Pull) -> None:
         log = self._context.log

@@ -11,7 +11,7 @@ version that is valid under the roster.
 import asyncio
 import math
 import zlib
-from collections.abc import Coroutine, Hashable, Iterable
+from collections.abc import Hashable, Iterable
 
 import msgspec
 
@@ -28,6 +28,7 @@ from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import Lease, Manifest, Version, Vote, VoteReply, VoteRequest
 from p2prl.runtime import codec
 from p2prl.runtime.database import Database, swarm_key
+from p2prl.runtime.tasks import TaskSet
 from p2prl.versions.chain.credit import short_peer_hash
 from p2prl.versions.chain.manifest import is_quick
 from p2prl.versions.store import Versions
@@ -173,7 +174,7 @@ class Leadership:
         self._election = election.ElectionState(
             context.me, context.swarm, voted_term=voted or 0, silent_until=silent_until
         )
-        self._tasks: dict[asyncio.Task, None] = {}
+        self._tasks = TaskSet()
         self._logged = (0, "")  # the term and leader that were logged last
         self._signed_lease = b""  # the newest lease heard or sent
         self._lease: Lease | None = None  # the newest one of the leader that we follow
@@ -452,7 +453,7 @@ class Leadership:
             case election.AskVotes(request, voters):
                 signed = self._context.sign_record(request)
                 for voter in voters:
-                    self._start(self._ask(voter, request, signed), f"ask {voter} for a vote")
+                    self._tasks.start(self._ask(voter, request, signed), f"ask {voter} for a vote")
             case election.BecomeLeader(_, votes):
                 self.votes = votes
             case election.Renew(term, sequence, resigns):
@@ -485,7 +486,7 @@ class Leadership:
         )
         self._signed_lease = self._context.sign_record(lease)
         head = versions.manifest(versions.head_id)
-        self._start(self._topics.publish(lease, self._signed_lease, head), "renew the lease")
+        self._tasks.start(self._topics.publish(lease, self._signed_lease, head), "renew the lease")
 
     def _save_voted_term(self, term: int) -> None:
         """Write the term to the disk, unless a higher one is there."""
@@ -574,7 +575,3 @@ class Leadership:
 
     def _vote(self, request: VoteRequest) -> bytes:
         return self._context.sign_record(Vote(request.term, self._context.me, request.candidate, request.electorate))
-
-    def _start(self, call: Coroutine[None, None, None], name: str) -> None:
-        self._tasks[task := asyncio.create_task(call, name=name)] = None
-        task.add_done_callback(lambda done: self._tasks.pop(done, None))

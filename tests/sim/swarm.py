@@ -38,6 +38,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import replace_file
+from p2prl.runtime.tasks import TaskSet
 from p2prl.trust.store import NEW_GROUPS
 from p2prl.versions.chain.credit import groups_by_learner
 from p2prl.versions.chain.manifest import short_id
@@ -216,7 +217,7 @@ class Swarm:
         self.swarm_id = self.world.recipe.swarm_id  # of the newest recipe
         self._newest = 0  # step of any head
         self._last = -1  # node of the event before
-        self._tasks: dict[asyncio.Task, None] = {}  # faults that are under way
+        self._tasks = TaskSet()  # faults that are under way
         self._dying: set[int] = set()
 
     def _agenda(self) -> list[tuple[float, scenarios.Event]]:
@@ -406,8 +407,7 @@ class Swarm:
             self._dying.remove(number)
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        self._tasks[task := asyncio.create_task(work, context=context_of(""))] = None
-        task.add_done_callback(lambda done: self._tasks.pop(done, None))
+        self._tasks.add(asyncio.create_task(work, context=context_of("")))
 
     async def _crash(self, numbers: Sequence[int], for_s: float) -> None:
         for number in numbers:

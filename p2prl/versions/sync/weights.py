@@ -26,6 +26,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime.bounded import BoundedDict
+from p2prl.runtime.tasks import TaskSet
 from p2prl.step_records import StepReport
 from p2prl.versions.chain import download_plan, publish_plan, retention
 from p2prl.versions.chain.download_plan import WeightSource
@@ -65,7 +66,7 @@ class WeightsFetcher:
         self._unserved: dict[Hash, float] = {}  # contents that no peer served lately, and until when they are avoided
         self._in_progress: frozenset[Hash] = frozenset()  # contents that are being downloaded or applied
         self._publishing = Counter[Hash]()  # contents of our own step, until it is the head
-        self._applying: set[asyncio.Task[None]] = set()  # threads, which outlive a cancellation
+        self._applying = TaskSet()  # threads, which outlive a cancellation
         self._bytes_per_s = 0.0  # of the last download; 0: it was quick
         self.served = ServedFiles(context, versions)
         base_path = versions.state_path(versions.base)
@@ -305,10 +306,8 @@ class WeightsFetcher:
         began = self._context.now()
         is_over = Event()
         work = partial(self._applier.patch, staged) if is_in_place else partial(self._applier.apply, staged, base)
-        thread = asyncio.create_task(asyncio.to_thread(work, sources, lambda: not is_over.is_set()), name="apply")
+        thread = self._applying.start(asyncio.to_thread(work, sources, lambda: not is_over.is_set()), "apply")
         thread.add_done_callback(lambda done: done.cancelled() or done.exception())  # read, even after a cancellation
-        self._applying.add(thread)
-        thread.add_done_callback(self._applying.discard)
         try:
             await asyncio.shield(thread)  # only the thread frees `staged`, so it must run
         finally:

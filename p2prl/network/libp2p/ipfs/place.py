@@ -12,8 +12,8 @@ import logging
 import math
 import random
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
-from typing import Any, Protocol, TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from typing import Protocol
 
 from p2prl.errors import BadSignature, ConfigError, PeerError, TooLarge, Unreachable
 from p2prl.network import addresses, wire
@@ -33,6 +33,7 @@ from p2prl.network.meeting import (
 )
 from p2prl.network.transport import BY_IPFS, MAX_CALL_BYTES, QUESTIONS, JoinReport, closing
 from p2prl.runtime.bounded import BoundedDict
+from p2prl.runtime.tasks import TaskSet
 
 MAX_FOUND = 64  # peers that one search returns
 MAX_VISITS = 16  # at a time, in each direction
@@ -51,7 +52,6 @@ SEARCH_S = 30  # a whole walk of the real network takes about half of that
 SEARCH_PAUSE_S = 60.0  # between two searches for one member
 NO_NETWORK = "no node of the IPFS network answers; check the connection, and swarm.ipfs_bootstrap"
 NOBODY = "no member that is announced on the IPFS network answers"
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -87,23 +87,23 @@ class MeetingPlace:
     def __init__(self, member: Member, hosts: Sequence[str], meeting: Meeting) -> None:
         self._member = member
         self.meeting = meeting
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = TaskSet()
         self._presence = Presence(
             hosts, lambda: self.meeting, self._names, self._on_launch, lambda: bool(self.tunnels.routes)
         )
-        self.tunnels = Tunnels(self._spawn)
+        self.tunnels = Tunnels(self._tasks.start)
         self._visits: dict[str, asyncio.Task[JoinReport]] = {}
         self._members = BoundedDict[str, str](MAX_REMEMBERED)  # each introduced peer's id in the swarm
         self._failures = BoundedDict[str, tuple[float, float, str]](MAX_REMEMBERED)  # when, the pause after it, why
         self._searched_at = BoundedDict[str, float](MAX_REMEMBERED)  # by a member's id in the swarm
         self._contacts = BoundedDict[str, bytes](MAX_REMEMBERED)  # the secret under which `browse` found each peer
         self._tunnelled = BoundedDict[str, bool](MAX_REMEMBERED)  # callers that came through, and may have left since
-        self._searches: set[asyncio.Task[list[JoinReport]]] = set()
-        self._callers: set[asyncio.Task[None]] = set()
+        self._searches = TaskSet()
+        self._callers = TaskSet()
         self._num_knocks = 0
         self._obstacle: Obstacle | None = None
         self._obstacle_at = -math.inf
-        self._spawn(self._presence.run())
+        self._tasks.start(self._presence.run())
 
     async def close(self) -> None:
         while tasks := list(self._tasks):
@@ -122,12 +122,6 @@ class MeetingPlace:
     def _names(self, now: float) -> set[bytes]:
         return names_to_announce(self.meeting, self._member.peer_id, now) if self.meeting.announces else set()
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
     # -- visiting ---------------------------------------------------------------------------------------------------
 
     async def meet(self, member: str = "") -> list[JoinReport]:
@@ -136,7 +130,7 @@ class MeetingPlace:
         if daemon is None:
             return [JoinReport(BY_IPFS, error=NO_NETWORK)]
         outcomes = asyncio.Queue[JoinReport]()
-        search = self._spawn(self._visit_all(daemon, name_of(self.meeting.secret, time.time(), member), outcomes))
+        search = self._tasks.start(self._visit_all(daemon, name_of(self.meeting.secret, time.time(), member), outcomes))
         search.add_done_callback(lambda _: outcomes.put_nowait(JoinReport(BY_IPFS, error=NOBODY)))
         return [await outcomes.get()]
 
@@ -149,7 +143,7 @@ class MeetingPlace:
 
         def begin(peer: str, routes: Sequence[bytes]) -> None:
             if peer not in self._visits and self._is_due(peer) and len(self._visits) < MAX_VISITS:
-                self._visits[peer] = self._spawn(self._visit(daemon, peer, routes))
+                self._visits[peer] = self._tasks.start(self._visit(daemon, peer, routes))
             if peer in self._visits:
                 begun[peer] = self._visits[peer]
                 begun[peer].add_done_callback(report)
@@ -175,9 +169,8 @@ class MeetingPlace:
         now = time.monotonic()
         if len(self._searches) < MAX_SEARCHES and now - self._searched_at.get(member, -math.inf) >= SEARCH_PAUSE_S:
             self._searched_at[member] = now
-            search = self._spawn(self.meet(member))
+            search = self._tasks.start(self.meet(member))
             self._searches.add(search)
-            search.add_done_callback(self._searches.discard)
 
     def _is_due(self, peer: str) -> bool:
         failed_at, pause_s, _ = self._failures.get(peer, (-math.inf, 0.0, ""))
@@ -280,7 +273,7 @@ class MeetingPlace:
                 stream.writer.close()
                 return
             self._num_knocks += 1
-            self._spawn(self._receive(daemon, stream))
+            self._tasks.start(self._receive(daemon, stream))
 
         await daemon.serve(visits.PROTOCOL, on_stream)
 
@@ -316,9 +309,8 @@ class MeetingPlace:
             theirs = await self._introduce(stream, is_caller=False)
             await daemon.protect(stream.peer)
             if len(self._callers) < MAX_VISITS:
-                caller = self._spawn(self._await_caller(stream.peer, theirs))
+                caller = self._tasks.start(self._await_caller(stream.peer, theirs))
                 self._callers.add(caller)
-                caller.add_done_callback(self._callers.discard)
         await visits.until_closed(stream)
         return False
 

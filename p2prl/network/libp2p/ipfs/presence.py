@@ -13,8 +13,8 @@ import logging
 import os
 import random
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Literal, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Literal
 
 from p2prl.errors import ConfigError
 from p2prl.network import addresses
@@ -31,6 +31,7 @@ from p2prl.network.meeting import (
     randomises_ports,
     with_quic,
 )
+from p2prl.runtime.tasks import TaskSet
 
 WATCH_S = 15.0
 RETRY_S = 5.0
@@ -39,7 +40,6 @@ NUM_OBSERVERS = 8  # peers that are asked where they see this node, when its add
 NUM_WALKS = 3
 ENOUGH_PEERS = 5  # p2pd punches no hole until four peers agree on its address
 SETTLE_S = 0.5  # p2pd checks a new peer before it routes through it
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -57,7 +57,7 @@ class Presence:
         self._hosts = hosts
         self._meeting = meeting
         self._has_tunnels = has_tunnels
-        self._tasks: set[asyncio.Task[Any]] = set()  # which end with the daemon
+        self._tasks = TaskSet()  # which end with the daemon
         self._names = names
         self._on_launch = on_launch
         self._daemon: IpfsDaemon | None = None
@@ -87,7 +87,7 @@ class Presence:
         try:
             await self._on_launch(daemon)
             self._daemon = daemon
-            tasks = [self._spawn(each) for each in (daemon.died(), self._watch(daemon), self._announce(daemon))]
+            tasks = [self._tasks.start(each) for each in (daemon.died(), self._watch(daemon), self._announce(daemon))]
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
@@ -102,12 +102,6 @@ class Presence:
                 task.cancel()
             await asyncio.shield(daemon.close())
             await asyncio.gather(*tasks, return_exceptions=True)
-
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     async def _watch(self, daemon: IpfsDaemon) -> None:
         """Stay connected, and return when the daemon has to be replaced."""
@@ -152,7 +146,7 @@ class Presence:
         observed = [] if is_first else await _observe_anew(daemon, NUM_OBSERVERS)
         if len(observed) >= MIN_OBSERVERS or not await self._enter(daemon):
             return observed
-        walk = self._spawn(_walk(daemon))
+        walk = self._tasks.start(_walk(daemon))
         await asyncio.sleep(SETTLE_S)
         while not walk.done() and len(await daemon.direct_peers()) < ENOUGH_PEERS:
             await asyncio.wait({walk}, timeout=SETTLE_S)
@@ -163,7 +157,7 @@ class Presence:
 
     async def _enter(self, daemon: IpfsDaemon) -> bool:
         """Return as soon as one peer answers, while the others are still dialled; False if none does."""
-        attempts = {self._spawn(_enter_at(daemon, entrance)) for entrance in self._entrances()}
+        attempts = {self._tasks.start(_enter_at(daemon, entrance)) for entrance in self._entrances()}
         while attempts:
             done, attempts = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
             if any(attempt.result() for attempt in done):
