@@ -115,12 +115,12 @@ class AdmissionLoop:
 
     def _lottery(self, worker: str, version: Version, counter: int) -> int:
         """Return the index of the prompt that is assigned to the worker's group with this counter."""
-        return self._groups.difficulty(version).prompt_index(worker, version, counter, self._rules.num_prompts)
+        return self._groups.prompts.difficulty(version).prompt_index(worker, version, counter, self._rules.num_prompts)
 
     def _group_size(self, version: Version, index: int) -> int | None:
         """Return None for a version that may be made up: `age_of` assumes that any very old version was pruned."""
-        is_known = self._versions.tree.find(version) is not None and self._groups.knows_difficulty(version)
-        return self._groups.difficulty(version).group_size(index) if is_known else None
+        is_known = self._versions.tree.find(version) is not None and self._groups.prompts.knows_difficulty(version)
+        return self._groups.prompts.difficulty(version).group_size(index) if is_known else None
 
     def _wrong_receipt(self, group: Group) -> str:
         context = self._context

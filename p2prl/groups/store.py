@@ -15,14 +15,13 @@ from typing import TypeVar
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.groups import rewards
-from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.outbox import Outbox
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.groups.pools import Selector
+from p2prl.groups.prompt_tables import PromptTables
 from p2prl.groups.pull_queue import IsNew, Owner, Pull, PullQueue
-from p2prl.groups.row_order import has_row_order
 from p2prl.groups.table import GroupTable, StoredGroup
-from p2prl.records import Announcement, Group, GroupHeader, Hash, Manifest, Rewards, Version
+from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.database import Database
@@ -50,14 +49,13 @@ class Groups:
         self._versions = versions
         self._table = GroupTable(database, context.swarm)
         self._queue = PullQueue()
+        self.prompts = PromptTables(context, versions)
         self.selector = Selector(context.recipe, context.identity.sign(b"p2prl pools 1\0" + context.swarm))
         self.refused_here: dict[str, int] = {}  # peers' groups that this node refused since it started, by reason
         self._newest: dict[Hash, Version] = {}  # newest version of each waiting group whose first is too stale
         self._refusals = BoundedDict[Hash, str](MAX_REFUSALS)  # reasons: a group refused at admission has no row
         self._database = database
         self._logged_bytes = 0
-        self._period: int | None = None
-        self._unscored_rows = deque[int](maxlen=MAX_REFUSALS)  # since the last version; this pass skips them
         self.ready = asyncio.Event()  # set when there is more to train on
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
@@ -73,43 +71,6 @@ class Groups:
         """Drop waiting groups that another release made and this one can't read."""
         unread = [row.id for row in self._table.to_train() if self._read(self._table.body(row.id)) is None]
         self.drop(unread, "unread")
-
-    # -- prompt difficulty ------------------------------------------------------------------------------------------
-
-    def set_period(self, period: int | None) -> None:
-        """Note after how many indices the prompts repeat, which the environment tells at its start."""
-        self._period = period
-
-    def knows_difficulty(self, version: Version) -> bool:
-        """Whether this node can tell which prompts are sampled under a version, and how many completions of each."""
-        recipe = self._context.recipe
-        is_fixed = not recipe.sampling.by_difficulty and len(recipe.pool_sizes) == 1
-        is_fixed &= not has_row_order(recipe, self._period)
-        return is_fixed or version.step == self._versions.base.step or self._manifest_of(version) is not None
-
-    def difficulty(self, version: Version) -> Difficulty:
-        """Return a version's table and pool size; without its manifest, those that a run begins with."""
-        if (manifest := self._manifest_of(version)) is None:
-            return Difficulty(self._context.recipe, self._period)
-        return Difficulty(self._context.recipe, self._period, manifest.difficulty, manifest.pool_size)
-
-    def advance_table(self, parent: Version, sample: Sequence[Group]) -> bytes:
-        """Return the prompt table of the version after `parent`. `sample` is its batch before screening."""
-        difficulty = self.difficulty(parent)
-        unscored = list(self._unscored_rows)
-        self._unscored_rows.clear()
-        if difficulty.row_order is None:
-            return difficulty.after(sample)
-        return difficulty.row_order.after(sample, parent.step + 1, unscored)
-
-    def chances(self, group_ids: Sequence[Hash], groups: Sequence[Group]) -> dict[Hash, float]:
-        """Return `StepInput.chances`: the sampling probability of each group's prompt, relative to uniform."""
-        tables = {version: self.difficulty(version) for version in {group.versions[0] for group in groups}}
-        chances = (tables[group.versions[0]].chance(group.prompt_index) for group in groups)
-        return dict(zip(group_ids, chances, strict=True))
-
-    def _manifest_of(self, version: Version) -> Manifest | None:
-        return self._versions.manifest(self._versions.tree.find(version) or b"")
 
     # -- waiting groups -----------------------------------------------------------------------------------------------
 
@@ -208,7 +169,7 @@ class Groups:
         """Never train on this group."""
         self.count_refused(reason)
         if reason == "unscored" and (group := self._read(self._table.body(group_id))):
-            self._unscored_rows.append(group.prompt_index)
+            self.prompts.skip_row(group.prompt_index)
         self.give_up((group_id,), "refused", reason)
         self._refusals[group_id] = reason
 

@@ -86,7 +86,7 @@ class BatchBuilder:
     def pool_size(self) -> int:
         """The size of the groups that begin under `parent`."""
         pending = self._pending()
-        return self._groups.difficulty(self._versions.head).pool_size if pending is None else pending.pool_size
+        return self._groups.prompts.difficulty(self._versions.head).pool_size if pending is None else pending.pool_size
 
     def _from_parent(self, age: int | None) -> int | None:
         """Turn a staleness under the head into one under `parent`."""

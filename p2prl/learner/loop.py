@@ -352,7 +352,7 @@ class LearnerLoop:
             rho_on=0.0,  # to be measured
             fresh=() if fresh_ess else self._batches.fresh(ids),  # on-policy groups, to measure `rho_on` with
             fresh_ess=fresh_ess,
-            chances=self._groups.chances(ids, groups),  # the prompts' relative sampling probabilities
+            chances=self._groups.prompts.chances(ids, groups),  # the prompts' relative sampling probabilities
             reward_range=rewards.nonzero_range(rewards.range_in(scale)),
             steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
         )

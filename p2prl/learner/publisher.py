@@ -119,7 +119,7 @@ class Publisher:
                 made.trained,
                 self._leadership.votes,
                 made.receipts,
-                self._groups.advance_table(made.step.parent, made.sample),
+                self._groups.prompts.advance_table(made.step.parent, made.sample),
                 self._strikes(),
                 made.screened_out,
                 made.pool_size,

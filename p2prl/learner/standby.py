@@ -133,7 +133,7 @@ class Standby:
         )
         ids = manifest.group_ids
         term = manifest.version.term
-        chances = self._groups.chances(manifest.group_ids, groups)
+        chances = self._groups.prompts.chances(manifest.group_ids, groups)
         step = StepInput(
             groups=groups,
             group_ids=ids,

@@ -102,7 +102,7 @@ class Loops:
         supervisor = self.supervisor
         verdicts = self.verdicts
         ready = await ports.environment.start()
-        groups.set_period(ready.period)
+        groups.prompts.set_period(ready.period)
         rules = admission.rules_of(
             context.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
         )

@@ -126,7 +126,7 @@ class RolloutLoop:
         """Start a batch, or wait a moment when none may start."""
         pause = self._context.pause
         recipe = self._context.recipe
-        group_size = self._groups.difficulty(self._versions.head).pool_size
+        group_size = self._groups.prompts.difficulty(self._versions.head).pool_size
         size, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
         await self._wait_for_batches_below(max_batches)
         if pause.reason:
@@ -316,7 +316,7 @@ class RolloutLoop:
         swarm = context.swarm if context.recipe.sampling.is_verifiable else b""
 
         def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
-            difficulty = self._groups.difficulty(version)
+            difficulty = self._groups.prompts.difficulty(version)
             return group_sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
         async for batch in self._sampler.sample(counters, choose, group_size, seed, self._hosts):

@@ -138,7 +138,9 @@ class EpisodeHost:
         context = self._context
         if not context.can_learn or context.pause.reason or context.trust.standing(worker).is_quarantined:
             return "this node hosts no episodes for that worker now"
-        group_size = max(context.recipe.sampling.max_group_size, self._groups.difficulty(self._head()).pool_size)
+        group_size = max(
+            context.recipe.sampling.max_group_size, self._groups.prompts.difficulty(self._head()).pool_size
+        )
         room = max(1, context.config.reward.episodes // group_size)
         new_room = max(1, room // NEWCOMER_ONE_IN)
         own_room = 1 if session.account in self._rests_until else max(1, new_room // 4 if session.is_new else room // 2)
@@ -220,7 +222,7 @@ class EpisodeHost:
         secret = codec.content_hash(context.identity.sign(b"p2prl episodes 1\0" + codec.encode((key, context.unix()))))
         seed = int.from_bytes(secret[:7], "little")
         head = self._head()
-        difficulty = self._groups.difficulty(head)
+        difficulty = self._groups.prompts.difficulty(head)
         if difficulty.row_order is None:
             index = difficulty.prompt_index(key[0], head, seed, ready.num_prompts)
         else:  # the host goes through the rows as one worker, in an order that only it knows

@@ -94,6 +94,6 @@ def test_all_nodes_follow_the_tables(memory_path: Path) -> None:
             makers = Counter(size for _, size in made)
             assert makers.keys() == {2, 4} and min(makers.values()) > 1, "groups of both sizes passed admission"
             assert life.stores.groups.refused_here == {}
-            assert not life.stores.groups.knows_difficulty(factories.version(3))
+            assert not life.stores.groups.prompts.knows_difficulty(factories.version(3))
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, sampling=SAMPLING, environment=mix(*[1] * 64))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from p2prl.groups.store import Groups
+from p2prl.groups.prompt_tables import PromptTables
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import play
 from tests.unit.sim.test_screened_swarm import last_versions
@@ -18,15 +18,15 @@ NUM_ROWS = 240
 @pytest.mark.parametrize(("num_nodes", "tool_turns", "share"), [(1, 0, 1.0), (3, 0, 0.8), (3, 2, 0.9)])
 def test_an_epoch_reaches_the_rows_and_no_prompt_is_refused(monkeypatch, num_nodes, tool_turns, share):
     rows = []
-    set_period = Groups.set_period
-    advance_table = Groups.advance_table
+    set_period = PromptTables.set_period
+    advance_table = PromptTables.advance_table
 
     def record(self, parent, sample):
         rows.extend(group.prompt_index for group in sample)
         return advance_table(self, parent, sample)
 
-    monkeypatch.setattr(Groups, "set_period", lambda self, period: set_period(self, NUM_ROWS))
-    monkeypatch.setattr(Groups, "advance_table", record)
+    monkeypatch.setattr(PromptTables, "set_period", lambda self, period: set_period(self, NUM_ROWS))
+    monkeypatch.setattr(PromptTables, "advance_table", record)
 
     async def program(swarm):
         await last_versions(swarm, 36, after=0)
