@@ -92,7 +92,7 @@ def fill(stores: Stores) -> None:
         stores.peers.heard(peer(number))
         stores.peers.record(msgspec.structs.replace(info, peer_id=peer(number)))
     for number in range(NUM // 2):
-        stores.groups.heard(announcement(stores, number, 1))
+        stores.groups.pulls.heard(announcement(stores, number, 1), stores.context.now())
         group = msgspec.structs.replace(factories.group(counter=number), maker=peer(NUM // 2 + number))
         stores.groups.admit(
             group,
@@ -141,26 +141,28 @@ def peer_calls(stores: Stores) -> dict[str, Callable[[], object]]:
 def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
     groups, numbers = stores.groups, itertools.count(NUM)
     limits = itertools.count(64, 64)  # so that each call finds room for more
-    digest = groups.digest(MAX_PREFIXES)
+    digest = groups.pulls.digest(MAX_PREFIXES)
     offers = [announcement(stores, next(numbers), MAX_OFFERS) for _ in range(ROUNDS)]
 
     def take_offers() -> None:
         offered = offers.pop()
         for header in offered.headers:
-            groups.announced(offered.maker, offered.maker, header)
+            groups.pulls.announced(offered.maker, offered.maker, (header,), stores.context.now())
 
     return {
-        "groups to pull": lambda: groups.to_pull(
-            next(limits), stores.context.transport.is_new, stores.context.trust.limit_key
+        "groups to pull": lambda: groups.pulls.to_pull(
+            stores.context.now(), next(limits), stores.context.transport.is_new, stores.context.trust.limit_key
         ),
         "groups to train on": groups.to_train,
         "our own waiting groups": groups.own_waiting,
-        "digest of the groups": lambda: groups.digest(MAX_PREFIXES),
-        "a digest is answered": lambda: list(itertools.islice(groups.missing(digest), MAX_OFFERS)),
-        "eight more groups are heard of": lambda: groups.heard(announcement(stores, next(numbers), 8)),
+        "digest of the groups": lambda: groups.pulls.digest(MAX_PREFIXES),
+        "a digest is answered": lambda: list(itertools.islice(groups.pulls.missing(digest), MAX_OFFERS)),
+        "eight more groups are heard of": lambda: groups.pulls.heard(
+            announcement(stores, next(numbers), 8), stores.context.now()
+        ),
         "a digest's offers are taken": take_offers,
         "old groups are forgotten": groups.expire,
-        "the same when all are old": lambda: groups._queue.expire(stores.context.now(), KNOWN_S, min_step=1),
+        "the same when all are old": lambda: groups.pulls.expire(stores.context.now(), KNOWN_S, min_step=1),
     }
 
 

@@ -134,7 +134,7 @@ class AdmissionLoop:
             self._context.log.blame(error, peer)
             self._groups.count_refused(error.code)
             return
-        self._groups.arrived(signed.id)
+        self._groups.pulls.have(signed.id)
         unknown = [version for version in signed.record.versions if self._versions.age_of(version) is None]
         if (
             unknown

@@ -92,7 +92,7 @@ class Digests:
         chosen = others[:MAX_ASKED] if self.is_new_leader() else self._random.sample(others, min(2, len(others)))
         if self._leadership.leads:
             self._asked_term = self._leadership.term
-        body = codec.encode(DigestRequest(self._groups.digest(MAX_PREFIXES)))
+        body = codec.encode(DigestRequest(self._groups.pulls.digest(MAX_PREFIXES)))
         self._digest_at = self._context.now() + len(body) / DIGEST_BYTES_PER_S
         return [(peer, body) for peer in chosen]
 
@@ -109,7 +109,7 @@ class Digests:
         self._peers.heard(peer)
         for offer in reply.offers:
             if offer.header.content_bytes <= max_bytes:
-                self._groups.announced(peer, offer.maker, offer.header)
+                self._groups.pulls.announced(peer, offer.maker, (offer.header,), self._context.now())
         versions = self._versions
         if reply.head is not None and versions.may_be_better(reply.manifest_id, reply.num_groups, reply.head):
             versions.heard_of(reply.manifest_id, peer)
@@ -118,7 +118,7 @@ class Digests:
         request = codec.decode(body, DigestRequest)
         self._peers.heard(peer)
         versions = self._versions
-        missing = self._groups.missing(request.prefixes)
+        missing = self._groups.pulls.missing(request.prefixes)
         offers = tuple(Offer(worker, header) for worker, header in islice(missing, MAX_OFFERS))
         return codec.encode(DigestReply(offers, versions.head, versions.head_id, versions.num_groups))
 
@@ -306,7 +306,8 @@ class GroupExchange:
     def _accept(self, record: Announcement) -> None:
         self._peers.heard(record.maker)
         if not self._context.trust.standing(record.maker).is_quarantined:
-            if num_known := self._groups.heard(record):
+            new = self._groups.pulls.heard(record, self._context.now())
+            if num_known := len(record.headers) - len(new):
                 self._context.measures.metrics.gossip_duplicates.inc(num_known)
                 self._verdicts.repeat_refusals(record.maker, (header.id for header in record.headers))
             self._wake.set()
@@ -316,8 +317,9 @@ class GroupExchange:
     def _start_pulls(self) -> None:
         if self._leadership.stands_by() and not (self._context.pause.disk_full or self._leadership.is_far_ahead()):
             busy = {pull.peer for pull in self._slow}
-            for pull in self._groups.to_pull(
-                PULL_LIMIT, lambda peer: self._context.trust.standing(peer).is_new, self._context.trust.limit_key, busy
+            trust = self._context.trust
+            for pull in self._groups.pulls.to_pull(
+                self._context.now(), PULL_LIMIT, lambda peer: trust.standing(peer).is_new, trust.limit_key, busy
             ):
                 self._tasks.start(self._pull(pull), f"pull from {pull.peer}")
 
@@ -327,7 +329,7 @@ class GroupExchange:
         wanted = tuple(header.id for header in pull.headers if header.content_bytes <= max_bytes)
         if len(wanted) < len(pull.headers):
             log.blame(TooLarge(f"announced groups of more than {max_bytes} bytes"), pull.peer)
-            self._groups.ignore(header.id for header in pull.headers if header.content_bytes > max_bytes)
+            self._groups.pulls.forget(header.id for header in pull.headers if header.content_bytes > max_bytes)
         try:
             async with asyncio.timeout(PULL_S) as deadline:
                 await self._take_bodies(pull.peer, wanted, self._progress_callback(pull, deadline))
@@ -337,7 +339,8 @@ class GroupExchange:
             log.blame(error, pull.peer)
         finally:
             self._slow.pop(pull, None)
-            self._groups.not_sent(wanted, pull.peer)
+            for group_id in wanted:  # this has no effect on those that arrived
+                self._groups.pulls.failed(group_id, pull.peer, self._context.now())
         self._wake.set()
 
     def _progress_callback(self, pull: pull_queue.Pull, deadline: asyncio.Timeout) -> Callable[[int], None]:
@@ -365,7 +368,7 @@ class GroupExchange:
             if not has_room or (is_new and sum(self._slow.values()) >= MAX_SLOW // NEWCOMER_ONE_IN):
                 return False
             self._slow[pull] = is_new
-            self._groups.let_finish(header.id for header in pull.headers)
+            self._groups.pulls.let_finish(header.id for header in pull.headers)
         return True
 
     async def _take_bodies(self, peer: str, ids: tuple[Hash, ...], on_bytes: Callable[[int], None]) -> None:

@@ -1,13 +1,14 @@
 """The learner's buffer, with the state of every rollout group here: announced, pulled, admitted, trained or dropped.
 
-This object alone knows that state, in memory (the pull queue) and on disk (the table), and keeps both consistent. A group
-is in at most one manifest of the head's chain. Groups of a branch that lost wait for training again. The worker's
-side, which follows this node's own groups, is `outbox.py`.
+Until its admission a group is only in the pull queue, `pulls`, to which callers report announcements and transfers. From
+then on it is also on disk, in the table, and this object keeps both consistent. A group is in at most one manifest of the
+head's chain. Groups of a branch that lost wait for training again. The worker's side, which follows this node's own
+groups, is `outbox.py`.
 """
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from statistics import fmean
 from typing import TypeVar
@@ -19,9 +20,9 @@ from p2prl.groups.outbox import Outbox
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.groups.pools import Selector
 from p2prl.groups.prompt_tables import PromptTables
-from p2prl.groups.pull_queue import IsNew, Owner, Pull, PullQueue
+from p2prl.groups.pull_queue import PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
-from p2prl.records import Announcement, Group, GroupHeader, Hash, Rewards, Version
+from p2prl.records import Group, GroupHeader, Hash, Rewards, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.database import Database
@@ -48,7 +49,7 @@ class Groups:
         self._context = context
         self._versions = versions
         self._table = GroupTable(database, context.swarm)
-        self._queue = PullQueue()
+        self.pulls = PullQueue()
         self.prompts = PromptTables(context, versions)
         self.selector = Selector(context.recipe, context.identity.sign(b"p2prl pools 1\0" + context.swarm))
         self.refused_here: dict[str, int] = {}  # peers' groups that this node refused since it started, by reason
@@ -65,7 +66,7 @@ class Groups:
         self._drop_unreadable()
         self.outbox.count_carried_over()
         for row in self._table.own_waiting():
-            self._queue.own(row.maker, row.header, context.now())
+            self.pulls.own(row.maker, row.header, context.now())
 
     def _drop_unreadable(self) -> None:
         """Drop waiting groups that another release made and this one can't read."""
@@ -74,10 +75,10 @@ class Groups:
 
     # -- waiting groups -----------------------------------------------------------------------------------------------
 
-    def add(self, group: Group, group_id: Hash, signed: bytes, state: str) -> GroupHeader:
+    def _add(self, group: Group, group_id: Hash, signed: bytes, state: str) -> GroupHeader:
         header = header_of(group, group_id, len(signed))
         self._table.save(group, header, signed, state, self._context.unix())
-        self._queue.own(group.maker, header, self._context.now())
+        self.pulls.own(group.maker, header, self._context.now())
         self._logged_bytes += ROW_BYTES + len(signed)
         self.ready.set()
         self.arrived_unscored.set()
@@ -88,6 +89,10 @@ class Groups:
         if self._logged_bytes >= LOG_BYTES:
             self._logged_bytes = 0
             await asyncio.to_thread(self._database.checkpoint)
+
+    def body(self, group_id: Hash) -> bytes | None:
+        """Return the signed group, if it is here."""
+        return self._table.body(group_id)
 
     def staleness(self, row: StoredGroup) -> int | None:
         """Return the age by which `max_age` decides on a group; None where its version is no longer known.
@@ -104,7 +109,7 @@ class Groups:
             self._newest[row.id] = max(group.versions, key=attrgetter("step")) if group else row.version
         return self._versions.age_of(self._newest[row.id])
 
-    def drop_stale(self, rows: Sequence[StoredGroup]) -> list[StoredGroup]:
+    def _drop_stale(self, rows: Sequence[StoredGroup]) -> list[StoredGroup]:
         """Drop the groups that are too old to be trained on, and return the others."""
         old = {row.id: None for row in rows if not self._is_fresh_enough(row)}
         self.drop(old, "too_old")
@@ -116,43 +121,16 @@ class Groups:
 
     # -- groups of peers --------------------------------------------------------------------------------------------
 
-    def heard(self, announcement: Announcement) -> int:
-        """Take an announcement; return how many of its groups were known before."""
-        return len(announcement.headers) - len(self._queue.heard(announcement, self._context.now()))
-
-    def announced(self, holder: str, worker: str, header: GroupHeader) -> None:
-        """Take a group that a peer other than its worker offers."""
-        self._queue.announced(holder, worker, (header,), self._context.now())
-
-    def to_pull(self, limit: int, is_new: IsNew, owner_of: Owner, busy: Container[str] = ()) -> tuple[Pull, ...]:
-        return self._queue.to_pull(self._context.now(), limit, is_new, owner_of, busy)
-
-    def let_finish(self, group_ids: Iterable[Hash]) -> None:
-        """Let a slow pull go on until its bodies have arrived, or `not_sent` is called."""
-        self._queue.let_finish(group_ids)
-
     async def verify_record(self, data: bytes) -> codec.SignedRecord[Group]:
         """Verify and decode a group, while other tasks go on. Raises PeerError."""
         return await _in_thread_if_large(
             lambda data: codec.verify_record(data, Group, self._context.swarm, owner=attrgetter("maker")), data
         )
 
-    def arrived(self, group_id: Hash) -> None:
-        self._queue.have(group_id)
-
-    def not_sent(self, group_ids: Iterable[Hash], peer: str) -> None:
-        """Note which of the groups asked of `peer` did not come; has no effect on those that did."""
-        for group_id in group_ids:
-            self._queue.failed(group_id, peer, self._context.now())
-
-    def ignore(self, group_ids: Iterable[Hash]) -> None:
-        """Never pull these groups."""
-        self._queue.forget(group_ids)
-
     def allow_repull(self, group_ids: Sequence[Hash]) -> None:
         """Forget groups that could not be checked, so that they are pulled again after the next digest exchange."""
-        self._queue.forget(group_ids)
-        self._queue.reopen(group_ids)
+        self.pulls.forget(group_ids)
+        self.pulls.reopen(group_ids)
 
     def has_verdict(self, group_id: Hash) -> bool:
         return self._table.knows(group_id)
@@ -163,14 +141,14 @@ class Groups:
 
     def admit(self, group: Group, group_id: Hash, signed: bytes) -> None:
         """Keep a group of a peer for training."""
-        self.add(group, group_id, signed, "admitted")
+        self._add(group, group_id, signed, "admitted")
 
     def refuse(self, group_id: Hash, reason: str) -> None:
         """Never train on this group."""
         self.count_refused(reason)
         if reason == "unscored" and (group := self._read(self._table.body(group_id))):
             self.prompts.skip_row(group.prompt_index)
-        self.give_up((group_id,), "refused", reason)
+        self._give_up((group_id,), "refused", reason)
         self._refusals[group_id] = reason
 
     def why_given_up(self, group_id: Hash) -> str:
@@ -185,27 +163,13 @@ class Groups:
         """Count a refusal, also of data that can't be decoded as a group."""
         self.refused_here[reason] = self.refused_here.get(reason, 0) + 1
 
-    # -- what peers may ask for -------------------------------------------------------------------------------------
-
-    def digest(self, limit: int | None = None) -> tuple[bytes, ...]:
-        """Return prefixes of the ids of the newest groups known here."""
-        return self._queue.digest(limit)
-
-    def missing(self, prefixes: Iterable[bytes]) -> Iterator[tuple[str, GroupHeader]]:
-        """Yield (worker, header) of groups that we can offer to a peer with this digest."""
-        return self._queue.missing(prefixes)
-
-    def body(self, group_id: Hash) -> bytes | None:
-        """Return the signed group, if it is here."""
-        return self._table.body(group_id)
-
     # -- rewards, in a swarm with reward code -----------------------------------------------------------------------
 
     def to_score(self) -> list[StoredGroup]:
         """Return the waiting groups that have no rewards yet, and drop those that are too old to be trained on."""
         if not self._context.recipe.has_reward_code:
             return []
-        return self.drop_stale([row for row in self._table.to_train() if not row.has_rewards])
+        return self._drop_stale([row for row in self._table.to_train() if not row.has_rewards])
 
     def take_wanted_rewards(self, limit: int) -> list[Hash]:
         """Return groups to ask the leader's rewards for. Those that were trained on are asked for once."""
@@ -257,11 +221,7 @@ class Groups:
     def backlog(self) -> Counter[str]:
         """Count, by announcer, the groups that are yet to be pulled, checked or scored."""
         ready = {row.id for row in self.to_train()}
-        return Counter(announcer for group_id, announcer in self._queue.open_groups() if group_id not in ready)
-
-    def num_unpulled(self) -> int:
-        """Count the announced groups whose bodies are yet to come."""
-        return self._queue.num_waiting()
+        return Counter(announcer for group_id, announcer in self.pulls.open_groups() if group_id not in ready)
 
     def still_waiting(self, group_ids: Iterable[Hash]) -> list[Hash]:
         """Return those of the groups that are neither trained on nor given up."""
@@ -298,16 +258,16 @@ class Groups:
         """Give up groups that can no longer be trained on."""
         ids = tuple(group_ids)
         num_own = sum(row.own for row in self._table.unused(ids))
-        self.give_up(ids, "dropped", reason)
+        self._give_up(ids, "dropped", reason)
         if reason == "too_old":
             self.outbox.grew_too_old(num_own)
 
-    def give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
+    def _give_up(self, group_ids: Sequence[Hash], state: str, reason: str) -> None:
         if not group_ids:
             return
         own = [row for row in self._table.unused(group_ids) if row.own]
         self._table.set_state(group_ids, state, reason, self._context.unix())
-        self._queue.forget(group_ids)
+        self.pulls.forget(group_ids)
         self.outbox.gave_up(own, reason)
 
     def _screened_out(self, prefixes: Sequence[bytes]) -> None:
@@ -315,7 +275,7 @@ class Groups:
         if listed := dict.fromkeys(map(short_id, prefixes)):
             self.drop([row.id for row in self._table.to_train() if short_id(row.id) in listed], SCREENED_OUT)
             if self._context.can_learn:
-                self._queue.trained([*listed])
+                self.pulls.trained([*listed])
 
     def _head_moved(self, move: HeadMove) -> None:
         self._mark_trained(move.returned, move.trained)
@@ -325,15 +285,15 @@ class Groups:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""
         if returned := self._table.full_ids(returned):
             self._table.unmark_trained(returned)
-            self._queue.reopen(returned)
+            self.pulls.reopen(returned)
             for row in filter(None, map(self._table.get, returned)):
                 if row.state in ("own", "admitted"):
-                    self._queue.own(row.maker, row.header, self._context.now())
+                    self.pulls.own(row.maker, row.header, self._context.now())
             self.outbox.announce_again_at(0.0)
         trained = self._table.full_ids(trained)
         own = [row for row in self._table.unused(trained) if row.own]
         self._table.mark_trained(trained, self._context.unix())
-        self._queue.trained(trained)
+        self.pulls.trained(trained)
         self.outbox.trained(own)
         if self._context.recipe.has_reward_code:
             self._trained_unscored += (row.id for row in map(self._table.get, trained) if row and not row.has_rewards)
@@ -359,13 +319,13 @@ class Groups:
             fix = "run a recipe with smaller groups or shorter completions"
             self._context.log.warning("a group made here is too large for the swarm and was dropped", why=why, fix=fix)
             return None
-        header = self.add(group, codec.signed_id(signed), signed, "own")
+        header = self._add(group, codec.signed_id(signed), signed, "own")
         self.outbox.count_made(group)
         return header
 
     def own_waiting(self) -> list[StoredGroup]:
         """Return our groups that are in no manifest yet, and drop those that are too old to be trained on."""
-        return self.drop_stale(self._table.own_waiting())
+        return self._drop_stale(self._table.own_waiting())
 
     def leader_refused(self, group_id: Hash, reason: str) -> None:
         """Count a refusal by the leader, and give the group up unless the reason says nothing against it."""
@@ -377,7 +337,7 @@ class Groups:
             return
         self.outbox.count_refusal(reason)
         if reason != "quarantined" and row is not None and row.own and row.state in ("own", "admitted"):
-            self.give_up((group_id,), "dropped", reason[:64])
+            self._give_up((group_id,), "dropped", reason[:64])
 
     # -- upkeep -----------------------------------------------------------------------------------------------------
 
@@ -385,11 +345,11 @@ class Groups:
         """Give up announced and admitted groups that are too old to be trained on."""
         recipe = self._context.recipe
         horizon = max(0, self._versions.head.step - recipe.learner.max_age)
-        self._queue.expire(
+        self.pulls.expire(
             self._context.now(), KNOWN_S, horizon, 0.0 if recipe.sampling.is_verifiable else STALE_START_S
         )
         if not self._leads:  # the leader drops them as it chooses a batch, and counts them for the quota
-            self.drop_stale([row for row in self._table.to_train() if row.version.step < horizon])
+            self._drop_stale([row for row in self._table.to_train() if row.version.step < horizon])
         self.outbox.expire()
         self._newest = {row.id: self._newest[row.id] for row in self._table.unused(self._newest)}
 

@@ -41,7 +41,7 @@ class LeaderLoad:
         context = self._context
         learner = context.recipe.learner
         supply = controller.supply
-        num_unpulled = self._groups.num_unpulled()
+        num_unpulled = self._groups.pulls.num_waiting()
         num_unscored = max(0, self._groups.backlog().total() - num_unpulled)
         own_share = fmean(group.maker == context.me for group in trained)
         self._recent.append((own_share, num_unscored / controller.max_batch, num_unpulled / controller.max_batch))

@@ -213,7 +213,7 @@ class Life:
         versions = self.stores.versions
         made, give_up, sign, add_state = (
             groups.add_own,
-            groups.give_up,
+            groups._give_up,
             versions.sign,
             versions.files.add_state,
         )
@@ -255,7 +255,7 @@ class Life:
             add_state(staged, name)
 
         groups.add_own = on_made
-        groups.give_up = on_give_up
+        groups._give_up = on_give_up
         versions.sign = on_sign  # pyright: ignore[reportAttributeAccessIssue]
         versions.files.add_state = on_add_state
 

@@ -173,7 +173,7 @@ def test_a_new_leader_knows_all_that_waits(memory_path: Path) -> None:
         followers = [life for life in lives if life is not leader]
         await asyncio.sleep(12)
         new = next(life for life in followers if life.stores.leadership.leads)
-        known = set(new.stores.groups._queue._entries)
+        known = set(new.stores.groups.pulls._entries)
         assert waiting <= known
 
     three_nodes_that_wait(memory_path, check)

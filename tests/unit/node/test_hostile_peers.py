@@ -164,8 +164,8 @@ def test_makers_that_answer_nothing_do_not_hold_up_the_receive_loop(memory_path:
             peer.transport.serve("verdicts", silence)
             await peer.join(places[0].address)
         asked, groups, now = [], lives[0].stores.groups, lives[0].context.now
-        to_pull = groups.to_pull
-        groups.to_pull = lambda *limits: asked.append(now()) or to_pull(*limits)  # pyright: ignore
+        to_pull = groups.pulls.to_pull
+        groups.pulls.to_pull = lambda *limits: asked.append(now()) or to_pull(*limits)  # pyright: ignore
         for peer in silent:
             lives[0].loops.verdicts.record_verdict(peer.key.peer_id, Verdict(bytes(32), False, "wrong_reward"))
         await asyncio.sleep(20)
