@@ -45,10 +45,10 @@ class StateWithEpoch(TrainerState):
     num_train_epochs: int = 0
 
 
-def whole_groups(positions: Sequence[int], size: int) -> list[list[int]]:
+def padded_groups(positions: Sequence[int], size: int) -> list[list[int]]:
     """Divide completions into groups, and fill the last one up with the first completions.
 
-    >>> whole_groups(range(5), 3)
+    >>> padded_groups(range(5), 3)
     [[0, 1, 2], [3, 4, 0]]
     """
     count = len(positions)
@@ -85,7 +85,7 @@ class RewardFunctions:
         count = len(group.completions)
         size = self._setup.group_size if self._setup.revision > 1 else max(1, count)
         state = self._state(group)
-        parts = [_select(arguments, positions) for positions in whole_groups(range(count), size)]
+        parts = [_select(arguments, positions) for positions in padded_groups(range(count), size)]
         calls = [(name, part) for part in parts for name in self._functions]
         columns: dict[str, list[Cell]] = {name: [] for name in self._functions}
         for (name, part), outcome in zip(calls, self._call_all(calls, state), strict=True):
@@ -137,7 +137,7 @@ class RewardFunctions:
         values = {position: outcome[0] for position, outcome in enumerate(copies) if isinstance(outcome, list)}
         if len(values) in (0, size):
             return failed
-        (others,) = whole_groups(list(values), size)
+        (others,) = padded_groups(list(values), size)
         (together,) = self._call_all([(name, _select(group, others))], state)
         if together != [values[position] for position in others]:
             self._independent.discard(name)
