@@ -9,7 +9,7 @@ founder signs from a backup or a second machine, so both are intended and they a
 before it is used, so a restart never reverts to an older one.
 
 A roster can also roll the run back: `go_on_from` is the manifest id of the version to resume from, and `since` is the
-number of the roster that ordered it. A manifest is the signed record of a version.
+number of the roster that ordered it.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Training curves by step, from the metrics in manifests (the signed records of versions).
+"""Training curves by step, from the metrics in manifests.
 
 The dashboard, the public page, the Python API and the model card all read these, so that their figures agree. A run can
 continue under a changed recipe, a successor, whose record carries the earlier curves. The lineage is the first recipe with

@@ -1,7 +1,6 @@
 """The scores of versions on held-out prompts, measured by several nodes.
 
-A set is an extra test set of the recipe. The leader publishes the results as metrics in manifests, the signed records of
-versions.
+A set is an extra test set of the recipe. The leader publishes the results as metrics in manifests.
 
 A node has one score for a version. The median counts, so that one false score among three changes little. A set
 that no node could evaluate has no score. Numbers of other learners may be anything, and are dropped unless they are finite.

@@ -1,7 +1,7 @@
 """All that a node knows about the quality of versions.
 
-It follows the head (the newest version), protects the weights that evaluations still need from deletion, and adds the
-newest results to the manifests (signed version records) that this node publishes.
+It follows the head, protects the weights that evaluations still need from deletion, and adds the newest results to the
+manifests that this node publishes.
 """
 
 import math

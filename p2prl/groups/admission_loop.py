@@ -1,6 +1,6 @@
 """Check the groups that peers send: each is admitted for training, or refused with a verdict for its worker.
 
-A manifest is the signed record of a policy version. A worker is quarantined for a while after too many refused groups.
+A worker is quarantined for a while after too many refused groups.
 
 A group is admitted only when it passes the rules of `admission` and the environment gives the same rewards here. A bad group
 costs its worker's reputation and never ends the loop. A group gets one verdict, and none while this node is too far behind to

@@ -1,7 +1,7 @@
 """Rollout groups on disk: their bodies, their state, the counters of our own groups.
 
-A body is the signed group, and a counter its worker's serial number for it. A home is a node's data directory. The head's
-chain is the versions up to the newest one; their records (manifests) may list groups by short ids, which are prefixes.
+A body is the signed group, and a counter its worker's serial number for it. A home is a node's data directory. Manifests
+may list groups by short ids, which are prefixes.
 
 A counter is never used twice, even after a crash. The id of a trained group is remembered, also when its body
 was pruned or never came. Our own groups that wait for the learner are never pruned. Recipes of one home share the file, and

@@ -1,7 +1,7 @@
 """Elect the leader: one lease a term, won by a majority of a small electorate and renewed by gossip.
 
-Terms and votes are as in Raft. A lease is the leader's signed heartbeat, the head is a node's newest model version, and the
-standby is the learner that keeps a trainer running, to lead next.
+Terms and votes are as in Raft. A lease is the leader's signed heartbeat, and the standby is the learner that keeps a
+trainer running, to lead next.
 
 `decide` is pure: it takes a state, an event and monotonic seconds, and returns the next state and the actions that `store.py`
 carries out in order. Records arrive verified: their signatures are good, the signer is the leader, candidate or voter that

@@ -1,7 +1,7 @@
 """This node's part in elections: its votes, the leader that it follows, and the lease that it renews as leader.
 
-The head is the newest model version, and a manifest a version's signed record. The roster is the founder's signed list of
-learners. The standby is next in line to lead, and the committee helps the leader compute gradients.
+The roster is the founder's signed list of learners. The standby is next in line to lead, and the committee helps the leader
+compute gradients.
 
 A lease is the leader's signed heartbeat, and counts only when that leader published it. `election.decide` makes every
 decision. Only peers that may learn, by the recipe or by the founder's roster, vote and lead, and they lead only from a

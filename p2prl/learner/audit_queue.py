@@ -1,7 +1,6 @@
 """Decide when the leader audits a group, so that audits neither lose late work nor hold up training.
 
 An audit checks that a group's completions were really sampled from the policy. New keys are workers without a track record.
-The head is the newest version.
 
 An audit scores each token under the weights that sampled it, with one forward pass for each version in the group.
 

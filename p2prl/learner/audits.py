@@ -1,8 +1,8 @@
 """Use other learners' work to check workers, without trusting those learners.
 
-An audit re-scores a group to check that it was really sampled from the policy. The head is the newest version, the roster
-the founder's signed list of learners, and the standby next in line to lead. Committee members each compute the partial
-gradient of a work unit, a part of the batch.
+An audit re-scores a group to check that it was really sampled from the policy. The roster is the founder's signed list of
+learners, and the standby next in line to lead. Committee members each compute the partial gradient of a work unit, a part
+of the batch.
 
 `DelegatedAudits` lets idle learners audit waiting groups (see `trust/audits.py`), which saves the leader's time.
 """

@@ -1,8 +1,8 @@
 """Trains and publishes versions while this node leads; stands by, or computes gradients for the leader, while it does not.
 
-The head is the newest version, a manifest a version's signed record, and the lease the leader's heartbeat, which names the
-head. Before a step, screening replaces groups that teach little by surplus ones, and audits check that groups were really
-sampled from the policy. A committee of other learners may share the gradient's computation.
+The lease is the leader's heartbeat, which names the head. Before a step, screening replaces groups that teach little by
+surplus ones, and audits check that groups were really sampled from the policy. A committee of other learners may share the
+gradient's computation.
 
 A group is in one manifest of a chain. While `publisher.py` turns a step into a version, the trainer goes on with the
 next step, which is discarded if its parent does not become the head. A group that makes steps fail is found and refused.

@@ -1,7 +1,7 @@
 """Turns the leader's steps into versions, while the trainer already computes the next one.
 
-The trainer leaves a snapshot of its weights. Threads encode the deltas and sync them to the disk. Then the manifest (the
-version's signed record) is synced too, and only after that does the version become the head, which the lease announces.
+The trainer leaves a snapshot of its weights. Threads encode the deltas and sync them to the disk. Then the manifest is
+synced too, and only after that does the version become the head, which the lease announces.
 
 One step is published at a time, so the trainer is at most one version ahead of the head. A step whose parent is no longer
 the head, or whose leader's term has ended, is discarded, and its groups wait for another step.

@@ -1,6 +1,6 @@
 """Replicates the leader's optimiser state to the standby, the learner that is next in line to lead.
 
-The head is the newest version. A committee is several learners that each compute a partial gradient of a step.
+A committee is several learners that each compute a partial gradient of a step.
 
 The standby copies checkpoints periodically, and loads the newest when it has to make a step. Such copies stay in memory
 where there is room. In a committee of revision 1, it copies one checkpoint instead, and then replays every step from its

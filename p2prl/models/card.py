@@ -1,8 +1,7 @@
 """The model card of an exported version: what it is, how it was trained, how to use it. No torch, no files.
 
-Data from peers (the numbers in manifests, which are the signed records of versions, and the recipe's text) can't inject
-markup. Non-finite numbers are omitted, the recipe's code fence is longer than any inside it, and control characters are
-escaped.
+Data from peers (the numbers in manifests, and the recipe's text) can't inject markup. Non-finite numbers are omitted, the
+recipe's code fence is longer than any inside it, and control characters are escaped.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Tell a node's owner when its work is not used, why, and what helps. "Health good" means that none of this applies.
 
 The work is rollout groups. The leader (the elected learner) admits a group once it has validated it, and may then train on
-it. Each training step makes a version; the head is this node's newest.
+it. Each training step makes a version.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Count each node's credit: how much of the training data and steps it contributed, according to the versions' manifests.
 
-A manifest is a version's signed record, whose `makers` are the workers of its groups. Manifests link to their parents, in a
-chain that ends at the head. Old ones are pruned, but those that name this node stay in the file `own_manifests`.
+A manifest's `makers` are the workers of its groups. Manifests link to their parents, in a chain that ends at the head. Old
+ones are pruned, but those that name this node stay in the file `own_manifests`.
 """
 
 from collections import Counter

@@ -1,7 +1,7 @@
 """The training curves of the whole run for a running node, however late it joined.
 
-Invariant: at most MAX_POINTS versions and the head (the newest) are looked at, and each one's manifest (its signed record,
-with the step's metrics) is read once.
+Invariant: at most MAX_POINTS versions and the head are looked at, and each one's manifest, which has the step's metrics, is
+read once.
 """
 
 import asyncio

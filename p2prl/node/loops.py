@@ -1,7 +1,7 @@
 """Create, start and stop the background loops of one node.
 
 The leader is the elected learner that runs the optimiser, and the standby is next in line. The committee is the learners
-that share a step's gradient computation. The head is the newest model version.
+that share a step's gradient computation.
 
 No process and no socket is created here. The engine, trainer and environment come as `Ports` (interfaces), so that the
 simulator runs the same loops with scripted ones.

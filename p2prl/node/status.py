@@ -1,7 +1,7 @@
 """Reads the state of a node for the page and the command line.
 
-The leader is the elected learner, and a term is one leader's time in office. The head is this node's newest model version,
-and a peer's `held` is that peer's. A manifest is a version's signed record, which lists its weight files (`contents`).
+The leader is the elected learner, and a term is one leader's time in office. A peer's `held` is its head. A manifest lists
+its version's weight files (`contents`).
 
 Metrics, plots and the page are all made from these records.
 """

@@ -1,7 +1,6 @@
 """Read the model versions in a node's home (its data directory), whether the daemon runs or not.
 
-A manifest is the signed record of one version, and the head is the newest version. A state file holds a version's full
-weights. A run that changed its recipe spans several swarms, which form its lineage.
+A state file holds a version's full weights. A run that changed its recipe spans several swarms, which form its lineage.
 
 Invariants: the database is opened read-only; a manifest counts only under its own hash and with its learner's signature.
 Versions that the founder or the learners took back are not on the chain, even if the node has not run since.

@@ -4,8 +4,7 @@ A swarm card (its listing) is not trusted. The recipe, whose hash is the swarm's
 have signed the card and the roster of learners. One of these learners must have signed the newest version and its time.
 Only the number of nodes and the pace are unverified.
 
-A manifest is the signed record of a version. A lease is the signed heartbeat of the leader (the elected learner), and names
-the head, its newest version.
+A lease is the signed heartbeat of the leader (the elected learner), and names its head.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
 """The rollout loop: samples groups, loads new weights, and runs the evaluations assigned to this node.
 
-A group's counter (its sequence number on this worker) is never reused, even after kill -9. A new head (the latest model
-version) is loaded at once, even within a completion, except during an evaluation. The recipe and the quota set by the
-leader (the elected learner) cap our groups in flight, that is, being sampled or waiting for the learner, so that none
-is wasted. While the learner holds a shared GPU, completions in progress are suspended and none is lost.
+A group's counter (its sequence number on this worker) is never reused, even after kill -9. A new head is loaded at once,
+even within a completion, except during an evaluation. The recipe and the quota set by the leader (the elected learner) cap
+our groups in flight, that is, being sampled or waiting for the learner, so that none is wasted. While the learner holds a
+shared GPU, completions in progress are suspended and none is lost.
 
 With verifiable sampling, learners audit groups: they check that each was sampled from the versions that it names. A worker
 is new, with a separate quota, until enough of its groups have been trained on; then it is proven.

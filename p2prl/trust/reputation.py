@@ -1,7 +1,7 @@
 """Reputations of workers: the mean of a beta posterior over the verdicts (admitted or refused) on their rollout groups.
 
 A key (peer id) is new until enough of its groups were trained on, and proven after that. An audit checks that a group was
-really sampled from the policy. A manifest is the signed record of a version.
+really sampled from the policy.
 
 Only refusals that honest nodes don't cause count against a peer, so a late group does not. A peer with a low score is
 quarantined: all its groups are refused. Evidence decays exponentially, so that a repaired node leaves quarantine by

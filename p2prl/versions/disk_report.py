@@ -1,7 +1,7 @@
 """Report the versions on this node's disk, why each is kept, and the progress towards a better one. Pure.
 
 A state is a version's full weights. A content is a downloadable file: a delta, or an anchor (a published state).
-The head is the newest version in use, and a manifest a version's signed record. `held.parts` are partial downloads.
+`held.parts` are partial downloads.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,8 +1,7 @@
 """Restores the policy versions that earlier runs left in the node's home directory.
 
-A manifest is the signed record of one version. Manifests link to their parents in a chain, whose newest is the head. A
-state is a file with a version's full weights. A content is a file that peers transfer, such as a weight delta. Contents
-and their partial downloads (parts) are in the `blobs` folder.
+Manifests link to their parents in a chain. A state is a file with a version's full weights. A content is a file that peers
+transfer, such as a weight delta. Contents and their partial downloads (parts) are in the `blobs` folder.
 
 Manifests and weights are used only when their hashes match. Weights that another release trained are kept.
 """

@@ -1,8 +1,7 @@
-"""All policy versions that this node knows: their manifests (signed records), the head in use, and their weights.
+"""All policy versions that this node knows: their manifests, the head in use, and their weights.
 
-The head is the newest version, and its chain is the head with its ancestors. To follow a head is to download it. A state is
-a file of full weights, and an anchor a published state. The roster is the founder's signed list of learners, which can also
-roll training back.
+The chain is the head with its ancestors. To follow a head is to download it. A state is a file of full weights, and an
+anchor a published state. The roster is the founder's signed list of learners, which can also roll training back.
 
 This object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
 by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are

@@ -4,8 +4,8 @@ A version is stored as a state (its full weights), as deltas from earlier versio
 since a running one collects garbage itself. The last and the best version of other recipes are deleted only by
 `gc --forget`.
 
-In the store, `contents` are downloadable files (deltas, or full weights) and `parts` are unfinished downloads. The head is
-the newest version, and the chain is the signed records (manifests) of it and its ancestors.
+In the store, `contents` are downloadable files (deltas, or full weights) and `parts` are unfinished downloads. The chain is
+the manifests of the head and its ancestors.
 """
 
 import os

@@ -1,7 +1,7 @@
 """`p2prl credit`: show this node's share of the training data, and sign or check a receipt for it.
 
-The evidence is the manifests: the learners' signed records of versions, which name the workers whose groups were used.
-The chain is the manifests that lead to the head, the newest version. A `Credit` is `groups` out of the swarm's `of_groups`.
+The evidence is the manifests, which name the workers whose groups were used. The chain is the manifests that lead to the
+head. A `Credit` is `groups` out of the swarm's `of_groups`.
 """
 
 import textwrap

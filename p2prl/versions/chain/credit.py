@@ -1,7 +1,7 @@
 """Count whose rollout groups the model learned from, and sign a receipt for one's own.
 
-A manifest is the signed record of a version. Its `makers` are hashes of the groups' workers, its `group_answers` their
-numbers of completions, and its `parts` say which learner computed which share of the gradient.
+A manifest's `makers` are hashes of the groups' workers, its `group_answers` their numbers of completions, and its `parts`
+say which learner computed which share of the gradient.
 
 Learners name the workers of the groups in each manifest that they sign. So nobody has to believe the receipt's owner: a
 receipt holds when the chain up to its version gives the same numbers.

@@ -1,7 +1,7 @@
 """Choose the files that a learner publishes with a version, and validate those that a manifest lists. Pure.
 
 A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
-anchor (a published state). A manifest is the signed record of a version.
+anchor (a published state).
 """
 
 from collections.abc import Iterable

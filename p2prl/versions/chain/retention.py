@@ -1,7 +1,6 @@
 """Choose the weight files to delete, so that the disk and the memory each fit their budget. Pure.
 
-A manifest is the signed record of a version. The head is the newest version, and its chain is the head with its ancestors.
-Versions on other branches are "beside" the chain.
+The chain is the head with its ancestors. Versions on other branches are "beside" the chain.
 
 A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
 anchor (a published state). Files are named by their hash, so versions with the same weights share one.

@@ -1,6 +1,6 @@
 """Manifests and the head on disk: a table in the node's database, and a journal that survives the loss of the database.
 
-A manifest is the signed record of a version. Manifests link to their parents in a chain, whose newest is the head.
+Manifests link to their parents in a chain.
 
 A manifest is in the journal before it is in the table, so a node alone keeps its chain if its database is
 corrupt. A manifest that a full disk refused is written before any later one and before the head: the chain has no holes.

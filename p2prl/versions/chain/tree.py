@@ -1,7 +1,7 @@
 """The tree of versions: the order of heads, the ages of versions, the groups that each branch was trained on.
 
-A manifest is the signed record of a version, and a link is its `TreeNode`. A head is the tip of a branch, and its chain is
-the path to it from the base version. A term is one leader's time in office.
+A link is a manifest's `TreeNode`. A head is the tip of a branch, and its chain is the path to it from the base version. A
+term is one leader's time in office.
 
 A version's step is its parent's plus one, its term is not lower, and its cumulative number of groups is its
 parent's plus its own. No group is trained on twice on one chain. Where old versions are missing, a link has the next older

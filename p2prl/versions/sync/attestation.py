@@ -1,7 +1,7 @@
 """Verifies with the learners that a chain with gaps is the swarm's real one.
 
-A chain is a sequence of manifests (signed version records), and the head is its newest. The roster is the founder's signed
-list of learners, and the standby is next in line to lead. A checkpoint here is a signed statement, not model weights.
+A chain is a sequence of manifests. The roster is the founder's signed list of learners, and the standby is next in line to
+lead. A checkpoint here is a signed statement, not model weights.
 
 A node that joins late gets only the newest manifests and the milestones (old manifests that every node keeps), so it can't
 check the parent links. It asks learners to confirm the chain instead. The leader and the standby also sign a checkpoint of

@@ -1,4 +1,4 @@
-"""Choose the next head (newest version of a chain) to sync to, among those that peers announced.
+"""Choose the next head to sync to, among those that peers announced.
 
 The table is bounded and has the newest head of each announcing peer, its holder. The leader's head comes first, then the
 one that has waited longest. A holder that fails gets exponential backoff (the leader only a second), so that a peer that

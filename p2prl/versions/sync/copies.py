@@ -1,7 +1,6 @@
 """Write a version's full weights to the disk now and then or after damage, and free their memory during a pause.
 
-`chain/recovery.py` decides when a copy is due. The head is the newest version, and an anchor is a version that newcomers
-can download in full.
+`chain/recovery.py` decides when a copy is due. An anchor is a version that newcomers can download in full.
 
 Newcomers get anchors from fewer nodes than deltas: from the leader, the standby, other newcomers, and the workers whose
 hourly copy is that version. A learner keeps reading its copy and the deltas since, to find damage while it still has the

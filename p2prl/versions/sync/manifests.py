@@ -1,7 +1,7 @@
-"""Fetch manifests (the signed records of versions) from peers, from a head back to a known one, and serve ours.
+"""Fetch manifests from peers, from a head back to a known one, and serve ours.
 
-A head is the newest version of a chain. The roster is the founder's signed list of learners. An upstream peer is this
-node's parent in the tree by which new versions spread.
+The roster is the founder's signed list of learners. An upstream peer is this node's parent in the tree by which new
+versions spread.
 
 Each manifest is checked when it arrives, and kept as bytes until the branch is complete. Each is by a learner, or before
 the version that the founder's roster goes on from. Their number and size are bounded, and they must come at a minimum rate,

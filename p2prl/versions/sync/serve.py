@@ -1,6 +1,6 @@
 """Finds the files that peers may download from us, and detects damaged ones.
 
-A content is any downloadable file, named by its hash and listed in a manifest, the signed record of a version.
+A content is any downloadable file, named by its hash and listed in a manifest.
 
 A local state file (a version's full weights) is served as that version's anchor (its published full weights) only if their
 bytes are identical. A damaged file is no longer served, and is fetched again. Whole files are hashed one at a time,

@@ -1,7 +1,7 @@
 """Fetch the weights of a version by the cheapest path, rebuild old ones, repair damaged files, and delete old files.
 
 A state is a file with full weights. A content is a downloadable file: a delta, or an anchor (a published state).
-A source is a content with the version that it gives, and a path is a sequence of sources. The head is the newest version.
+A source is a content with the version that it gives, and a path is a sequence of sources.
 
 A state is used only when its hash is the version's. When a content has the right hash and gives a wrong state, its
 publisher is blamed and the content is never used again. When a path fails, the next cheapest is tried, also after an
