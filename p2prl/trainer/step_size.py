@@ -34,17 +34,16 @@ def warmup_share(step: int, warmup_steps: int) -> float:
 
 
 def batch_factor(num_groups: int, entropy: float, recipe: Recipe) -> float:
-    """Return the learning rate's factor for this batch. Adam's rate scales with the square root of a batch's size.
+    """Return the share of the learning rate for a small batch. Adam's rate scales with the square root of a batch's size.
 
     A batch is small if it is short of groups, or if its `entropy`, summed over all tokens, is low. Its gradient then rests
     on a few uncertain tokens, and full steps undo what the model knows. Low entropy alone never takes the rate
-    below the usual one of large models. The factor exceeds 1 only where a committee has grown the batch.
+    below the usual one of large models.
     """
     learner = recipe.learner
     lowest = (USUAL_RATES[learner.training] / learner.learning_rate) ** 2
     entropy_share = entropy / (FULL_BATCH_ENTROPY * recipe.batch_scale)
-    group_share = min(num_groups, learner.max_batch) / learner.groups_per_step
-    return math.sqrt(min(group_share, max(lowest, entropy_share)))
+    return math.sqrt(min(1.0, num_groups / learner.groups_per_step, max(lowest, entropy_share)))
 
 
 def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:

@@ -105,14 +105,9 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
         (4, math.nan, {"training": "lora"}, 1e-5 / RATE),
         (4, 32.0, {"learning_rate": 1e-6}, 1.0),
         (1, 32.0, {"learning_rate": 1e-7}, 0.5),
-        (16, 5000.0, {"batch_growth": 4}, 2.0),
-        (9, 5000.0, {"batch_growth": 4}, 1.5),
-        (16, 256.0, {"batch_growth": 4}, 0.5),
-        (999, 1e9, {"batch_growth": 4}, 2.0),
-        (16, 5000.0, {"batch_growth": 4, "fill_step": True}, 1.0),
     ],
 )
-def test_the_rate_follows_a_batchs_groups_and_entropy(num_groups, entropy, learner, factor):
+def test_a_batch_with_few_groups_or_little_entropy_takes_a_short_step(num_groups, entropy, learner, factor):
     assert batch_factor(num_groups, entropy, braked(**learner)) == pytest.approx(factor)
 
 
