@@ -37,9 +37,10 @@ def hash_file(path: Path, *, small_pieces: bool = False) -> Hash:
     return content_name(*_read(path, small_pieces))
 
 
-def check_content(content: Content, max_bytes: int) -> None:
+def check_content(content: Content, max_bytes: int, *, allows_small_pieces: bool = False) -> None:
     """Raise BadRecord for a content that contradicts itself or is too large."""
-    expected = -(-content.content_bytes // piece_size_of(content))
+    size = piece_size_of(content) if allows_small_pieces else piece_size(content.content_bytes, small=False)
+    expected = -(-content.content_bytes // size)
     if not 0 < content.content_bytes <= max_bytes or len(content.pieces) != expected or expected > MAX_PIECES:
         raise BadRecord(f"a content of {content.content_bytes} bytes in {len(content.pieces)} pieces")
     if content.content_hash != content_name(content.content_bytes, content.pieces):

@@ -27,7 +27,7 @@ class NextContents(msgspec.Struct, frozen=True):
     anchor: bool
 
 
-def check(manifest: Manifest, max_bytes: int = MAX_VERSION_BYTES) -> None:
+def check(manifest: Manifest, max_bytes: int = MAX_VERSION_BYTES, *, allows_small_pieces: bool = False) -> None:
     """Raise BadRecord for contents that contradict themselves, or have more than `max_bytes` each."""
     learner = manifest.learner
     name = f"the manifest of version {manifest.version}"
@@ -37,7 +37,7 @@ def check(manifest: Manifest, max_bytes: int = MAX_VERSION_BYTES) -> None:
         if content.base is not None and content.base.step >= manifest.version.step:
             raise BadRecord(f"{name} has a delta from {content.base}, which is not before it", peer=learner)
         try:
-            check_content(content, max_bytes)
+            check_content(content, max_bytes, allows_small_pieces=allows_small_pieces and content.kind == DELTA)
         except BadRecord as error:
             raise BadRecord(f"{name} announces {error}", peer=learner) from None
     if len({content.content_hash for content in manifest.contents}) != len(manifest.contents):

@@ -16,6 +16,7 @@ from itertools import islice
 import msgspec
 
 from p2prl.records import Content
+from p2prl.runtime.backoff import backoff_s
 from p2prl.versions.chain.pieces import piece_bytes, piece_size_of
 from p2prl.versions.transfer.messages import MAX_NAMED, MAX_REQUESTED
 
@@ -128,7 +129,7 @@ class PieceScheduler:
         holder = self.holders[peer]
         holder.asked_at = None
         holder.num_failures += 1
-        pause_s = min(FAILURE_PAUSE_S * 2 ** min(holder.num_failures - 1, 9), MAX_FAILURE_PAUSE_S)
+        pause_s = backoff_s(holder.num_failures, FAILURE_PAUSE_S, MAX_FAILURE_PAUSE_S)
         holder.ask_at = holder.paused_until = now + pause_s
 
     def begins(self, stream: int, index: int, now: float) -> bool:

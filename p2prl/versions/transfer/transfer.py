@@ -96,7 +96,7 @@ async def fetch(
     """
     options = options or Options()
     node = node or DownloadContext()
-    check_content(content, MAX_CONTENT_BYTES)
+    check_content(content, MAX_CONTENT_BYTES, allows_small_pieces=True)
     target = content_path(folder, content.content_hash)
     name = content.content_hash
     if await asyncio.to_thread(target.is_file):

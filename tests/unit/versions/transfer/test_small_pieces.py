@@ -5,13 +5,16 @@ import asyncio
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from p2prl.errors import BadRecord
 from p2prl.records import PIECE_BYTES, Content
+from p2prl.versions.chain import publish_plan
 from p2prl.versions.chain.contents import check_content, content_name, content_of
 from p2prl.versions.chain.pieces import piece_bytes, piece_size
 from p2prl.versions.transfer.partial import PartialFile, content_path
 from p2prl.versions.weight_files import why_content_invalid
+from tests import factories
 from tests.sim.memory_transport import Conditions
 from tests.unit.versions.transfer.transfers import MIB, Swarm, data_of, now, virtual
 
@@ -45,14 +48,23 @@ def test_a_receiver_cuts_a_content_as_its_publisher_did(num_bytes, small):
     size = piece_size(num_bytes, small=small)
     lengths = [min(size, num_bytes - at) for at in range(0, num_bytes, size)]
     content = listing(num_bytes, len(lengths))
-    check_content(content, num_bytes)
+    check_content(content, num_bytes, allows_small_pieces=True)
     assert [piece_bytes(content, index) for index in range(len(lengths))] == lengths
 
 
 @pytest.mark.parametrize("num_pieces", [0, 2, 4, 39, 41, 2**16])
 def test_any_other_number_of_pieces_is_refused(num_pieces):
     with pytest.raises(BadRecord):
-        check_content(listing(10 * MIB, num_pieces), 10 * MIB)
+        check_content(listing(10 * MIB, num_pieces), 10 * MIB, allows_small_pieces=True)
+
+
+def test_only_deltas_may_have_small_pieces_and_only_where_the_recipe_allows_them():
+    delta = factories.manifest(contents=(replace(listing(MIB, 4), base=factories.version(0)),))
+    anchor = factories.manifest(contents=(replace(listing(MIB, 4), kind="anchor"),))
+    publish_plan.check(delta, allows_small_pieces=True)
+    for manifest, allows in ((delta, False), (anchor, True)):
+        with pytest.raises(BadRecord, match="in 4 pieces"):
+            publish_plan.check(manifest, allows_small_pieces=allows)
 
 
 def test_a_stored_file_is_checked_by_its_name(tmp_path):
@@ -81,6 +93,8 @@ def test_small_pieces_reach_seven_members_sooner(memory_path):
         content, _ = hold(leader.folder, data, small)
         leader.known[content.content_hash] = content.pieces
         leader.is_learner = True
+        for member in members:
+            member.surroundings.item_bytes = SMALL  # as after earlier downloads at this speed
         began = now()
         paths = await asyncio.gather(*(member.fetch(content) for member in members))
         assert all(path.read_bytes() == data for path in paths)
