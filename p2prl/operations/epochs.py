@@ -11,7 +11,7 @@ from p2prl.groups.row_order import has_row_order
 from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.inspector import ask_inspector
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe import data_folders
+from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.paths import Home
 
 KEY = "learner.last_version"
@@ -47,4 +47,15 @@ def set_epochs(home: Home, document: TOMLDocument, epochs: float, reporter: Repo
         reporter.warn(
             "This recipe draws its rows with replacement, so an epoch misses about a third of them. To reach them all, "
             "it needs revision = 2 and no sampling.by_difficulty"
+        )
+
+
+def warn_if_epochs_change(before: Recipe, after: Recipe, reporter: Reporter) -> None:
+    """Warn where a recipe keeps the end of its origin, but trains on another number of rows until then."""
+    last_version = after.learner.last_version
+    ratio = after.learner.groups_per_step / before.learner.groups_per_step
+    if last_version and last_version == before.learner.last_version and ratio != 1:
+        reporter.warn(
+            f"The run still ends at version {last_version}, but each step now takes {ratio:.3g} times as many rows, which "
+            f"changes the number of epochs. To choose the end anew, give that number or set {KEY}"
         )

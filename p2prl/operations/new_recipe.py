@@ -24,7 +24,7 @@ from p2prl.operations import trial, trl_differences
 from p2prl.operations.adapter import find_adapter, merged_source
 from p2prl.operations.data_source import recall
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
-from p2prl.operations.epochs import check_epochs, set_epochs
+from p2prl.operations.epochs import check_epochs, set_epochs, warn_if_epochs_change
 from p2prl.operations.first_look import FirstLook, first_look
 from p2prl.operations.gpus import Fit, fit, parse_gpus
 from p2prl.operations.model_checks import cached_model, check_source, read_chat_template, require_room, set_model
@@ -106,6 +106,8 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _set_training(home, document, origin, request, reporter)
     if request.epochs is not None:
         set_epochs(home, document, request.epochs, reporter)
+    else:
+        warn_if_epochs_change(origin, recipe_of(document, label), reporter)
     set_needs(document, label)
     recipe = recipe_of(document, label)
     if request.is_draft:
@@ -291,7 +293,8 @@ def _set_presets(document: TOMLDocument, origin: Recipe, request: RecipeRequest,
     if not from_starter:
         reporter.note(f"The settings come from {request.origin}. Without --from, a recipe gets the current defaults.")
     if replaced := changes(origin, recipe_of(document, str(request.path))):
-        reporter.note(f"Current defaults replace these settings of {request.origin}: {'; '.join(replaced)}.")
+        cause = "Current defaults" if from_starter else "Your choices also"
+        reporter.note(f"{cause} replace these settings of {request.origin}: {'; '.join(replaced)}.")
 
 
 def _set_task(

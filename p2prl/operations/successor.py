@@ -30,7 +30,7 @@ from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.operations.consent import settle_consent
 from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
-from p2prl.operations.epochs import check_epochs, set_epochs
+from p2prl.operations.epochs import check_epochs, set_epochs, warn_if_epochs_change
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.model_checks import require_room
 from p2prl.operations.objective_check import check_changed_objective
@@ -89,6 +89,8 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         step = _first_step(versions_of(home, parent, parent_text), request)
         set_epochs(home.of(parent.swarm_id), document, request.epochs, reporter, step)
     draft = recipe_of(document, edited or "the edited recipe")
+    if request.epochs is None:
+        warn_if_epochs_change(parent, draft, reporter)
     signed = _signed_before(home, lineage, draft, request)
     differences = tuple(changes(parent, draft))
     _check_edit(home, parent, draft, is_unchanged=not differences and step is None and not request.best)

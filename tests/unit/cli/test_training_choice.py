@@ -116,6 +116,9 @@ def test_epochs_count_the_training_rows(tmp_path):
     result = new(tmp_path, *data, "--epochs", 2.5, "--set", "learner.groups_per_step=8")
     assert "100 training rows" in result.output, result.exception
     assert recipes.load(tmp_path / "mine.toml").learner.last_version == 32
+    origin = (tmp_path / "mine.toml").rename(tmp_path / "origin.toml")
+    copied = new(tmp_path, "--from", origin, "--set", "learner.groups_per_step=2")
+    assert "0.25 times as many rows" in copied.output and "as many rows" not in result.output
 
 
 @pytest.mark.parametrize(
