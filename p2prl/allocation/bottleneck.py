@@ -47,6 +47,7 @@ class Signs(NamedTuple):
     may_share: bool = False  # the leader decides for each step whether to share it
     is_shared: bool = False  # the last step
     can_grow_pools: bool = False
+    is_starved: bool = False  # workers have not caught up since the leader last waited for them
 
 
 def find(signs: Signs) -> int:
@@ -56,7 +57,8 @@ def find(signs: Signs) -> int:
     if signs.unpulled >= UNPULLED_FROM:
         return NETWORK
     is_ready = signs.ready >= READY_FROM  # whoever made the groups, generation keeps up
-    if not is_ready and (signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM):
+    spares_workers = signs.may_share and not signs.is_shared and signs.is_starved
+    if not is_ready and (signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM or spares_workers):
         return GENERATION
     if signs.may_share and (signs.is_shared or is_ready or not signs.can_grow_pools):
         return SHARED if signs.is_shared else UNSHARED

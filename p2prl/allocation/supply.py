@@ -21,7 +21,6 @@ MAX_SCORING_LOAD = 1 / 3  # of the leader's cores; beyond it, steps get slower b
 PATIENCE = 3.0  # steps' time without a batch, after which the leader generates again
 MIN_PATIENCE_S = 2.0
 SHORT_WAIT = 0.1  # of the time between two steps; after a longer wait for groups, generation sets the pace
-SHORTAGE_STEPS = 16  # after which a shortage is forgotten, since the quota may hide that it is over
 MIN_S = 1e-3
 
 
@@ -60,15 +59,12 @@ class Supply:
         self._keeps_reserve = recipe.learner.surplus > 1
         self.cycles = deque[Cycle](maxlen=REMEMBERED)
         self.starved_s = 0.0  # the time between two batches while generation sets the pace, and otherwise 0
-        self._num_supplied_steps = 0  # since the last repeated wait
         self._open: Cycle | None = None
         self._began_at: float | None = None
         self._idle_since: float | None = None
         self._waiting = set[Hash]()
 
     def observe(self, queue: Queue, now: float) -> None:
-        if self._open is None and self.starved_s and self._has_recovered(queue):
-            self.starved_s = self._recent_starved_s
         cycle = self._open = self._open or Cycle(queue.num_proven, queue.num_new)
         cycle.expired.update(queue.expired)
         for group_id, (size, age) in queue.supplied.items():
@@ -84,11 +80,6 @@ class Supply:
         elif not queue.has_batch and self._idle_since is None:
             self._idle_since = now
 
-    def _has_recovered(self, queue: Queue) -> bool:
-        """A shortage is not over while workers only just keep up: a shared step would take their time, and renew it."""
-        is_growing = queue.num_proven - self.cycles[-1].num_proven >= SHORT_WAIT * self._num_slots
-        return is_growing or self.has_reserve or self._num_supplied_steps >= SHORTAGE_STEPS
-
     def interrupt(self) -> None:
         """Forget the time since the last step, because the learner has stopped looking for batches."""
         self._open = None
@@ -101,10 +92,21 @@ class Supply:
         cycle.total_s = 0.0 if self._began_at is None else now - self._began_at
         cycle.scoring_s = scoring_s
         self.cycles.append(cycle)
-        self.starved_s = self._recent_starved_s or self.starved_s
-        self._num_supplied_steps = 0 if self._recent_starved_s else self._num_supplied_steps + 1
         self._open = None
         self._began_at = now
+        self.starved_s = self._next_starved_s()
+
+    def _next_starved_s(self) -> float:
+        """A shortage begins with repeated waits, and lasts until workers fill the batches by themselves.
+
+        Until then the learner only uses up groups that have piled up, and a shared step would take time that workers need.
+        """
+        cycles = [*self.cycles][1:]  # the oldest may be a term's first, in which the engines start
+        if sum(cycle.idle_s > SHORT_WAIT * cycle.total_s for cycle in cycles) > 1:
+            return fmean(cycle.total_s for cycle in cycles)
+        # Beside a leader that always generates, the quota lets workers supply only a part of each batch.
+        is_short = self._keeps_reserve and 0 < self.batches < 1 and not self.has_reserve
+        return min(self.starved_s, self._step_s / self.batches) if is_short else 0.0
 
     @property
     def batches(self) -> float:
@@ -154,12 +156,6 @@ class Supply:
         num_arriving = round(self.batches * self._batch_size / group_size)
         num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches >= 1 else 0
         return max(0, num_arriving - num_slots, num_excess)
-
-    @property
-    def _recent_starved_s(self) -> float:
-        cycles = [*self.cycles][1:]  # the oldest may be a term's first, in which the engines start
-        num_starved = sum(cycle.idle_s > SHORT_WAIT * cycle.total_s for cycle in cycles)
-        return fmean(cycle.total_s for cycle in cycles) if num_starved > 1 else 0.0
 
     @property
     def _total_s(self) -> float:

@@ -114,16 +114,17 @@ def test_only_a_repeated_lack_of_groups_limits_the_supply():
         assert supply.starved_s == starved_s
 
 
-@pytest.mark.parametrize(("growth", "num_steps"), [(-1, 17), (0, 17), (8, 2)])
-def test_a_shortage_lasts_until_groups_pile_up_but_not_for_ever(growth, num_steps):
-    supply = Supply(with_surplus())
-    starved = []
-    for step in range(30):
-        supply.observe(Queue({}, 40 + growth * step, False), 40 * step)
-        supply.observe(Queue({}, 40 + growth * step, True), 40 * step + 10 * (step < 3))
-        starved.append(supply.starved_s)
-        supply.end_cycle(0.0, 40 * step + 40)
-    assert starved == [0] * 3 + [40] * num_steps + [0] * (27 - num_steps)
+@pytest.mark.parametrize(("surplus", "num_arriving", "starved_s"), [(4, 9, 30 / 0.9), (4, 11, 0), (1, 9, 0)])
+def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, starved_s):
+    supply = Supply(with_surplus(surplus, groups_per_step=10))
+    now = 0
+    for step, lacked_s in enumerate([10] * 3 + [0] * 20):
+        arrived = {bytes([step, number]): (8, 0) for number in range(num_arriving)}
+        supply.observe(Queue({}, 0, False), now)
+        supply.observe(Queue(arrived, 10, True), now + lacked_s)
+        now += lacked_s + 30
+        supply.end_cycle(0.0, now)
+    assert supply.starved_s == pytest.approx(starved_s)
 
 
 @pytest.mark.parametrize(

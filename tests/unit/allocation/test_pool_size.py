@@ -75,6 +75,13 @@ def test_a_cpu_samples_its_share_of_a_shared_step_unless_that_is_too_small_to_be
     assert [window.max_groups(8, num_nodes, on_gpu=False) for num_nodes in (1, 2, 16)] == least
 
 
+def test_generation_is_the_limit_of_a_leader_that_stays_alone_for_lack_of_groups():
+    signs = bottleneck.Signs(**dict.fromkeys(bottleneck.Signs._fields, False) | {"may_share": True})
+    assert bottleneck.find(signs) == bottleneck.UNSHARED
+    assert bottleneck.find(signs._replace(is_starved=True)) == bottleneck.GENERATION
+    assert bottleneck.find(signs._replace(is_starved=True, is_shared=True)) == bottleneck.SHARED
+
+
 @pytest.mark.parametrize("sign", ["idle_share", "own_share", "are_pools_late", "can_select_more"])
 def test_training_is_the_limit_while_several_batches_wait(sign):
     calm = dict.fromkeys(bottleneck.Signs._fields, False)
