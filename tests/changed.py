@@ -19,7 +19,7 @@ SWARMS = "unit/sim/* attacks/* e2e/test_node.py"
 # Tests of whole nodes reach a package through a command or the simulator, which their imports don't show.
 CONCERNS = {
     "p2prl/api/": "unit/test_api.py e2e/test_python_api.py",
-    "p2prl/cli/demo/": "e2e/test_demo.py",
+    "p2prl/cli/demo/": "e2e/test_demo.py e2e/test_wheel.py",
     "p2prl/cli/model/": "e2e/test_own_task.py e2e/test_model_families.py",
     "p2prl/cli/node/": "e2e/test_node.py e2e/test_faults.py e2e/test_roles.py",
     "p2prl/cli/recipe/": "e2e/test_own_task.py e2e/test_continue.py e2e/test_generate.py",

@@ -44,6 +44,7 @@ async def test_a_version_counts_each_prompt_once_and_all_stages(tmp_path, monkey
     assert [version.recipe_of(case).sampling.max_new_tokens for case in version.CASES] == [32, 32, 256]
 
 
+@pytest.mark.long
 def test_a_long_run_that_is_continued_trains_as_one_that_was_not(tmp_path):
     def run(folder, versions, *more):
         words = ["addition", "--versions", str(versions), "--staleness", "0", "--prompts", "8", "--json"]

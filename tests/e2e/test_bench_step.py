@@ -11,7 +11,7 @@ import pytest
 from benchmarks.speed.step import VARIANTS
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_figure_is_there_and_nothing_is_left(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "benchmarks", "step", "--home", str(tmp_path / "home")]
     command += ["--model", "builtin", "--rounds", "2", "--threads", "1", "--json"]

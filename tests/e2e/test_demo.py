@@ -28,23 +28,6 @@ def folder():
         yield Path(path)
 
 
-def test_a_swarm_learns_and_leaves_nothing(folder: Path, marked) -> None:
-    """The first reward is a mean of few groups around 0.73, which would reach a low target by chance."""
-    process = demo("--nodes", "2", "--stay", folder=folder)
-    assert any("Ctrl-C" in line for line in process.stderr) and marked(str(folder))
-    process.send_signal(signal.SIGINT)
-    output, messages = process.communicate(timeout=700)
-    assert process.returncode == 0, messages[-3000:]
-    summary = json.loads(output.splitlines()[-1])
-    assert summary["schema"] == 1
-    assert summary["reward_last"] >= 0.9 > summary["reward_first"]
-    assert len(summary["nodes"]) == 2
-    assert [node["role"] for node in summary["nodes"]].count("leader") == 1
-    assert all(kind in summary["bytes"] for kind in ("announce", "group", "weights"))
-    assert list(folder.iterdir()) == []
-    assert marked(str(folder)) == []
-
-
 @pytest.mark.slow
 def test_a_swarm_survives_its_leader(folder: Path, marked) -> None:
     process = demo("--nodes", "3", "--kill-leader-at", "5", "--target-reward", "0.8", folder=folder)

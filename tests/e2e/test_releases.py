@@ -72,10 +72,7 @@ def launcher_of(version: str, tmp_path: Path) -> tuple[str, ...]:
 
 @pytest.mark.parametrize(
     "version",
-    [
-        each if each in (min(WHEELS), max(WHEELS)) else pytest.param(each, marks=pytest.mark.long)
-        for each in sorted(WHEELS)
-    ],
+    [each if each == max(WHEELS) else pytest.param(each, marks=pytest.mark.long) for each in sorted(WHEELS)],
 )
 def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, tmp_path, version) -> None:
     wheel_first = launcher_of(version, tmp_path)

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -36,9 +37,11 @@ def build(source: Path, folder: Path) -> Path:
     return wheel
 
 
-def test_the_demo_runs_from_the_wheel_in_an_empty_home(folder: Path) -> None:
+def test_the_demo_learns_from_the_wheel_in_an_empty_home_and_leaves_nothing(folder: Path, marked) -> None:
     wheel, home, env = build(ROOT, folder / "wheel"), folder / "home", folder / "env"
     home.mkdir()
+    scratch = folder / "t"
+    scratch.mkdir()
     run(sys.executable, "-m", "venv", "--without-pip", env)
     python = env / "bin" / "python"
     packages = Path(run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))").strip())
@@ -46,12 +49,24 @@ def test_the_demo_runs_from_the_wheel_in_an_empty_home(folder: Path) -> None:
     # editable p2prl, the checkout, is not seen.
     (packages / "needs.pth").write_text(sysconfig.get_path("purelib"))
     run(sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-deps", "--no-index", wheel)
-    bare = {"HOME": str(home), "TMPDIR": str(folder), "PATH": f"{env / 'bin'}:{os.defpath}", "OMP_NUM_THREADS": "1"}
+    bare = {"HOME": str(home), "TMPDIR": str(scratch), "PATH": f"{env / 'bin'}:{os.defpath}", "OMP_NUM_THREADS": "1"}
     place = run(python, "-c", "import p2prl; print(p2prl.__file__)", cwd=home, env=bare)
     assert Path(place.strip()).is_relative_to(packages)
-    output = run(env / "bin" / "p2prl", "demo", "--nodes", "2", "--json", cwd=home, env=bare)
+    command = [env / "bin" / "p2prl", "demo", "--nodes", "2", "--stay", "--json"]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=home, env=bare)
+    assert any("Ctrl-C" in line for line in process.stderr) and marked(str(scratch))
+    process.send_signal(signal.SIGINT)
+    output, messages = process.communicate(timeout=700)
+    assert process.returncode == 0, messages[-3000:]
     summary = json.loads(output.splitlines()[-1])
-    assert summary["reward_last"] > summary["reward_first"] and len(summary["nodes"]) == 2
+    assert summary["schema"] == 1
+    # The first reward is a mean of few groups around 0.73, which would reach a low target by chance.
+    assert summary["reward_last"] >= 0.9 > summary["reward_first"]
+    assert len(summary["nodes"]) == 2
+    assert [node["role"] for node in summary["nodes"]].count("leader") == 1
+    assert all(kind in summary["bytes"] for kind in ("announce", "group", "weights"))
+    assert list(scratch.iterdir()) == []
+    assert marked(str(scratch)) == []
 
 
 def test_two_builds_give_one_hash(folder: Path) -> None:

@@ -164,7 +164,14 @@ def check_lora_step(case, step, shape):
     assert gaps.abs().median() < 0.02
 
 
-@pytest.mark.parametrize("family", families.FAMILIES.values(), ids=families.FAMILIES)
+def with_marks(family):
+    """The common families and the first of each kind run with every change."""
+    first = next(each for each in families.FAMILIES.values() if each.kind == family.kind)
+    is_rare = family is not first and family.model_type not in ("qwen2", "qwen3", "gemma3_text", "gpt2")
+    return pytest.param(family, id=family.name, marks=[pytest.mark.long] * is_rare)
+
+
+@pytest.mark.parametrize("family", [*map(with_marks, families.FAMILIES.values())])
 def test_a_family_matches_plain_transformers(family, tmp_path):
     case = SimpleNamespace(family=family, work=tmp_path, cache=tmp_path / "cache")
     case.folder = families.write(family, tmp_path / "model")

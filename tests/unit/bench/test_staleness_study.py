@@ -77,7 +77,7 @@ def test_a_whole_study_in_the_homes_cache(tmp_path: Path, monkeypatch: pytest.Mo
     assert again.stdout.startswith("| objective | age 0 | age 1 |") and "| `gepo` | 0." in again.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_runs_are_the_same_over_one_worker_or_two_and_are_not_made_again(tmp_path: Path) -> None:
     specs = plan(("gepo", "tis"), (0, 1), (0,), "fixed", TINY)
     one, two, said = tmp_path / "one", tmp_path / "two", []
