@@ -30,10 +30,11 @@ from p2prl.rollout import messages
 from p2prl.rollout.engine import BatchingEngine, Drawn, Engine
 from p2prl.rollout.messages import Generate, Load, Probe, Reply, Request, Setup, Sleep, Stop
 from p2prl.runtime.accelerator import forbid_spilling
-from p2prl.runtime.children import NO_MEMORY, run_child
+from p2prl.runtime.children import NO_MEMORY, run_child, set_session_niceness
 from p2prl.runtime.heap import skip_final_collection
 
 NICENESS = 10  # above the trainer's: where they share cores, a step waits for the gradient, and not for the rollouts
+SESSION_NICENESS = 5  # the same distance from the trainer, whose session has 0
 HEARTBEAT_S = 5.0  # the daemon considers the engine hung after several missed heartbeats
 
 
@@ -246,6 +247,7 @@ def _reason(error: Exception) -> str:
 
 if __name__ == "__main__":
     skip_final_collection()
+    set_session_niceness(SESSION_NICENESS)
     # The message types for `run_child`, with a failure at start-up marked as fatal.
     at_start = SimpleNamespace(Request=Request, Failed=partial(messages.Failed, fatal=True))
     raise SystemExit(run_child(int(sys.argv[1]), at_start, start, niceness=NICENESS))

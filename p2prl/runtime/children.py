@@ -305,6 +305,16 @@ def describe_exit(code: int | None, log: str = "") -> str:
 Start = Callable[[BlockingPipe], tuple[object, Callable[[], None]]]
 
 
+def set_session_niceness(niceness: int) -> None:
+    """Lower the priority of the session that this child leads, where the system allows that.
+
+    With autogroups (see sched(7)), Linux divides the CPU between sessions, and `os.nice` counts only within one.
+    """
+    if os.getsid(0) == os.getpid():
+        with contextlib.suppress(OSError):
+            Path("/proc/self/autogroup").write_text(str(niceness))
+
+
 def run_child(fd: int, messages: Any, start: Start, *, niceness: int = 0) -> int:
     """Run a child's main loop until the daemon closes the pipe. Returns the exit code.
 

@@ -5,6 +5,8 @@ import gc
 import os
 import signal
 import socket
+import subprocess
+import sys
 
 import psutil
 import pytest
@@ -194,3 +196,12 @@ async def test_a_start_that_is_cancelled_leaves_no_child() -> None:
     with pytest.raises(asyncio.CancelledError):
         await starting
     assert not child.alive and not process.is_running()
+
+
+@pytest.mark.needs("root")  # others may change only ten autogroups a second, all together
+@pytest.mark.skipif(not os.path.exists("/proc/self/autogroup"), reason="this system has no autogroups")
+@pytest.mark.parametrize("leads_session", [True, False])
+def test_a_child_lowers_the_priority_of_no_session_but_its_own(leads_session):
+    code = "from p2prl.runtime.children import *; set_session_niceness(7); print(open('/proc/self/autogroup').read())"
+    shown = subprocess.check_output([sys.executable, "-c", code], start_new_session=leads_session, text=True)
+    assert ("nice 7" in shown) == leads_session
