@@ -34,6 +34,7 @@ class Controller:
         self._screener = Screener()
         self._has_pools = recipe.max_pool_multiple > 1
         self._is_sharing = False
+        self._awaits_workers = False  # the last step was planned without enough of them, as before friends have joined
         # A committee's first quota has no room for screening. It gets that at the first step that is not worth sharing.
         self._is_held_back = recipe.learner.committee > 1
         self._useful = deque[bool](maxlen=NUM_RATED)  # whether each recent group had a gradient
@@ -45,21 +46,23 @@ class Controller:
         self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float
     ) -> gradients.Plan | None:
         """Return who shares a step on groups of these sizes, or None if the leader makes it alone."""
-        estimate = self._estimate(members, waited_s)
+        supply_s = 0.0 if self.supply.has_reserve else self.supply.starved_s
+        estimate = self._estimate(members, waited_s, supply_s)
         plan = estimate and gradients.plan(sizes, estimate)
         self._is_sharing = plan is not None
+        self._awaits_workers = bool(supply_s) or not self.supply.batches
         return plan
 
     def resize_batch(self, sizes: Sequence[float], members: Mapping[str, Claim]) -> None:
         """Set `max_batch` after a step on groups of these sizes, for the members that are still there."""
-        if estimate := self._estimate(members, 0.0):
+        if estimate := self._estimate(members, 0.0, self.supply.starved_s):
             self.max_batch = gradients.best_batch(
                 sizes, estimate, self._learner.groups_per_step, self._learner.max_batch, self.max_batch
             )
 
-    def _estimate(self, members: Mapping[str, Claim], waited_s: float) -> gradients.Estimate | None:
+    def _estimate(self, members: Mapping[str, Claim], waited_s: float, supply_s: float) -> gradients.Estimate | None:
         estimate = self.timings.estimate(members, waited_s)
-        return estimate and estimate._replace(supply_s=self.supply.starved_s)
+        return estimate and estimate._replace(supply_s=supply_s)
 
     def screening(self, pool_size: int) -> float:
         """Return how many groups of this size to ask for, for each of the recipe's batch slots."""
@@ -99,10 +102,13 @@ class Controller:
         self._supplied_batch = self.max_batch
         challengers = max(0.0, self._num_challengers + self._learner.groups_per_step - self.max_batch)
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage
-            if self._is_held_back and not self._is_sharing:
+            if self._is_held_back and not (self._is_sharing or self._awaits_workers):
                 self._is_held_back = False
                 quota = quota._replace(proven=quota.proven * self._learner.max_screening)
             quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
+        if self._awaits_workers and not self.supply.batches:
+            # A lone leader always waits for groups. The quota that follows from that would let its first friends flood it.
+            quota = quota._replace(proven=min(quota.proven, self._learner.max_in_flight))
         return quota._replace(leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now))
 
     def after_wait(self, quota: Quota, wait_s: float, now: float) -> Quota:

@@ -97,7 +97,7 @@ def test_members_of_a_shared_step_generate_a_surplus_only_to_replace_groups_with
     waiting = [Candidate(name, "a", priority) for name, priority in zip(SIZES, itertools.cycle(priorities))]
     quota = Quota(20.0, 1.0)
     for now in range(3):
-        controller.supply.observe(Queue({}, len(waiting), True), now)
+        controller.supply.observe(Queue({bytes([now]): (8, 0)}, len(waiting), True), now)
         selection = controller.screen([*SIZES][:12], waiting, 8, len(waiting))
         controller.plan_step(SIZES, dict.fromkeys(members, Claim()), 0.0)
         controller.supply.end_cycle(0.0, now + 1)

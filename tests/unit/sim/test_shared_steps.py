@@ -18,7 +18,7 @@ from p2prl.trainer.parallel.messages import PartOffer
 from tests.sim import scripted_ports
 from tests.sim.memory_transport import Link
 from tests.sim.programs import scenario, versions_in
-from tests.sim.scenarios import Kill, Leave, OwnFault, Pace, Rest, Sleep
+from tests.sim.scenarios import Join, Kill, Leave, OwnFault, Pace, Rest, Sleep
 from tests.sim.scripted_ports import LearnerScript
 from tests.sim.swarm import play
 
@@ -192,6 +192,18 @@ def test_the_batch_grows_with_the_learners_and_shrinks_when_they_leave():
     pace = replace(PACE, speeds=(1.1, 1.0, 1.0, 1.0), lot_group_s=4.0)
     values = {"groups_per_step": 2, "batch_growth": 4, "surplus": 4, "longest_wait_s": 120.0, "polls_rarely": True}
     play(three(pace, 4, committee=16, **values), program)
+
+
+def test_friends_who_join_a_running_swarm_share_its_steps_soon_and_do_not_flood_it():
+    async def program(swarm):
+        await asyncio.sleep(80)
+        made = await versions_in(swarm, 90)
+        assert all(each.manifest.parts for each in made[2:]) and len(made) > 10
+        assert len(swarm.recorder.made) < 1.25 * 8 * len(swarm.chain())
+
+    pace = replace(PACE, generate_s=0.1, group_s=0.5)
+    events = (Join(80, 1), Join(80, 2))
+    play(three(pace, surplus=4, longest_wait_s=120.0, events=events), program)
 
 
 def test_a_member_that_gets_no_work_frees_its_trainer_until_its_next_trial(monkeypatch):
