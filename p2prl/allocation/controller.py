@@ -46,7 +46,7 @@ class Controller:
         self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float
     ) -> gradients.Plan | None:
         """Return who shares a step on groups of these sizes, or None if the leader makes it alone."""
-        supply_s = 0.0 if self.supply.has_reserve else self.supply.starved_s
+        supply_s = 0.0 if self.supply.has_reserve else self.supply.shortage_s
         estimate = self._estimate(members, waited_s, supply_s)
         plan = estimate and gradients.plan(sizes, estimate)
         self._is_sharing = plan is not None

@@ -58,7 +58,7 @@ class Supply:
         self._batch_size = self._num_slots * recipe.sampling.group_size
         self._keeps_reserve = recipe.learner.surplus > 1
         self.cycles = deque[Cycle](maxlen=REMEMBERED)
-        self.starved_s = 0.0  # the time between two batches while generation sets the pace, and otherwise 0
+        self.shortage_s = 0.0  # like `starved_s`, but it lasts until workers fill the batches by themselves
         self._open: Cycle | None = None
         self._began_at: float | None = None
         self._idle_since: float | None = None
@@ -94,19 +94,13 @@ class Supply:
         self.cycles.append(cycle)
         self._open = None
         self._began_at = now
-        self.starved_s = self._next_starved_s()
+        self.shortage_s = self.starved_s or self._remaining_shortage_s()
 
-    def _next_starved_s(self) -> float:
-        """A shortage begins with repeated waits, and lasts until workers fill the batches by themselves.
-
-        Until then the learner only uses up groups that have piled up, and a shared step would take time that workers need.
-        """
-        cycles = [*self.cycles][1:]  # the oldest may be a term's first, in which the engines start
-        if sum(cycle.idle_s > SHORT_WAIT * cycle.total_s for cycle in cycles) > 1:
-            return fmean(cycle.total_s for cycle in cycles)
+    def _remaining_shortage_s(self) -> float:
+        """A learner that only uses up groups that have piled up does not wait, but workers still have no time to spare."""
         # Beside a leader that always generates, the quota lets workers supply only a part of each batch.
         is_short = self._keeps_reserve and 0 < self.batches < 1 and not self.has_reserve
-        return min(self.starved_s, self._step_s / self.batches) if is_short else 0.0
+        return min(self.shortage_s, self._step_s / self.batches) if is_short else 0.0
 
     @property
     def batches(self) -> float:
@@ -134,6 +128,13 @@ class Supply:
     def idle_share(self) -> float:
         """The share of its time in which the learner has had no batch."""
         return sum(cycle.idle_s for cycle in self.cycles) / self._total_s
+
+    @property
+    def starved_s(self) -> float:
+        """The time between two batches while generation sets the pace, and otherwise 0."""
+        cycles = [*self.cycles][1:]  # the oldest may be a term's first, in which the engines start
+        num_starved = sum(cycle.idle_s > SHORT_WAIT * cycle.total_s for cycle in cycles)
+        return fmean(cycle.total_s for cycle in cycles) if num_starved > 1 else 0.0
 
     def is_enough(self, now: float) -> bool:
         """Whether workers fill the batches without the leader's own engine."""

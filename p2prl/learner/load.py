@@ -61,6 +61,6 @@ class LeaderLoad:
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
             can_grow_pools=context.recipe.max_pool_multiple > 1 and controller.pools.can_use_more,
-            is_starved=supply.starved_s > 0,
+            is_starved=supply.shortage_s > 0,
         )
         return bottleneck.find(signs)

@@ -114,8 +114,8 @@ def test_only_a_repeated_lack_of_groups_limits_the_supply():
         assert supply.starved_s == starved_s
 
 
-@pytest.mark.parametrize(("surplus", "num_arriving", "starved_s"), [(4, 9, 30 / 0.9), (4, 11, 0), (1, 9, 0)])
-def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, starved_s):
+@pytest.mark.parametrize(("surplus", "num_arriving", "shortage_s"), [(4, 9, 30 / 0.9), (4, 11, 0), (1, 9, 0)])
+def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, shortage_s):
     supply = Supply(with_surplus(surplus, groups_per_step=10))
     now = 0
     for step, lacked_s in enumerate([10] * 3 + [0] * 20):
@@ -124,7 +124,7 @@ def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, 
         supply.observe(Queue(arrived, 10, True), now + lacked_s)
         now += lacked_s + 30
         supply.end_cycle(0.0, now)
-    assert supply.starved_s == pytest.approx(starved_s)
+    assert supply.shortage_s == pytest.approx(shortage_s)
 
 
 @pytest.mark.parametrize(
