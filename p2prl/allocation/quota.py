@@ -1,6 +1,6 @@
 """The in-flight quota (`allowance` on the wire): each worker generates only as many groups as the learner can use.
 
-The leader announces quotas in leases (its signed heartbeats) and manifests (the signed records of versions). A worker's key
+The leader announces quotas in leases (its signed heartbeats) and manifests. A worker's key
 is new until enough of its groups were verified, and proven after that. Screening picks each batch from up to
 `learner.screening` times as many groups, and so raises the demand.
 

@@ -16,6 +16,7 @@ CALLS_S = 0.3  # three round trips, before a transfer or a work unit begins
 HOP_SHARE = 0.6  # of a delta's upload, that each doubling of the members adds; fitted to simulated swarms
 HOP_PIECES = 6  # the most that it adds, fitted likewise
 CODING_S = 25e-9  # for each byte of a partial gradient, to encode it or to add it
+CPU_LOAD_S = 12e-9  # for each parameter, in which one thread loads a version; distilgpt2 took 7 to 17 ns
 
 
 class SpeedUp(NamedTuple):
@@ -48,6 +49,12 @@ def upload_s(gradient_bytes: float, num_members: int, up_mbit: float = UP_MBIT) 
     return CALLS_S + gradient_bytes / (min(up_mbit, DOWN_MBIT / num_members) * BYTES_PER_MBIT)
 
 
+def _load_s(plan: MachinePlan) -> float:
+    """Return the time in which an engine or a trainer loads a version. More machines do not divide it."""
+    hardware = plan.hardware
+    return CPU_LOAD_S * plan.num_parameters / hardware.threads if hardware.machine.device == "cpu" else 0.0
+
+
 def _with_workers(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedUp:
     batch_s = plan.draw_s / num_workers  # between two plain batches of the workers
     pool_step_s = max(plan.pool_learn_s, plan.publish_s)
@@ -57,7 +64,7 @@ def _with_workers(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedU
         bottleneck = "training"
     else:  # the leader generates what is missing
         step_s = max(plan.learn_s, plan.publish_s)
-        version_s = max(step_s, (plan.draw_s + plan.learn_s) / (num_workers + 1))
+        version_s = max(step_s, (plan.draw_s + plan.learn_s) / (num_workers + 1) + _load_s(plan))
         bottleneck = "generation" if version_s > step_s else "training"
     return SpeedUp(
         num_workers=num_workers,
@@ -78,7 +85,7 @@ def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: 
     coding_s = CODING_S * plan.gradient_bytes
     member = gradients.Learner(
         token_s=group_s,
-        ready_s=plan.publish_s + broadcast_s(recipe, plan.delta_bytes, num_members, up_mbit),
+        ready_s=plan.publish_s + broadcast_s(recipe, plan.delta_bytes, num_members, up_mbit) + _load_s(plan),
         send_s=coding_s + upload_s(plan.gradient_bytes, num_members, up_mbit),
     )
     estimate = gradients.Estimate(
@@ -95,7 +102,7 @@ def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: 
     if shared is None:
         return None
     step_s = shared.summed_s + estimate.finish_s
-    version_s = max(step_s, growth * estimate.supply_s + estimate.finish_s)
+    version_s = max(step_s, growth * estimate.supply_s + estimate.finish_s + 2 * _load_s(plan))
     return SpeedUp(
         num_workers=num_workers,
         factor=growth * plan.alone_s / version_s,

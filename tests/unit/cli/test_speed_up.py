@@ -68,4 +68,6 @@ def test_the_prediction_is_within_a_quarter_of_the_simulated_swarms_whose_batch_
     ]
     assert len(results) > 5
     for result in results:
-        assert sharing.predicted(sharing.CASES[result.case]) == pytest.approx(result.sharing, rel=0.25), result.case
+        assert sharing.predicted(sharing.CASES[result.case]._replace(batch_growth=1)) == pytest.approx(
+            result.sharing, rel=0.25
+        ), result.case
