@@ -31,6 +31,7 @@ from p2prl.models.export_ollama import Usage, write_modelfile, write_older_forms
 from p2prl.models.export_template import export_template
 from p2prl.models.hub import CARD, PROCESSOR_FILES, Repository, parse_repository
 from p2prl.models.load import (
+    LIST_NAME,
     RECEIPT_NAME,
     ROUNDED,
     WEIGHTS_NAME,
@@ -246,8 +247,9 @@ def _write_config(files: ModelFiles, staged: Path, skeleton: Any, origin: Mappin
     import torch
 
     if files.folder is not None:
-        skip = shutil.ignore_patterns(WEIGHTS_NAME, RECEIPT_NAME)
-        shutil.copytree(files.folder, staged, ignore=skip, dirs_exist_ok=True)
+        skip = shutil.ignore_patterns(WEIGHTS_NAME, RECEIPT_NAME, LIST_NAME)
+        # Files that came from peers are private in the cache, so their modes are not copied.
+        shutil.copytree(files.folder, staged, ignore=skip, copy_function=shutil.copyfile, dirs_exist_ok=True)
     if architecture.is_multimodal(skeleton.config):
         for name in origin.keys() & PROCESSOR_FILES:
             shutil.copyfile(origin[name], staged / name)

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 WEIGHTS_NAME = "model.safetensors"  # the name that other software expects
 RECEIPT_NAME = "prepared.json"
+LIST_NAME = "files.msgpack"  # of the files that peers may download
 _CONVERSION_FORMAT = 1  # increment it when the same source would convert differently
 ROUNDED = "#nf4"
 _FILES_PIN = re.compile(r"(?s)folder:(.+)@([0-9a-f]{32})(#nf4)?")

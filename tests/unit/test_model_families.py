@@ -97,7 +97,12 @@ def exported(case, name, report, lora=None, adapter=False):
     )
     target = case.work / name
     given = (case.source, case.files.hash.hex(), str(case.cache), report.path, str(target), adapter, lora, training)
-    return target, export(Request(*given), lambda _: None)
+    (case.files.folder / "files.msgpack").touch()  # as on a node that got the model from its peers
+    (case.files.folder / "config.json").chmod(0o600)
+    result = export(Request(*given), lambda _: None)
+    assert not (target / "files.msgpack").exists()
+    assert adapter or (target / "config.json").stat().st_mode == (target / "README.md").stat().st_mode
+    return target, result
 
 
 def train(case, recipe, policy, step):

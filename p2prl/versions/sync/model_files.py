@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from p2prl.errors import BadRecord, PeerError, Unreachable
 from p2prl.models.hub import MAX_SMALL_BYTES, SMALL_FILES
-from p2prl.models.load import WEIGHTS_NAME
+from p2prl.models.load import LIST_NAME, WEIGHTS_NAME
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import MAX_ITEM_BYTES, closing
 from p2prl.records import Content, Hash, Name, Wire
@@ -24,7 +24,6 @@ from p2prl.versions.sync.serve import ServedFile, ServedFiles
 from p2prl.versions.transfer.transfer import MAX_CONTENT_BYTES, DownloadContext, fetch
 
 METHOD = "p2prl/model"
-LIST_NAME = "files.msgpack"
 MAX_LIST_BYTES = 4 * 2**20
 LIST_S = 60.0
 _KIND = "file"
