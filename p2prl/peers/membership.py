@@ -71,6 +71,7 @@ class Member(msgspec.Struct, frozen=True):
     rtt_s: float | None = None
     measured_at: float = float("-inf")  # of the last round trip
     old_boots: tuple[bytes, ...] = ()
+    is_run_in_doubt: bool = False  # its record's boot id has changed, and the peer has not confirmed that
     num_unanswered: int = 0  # calls in a row without a reply
     outdated: releases.Outdated | None = None  # None where the peer speaks a wire schema of this release
     left_at: float | None = None  # when it said goodbye
@@ -153,8 +154,12 @@ class Membership:
         limit = {LAN: rules.max_new, "": rules.max_new_unknown}.get(network, rules.max_new_in_network)
         return self._new.total() < rules.max_new and self._new[network] < limit
 
-    def record(self, info: PeerInfo, now: float) -> RecordOutcome:
-        """Take a verified directory record, which may be our own."""
+    def record(self, info: PeerInfo, now: float, *, is_reply: bool = False) -> RecordOutcome:
+        """Take a verified directory record, which may be our own.
+
+        Boot ids have no order, so an earlier run's record that arrives late displaces the current one. The peer's own reply
+        corrects that.
+        """
         if info.peer_id == self.me:
             return RecordOutcome.OWN if info.boot_id == self._boot_id else RecordOutcome.CLASH
         member = self._member(info.peer_id, now)
@@ -163,13 +168,15 @@ class Membership:
         known = member.info
         old_boots = member.old_boots
         if known is not None and known.boot_id == info.boot_id:
-            if info.sequence <= known.sequence:
+            if info.sequence <= known.sequence and not (is_reply and member.is_run_in_doubt):
                 return RecordOutcome.OLD
-        elif info.boot_id in old_boots:
+        elif info.boot_id in old_boots and not is_reply:
             return RecordOutcome.OLD
         elif known is not None:
             old_boots = (*old_boots, known.boot_id)[-KEPT_BOOTS:]
-            member = msgspec.structs.replace(member, left_at=None)
+            member = msgspec.structs.replace(member, left_at=None, is_run_in_doubt=True)
+        if is_reply:
+            member = msgspec.structs.replace(member, is_run_in_doubt=False)
         self._members[info.peer_id] = msgspec.structs.replace(
             member, info=info, old_boots=old_boots, outdated=releases.outdated(info.wire_schemas)
         )

@@ -142,7 +142,7 @@ class RecordExchange:
     async def ask(self, peer: str) -> None:
         """Fetch a peer's record. Raises PeerError."""
         try:
-            await self._add(peer, await self._context.transport.call(peer, RECORD, b"", timeout_s=3.0))
+            await self._add(peer, await self._context.transport.call(peer, RECORD, b"", timeout_s=3.0), is_reply=True)
         except PeerError as error:
             if error.code != "unknown_method":
                 raise
@@ -189,9 +189,9 @@ class RecordExchange:
             raise BadRecord("the record is another peer's", peer=peer)
         return info
 
-    async def _add(self, peer: str, data: bytes) -> None:
+    async def _add(self, peer: str, data: bytes, *, is_reply: bool = False) -> None:
         info = self._verified(peer, data)
-        if self._peers.record(info) is RecordOutcome.CLASH:
+        if self._peers.record(info, is_reply=is_reply) is RecordOutcome.CLASH:
             await self._check_clash(info)
 
     async def _check_clash(self, info: PeerInfo) -> None:

@@ -135,9 +135,9 @@ class Peers:
 
     # -- directory records ------------------------------------------------------------------------------------------
 
-    def record(self, info: PeerInfo) -> RecordOutcome:
+    def record(self, info: PeerInfo, *, is_reply: bool = False) -> RecordOutcome:
         """Take a verified directory record."""
-        return self._members.record(info, self._context.now())
+        return self._members.record(info, self._context.now(), is_reply=is_reply)
 
     def has_record(self, hello: Hello) -> bool:
         """Whether the record of this run of the peer is here, or the table has no slot for the peer."""
@@ -145,9 +145,12 @@ class Peers:
         return member is None or (member.info is not None and member.info.boot_id == hello.boot_id)
 
     def has_newer(self, peer: str, sequence: int) -> bool:
-        """Whether the peer's newest record, by its number, is newer than the one here."""
+        """Whether the peer's newest record, which has this number, may be newer than the one here."""
         member = self._members.get(peer)
-        return member is not None and member.info is not None and member.info.sequence < sequence
+        if member is None or member.info is None:
+            return False
+        # The numbers of two runs can't be compared. Releases that serve no records state none.
+        return sequence > (0 if member.is_run_in_doubt else member.info.sequence)
 
     def known(self) -> Set[str]:
         """Return the ids of `members`, as a view that changes with them."""

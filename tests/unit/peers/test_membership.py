@@ -41,6 +41,18 @@ def test_a_record_makes_nobody_alive():
     assert members.live(7.1) == {ME}
 
 
+def test_a_peers_reply_corrects_a_record_of_its_earlier_run_that_arrived_late():
+    members = table()
+    current, earlier = info(peer(0), 1, b"boot_two"), info(peer(0), 3, b"boot_one")
+    members.record(current, 1.0)
+    members.record(earlier, 2.0)
+    assert members.get(peer(0)).is_run_in_doubt
+    members.record(current, 3.0, is_reply=True)
+    assert not members.get(peer(0)).is_run_in_doubt
+    assert members.record(earlier, 4.0) is RecordOutcome.OLD
+    assert members.infos()[peer(0)] == current
+
+
 def test_older_sequences_and_superseded_boots_are_ignored():
     members = table()
     results = [
