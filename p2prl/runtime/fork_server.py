@@ -255,6 +255,8 @@ def main() -> None:
     owner = int(sys.argv[2])
     getproctitle()  # setproctitle must locate argv before the environment is replaced
     os.environ["TQDM_DISABLE"] = "1"  # read at its import
+    # Importing torch creates this folder, which would otherwise stay in the temporary directory.
+    os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.path.dirname(listener.getsockname()))
     for name in PRELOADED:
         pkgutil.resolve_name(name)
     gc.freeze()  # else each child copies the pages of all these objects
