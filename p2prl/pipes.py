@@ -6,11 +6,15 @@ misbehaves. Large data is passed as files.
 
 import asyncio
 import ctypes
+import os
+import select
 import signal
 import socket
 import struct
 import sys
 import threading
+import time
+from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -20,12 +24,38 @@ from p2prl.errors import P2prlError
 T = TypeVar("T")
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 MAX_FRAME_BYTES = 256 * 2**20
+ORPHAN_S = 12.0  # longer than a daemon waits before it kills a child that does not end
 _HEADER = struct.Struct("<I")
 _ENCODER = msgspec.msgpack.Encoder()
 
 
 class PipeClosed(P2prlError):
     """The other end is gone or misbehaved, as the message says."""
+
+
+def on_hangup(sock: socket.socket | int, act: Callable[[], None]) -> None:
+    """Call `act` in a thread when the other end of a socket is gone."""
+    waiter = select.poll()
+    waiter.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))
+
+    def wait() -> None:
+        waiter.poll()
+        act()
+
+    threading.Thread(target=wait, daemon=True).start()
+
+
+def exit_when_orphaned(fd: int) -> None:
+    """End this child if it is still busy `ORPHAN_S` after its pipe has closed.
+
+    A child reads its pipe only between pieces of work. If its daemon was killed, it would keep the GPU or a core until then.
+    """
+
+    def exit_later() -> None:
+        time.sleep(ORPHAN_S)
+        os._exit(1)
+
+    on_hangup(fd, exit_later)
 
 
 class BlockingPipe(Generic[T]):

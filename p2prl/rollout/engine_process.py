@@ -24,7 +24,7 @@ import msgspec
 from p2prl import engines
 from p2prl.errors import EngineError
 from p2prl.models.load import ModelFiles
-from p2prl.pipes import BlockingPipe, PipeClosed
+from p2prl.pipes import BlockingPipe, PipeClosed, exit_when_orphaned
 from p2prl.planning.engine import Plan, decide
 from p2prl.rollout import messages
 from p2prl.rollout.engine import BatchingEngine, Drawn, Engine
@@ -247,6 +247,7 @@ def _reason(error: Exception) -> str:
 
 if __name__ == "__main__":
     skip_final_collection()
+    exit_when_orphaned(int(sys.argv[1]))
     set_session_niceness(SESSION_NICENESS)
     # The message types for `run_child`, with a failure at start-up marked as fatal.
     at_start = SimpleNamespace(Request=Request, Failed=partial(messages.Failed, fatal=True))

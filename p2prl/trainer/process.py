@@ -22,7 +22,7 @@ from pydantic import ValidationError
 
 from p2prl.errors import LearnerError, P2prlError
 from p2prl.models.attention import keep_attention_fused
-from p2prl.pipes import BlockingPipe, PipeClosed
+from p2prl.pipes import BlockingPipe, PipeClosed, exit_when_orphaned, on_hangup
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.heap import skip_final_collection, trim_heap
@@ -109,7 +109,7 @@ def main(fd: int) -> int:
         torchrun = cluster.find()
         num_ranks = torchrun.size if torchrun else setup.num_ranks or max(1, torch.cuda.device_count())
         if setup.rank and torchrun:  # the first process may be gone in the middle of a step, and its machine with it
-            cluster.on_hangup(pipe.detach(), lambda: os._exit(1))
+            on_hangup(pipe.detach(), lambda: os._exit(1))
         setup = msgspec.structs.replace(setup, num_ranks=num_ranks)
         if setup.rank or num_ranks == 1:
             return serve(pipe, setup, None)
@@ -165,4 +165,5 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
 
 if __name__ == "__main__":
     skip_final_collection()
+    exit_when_orphaned(int(sys.argv[1]))
     raise SystemExit(main(int(sys.argv[1])))

@@ -115,12 +115,11 @@ def make_node(tmp_path: Path) -> Iterator[Callable[..., Running]]:
         return nodes[-1]
 
     yield make
+    left = []
     for node in nodes:
         if node.process is not None and node.process.poll() is None:
-            left = node.descendants()
-            node.process.kill()
-            node.process.wait()
-            psutil.wait_procs(left, timeout=10)
+            left += node.kill()
+    psutil.wait_procs(left, timeout=GONE_S)
 
 
 @pytest.fixture

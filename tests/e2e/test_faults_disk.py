@@ -4,7 +4,6 @@ import shutil
 import subprocess
 import sys
 
-import psutil
 import pytest
 
 from p2prl.cli.swarm.join import remember_run, set_up
@@ -51,15 +50,14 @@ def test_a_node_waits_out_a_full_disk(make_node, small_disk) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_is_killed_on_a_full_disk_goes_on_from_its_home(make_node, small_disk) -> None:
+def test_a_node_that_is_killed_on_a_full_disk_goes_on_from_its_home(make_node, small_disk, wait_gone) -> None:
     disk = small_disk(160)
     node = make_node("one", disk.path / "home").start()
     node.wait(lambda: node.step() >= 2, "second version")
     disk.fill()
     node.wait(lambda: "disk_full" in node.health(), "a full disk in the status")
     before = node.step()
-    gone, alive = psutil.wait_procs(node.kill(), timeout=10)
-    assert not alive, "children outlived their daemon"
+    wait_gone(node.kill())
     disk.free()
     node.start()
     node.wait(lambda: node.step() > before, "a version after the restart")

@@ -9,13 +9,11 @@ connections, so this is only for a trusted network.
 """
 
 import os
-import select
 import socket
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import closing, suppress
 
 import msgspec
@@ -95,18 +93,6 @@ def keep_alive(sock: socket.socket) -> None:
     for name, value in _ALIVE.items():
         if hasattr(socket, name):
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-def on_hangup(sock: socket.socket, act: Callable[[], None]) -> None:
-    """Call `act` in a thread when the other end of a socket is gone."""
-    waiter = select.poll()
-    waiter.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))
-
-    def wait() -> None:
-        waiter.poll()
-        act()
-
-    threading.Thread(target=wait, daemon=True).start()
 
 
 def join_cluster(cluster: Cluster) -> int:

@@ -12,11 +12,11 @@ from contextlib import suppress
 import msgspec
 
 from p2prl.errors import LearnerError
-from p2prl.pipes import BlockingPipe, PipeClosed
+from p2prl.pipes import BlockingPipe, PipeClosed, on_hangup
 from p2prl.runtime.tempdir import TempFolder
 from p2prl.trainer import protocol
 from p2prl.trainer.optimiser import PartialStepError
-from p2prl.trainer.parallel.cluster import Cluster, on_hangup
+from p2prl.trainer.parallel.cluster import Cluster
 
 EXIT_TIMEOUT_S = 5.0  # for a process to end by itself
 
