@@ -13,7 +13,6 @@ import heapq
 import itertools
 from collections.abc import Mapping
 
-import async_solipsism
 import click
 import msgspec
 
@@ -123,7 +122,7 @@ def scenario_of(model: Model, size: int, mbit: int, num_versions: int) -> Scenar
 def simulated(model: Model, size: int, mbit: int, num_versions: int) -> float:
     faster = MODELS[0].speed / model.speed  # all is sped up to the first model's pace: virtual hours cost real minutes
     model = Model(model.name, model.speed * faster, model.part_bytes / faster, model.version_bytes / faster)
-    chain = swarm.run(scenario_of(model, size, mbit, WARM_UP + num_versions), async_solipsism.EventLoop).chain
+    chain = swarm.run(scenario_of(model, size, mbit, WARM_UP + num_versions)).chain
     num_groups = sum(len(step.groups) for step in chain[WARM_UP:])
     return 3600 / faster * num_groups / len(GROUPS) / (chain[-1].at - chain[WARM_UP - 1].at)
 

@@ -23,7 +23,6 @@ from p2prl.planning import machine
 from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import PIECE_BYTES
 from tests.sim import swarm
-from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.scenarios import Card, Learning, Pace, Scenario
 from tests.sim.trace import Trace
@@ -165,7 +164,7 @@ def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Tr
         stack.enter_context(mock.patch("p2prl.core.supervisor.LAG_PERIOD_S", 10.0))
         stack.enter_context(mock.patch("p2prl.groups.exchange.TICK_S", 1.0))
         stack.enter_context(mock.patch("p2prl.versions.chain.pieces.PIECE_BYTES", PIECE_BYTES // SMALLER))
-        return swarm.run(scenario, VirtualLoop)
+        return swarm.run(scenario)
 
 
 def speed_up(case: Case, trace: Trace) -> float:

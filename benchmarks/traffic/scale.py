@@ -17,7 +17,6 @@ import time
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
-import async_solipsism
 import click
 import msgspec
 import psutil
@@ -163,7 +162,7 @@ def measure(nodes: int, seconds: float, state: str, empty_bytes: int) -> Row:
         nodes, dies_at + (AFTER_DEATH_S + pace.step_s) * works, 1, NETWORK, events=(Kill(dies_at, LEADER),),
         pace=pace, learning=LEARNING, num_learners=NUM_LEARNERS,
     )  # fmt: skip
-    trace = run(scenario, async_solipsism.EventLoop, watch)
+    trace = run(scenario, watch)
     first, last = looks
     span_s = last.at - first.at
     published = [step for step in trace.chain if first.at <= step.at < last.at]

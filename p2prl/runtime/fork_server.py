@@ -257,9 +257,11 @@ def main() -> None:
     os.environ["TQDM_DISABLE"] = "1"  # read at its import
     # Importing torch creates this folder, which would otherwise stay in the temporary directory.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.path.dirname(listener.getsockname()))
+    gc.disable()  # it would walk the imported objects again and again
     for name in PRELOADED:
         pkgutil.resolve_name(name)
     gc.freeze()  # else each child copies the pages of all these objects
+    gc.enable()
     with listener:
         child_request = serve(listener, owner)
         os.close(owner)

@@ -22,7 +22,7 @@ def test_only_addresses_imports_multiaddr() -> None:
 
 
 def test_no_module_needs_the_virtual_time_loop_of_the_tests() -> None:
-    assert [module for module in MODULES if _imports(module, "async_solipsism")] == []
+    assert [module for module in MODULES if _imports(module, "tests")] == []
 
 
 def test_only_the_command_line_imports_click() -> None:

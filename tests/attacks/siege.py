@@ -8,8 +8,6 @@ import functools
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from pathlib import Path
 
-import async_solipsism
-
 from p2prl.leadership.make_roster import make_roster
 from p2prl.leadership.store import EVERYBODY, VOTERS, compressed
 from p2prl.peers.loop import HELLO
@@ -22,12 +20,13 @@ from p2prl.runtime.paths import replace_file
 from p2prl.step_records import StepReport
 from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.manifest import TrainedGroup
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World, identity_of
 from tests.sim.memory_transport import Conditions, MemoryNetwork, MemoryTransport
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.scripted_engine import ScriptedEngine
 from tests.sim.scripted_ports import WEIGHTS_BYTES, EngineScript, Gpu, write_version
-from tests.sim.swarm import Inline, decoding_once, recipe_of
+from tests.sim.swarm import decoding_once, recipe_of
 from tests.sim.trace import Recorder
 
 SEED = 1
@@ -205,10 +204,5 @@ def besieged(**options) -> Callable[[Callable[[Siege], Awaitable[None]]], Callab
 
 def run(program: Callable[[], Awaitable[None]]) -> None:
     """Run a test's program in virtual time."""
-
-    async def inline() -> None:
-        asyncio.get_running_loop().set_default_executor(Inline())
-        await program()
-
-    with decoding_once(), asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
-        runner.run(inline())
+    with decoding_once(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(program())

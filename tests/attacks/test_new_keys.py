@@ -138,7 +138,6 @@ def test_17_thousands_of_new_keys_cost_a_proven_one_nothing() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)  # 64 nodes: under a minute, but maybe beside a lot else
 def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(memory_path: Path) -> None:
     """The liars announce groups of a version to come, which learners want first, and never send them."""
 

@@ -32,7 +32,6 @@ def _start(tmp_path: Path) -> subprocess.Popen[str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(620)
 def test_every_promise_gets_a_figure_beside_its_reference(tmp_path: Path, marked) -> None:
     process = _start(tmp_path)
     output, progress = process.communicate(timeout=600)
@@ -50,7 +49,6 @@ def test_every_promise_gets_a_figure_beside_its_reference(tmp_path: Path, marked
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_ctrl_c_leaves_nothing(tmp_path: Path, marked) -> None:
     process = _start(tmp_path)
     assert process.stderr is not None

@@ -9,7 +9,6 @@ from benchmarks.staleness.late_swarm import late_swarm
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_the_late_worker_is_trained_on_and_the_export_is_scored(tmp_path):
     words = ["addition", "--versions", "40", "--behind", "6", "--home", str(tmp_path), "--json"]
     run = json.loads(CliRunner().invoke(late_swarm, words, catch_exceptions=False).stdout)

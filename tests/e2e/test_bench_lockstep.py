@@ -13,7 +13,7 @@ from p2prl.recipe import find
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 
 def test_off_policy_runs_are_paired_and_as_stale_as_they_say(tmp_path):

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from benchmarks.cli import bench
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 
 def run(folder, command, *words):

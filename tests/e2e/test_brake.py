@@ -10,7 +10,6 @@ RATE = 3e-4
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_a_lowered_rate_outlives_a_restart_and_a_successor(make_node, tmp_path):
     node = make_node("founder")
 

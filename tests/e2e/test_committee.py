@@ -72,7 +72,6 @@ def test_a_committee_outlives_all_of_its_learners(make_node, wait_gone, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, wait_gone) -> None:
     leader = make_node("leader").start(recipe="addition")
     leader.wait(leader.step, "first version")
@@ -91,7 +90,6 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
 
 
 @pytest.mark.long  # it needs an idle machine, since the leader decides by measured times
-@pytest.mark.timeout(600)
 def test_a_leader_of_revision_2_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
     values = tomlkit.parse(recipe.find("addition-lora")[1]).unwrap() | {
         "revision": 2,

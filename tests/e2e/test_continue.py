@@ -14,7 +14,7 @@ from p2prl.runtime.paths import Home
 from tests import hub_server
 from tests.e2e.test_own_task import IMPORTED, p2prl, ran_the_file
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 REWARDS = f"""
 print({IMPORTED!r}, flush=True)
 

@@ -14,8 +14,6 @@ import pytest
 from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 
-pytestmark = pytest.mark.timeout(240)
-
 # The whole CLI with this machine's clock moved by argv[1] seconds while the path argv[2] exists; nothing else of the
 # process is touched.
 SKEWED = """

@@ -12,7 +12,6 @@ from p2prl.runtime.paths import Home
 from tests.unit.cli import homes
 from tests.unit.cli.test_weights import p2prl
 
-pytestmark = pytest.mark.timeout(600)  # ten waits, on two cores that have other work too
 MIB = 2**20
 
 

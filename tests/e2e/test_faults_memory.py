@@ -8,7 +8,6 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-pytestmark = pytest.mark.timeout(300)
 MIB = 2**20
 
 

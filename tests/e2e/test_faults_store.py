@@ -8,8 +8,6 @@ import pytest
 
 from p2prl.models.state import state_hash
 
-pytestmark = pytest.mark.timeout(300)
-
 
 def spoil(path: Path) -> None:
     """The second half of the file becomes noise."""

@@ -10,7 +10,7 @@ import pytest
 
 from p2prl.recipe import find
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 def p2prl(home: Path, *args: str) -> str:

@@ -23,7 +23,6 @@ def post(node, route: str, **body: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_a_throttled_leader_hands_back_after_a_pause(make_node) -> None:
     fast = make_node("fast").start()
     fast.wait(fast.step, "first version")
@@ -43,7 +42,6 @@ def test_a_throttled_leader_hands_back_after_a_pause(make_node) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_a_manifest_with_many_metrics_keeps_those_of_speed(make_node, tmp_path) -> None:
     recipe = tomlkit.parse(find("addition")[1]).unwrap()
     sets = [{"name": "addition", "params": {"digits": digits}} for digits in (1, 2, 3, 4)]

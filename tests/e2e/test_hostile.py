@@ -40,7 +40,7 @@ from p2prl.records import (
 from p2prl.runtime import codec
 from tests.e2e.attacker import BASE, SWARM, Attacker, variants
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 CALLS = ("p2prl/hello", "p2prl/recipe", "vote", "announce", DELIVER, "digest", "verdicts", "no such method", "")
 STREAMS = ("group", "manifests", "weights", "no such method", "")
 GARBAGE = (

@@ -9,7 +9,7 @@ import pytest
 
 from tests.hub_server import COMMIT, NAME, make, serving
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 
 def p2prl(*args: str) -> str:

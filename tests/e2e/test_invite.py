@@ -8,8 +8,6 @@ import pytest
 
 from p2prl import recipe as recipes
 
-pytestmark = pytest.mark.timeout(300)
-
 
 @pytest.mark.slow
 def test_an_invite_is_enough_to_join(make_node, tmp_path) -> None:

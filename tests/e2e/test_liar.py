@@ -8,7 +8,7 @@ import pytest
 from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.slow
 # The whole daemon, but each log-prob that it claims is 4 below what it drew by.
 LIE = """
 import msgspec, numpy

@@ -9,7 +9,7 @@ import pytest
 from p2prl import recipe as recipes
 from tests import families
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 SETTINGS = ("sampling.max_new_tokens=8", "learner.groups_per_step=4", "learner.learning_rate=1e-3", "eval.prompts=0")
 NO_PROMPT_SHARING = "sharing of prompts is switched off, since it fails the probe"  # with recurrent layers
 DATED = "Today is {{ strftime_now('%d %b %Y') }}. " + families.CHAT

@@ -12,7 +12,7 @@ from typing import Any
 import psutil
 import pytest
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.slow, pytest.mark.needs("root", "ip", "nsenter")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("root", "ip", "nsenter")]
 ANYWHERE = ("--set", "swarm.host=0.0.0.0")
 
 

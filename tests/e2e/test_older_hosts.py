@@ -12,7 +12,7 @@ import pytest
 from p2prl.runtime import fork_server
 from tests import families
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 WHEEL = Path(__file__).parents[1] / "releases" / "p2prl-0.4.0-py3-none-any.whl"
 GAME = '''
 import random

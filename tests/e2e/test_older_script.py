@@ -26,7 +26,6 @@ p2prl.make_recipe("mine", model="./model", train=rows, rewards=brief, trust_code
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_a_script_of_the_last_release_goes_on_with_its_swarm(tmp_path):
     def run(*python, num_rows=60):
         command = [*python, "script.py", str(num_rows)]

@@ -13,7 +13,7 @@ from p2prl.runtime.paths import Home
 from tests import hub_server
 from tests.unit.cli.test_new_recipe import typed
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 IMPORTED = "the reward file was imported"
 REWARDS = f"""
 print({IMPORTED!r}, flush=True)

@@ -17,7 +17,7 @@ from playwright.sync_api import expect, sync_playwright
 from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 
-pytestmark = [pytest.mark.needs("chromium"), pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.needs("chromium"), pytest.mark.slow]
 DOCS = Path(__file__).parents[2] / "docs"
 SLOW_MS = 60_000
 VERSIONS = 30  # the first evaluation after that of version 0 is of version 25

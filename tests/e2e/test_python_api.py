@@ -11,7 +11,7 @@ import p2prl
 from p2prl.models.state import state_hash
 from p2prl.node.stored_versions import read_versions
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).parents[2] / "configs" / "examples" / "trl_port.py"
 LOCAL = {"swarm.host": "127.0.0.1", "swarm.port": 0, "web.port": 0, "limits.threads": 1}
 

@@ -11,7 +11,7 @@ from p2prl.runtime.paths import Home
 from tests.e2e.test_continue import swarm_of
 from tests.e2e.test_own_task import p2prl
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 
 def gather(make_node, recipe):

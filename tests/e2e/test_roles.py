@@ -10,7 +10,7 @@ import pytest
 from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
 
-pytestmark = [pytest.mark.timeout(240), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 SMALL = (
     "mount -t tmpfs none /sys/fs/cgroup && cd /sys/fs/cgroup && echo 1150000000 > memory.max && echo 0 > memory.current"
 )
@@ -65,7 +65,6 @@ def test_a_learner_a_maker_and_a_relay_are_a_swarm(make_node) -> None:
 
 
 @pytest.mark.needs("root")
-@pytest.mark.timeout(600)
 def test_machines_that_are_all_too_small_to_learn_say_what_would_fit(make_node, tmp_path: Path) -> None:
     on_small_machine = ("unshare", "-m", "sh", "-c", f'{SMALL} && cd "$0" && exec "$@"', str(tmp_path))
     launcher = (*on_small_machine, sys.executable, "-m", "p2prl")

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 pytestmark = [
-    pytest.mark.timeout(200),
     pytest.mark.slow,
     pytest.mark.needs("root", "ip", "nsenter", "nft", "miniupnpd"),
 ]
@@ -148,7 +147,6 @@ def test_a_founder_that_starts_before_its_network_opens_a_port_and_relays_any_am
 
 
 @pytest.mark.long  # p2pd waits for three minutes before it takes the first relay that it finds
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("network", [True], indirect=True, ids=["two routers"])
 def test_a_machine_behind_two_routers_is_reached_through_a_peer(network: Network) -> None:
     with network.peer("world") as world:
@@ -171,7 +169,6 @@ def test_a_machine_behind_two_routers_is_reached_through_a_peer(network: Network
 
 
 @pytest.mark.long  # as above
-@pytest.mark.timeout(600)
 def test_a_hidden_node_publishes_relayed_addresses_alone_and_opens_no_port(network: Network) -> None:
     with network.peer("world") as world:
         assert world.stdout

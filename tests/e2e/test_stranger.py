@@ -27,7 +27,7 @@ from tests.e2e.attacker import Attacker
 from tests.e2e.conftest import Running
 from tests.sim.life import identity_of
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 def p2prl(home: Path, *args: str) -> str:

@@ -51,7 +51,6 @@ async def behave(transport: MeteredTransport, peer: str, up: float | None, corru
     await transport.call(peer, BEHAVE, msgspec.json.encode(Behaviour(up, corrupt)))
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.slow
 async def test_what_seven_holders_do_in_mid_transfer_is_survived(processes: Processes, record_property, capsys):
     root = processes.root
@@ -111,7 +110,6 @@ async def test_what_seven_holders_do_in_mid_transfer_is_survived(processes: Proc
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 async def test_a_fetcher_that_is_killed_goes_on_where_it_was(processes: Processes, tmp_path: Path):
     root = processes.root
     content = content_in(root)
@@ -145,7 +143,6 @@ async def test_a_fetcher_that_is_killed_goes_on_where_it_was(processes: Processe
         await transport.stop()
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.slow
 async def test_two_that_pull_share_a_cap_that_is_kept_and_changed_live(processes: Processes):
     """One holder and two that fetch from it, over real streams: neither is under 40 %, any 5 s are within 5 % of the cap."""

@@ -11,7 +11,7 @@ from p2prl.records import Group
 from p2prl.runtime import codec
 from tests.plugins import install
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.slow
 TRAIN_S = 240.0
 BETTER = 0.2  # all that first answers can still gain is .1
 ECHO = '''

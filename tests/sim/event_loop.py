@@ -11,6 +11,7 @@ import contextvars
 import heapq
 import itertools
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 RESOLUTION_S = 1e-6
@@ -40,9 +41,19 @@ def release(context: contextvars.Context) -> None:
     ready[:] = [handle for handle in ready if handle._context is not context]
 
 
+class Inline(ThreadPoolExecutor):
+    """Runs at once what the loops give to a thread: a thread knows nothing of virtual time."""
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+        future.set_result(fn(*args, **kwargs))  # what it raises goes to the caller all the same
+        return future
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     def __init__(self) -> None:
         super().__init__()
+        self.set_default_executor(Inline())
         self._now = 0.0
         self._timers: list[Timer] = []
         self._numbers = itertools.count()

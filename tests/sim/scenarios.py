@@ -89,7 +89,7 @@ class Cut(msgspec.Struct, frozen=True, tag=True):
 
 
 class Sleep(msgspec.Struct, frozen=True, tag=True):
-    """The node's machine is suspended: nothing runs, and its monotonic clock stands still. Needs `VirtualLoop`."""
+    """The node's machine is suspended: nothing runs, and its monotonic clock stands still."""
 
     at: float
     node: int

@@ -13,9 +13,8 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 from unittest import mock
 
 from p2prl.core.lineage import read_successor
@@ -71,14 +70,14 @@ T = TypeVar("T")
 Watch = Callable[[float, Sequence[Place]], None]  # called with the time and all nodes, every SAMPLE_S
 
 
-def run(scenario: Scenario, loop_factory: Callable[[], asyncio.AbstractEventLoop], watch: Watch | None = None) -> Trace:
+def run(scenario: Scenario, watch: Watch | None = None) -> Trace:
     """`simulate` on a loop of its own, in a folder that is removed."""
     thresholds = gc.get_threshold()
     if scenario.num_nodes >= LARGE:  # the nodes' objects live long: looking at them all the time takes half of the run
         gc.set_threshold(500_000, 50, 100)
     try:
         with _folder() as folder, _polling(scenario), decoding_once():
-            with asyncio.Runner(loop_factory=loop_factory) as runner:
+            with asyncio.Runner(loop_factory=VirtualLoop) as runner:
                 return runner.run(simulate(scenario, Path(folder), watch))
     finally:
         gc.set_threshold(*thresholds)
@@ -88,7 +87,6 @@ def play(scenario: Scenario, program: Callable[["Swarm"], Awaitable[T]]) -> T:
     """Run `program` while the scenario goes on, in virtual time. The scenario's `duration_s` is the limit for both."""
 
     async def both(folder: Path) -> T:
-        asyncio.get_running_loop().set_default_executor(Inline())
         swarm = Swarm(scenario, folder)
         agenda = asyncio.create_task(swarm.follow_agenda())
         try:
@@ -125,7 +123,6 @@ def _polling(scenario: Scenario) -> Iterator[None]:
 
 async def simulate(scenario: Scenario, folder: Path, watch: Watch | None = None) -> Trace:
     """From the first node's start to the scenario's end, when all are killed."""
-    asyncio.get_running_loop().set_default_executor(Inline())
     swarm = Swarm(scenario, folder, watch)
     try:
         return await swarm.run()
@@ -174,15 +171,6 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
 
 def founder_of(seed: int) -> Identity:
     return identity_of(seed, -1)
-
-
-class Inline(ThreadPoolExecutor):
-    """Runs at once what the loops give to a thread: a thread knows nothing of virtual time."""
-
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
-        future.set_result(fn(*args, **kwargs))  # what it raises goes to the caller all the same
-        return future
 
 
 class Swarm:

@@ -4,7 +4,6 @@ import math
 import random
 from statistics import fmean
 
-import async_solipsism
 import msgspec
 import pytest
 from hypothesis import given
@@ -134,7 +133,7 @@ def test_ten_times_more_samplers_than_the_learner_can_take_draw_little_in_vain()
     """10 nodes could draw 20 groups a second; a step takes 8 in 4 seconds."""
     learning = Learning(groups_per_step=8, max_age=16, max_in_flight=32)
     pace = Pace(generate_s=4.0, step_s=4.0)
-    trace = run(Scenario(10, 160.0, 1, Conditions(0.04, 0.03), (), pace, learning), async_solipsism.EventLoop)
+    trace = run(Scenario(10, 160.0, 1, Conditions(0.04, 0.03), (), pace, learning))
     assert trace.in_vain < 0.05
     assert sum(len(end.waiting) for end in trace.ends) < 6 * learning.groups_per_step
     assert len(trace.chain) > 0.9 * (160 - 10) / pace.step_s, "the learner never waits"
@@ -145,7 +144,7 @@ def test_ten_times_more_samplers_than_the_learner_can_take_draw_little_in_vain()
 def test_100_samplers_draw_little_in_vain() -> None:
     """100 nodes could draw 200 groups a second; a step takes 32 in 1.6 seconds. Groups grow too old within the run."""
     scenario = Scenario(100, 120.0, 1, NETWORK, (), Pace(generate_s=4.0, step_s=1.6), LEARNING, num_learners=4)
-    trace = run(scenario, async_solipsism.EventLoop)
+    trace = run(scenario)
     print(f"{trace.in_vain:.1%} of {trace.groups.made} groups were drawn in vain, in {len(trace.chain)} versions")
     assert trace.in_vain < 0.05
     assert sum(len(end.waiting) for end in trace.ends) < 6 * LEARNING.groups_per_step

@@ -9,7 +9,7 @@ from p2prl.errors import ConfigError
 from p2prl.operations.gpus import hypothetical_hardware
 from p2prl.planning.machine import GPU_OVERHEAD, make_plan
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 CELLS = cells()
 QUICK = ("Qwen3 0.6B, full, 8 GB", "Qwen3 4B, LoRA, 8 GB")  # one takes turns, and one generates in int8
 
@@ -23,6 +23,12 @@ def gpu():
         pytest.skip(str(error))
 
 
+@pytest.fixture(scope="module")
+def runs():
+    """The measured stages by their settings, which many cells share."""
+    return {}
+
+
 @pytest.mark.parametrize(
     "name",
     [
@@ -31,10 +37,13 @@ def gpu():
         if CELLS[name].plan.role != "relay"
     ],
 )
-def test_a_cell_stays_within_its_plan(gpu, name):
+def test_a_cell_stays_within_its_plan(gpu, runs, name):
     cell = CELLS[name]
     for process in PROCESSES[cell.plan.role]:
-        stages = gpu.submit(measure, cell, process).result()
+        settings = cell.settings(process)
+        if settings not in runs:
+            runs[settings] = gpu.submit(measure, cell, process).result()
+        stages = runs[settings]
         assert not list(faults(cell, process, stages))
         for stage in stages:
             if stage.name in ("generate", "step", "wake"):

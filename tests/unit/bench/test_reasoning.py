@@ -84,7 +84,6 @@ def test_the_demonstrations_of_the_animals_are_well_formed_and_right():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_the_stored_model_trains_and_the_runs_are_drawn(tmp_path):
     words = ["--objectives", "default", "--steps", "4", "--prompts", "64", "--home", str(tmp_path)]
     words += ["--raw", str(tmp_path / "raw"), "--plot", str(tmp_path / "plot.png")]

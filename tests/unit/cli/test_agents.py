@@ -16,7 +16,7 @@ from tests import factories, families
 from tests.tools import call, tool_client
 from tests.unit.cli import test_own_data
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 GAME = '''
 class Ladder:
     def reset(self, rung=0):

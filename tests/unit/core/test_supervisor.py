@@ -3,20 +3,20 @@
 import asyncio
 import itertools
 
-import async_solipsism
 import pytest
 
 from p2prl.core.supervisor import Supervisor
 from p2prl.runtime.clock import LoopClock
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.node_log import NodeLog
+from tests.sim.event_loop import VirtualLoop
 
 SILENT = NodeLog(LoopClock(), EventBuffer(), lambda level, event, values: None)
 
 
 @pytest.fixture
 def virtual_time():
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         yield runner
 
 

@@ -102,7 +102,6 @@ def test_prompts_do_not_depend_on_the_global_generators() -> None:
 QUICK = ["chain_sum", "isomorphic_strings", "list_functions", "polynomial_multiplication", "ransom_note", "word_ladder"]
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("names", [QUICK, pytest.param([], marks=pytest.mark.slow, id="all")])
 def test_prompts_are_the_golden_ones_on_this_python(names: list[str]) -> None:
     """Uses a new process, because some prompts depend on the hash seed. No names mean every data set."""
@@ -121,7 +120,6 @@ def test_prompts_are_the_golden_ones_on_this_python(names: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.needs("python3.13")
-@pytest.mark.timeout(600)
 def test_prompts_are_the_golden_ones_on_the_newest_python(tmp_path: Path) -> None:
     """Checks all data sets, with only reasoning-gym installed."""
     python = pythons.find("3.13")

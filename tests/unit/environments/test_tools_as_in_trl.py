@@ -14,7 +14,6 @@ from tests.trl_episodes import scripted_trainer, through_p2prl, write_family
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.needs("trl"),
-    pytest.mark.timeout(600),
     pytest.mark.filterwarnings("ignore"),
 ]
 NUM_GROUPS = 12

@@ -5,15 +5,14 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-import async_solipsism
-
 from p2prl.recipe.sections import EvalSection
 from p2prl.runtime.clock import LoopClock
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.scripted_ports import WEIGHTS_BYTES, write_version
-from tests.sim.swarm import Inline, recipe_of
+from tests.sim.swarm import recipe_of
 from tests.sim.trace import Recorder
 
 Check = Callable[[list[Place], list[Life], Counter], Awaitable[None]]
@@ -25,7 +24,6 @@ def three_nodes(
     """Run `check` when they have run for 30 virtual seconds; its counter has the messages of each node by kind."""
 
     async def program() -> None:
-        asyncio.get_running_loop().set_default_executor(Inline())
         heard: Counter[tuple[str, str]] = Counter()
 
         def observe(at: float, event: str, source: str, target: str, kind: str) -> None:
@@ -55,5 +53,5 @@ def three_nodes(
                 await life.kill()
                 place.database.close()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())

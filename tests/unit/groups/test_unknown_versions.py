@@ -2,13 +2,13 @@
 
 import asyncio
 
-import async_solipsism
 import pytest
 
 from p2prl.errors import StoreError, Unreachable
 from p2prl.groups.admission_loop import ATTEMPTS, MAX_VERSIONS, UnknownVersions
 from p2prl.node.stores import Stores
 from p2prl.records import Version
+from tests.sim.event_loop import VirtualLoop
 
 
 class Asked:
@@ -31,7 +31,7 @@ def version(number: int) -> Version:
 
 @pytest.fixture
 def virtual_time():
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         yield runner
 
 

@@ -3,7 +3,6 @@
 import asyncio
 from pathlib import Path
 
-import async_solipsism
 import pytest
 
 from p2prl.groups.verdicts import BURST_S, CALLS_PER_S, VerdictBatch, Verdicts
@@ -11,6 +10,7 @@ from p2prl.leadership.store import Leadership
 from p2prl.records import Verdict
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
+from tests.sim.event_loop import VirtualLoop
 from tests.stores import database_of, make_stores
 
 NUM_MAKERS = 100
@@ -40,6 +40,6 @@ def test_makers_of_admitted_groups_take_turns(tmp_path: Path, monkeypatch: pytes
         assert sum(map(len, told.values())) == NUM_MAKERS + 1
 
     database = database_of(tmp_path)
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())
     database.close()

@@ -3,7 +3,6 @@
 import asyncio
 from pathlib import Path
 
-import async_solipsism
 import pytest
 
 from p2prl.errors import BadRecord
@@ -13,6 +12,7 @@ from p2prl.records import WIRE_SCHEMAS, Hello, Lease, VoteReply
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from tests import factories
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World, identity_of
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -88,5 +88,5 @@ def test_twenty_peers_that_refuse_their_votes_stop_no_swarm_that_names_its_learn
         for place in places:
             place.database.close()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())

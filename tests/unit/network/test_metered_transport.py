@@ -5,7 +5,6 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
-import async_solipsism
 import pytest
 
 from p2prl.errors import BadRecord, PeerError
@@ -15,6 +14,7 @@ from p2prl.network.transport import MAX_ITEM_BYTES, Traffic
 from p2prl.runtime.clock import LoopClock
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.node_log import NodeLog
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import Conditions, MemoryNetwork
 
 QUICK = Conditions(latency_s=0.001, jitter_s=0.0)
@@ -22,7 +22,7 @@ MAX_AT_ONCE = int(REQUESTS_PER_S * (BURST_S + MAX_WAIT_S))
 
 
 def virtual(program: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(program())
 
 

@@ -5,7 +5,6 @@ import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 
-import async_solipsism
 import pytest
 
 from p2prl.groups.exchange import PULL_S
@@ -16,6 +15,7 @@ from p2prl.trust.logprob_check import LogprobCheck
 from p2prl.trust.reputation import quarantined
 from p2prl.versions.chain import retention
 from p2prl.versions.sync import manifests
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World, identity_of
 from tests.sim.memory_transport import MemoryNetwork, MemoryTransport
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -71,7 +71,7 @@ def beside_an_attacker(folder: Path, check: Check, *, step_s: float = 0.5) -> No
                 await life.kill()
                 place.database.close()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())
 
 

@@ -4,7 +4,6 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
-import async_solipsism
 import pytest
 
 from p2prl.config import NodeConfig, SwarmSection
@@ -22,8 +21,8 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.database import MEMORY, Database
 from p2prl.runtime.paths import Home
 from tests import factories
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import MemoryNetwork
-from tests.sim.swarm import Inline
 from tests.stores import make_stores
 from tests.successors import sign, successor_of, text_of
 from tests.unit.version_nodes import Swarm
@@ -94,8 +93,7 @@ def meet(folder, recipe, records, check, *, config=None, peer_runs=None):
             peer.database.close()
             member.database.close()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
-        runner.get_loop().set_default_executor(Inline())
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())
 
 

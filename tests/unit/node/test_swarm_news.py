@@ -3,7 +3,6 @@
 import asyncio
 from typing import Any
 
-import async_solipsism
 import pytest
 
 from p2prl import recipe
@@ -18,6 +17,7 @@ from p2prl.records import Lease, Roster, RosterLearner
 from p2prl.runtime import codec
 from tests import factories
 from tests.factories import NOW, identity, version
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import MemoryNetwork
 
 FOUNDER, LEARNER = identity(0), identity(1)
@@ -87,7 +87,7 @@ def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:
         found = await ask_swarms(guest, [listed(peer=name) for name in ("silent", "gone", "host")], NOW)
         return found, loop.time() - begun
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         (silent, gone, host), took_s = runner.run(program())
     assert host.is_online and host.step == 7
     assert "no reply" in silent.why and "no answer from this address" in gone.why
@@ -120,7 +120,7 @@ def test_a_search_of_ipfs_shows_only_true_swarms_and_silent_entries_hide_no_know
         return replies
 
     def run(*arguments: Any) -> list[str]:
-        with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
             return [reply.listed.founder for reply in runner.run(search(*arguments))]
 
     false = {"junk": b"junk", "silent": None, "forged": signed(2, is_listed=True), "unlisted": signed(0)}

@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import async_solipsism
 import msgspec
 import pytest
 
@@ -22,6 +21,7 @@ from p2prl.records import Hello, PeerInfo
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.releases import Outdated
 from tests import factories
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace, Scenario
@@ -108,7 +108,7 @@ def test_a_node_that_was_dialled_has_joined(memory_path: Path) -> None:
                 await life.kill()
                 place.database.close()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())
 
 
@@ -137,7 +137,7 @@ def test_the_directory_is_read_rarely_and_a_new_peer_is_asked_for_its_record(mem
             await each.kill()
             place.database.close()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())
 
 
@@ -167,7 +167,7 @@ def test_a_release_without_a_common_wire_schema_is_left_out_until_one_is_updated
             await each.kill()
             place.database.close()
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())
 
 
@@ -197,5 +197,5 @@ def test_only_a_clock_that_never_was_right_ends_a_new_node(memory_path: Path, wa
             database.close()
         assert "clock_skew" in stores.context.log.notices and bool(fatal) != was_right
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(program())

@@ -2,13 +2,13 @@
 
 import asyncio
 
-import async_solipsism
 import pytest
 
 from p2prl.errors import ConfigError, SwarmUnreachable
 from p2prl.peers.invites import Invite
 from p2prl.peers.recipe_exchange import METHOD, fetch_recipe
 from p2prl.recipe import find
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import MemoryNetwork
 
 RECIPE, TEXT = find("addition")
@@ -46,7 +46,7 @@ def fetched(*replies: bytes, at_s: float = 0.0) -> tuple[str, list[tuple[float, 
             hosting.cancel()
             await asyncio.wait([hosting])
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(program()), said
 
 

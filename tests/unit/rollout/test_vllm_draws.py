@@ -13,7 +13,7 @@ from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("vllm"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("vllm")]
 PLAIN, FILTERED = Sampling(1.0, 1.0, 0, 6), Sampling(0.7, 0.9, 5, 6)
 
 

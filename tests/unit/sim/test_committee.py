@@ -3,7 +3,6 @@
 import itertools
 from typing import Any
 
-import async_solipsism
 import pytest
 
 from p2prl.learner.committee import leader
@@ -26,9 +25,7 @@ def four(
     duration_s: float, *events: Event, pace: Pace = PACE, size: int = 4, members: Any = "roster", **more: Any
 ) -> Trace:
     learning = Learning(max_in_flight=16, committee=size, members=members, longest_wait_s=30.0)
-    trace = run(
-        Scenario(4, duration_s, 1, events=events, pace=pace, learning=learning, **more), async_solipsism.EventLoop
-    )
+    trace = run(Scenario(4, duration_s, 1, events=events, pace=pace, learning=learning, **more))
     assert broken(trace) == ()
     return trace
 
@@ -120,7 +117,7 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
 def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:
     learning = Learning(groups_per_step=2, max_in_flight=8)
     scenario = Scenario(2, 35.0, 1, events=(Kill(27.0, LEADER),), learning=learning)
-    trace = run(scenario, async_solipsism.EventLoop)
+    trace = run(scenario)
     first = next(step for step in trace.chain if step.term > trace.chain[0].term)
     assert broken(trace) == () and first.step > 15 and first.step - 7 <= first.optimiser_steps <= first.step
 

@@ -4,7 +4,6 @@ import asyncio
 import heapq
 import struct
 
-import async_solipsism
 import pytest
 from msgspec.structs import replace
 
@@ -57,7 +56,7 @@ def test_training_outlives_a_host_and_nobody_is_blamed(num_learners):
 
     learning = Learning(scorers=(0, 1, 2), tool_turns=3, is_dictated=bool(num_learners), eval_prompts=4)
     scenario = Scenario(4, 90.0, 1, events=(Kill(25.0, LEADER),), learning=learning, num_learners=num_learners)
-    trace = run(scenario, async_solipsism.EventLoop, watch)
+    trace = run(scenario, watch)
     assert broken(trace) == ()
     assert seen["admitted", True] > seen["admitted", False] > 0
     assert not seen["calls"] and not seen["refused"]

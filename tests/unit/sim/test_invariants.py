@@ -1,6 +1,5 @@
 """Each invariant sees its own break: a trace that is well, spoilt in one way."""
 
-import async_solipsism
 import msgspec
 import pytest
 
@@ -15,7 +14,7 @@ def trace() -> Trace:
     scenario = Scenario(
         5, 22.0, 1, events=(Kill(9.0, LEADER),), learning=Learning(groups_per_step=4, longest_wait_s=1.0)
     )
-    return run(scenario, async_solipsism.EventLoop)
+    return run(scenario)
 
 
 def with_step(trace: Trace, index: int, **changes: object) -> Trace:

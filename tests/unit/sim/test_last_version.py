@@ -1,6 +1,5 @@
 """A run with a last version ends there, and its nodes idle without a complaint."""
 
-import async_solipsism
 import pytest
 
 from p2prl.node.status import Rates, make_status
@@ -24,9 +23,7 @@ def test_no_node_trains_or_generates_after_the_last_version(events):
         seen[at > 120] = [make_status(life.stores, life.loops, Rates()) for life in lives]
 
     learning = Learning(groups_per_step=4, last_version=5, eval_prompts=4, eval_every=3)
-    trace = run(
-        Scenario(3, 240.0, 1, events=events, learning=learning, num_learners=3), async_solipsism.EventLoop, watch
-    )
+    trace = run(Scenario(3, 240.0, 1, events=events, learning=learning, num_learners=3), watch)
     assert len(trace.chain) == 5
     assert 5 in checkpoints
     for earlier, status in zip(seen[False], seen[True], strict=True):

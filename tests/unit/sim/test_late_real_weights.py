@@ -28,7 +28,6 @@ from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_ports import EngineScript, Gpu
-from tests.sim.swarm import Inline
 from tests.sim.trace import Recorder
 
 VERSION_S = 10.0
@@ -108,7 +107,6 @@ def test_its_groups_pass_their_audits_under_rebuilt_weights_and_are_trained_on(m
         return life
 
     async def program() -> None:
-        asyncio.get_running_loop().set_default_executor(Inline())
         cache_bytes = num_states * builtin.WEIGHTS.stat().st_size
         shared = LoopClock(), MemoryNetwork(1), Recorder(), memory_path
         world = World(recipe, builtin.WEIGHTS, Pace(), 1, *shared, cache_bytes=cache_bytes)

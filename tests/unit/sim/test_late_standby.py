@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Sequence
 
-import async_solipsism
 import pytest
 
 from tests.sim.life import Place
@@ -23,6 +22,6 @@ def test_it_refuses_no_group_for_being_ahead_of_its_own_head() -> None:
 
     learning = Learning(groups_per_step=2, longest_wait_s=0.5, max_age=6, max_in_flight=8)
     scenario = Scenario(2, 35.0, 1, Conditions(), (Join(20.0, 1),), Pace(delta_bytes=50_000), learning, down=100_000)
-    run(scenario, async_solipsism.EventLoop, watch)
+    run(scenario, watch)
     assert max(behind) > learning.max_age > behind[-1]
     assert refused == {}

@@ -8,16 +8,16 @@ import sys
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-import async_solipsism
 import pytest
 
 from p2prl.errors import BadRecord, PeerError, TooLarge, Truncated, Unreachable
 from p2prl.network.transport import MAX_CALL_BYTES, MAX_TOPIC_BYTES
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import Conditions, MemoryNetwork, MemoryTransport
 
 
 def virtual(program: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(program())
 
 

@@ -5,7 +5,6 @@ import itertools
 from collections import Counter
 from collections.abc import AsyncIterator
 
-import async_solipsism
 import pytest
 
 from benchmarks.traffic import scale
@@ -25,7 +24,7 @@ def test_nodes_follow_quick_versions_between_leases_and_lose_no_group_with_the_l
     """Twelve nodes, so that some ask another one than the leader. Their manifests have short ids."""
     pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=16, longest_wait_s=1.0)
     scenario = Scenario(12, 55.0, 1, scale.NETWORK, (Kill(38.0, LEADER),), pace, learning, num_learners=2)
-    trace = run(scenario, async_solipsism.EventLoop)
+    trace = run(scenario)
     assert broken(trace) == () and untrained(trace) == [] and moves_on(trace, 55.0)
     for node in range(2, 12):
         moves = [move.at for move in trace.heads if move.node == node and 15.0 < move.at < 38.0]
@@ -43,7 +42,7 @@ def test_nodes_ask_learners_once_their_peers_withhold_quick_versions(monkeypatch
     monkeypatch.setattr(ManifestExchange, "_serve", withhold)
     monkeypatch.setattr(follower, "FAN_OUT", 1)
     pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=8, longest_wait_s=1.0)
-    trace = run(Scenario(8, 55.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
+    trace = run(Scenario(8, 55.0, 1, scale.NETWORK, (), pace, learning, num_learners=2))
     gaps = {
         (at > 35.0, later - at > 6.0)
         for node in range(2, 8)
@@ -72,7 +71,7 @@ def test_a_large_swarm_spares_its_leader_when_upstream_peers_fail(
     monkeypatch.setattr(follower, "FIRST_FAN_OUT", 1)
     monkeypatch.setattr(follower, "LARGE", 4)
     pace, learning = Pace(generate_s=2.0, step_s=4.0), Learning(groups_per_step=8, longest_wait_s=1.0)
-    trace = run(Scenario(16, 50.0, 1, scale.NETWORK, (), pace, learning, num_learners=2), async_solipsism.EventLoop)
+    trace = run(Scenario(16, 50.0, 1, scale.NETWORK, (), pace, learning, num_learners=2))
     for node in range(2, 16):
         moves = [move.at for move in trace.heads if move.node == node and move.step]
         assert max(later - at for at, later in itertools.pairwise([*moves, 50.0])) < 15.0
@@ -82,6 +81,6 @@ def test_a_large_swarm_spares_its_leader_when_upstream_peers_fail(
 def test_a_newcomer_does_not_wait_for_the_next_lease_for_everybody() -> None:
     joins = Join(20.0, 4), Join(23.5, 5), Join(27.0, 6)  # one of them is over 6 s before that lease
     pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=8, longest_wait_s=1.0)
-    trace = run(Scenario(7, 38.0, 1, scale.NETWORK, joins, pace, learning, num_learners=2), async_solipsism.EventLoop)
+    trace = run(Scenario(7, 38.0, 1, scale.NETWORK, joins, pace, learning, num_learners=2))
     for join in joins:
         assert min(move.at for move in trace.heads if move.node == join.node and move.step) - join.at < 5.0

@@ -1,6 +1,5 @@
 """Whatever happens to a small swarm: once left in peace it is on one chain, goes on, and has lost nothing."""
 
-import async_solipsism
 import pytest
 from hypothesis import HealthCheck, event, example, given, settings
 from hypothesis import strategies as st
@@ -76,7 +75,7 @@ def scenarios(draw: st.DrawFn) -> Scenario:
 
 
 def check(scenario: Scenario) -> None:
-    trace = run(scenario, async_solipsism.EventLoop)
+    trace = run(scenario)
     event(f"{sum(fall.led for fall in trace.falls)} leaders fell")
     event("a branch lost" if len(trace.chain) < len(trace.steps) else "one branch")
     assert broken(trace) == ()
@@ -90,7 +89,6 @@ def check(scenario: Scenario) -> None:
 
 # Both derandomised: the same scenarios in each run, so that a failure here is always the last change's.
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @settings(max_examples=10, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(scenarios())
 @example(THREE_BEHIND)

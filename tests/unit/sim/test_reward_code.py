@@ -2,7 +2,6 @@
 
 import asyncio
 
-import async_solipsism
 import pytest
 
 from p2prl.founder_code.totals import combine
@@ -35,7 +34,7 @@ def test_training_goes_on_after_the_leader_dies_and_workers_never_score(num_lear
     scenario = Scenario(
         4, 60.0, 1, events=(Kill(25.0, LEADER),), pace=pace, learning=learning, num_learners=num_learners
     )
-    trace = run(scenario, async_solipsism.EventLoop, watch)
+    trace = run(scenario, watch)
     assert broken(trace) == ()
     assert trace.chain[0].at < 25.0 and trace.chain[-1].at > 50.0
     assert not seen["scored"] and not seen["has_led"] and not seen["refused"]

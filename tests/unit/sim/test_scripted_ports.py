@@ -3,7 +3,6 @@
 import asyncio
 from pathlib import Path
 
-import async_solipsism
 import msgspec
 import pytest
 
@@ -19,6 +18,7 @@ from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
 from p2prl.versions.weight_files import path_of
 from tests.factories import group, signed
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.scenarios import Pace
 from tests.sim.scripted_ports import (
     WEIGHTS_BYTES,
@@ -34,7 +34,7 @@ BASE = Version(0, 0, bytes(32))
 
 @pytest.fixture
 def virtual_time():
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         yield runner
 
 

@@ -7,10 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import async_solipsism
 import pytest
 
 from benchmarks.traffic import scale
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.invariants import broken, disturbed
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import (
@@ -40,7 +40,7 @@ SLOW_ENGINE = Pace(generate_s=4.0)
 
 def fifty(duration_s: float, *events: Event, seed: int = 1) -> Trace:
     scenario = Scenario(50, duration_s, seed, LOSSY, tuple(sorted(events, key=at)), SLOW_ENGINE, HUNGRY)
-    return run(scenario, async_solipsism.EventLoop)
+    return run(scenario)
 
 
 def few(
@@ -54,7 +54,7 @@ def few(
 ) -> Trace:
     learning = Learning(groups_per_step=8, longest_wait_s=longest_wait_s)
     scenario = Scenario(nodes, duration_s, seed, conditions, events, pace, learning)
-    return run(scenario, async_solipsism.EventLoop)
+    return run(scenario)
 
 
 def at(event: Event) -> float:
@@ -74,7 +74,6 @@ def moves_on(trace: Trace, until: float, within_s: float = 8.0) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)  # seconds of work, but maybe beside a lot else
 def test_fifty_nodes_with_loss_and_churn_stay_on_one_chain() -> None:
     churn = [
         event
@@ -96,7 +95,6 @@ def test_fifty_nodes_with_loss_and_churn_stay_on_one_chain() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_of_a_swarm_of_fifty_cut_in_two_one_chain_wins_and_the_losers_groups_are_trained_on() -> None:
     trace = fifty(56.0, Partition(12.0, tuple(range(20))), Heal(23.0), seed=2)
     assert broken(trace) == ()
@@ -160,7 +158,7 @@ def test_the_warm_standby_makes_the_next_version_within_seconds(nodes: int, max_
         nodes, 44.0 + max_s, 1, scale.NETWORK, (Kill(44.0, LEADER),), scale.STATES["tiny model"], scale.LEARNING,
         stagger_s=0.01, num_learners=scale.NUM_LEARNERS,
     )  # fmt: skip
-    trace = run(scenario, async_solipsism.EventLoop)
+    trace = run(scenario)
     (fall,) = trace.falls
     print(f"the next version came {trace.takeover_s(fall)} s after the leader's death")
     assert fall.led and trace.chain[0].at < fall.at and (trace.takeover_s(fall) or max_s) < max_s
@@ -178,7 +176,7 @@ def test_engine_and_learner_take_turns_on_a_gpu() -> None:
 
 def test_a_learner_that_hears_of_the_founders_roster_after_its_start_takes_turns_too() -> None:
     pace = Pace(generate_s=1.0, has_gpu=True)
-    trace = run(Scenario(2, 25.0, 1, events=(Leave(5.0, 0),), pace=pace, num_learners=2), async_solipsism.EventLoop)
+    trace = run(Scenario(2, 25.0, 1, events=(Leave(5.0, 0),), pace=pace, num_learners=2))
     assert trace.faults == () and any(step.learner == 1 for step in trace.steps)
 
 
@@ -220,7 +218,7 @@ def test_a_leader_whose_branch_lost_yields_to_the_one_whose_versions_it_follows(
 def test_a_learner_that_follows_slowly_is_never_asked_for_a_step_on_what_it_does_not_hold(seed: int) -> None:
     events = (Kill(12.0, LEADER), Restart(16.0, LAST), Partition(18.0, (1, 2, 3)), Heal(26.0))
     pace, learning = Pace(generate_s=1.0, follow_s=1.5, step_s=0.5), Learning(groups_per_step=4, longest_wait_s=2.0)
-    trace = run(Scenario(7, 50.0, seed, LOSSY, events, pace, learning), async_solipsism.EventLoop)
+    trace = run(Scenario(7, 50.0, seed, LOSSY, events, pace, learning))
     assert broken(trace) == ()
 
 
@@ -253,11 +251,10 @@ def test_same_seed_same_trace_other_seed_other_trace() -> None:
 @pytest.mark.slow
 def test_the_trace_does_not_depend_on_this_process() -> None:
     script = (
-        "import async_solipsism\n"
         "from tests.sim.scenarios import Kill, LEADER, Restart, LAST, Scenario\n"
         "from tests.sim.swarm import run\n"
         "scenario = Scenario(6, 26.0, 3, events=(Kill(10.0, LEADER), Restart(14.0, LAST)))\n"
-        "trace = run(scenario, async_solipsism.EventLoop)\n"
+        "trace = run(scenario)\n"
         "print(len(trace.chain), trace.digest)"
     )
     runs = [
@@ -282,7 +279,7 @@ def test_terms_and_steps_of_the_chain_never_fall(tmp_path: Path) -> None:
         learning = Learning(groups_per_step=4, longest_wait_s=2.0)
         return await simulate(Scenario(6, 35.0, 4, LOSSY, events, learning=learning), tmp_path)
 
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         trace = runner.run(program())
     pairs = list(itertools.pairwise(trace.chain))
     assert len(pairs) > 5

@@ -3,8 +3,7 @@
 import asyncio
 import threading
 
-from tests.sim.event_loop import VirtualLoop
-from tests.sim.swarm import Inline
+from tests.sim.event_loop import Inline, VirtualLoop
 
 
 def test_the_executor_is_shut_down_without_another_thread():

@@ -6,8 +6,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-import async_solipsism
-
 from p2prl.errors import PeerError
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.records import PIECE_BYTES, Content
@@ -18,6 +16,7 @@ from p2prl.versions.transfer.partial import PartialFile, content_path
 from p2prl.versions.transfer.serve import PieceServer
 from p2prl.versions.transfer.transfer import DownloadContext, Options, fetch
 from tests.factories import identity
+from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import Conditions, MemoryNetwork
 
 MIB = 2**20
@@ -25,7 +24,7 @@ NAMES = [identity(number).peer_id for number in range(16)]
 
 
 def virtual(program: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-    with asyncio.Runner(loop_factory=async_solipsism.EventLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(program())
 
 
