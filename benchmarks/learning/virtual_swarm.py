@@ -11,6 +11,7 @@ generates nothing while it waits for gradients. The daemons' own work, the stand
 gradients are left out.
 """
 
+import heapq
 import math
 from collections import deque
 from dataclasses import dataclass
@@ -218,10 +219,10 @@ class VirtualSwarm:
 
     async def _generate_until(self, until: float) -> None:
         """Let the machines begin batches up to this time."""
-        while True:
-            peer, machine = min(self._machines.items(), key=lambda item: item[1].free_at)
-            if machine.free_at >= until:
-                return
+        turns = sorted((machine.free_at, int(peer)) for peer, machine in self._machines.items())
+        while turns[0][0] < until:
+            peer = str(turns[0][1])
+            machine = self._machines[peer]
             while len(self._versions) > 1 and self._versions[1][0] <= machine.free_at:
                 self._versions.popleft()
             state = self._versions[0][1]
@@ -233,6 +234,7 @@ class VirtualSwarm:
                 await self._generate(peer, machine, state, num_groups)
             else:
                 machine.free_at += POLL_S
+            heapq.heapreplace(turns, (machine.free_at, int(peer)))
 
     def _num_to_begin(self, peer: str, machine: _Machine) -> int:
         num_in_flight = sum(sent.worker == peer for sent in self._in_flight.values())

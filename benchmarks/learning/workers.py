@@ -1,5 +1,6 @@
 """`bin/bench workers`: the time to a fixed reward against the number of workers, with real learning on the tiny model."""
 
+import asyncio
 import itertools
 import math
 from collections.abc import Mapping, Sequence
@@ -53,7 +54,7 @@ def workers(
     for seed, (size, screening) in itertools.product(range(seeds), arms):
         settings = size, screening, seed, target
         if (run := known.get(settings)) is None:
-            run = Run(*settings, *workers_run.run(*settings))
+            run = Run(*settings, *asyncio.run(workers_run.run(*settings, report.say)))
             report.say(f"seed {seed}, {size} workers, screening {screening}: {run.num_steps} steps")
             if runs:
                 add_line(runs, run)
@@ -84,7 +85,7 @@ def _figure(runs: Sequence[Run]) -> Figure:
 def _plot(path: Path, figures: Mapping[tuple[int, int], Figure], target: float) -> None:
     picture = figure_class()(figsize=(7, 4), layout="constrained")
     axes = picture.subplots()
-    for screening, label in ((SCREENING, f"screening = {SCREENING} (new recipes)"), (1, "no screening")):
+    for screening, label in ((SCREENING, f"screening = {SCREENING}"), (1, "no screening")):
         points = {size: figure for (size, each), figure in figures.items() if each == screening}
         errors = [figure.details["standard_error"] for figure in points.values()]
         axes.errorbar([*points], [figure.value for figure in points.values()], errors, fmt="o-", capsize=3, label=label)

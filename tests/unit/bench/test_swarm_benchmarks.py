@@ -20,7 +20,7 @@ def test_a_learner_that_lacks_groups_is_reported_as_idle(monkeypatch):
     assert busy["details"]["learner_sent_bytes"] >= busy["details"]["delta_bytes"] / 2 > 2e6
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_more_workers_reach_a_reward_sooner_and_runs_are_kept(tmp_path):
     options = ["--size=1", "--size=8", "--seeds=1", "--target=0.76", f"--runs={tmp_path / 'runs'}", "--json"]
     first, again = (json.loads(CliRunner().invoke(workers, options, catch_exceptions=False).stdout) for _ in range(2))
