@@ -87,6 +87,18 @@ async def test_a_group_without_rewards_says_why(client, body, message):
     assert scores.is_unscored and message in scores.errors[0]
 
 
+async def test_a_function_that_hangs_ends_when_its_daemon_is_gone(client):
+    source = """
+import os, socket, sys, threading
+def f(completions, **_):
+    sys.modules["p2prl.pipes"].ORPHAN_S = 0.1
+    socket.socket(fileno=os.dup(int(sys.argv[1]))).shutdown(socket.SHUT_RD)  # as if the daemon had hung up
+    threading.Event().wait()
+"""
+    scores = await client(source).score(GROUP)
+    assert "exit code 1" in scores.errors[0]
+
+
 async def test_a_function_that_hangs_is_ended(client):
     source = "import threading\ndef f(completions, **_):\n    threading.Event().wait()\n"
     scores = await client(source, settings=Settings(timeout_s=0.2)).score(GROUP)

@@ -205,3 +205,29 @@ def test_a_child_lowers_the_priority_of_no_session_but_its_own(leads_session):
     code = "from p2prl.runtime.children import *; set_session_niceness(7); print(open('/proc/self/autogroup').read())"
     shown = subprocess.check_output([sys.executable, "-c", code], start_new_session=leads_session, text=True)
     assert ("nice 7" in shown) == leads_session
+
+
+NEVER_READS = """
+import runpy, sys, threading
+from p2prl import pipes
+pipes.ORPHAN_S = 0.1
+def work(pipe):
+    print("busy", flush=True)
+    threading.Event().wait()
+pipes.BlockingPipe.receive = work
+runpy.run_module(sys.argv[2], run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["p2prl.rollout.engine_process", "p2prl.trainer.process"])
+def test_a_busy_child_ends_when_its_daemon_is_gone(module):
+    ours, theirs = socket.socketpair()
+    command = [sys.executable, "-c", NEVER_READS, str(theirs.fileno()), module]
+    with ours, theirs, subprocess.Popen(command, pass_fds=[theirs.fileno()], stdout=subprocess.PIPE) as child:
+        try:
+            assert child.stdout.readline() == b"busy\n"
+            ours.close()
+            assert child.wait(60) == 1
+        finally:
+            child.kill()
