@@ -51,6 +51,14 @@ class Arm(NamedTuple):
     def of(cls, run: Run) -> "Arm":
         return cls(run.machines, tuple(sorted(run.changes)), run.latency_s, run.up_mbit)
 
+    @property
+    def label(self) -> str:
+        """Its name in a plot, which counts the leader's machine too."""
+        name, *details = str(self).split(", ")
+        if self.machines.isdecimal():
+            name = f"{int(self.machines) + 1} machines"
+        return ", ".join([name, *("no shared training" if each == "committee=1" else each for each in details)])
+
     def __str__(self) -> str:
         names = {ALONE: "alone", TRL: "TRL alone", "1": "1 worker"}
         latency = [f"latency {self.latency_s:g} s"] if self.latency_s else []
@@ -262,7 +270,7 @@ def draw(runs: dict[Arm, list[Run]], targets: Sequence[float], task: str, path: 
         for run in of_arm:
             times = [each.time_s for each in run.held_out]
             rewards = [each.reward for each in run.held_out]
-            axes.plot(times, rewards, style, marker=".", linewidth=1, label=str(arm) if run is of_arm[0] else None)
+            axes.plot(times, rewards, style, marker=".", linewidth=1, label=arm.label if run is of_arm[0] else None)
     for target in targets:
         axes.axhline(target, color="grey", linestyle=":", linewidth=1)
     axes.set(xlabel="seconds, on machines with one core each", ylabel="held-out reward", title=task)

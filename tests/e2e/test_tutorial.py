@@ -1,4 +1,4 @@
-"""The tutorial's commands work as they stand there."""
+"""The tutorial's commands and the README's script work as they stand there."""
 
 import json
 import subprocess
@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+import p2prl
 from tests.architecture.test_readme import ROOT, commands
 
 
@@ -28,4 +29,25 @@ def test_the_tutorial_exports_a_better_model(make_node, tmp_path, monkeypatch):
     assert node.end() == 0
     assert json.loads(run("eval", "--json"))["reward"] > 0.5
     run("export")
+    assert (tmp_path / "sums-model/model.safetensors").exists()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_the_script_of_the_readme_learns_and_exports(tmp_path, monkeypatch):
+    script = (ROOT / "README.md").read_text().partition("```python\n")[2].partition("```")[0]
+    assert script.partition("node.export")[0] in (ROOT / "docs/python-api.md").read_text()
+    (tmp_path / "train.py").write_text(script)
+    local = {
+        "HOME": tmp_path / "home",
+        "SWARM__HOST": "127.0.0.1",
+        "SWARM__PORT": 0,
+        "WEB__PORT": 0,
+        "LIMITS__THREADS": 1,
+    }
+    for name, value in local.items():
+        monkeypatch.setenv(f"P2PRL_{name}", str(value))
+    subprocess.run([sys.executable, "train.py"], cwd=tmp_path, check=True)
+    rewards = [step["reward"] for step in p2prl.Node(tmp_path / "home").metrics() if step["step"]]
+    assert sum(rewards[-3:]) > sum(rewards[:3])
     assert (tmp_path / "sums-model/model.safetensors").exists()
