@@ -14,7 +14,8 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -58,6 +59,21 @@ def exit_when_orphaned(fd: int) -> None:
     on_hangup(fd, exit_later)
 
 
+@contextmanager
+def killed_with_parent() -> Iterator[None]:
+    """Within, Linux kills this process when its parent dies. Unlike a thread, that also ends code that holds the GIL."""
+    _set_death_signal(signal.SIGKILL)
+    try:
+        yield
+    finally:
+        _set_death_signal(signal.SIGCONT)
+
+
+def _set_death_signal(number: int) -> None:
+    if sys.platform.startswith("linux"):
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, number)
+
+
 class BlockingPipe(Generic[T]):
     """A child's end. `kind` is the type, or tagged union, that arrives."""
 
@@ -69,8 +85,7 @@ class BlockingPipe(Generic[T]):
     @classmethod
     def inherited(cls, fd: int, kind: Any) -> "BlockingPipe[T]":
         """Open a child's end. The child gets SIGCONT when its daemon dies, in case `node/throttle.py` had suspended it."""
-        if sys.platform.startswith("linux"):
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)
+        _set_death_signal(signal.SIGCONT)
         return cls(socket.socket(fileno=fd), kind)
 
     def fileno(self) -> int:

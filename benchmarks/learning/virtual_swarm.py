@@ -13,7 +13,7 @@ gradients are left out.
 
 import heapq
 import math
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
@@ -220,6 +220,7 @@ class VirtualSwarm:
     async def _generate_until(self, until: float) -> None:
         """Let the machines begin batches up to this time."""
         turns = sorted((machine.free_at, int(peer)) for peer, machine in self._machines.items())
+        num_in_flight = Counter(sent.worker for sent in self._in_flight.values())
         while turns[0][0] < until:
             peer = str(turns[0][1])
             machine = self._machines[peer]
@@ -228,16 +229,15 @@ class VirtualSwarm:
             state = self._versions[0][1]
             if machine.is_generating:
                 machine.window.finished(state.version.step - machine.loaded, len(self._machines))
-            num_groups = self._num_to_begin(peer, machine)
+            num_groups = self._num_to_begin(peer, machine, num_in_flight[peer])
             machine.is_generating = num_groups > 0
             if machine.is_generating:
-                await self._generate(peer, machine, state, num_groups)
+                num_in_flight[peer] += await self._generate(peer, machine, state, num_groups)
             else:
                 machine.free_at += POLL_S
             heapq.heapreplace(turns, (machine.free_at, int(peer)))
 
-    def _num_to_begin(self, peer: str, machine: _Machine) -> int:
-        num_in_flight = sum(sent.worker == peer for sent in self._in_flight.values())
+    def _num_to_begin(self, peer: str, machine: _Machine, num_in_flight: int) -> int:
         if peer == LEADER:  # it only fills in
             num_supplied = sum(sent.worker != LEADER for sent in self._arrived(machine.free_at).values())
             allowed = 0 if self._quota.leader_rests else self._node.recipe.learner.groups_per_step - num_supplied
@@ -246,7 +246,8 @@ class VirtualSwarm:
         window = machine.window.max_groups(self._size, len(self._machines), on_gpu=False)
         return min(allowed - num_in_flight, max(1, WORKER_ROWS // self._size), window or allowed)
 
-    async def _generate(self, peer: str, machine: _Machine, state: DeltaBase, num_groups: int) -> None:
+    async def _generate(self, peer: str, machine: _Machine, state: DeltaBase, num_groups: int) -> int:
+        """Return the number of groups that were made."""
         node = self._node
         if node.rollouts.engine.version != state.version:
             before_s = node.cpu_s.total()
@@ -264,6 +265,7 @@ class VirtualSwarm:
         machine.loaded = state.version.step
         for group in groups:
             self._in_flight[group.counter.to_bytes(32)] = _Sent(peer, group, machine.free_at, scoring_s / len(groups))
+        return len(groups)
 
     def _candidate(self, entry: batch_selection.Entry) -> Candidate:
         rewards = [each.reward for each in self._in_flight[entry.id].group.trajectories]

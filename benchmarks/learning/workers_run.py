@@ -16,6 +16,7 @@ from benchmarks.learning import speed_up_run
 from benchmarks.learning.speed_up import time_to
 from benchmarks.learning.virtual_swarm import NUM_OLD
 from benchmarks.staleness.staleness import RunSpec, recipe_of
+from p2prl.errors import ConfigError
 from p2prl.recipe.presets import MAX_AGE
 from p2prl.records import Group
 from p2prl.runtime.paths import Home
@@ -53,12 +54,16 @@ async def run(num_workers: int, screening: int, seed: int, target: float, say: S
     learner = recipe.learner.model_copy(update={"screening": screening, "max_age": MAX_AGE})
     recipe = recipe.model_copy(update={"learner": learner})
     schedule = speed_up_run.Schedule(num_steps=200, every=2, num_prompts=512, num_samples=4, last_target=target)
-    result = speed_up_run.Run(recipe.name, str(num_workers), seed)
+    result = speed_up_run.Run(recipe.name, str(num_workers), seed, (f"learner.screening={screening}",))
     with tempfile.TemporaryDirectory() as folder:
         async with _FixedCosts(recipe, Home.locate(Path(folder)), say, num_old=NUM_OLD) as node:
             await speed_up_run.evaluate(node, result, schedule, 0, 0.0, say)
+            if (start := result.held_out[0].reward) >= target:
+                raise ConfigError(
+                    f"the model has a reward of {start:.2f} before any training; choose a higher --target"
+                )
             await speed_up_run.train(node, recipe, result, schedule, say)
-    time_s = 0.0 if result.held_out[0].reward >= target else time_to(result.held_out, target)
+    time_s = time_to(result.held_out, target)
     return Reached(
         time=None if time_s is None else time_s / STEP_S,
         num_steps=result.held_out[-1].step,

@@ -25,7 +25,7 @@ from p2prl.founder_code.messages import Call, Called, Close, Open, Opened, Ready
 from p2prl.founder_code.programs import watch_programs
 from p2prl.founder_code.source import words_of
 from p2prl.founder_code.toolbox import Toolbox, environment_reward
-from p2prl.pipes import BlockingPipe, PipeClosed, exit_when_orphaned
+from p2prl.pipes import BlockingPipe, PipeClosed, killed_with_parent
 from p2prl.runtime.text import escape_output
 
 MAX_THREADS = 256  # for `asyncio.to_thread`, so that no call spends its time limit in a queue
@@ -44,10 +44,10 @@ def main(descriptor: int) -> int:
         setup = pipe.receive()
         assert isinstance(setup, Setup)
         missed = MissedFiles(setup.folder, confine_process(setup), setup.network)
-        exit_when_orphaned(descriptor)  # only now, since a thread that started earlier would not be confined
         watch_programs()
         try:
-            functions, toolbox = _load(setup)
+            with killed_with_parent():
+                functions, toolbox = _load(setup)
         except ConfigError as error:
             pipe.send(Ready(str(error)))
             return 1
@@ -88,7 +88,9 @@ def _serve(
     functions.runner.get_loop().set_default_executor(ThreadPoolExecutor(MAX_THREADS))
     while True:
         functions.runner.run(_until_readable(pipe.fileno()))
-        reply = _answer(pipe.receive(), functions, toolbox, missed)
+        request = pipe.receive()
+        with killed_with_parent():  # an idle process ends by itself, and its code can then clean up
+            reply = _answer(request, functions, toolbox, missed)
         sys.stderr.flush()
         memory = process.memory_info()
         used_bytes = getattr(memory, "data", memory.rss)  # only Linux has `data`, which its limit counts

@@ -1,13 +1,16 @@
 """`bin/bench swarm` and `bin/bench workers`, at the smallest size."""
 
+import asyncio
 import json
 
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.learning import workers_run
 from benchmarks.learning.workers import workers
 from benchmarks.swarms import swarm_run
 from benchmarks.swarms.swarm import swarm
+from p2prl.errors import ConfigError
 
 
 @pytest.mark.slow
@@ -27,3 +30,9 @@ def test_more_workers_reach_a_reward_sooner_and_runs_are_kept(tmp_path):
     one, eight = (figure["value"] for figure in first["figures"].values())
     assert one > 2 * eight > 0
     assert again["figures"] == first["figures"] and len((tmp_path / "runs").read_text().splitlines()) == 2
+
+
+@pytest.mark.slow
+def test_a_target_that_needs_no_training_is_refused():
+    with pytest.raises(ConfigError, match="higher --target"):
+        asyncio.run(workers_run.run(1, 1, 0, 0.5, print))

@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import os
 import socket
 
+import psutil
 import pytest
 from msgspec.structs import replace
 
@@ -87,16 +89,34 @@ async def test_a_group_without_rewards_says_why(client, body, message):
     assert scores.is_unscored and message in scores.errors[0]
 
 
-async def test_a_function_that_hangs_ends_when_its_daemon_is_gone(client):
+@pytest.mark.slow
+async def test_a_function_that_hangs_ends_with_its_parent(client, monkeypatch):
+    """A shell stands in for the daemon as the parent. The pattern backtracks for years, and holds the GIL meanwhile."""
+    spawn = asyncio.create_subprocess_exec
+    shells = []
+
+    async def spawn_in_shell(*command, **options):
+        shells.append(await spawn("/bin/sh", "-c", '"$@"; exit', "sh", *command, **options))
+        return shells[-1]
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", spawn_in_shell)
     source = """
-import os, socket, sys, threading
+import os, re
 def f(completions, **_):
-    sys.modules["p2prl.pipes"].ORPHAN_S = 0.1
-    socket.socket(fileno=os.dup(int(sys.argv[1]))).shutdown(socket.SHUT_RD)  # as if the daemon had hung up
-    threading.Event().wait()
+    os.write(2, b"busy\\n")
+    re.match("(1+)+$", "1" * 60 + "x")
 """
-    scores = await client(source).score(GROUP)
-    assert "exit code 1" in scores.errors[0]
+    reading, writing = os.pipe()
+    with open(reading, "rb") as output, open(writing, "wb") as log:
+        scoring = asyncio.create_task(client(source, log=log).score(GROUP))
+        assert await asyncio.to_thread(output.readline) == b"busy\n"
+        (process,) = psutil.Process(shells[0].pid).children()
+        shells[0].kill()
+        try:
+            process.wait(60)  # this blocks the event loop, so that the client can't end the process
+        finally:
+            scoring.cancel()
+            await asyncio.wait([scoring])
 
 
 async def test_a_function_that_hangs_is_ended(client):
