@@ -11,6 +11,9 @@ DELTA_SHARE = {"full": 0.013, "lora": 0.3}  # a weight delta's size relative to 
 MEASURED_RATE = 3e-5  # the learning rate of that measurement in full training
 COPY_EVERY_S = 3600.0  # between two full copies of the weights on the disk
 MAX_DELTAS = 512  # after which a copy is written sooner; their manifests stay in memory
+MAX_DELTA_SHARE = (
+    8  # of a version's size. A copy then adds an eighth to the writes, and shortens the recovery from a crash
+)
 MIN_DELTA_SHARE = 0.25  # of a version: so many bytes of deltas may follow a copy, however small the disk's budget is
 NUM_UPCOMING = 2  # versions that a leader needs memory for: one that it publishes, and the one that it trains meanwhile
 LEADER_STATES = NUM_UPCOMING + 3  # with the newest version, and the last two that were published in full
@@ -38,7 +41,7 @@ def min_free_bytes(version_bytes: int) -> int:
 
 def max_delta_bytes(version_bytes: int, budget_bytes: int) -> float:
     """Return how many bytes of deltas may follow a full copy on the disk."""
-    return max(budget_bytes - version_bytes, MIN_DELTA_SHARE * version_bytes)
+    return min(max(budget_bytes - version_bytes, MIN_DELTA_SHARE * version_bytes), MAX_DELTA_SHARE * version_bytes)
 
 
 def checkpoint_interval_s(version_bytes: int) -> float:

@@ -263,3 +263,9 @@ def test_a_copy_is_due_hourly_at_an_anchor_or_when_it_is_urgent():
 def test_the_deltas_since_a_copy_are_bounded_in_number_and_size(num_deltas, budget_bytes, is_urgent):
     deltas = (Content("delta", factories.BASE, bytes(32), 10, (bytes(32),)),) * num_deltas
     assert is_copy_urgent(Recovery(factories.BASE, deltas), 1000, budget_bytes) == is_urgent
+
+
+@pytest.mark.parametrize(("num_deltas", "is_urgent"), [(80, False), (81, True)])
+def test_large_deltas_bring_a_copy_sooner_on_a_large_disk_too(num_deltas, is_urgent):
+    deltas = (factories.content(b"delta", 100, factories.BASE),) * num_deltas
+    assert is_copy_urgent(Recovery(factories.BASE, deltas), 1000, 10**9) == is_urgent
