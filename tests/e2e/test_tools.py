@@ -28,6 +28,7 @@ def calls(completions):
     return [len(messages[0].get("tool_calls", ())) for messages in completions]
 """
 SETTINGS = ("sampling.max_new_tokens=12", "learner.groups_per_step=4", "learner.max_in_flight=4")
+SETTINGS += ("learner.longest_wait_s=10",)  # each step waits so long while the only worker's key is new
 
 
 def test_a_friend_plays_episodes_in_a_public_swarm_whose_leader_is_killed(make_node, tmp_path):
