@@ -29,10 +29,12 @@ def is_starter(recipe: Recipe) -> bool:
     return any(recipe.swarm_id == recipes.find(name)[0].swarm_id for name in (FOR_BUILTIN, FOR_HUB, SMALL, LARGE))
 
 
-def demo_recipe() -> str:
+def demo_recipe(num_learners: int = 1) -> str:
     """Return the text of the built-in model's recipe, with the settings that `recipe new` gives it."""
     origin, document = editable_copy(recipes.find(FOR_BUILTIN))
     write_presets(document, origin)
+    if num_learners > 1:  # later revisions share a step only where that pays, and this model's are too short
+        document["revision"] = 1
     set_needs(document, FOR_BUILTIN)
     return tomlkit.dumps(document)
 

@@ -64,7 +64,7 @@ def demo(
     from p2prl import recipe as recipes
     from p2prl.operations.presets import demo_recipe
 
-    text = recipes.find(recipe)[1] if recipe else demo_recipe()  # raises what each node would raise
+    text = recipes.find(recipe)[1] if recipe else demo_recipe(learners or 1)  # raises what each node would raise
     if learners:
         text = with_committee(text, learners)
     size = recipes.parse(text, f"{recipe or 'addition'} with --learners").learner.committee
@@ -81,10 +81,7 @@ def demo(
         snapshot = next(snapshots)
         while snapshot.reward < target_reward or not (failover.is_over and death.is_over) or not swarm.are_together():
             if snapshot.elapsed_s > limit_s:
-                raise P2prlError(
-                    f"the mean reward is {snapshot.reward:.2f} after {limit_s:.0f} s, the target is {target_reward}. Allow "
-                    "more time with --limit, or set a lower --target-reward"
-                )
+                raise P2prlError(why_unfinished(snapshot, failover, death, limit_s))
             snapshot = next(snapshots)
         summary = summarize(snapshot, failover, death)
         if stay:
@@ -93,6 +90,21 @@ def demo(
                 for _ in snapshots:  # shows the swarm
                     continue
     echo(json.dumps(summary) if as_json else "\n".join((*snapshot.learners, summary_text(summary))))
+
+
+def why_unfinished(snapshot: Snapshot, failover: "Failover", death: "MemberDeath", limit_s: float) -> str:
+    if snapshot.reward < snapshot.target:
+        return (
+            f"the mean reward is {snapshot.reward:.2f} after {limit_s:.0f} s, the target is {snapshot.target}. Allow "
+            "more time with --limit, or set a lower --target-reward"
+        )
+    if not failover.is_over:
+        missing = "the failover of --kill-leader-at is not complete"
+    elif not death.is_over:
+        missing = "--kill-member-at is not complete. It needs a recipe whose steps are shared"
+    else:
+        missing = "some nodes are still behind"
+    return f"the target is reached, but after {limit_s:.0f} s {missing}. Allow more time with --limit"
 
 
 def watch(
@@ -131,11 +143,11 @@ class Failover:
 
     @property
     def is_over(self) -> bool:
-        """Whether the killed node follows the new leader. Always true when no leader is to be killed."""
+        """Whether the killed node has rejoined, perhaps as the leader. Always true when no leader is to be killed."""
         if self._kill_at is None:
             return True
         status = self._killed.status if self._killed else SILENT
-        return self.seconds is not None and status.training.step > 0 and status.swarm.role == "follower"
+        return self.seconds is not None and status.training.step > 0 and status.swarm.term > self.last_status.swarm.term
 
     def advance(self) -> None:
         if self._killed is not None:

@@ -3,6 +3,7 @@
 import json
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner, Result
@@ -10,7 +11,7 @@ from click.testing import CliRunner, Result
 from benchmarks.staleness.off_policy_run import recipe_for
 from benchmarks.staleness.staleness import TASKS, RunSpec, recipe_of
 from p2prl import recipe
-from p2prl.cli.demo.command import with_committee
+from p2prl.cli.demo.command import why_unfinished, with_committee
 from p2prl.cli.main import group
 from p2prl.cli.recipe.commands import _warnings
 from p2prl.data.rows import data_hash
@@ -347,3 +348,22 @@ def test_a_null_character_in_the_model_source_is_refused(tmp_path: Path) -> None
     result = p2prl(tmp_path, "check", str(path))
     assert result.exit_code == 2, result.exception
     assert "control characters" in result.stderr
+
+
+def test_the_demos_learners_share_every_step():
+    shared = recipe.parse(with_committee(demo_recipe(3), 3), "the demo")
+    assert shared.learner.committee == 3 and not shared.plans_sharing
+
+
+@pytest.mark.parametrize(
+    ("reward", "are_over", "cause"),
+    [
+        (0.8, (False, False), "lower --target-reward"),
+        (0.9, (False, True), "--kill-leader-at"),
+        (0.9, (True, False), "--kill-member-at"),
+        (0.9, (True, True), "still behind"),
+    ],
+)
+def test_a_demo_that_runs_out_of_time_names_what_is_missing(reward, are_over, cause):
+    faults = (SimpleNamespace(is_over=is_over) for is_over in are_over)
+    assert cause in why_unfinished(SimpleNamespace(reward=reward, target=0.9), *faults, 600)
