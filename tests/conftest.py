@@ -40,6 +40,8 @@ MODULES = {
 
 # A runner in the background starts us with SIGINT ignored, and our children would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # likewise under nohup. Children don't inherit a handler
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 def lack(needed: tuple[str, ...]) -> str:
