@@ -142,7 +142,7 @@ class CommitteeMembers:
         self._checks_since_failure[peer] = 0
 
     def demote(self, members: Collection[str]) -> None:
-        """Rank members whose work unit failed below other peers, until they deliver again."""
+        """Rank members whose work unit failed or was overdue below other peers, until they deliver again."""
         for peer in members:
             self._idle_s[peer] = self._idle_s.get(peer, 0.0) + IDLE_S
 

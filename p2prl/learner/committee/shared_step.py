@@ -212,7 +212,7 @@ class SharedSteps:
         finally:
             self._open = None
             self._taken_over.update(gathering.round.taken_over)
-            self._committee.demote(gathering.round.dropped)
+            self._committee.demote({*gathering.round.dropped, *gathering.round.taken_over})
             await end_tasks(gathering.pulls.values())
         return None
 
