@@ -149,7 +149,9 @@ class CommitteeMembers:
     def after_step(self, delivered: Collection[str], step_s: float, waited_s: float) -> None:
         """Let one more member sample if groups were missing, and one more learn if they were waiting."""
         for peer in self.members[: self._num_learning]:
-            self._idle_s[peer] = 0.0 if peer in delivered else self._idle_s.get(peer, 0.0) + step_s
+            self._idle_s[peer] = self._idle_s.get(peer, 0.0) + step_s
+        for peer in delivered:
+            self._idle_s.pop(peer, None)
         if waited_s > LONG_WAIT * step_s:
             self._num_learning = max(0, min(self._num_learning, len(self.members)) - 1)
         elif waited_s <= SHORT_WAIT * step_s:

@@ -97,6 +97,19 @@ def test_seats_go_to_the_ablest_peers_that_deliver() -> None:
     assert members("acd", 2 * REVIEW_S) == "cd"
 
 
+@pytest.mark.parametrize("waited_s", [0.0, 3.0], ids=["enough groups", "a shortage"])
+@pytest.mark.parametrize(("delivered", "seated"), [("ab", "ab"), ("b", "bc")])
+def test_a_demoted_member_keeps_its_seat_if_it_delivers_again(waited_s, delivered, seated):
+    seats = CommitteeMembers(2)
+    seats.fill("abc", (), 0.0)
+    for _ in range(3):
+        seats.after_step("ab", 10.0, waited_s)
+    seats.demote("a")
+    seats.after_step(delivered, 10.0, waited_s)
+    seats.fill("abc", seats.members, REVIEW_S)
+    assert seats.members == tuple(seated)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
 def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
