@@ -25,7 +25,7 @@ from p2prl.founder_code.messages import Call, Called, Close, Open, Opened, Ready
 from p2prl.founder_code.programs import watch_programs
 from p2prl.founder_code.source import words_of
 from p2prl.founder_code.toolbox import Toolbox, environment_reward
-from p2prl.pipes import BlockingPipe, PipeClosed, killed_with_parent
+from p2prl.pipes import BlockingPipe, PipeClosed, exit_when_orphaned, killed_with_parent
 from p2prl.runtime.text import escape_output
 
 MAX_THREADS = 256  # for `asyncio.to_thread`, so that no call spends its time limit in a queue
@@ -44,6 +44,7 @@ def main(descriptor: int) -> int:
         setup = pipe.receive()
         assert isinstance(setup, Setup)
         missed = MissedFiles(setup.folder, confine_process(setup), setup.network)
+        exit_when_orphaned(descriptor)  # only now, since a thread that started earlier would not be confined
         watch_programs()
         try:
             with killed_with_parent():

@@ -1,6 +1,7 @@
 """A founder's reward functions in the real reward process: TRL's calls, faults, confinement and consent."""
 
 import asyncio
+import contextlib
 import json
 import os
 import socket
@@ -87,6 +88,22 @@ async def test_a_completion_that_breaks_a_function_gets_no_advantage_and_spoils_
 async def test_a_group_without_rewards_says_why(client, body, message):
     scores = await client(f"def f(completions, **_):\n    {body}\n").score(GROUP)
     assert scores.is_unscored and message in scores.errors[0]
+
+
+@pytest.mark.slow
+async def test_a_thread_that_a_function_left_behind_ends_when_its_daemon_is_gone(client):
+    source = """
+import os, socket, sys, threading
+def f(completions, **_):
+    sys.modules["p2prl.pipes"].ORPHAN_S = 2.0
+    threading.Thread(target=threading.Event().wait, daemon=False).start()
+    socket.socket(fileno=os.dup(int(sys.argv[1]))).shutdown(socket.SHUT_RD)  # as if the daemon had hung up
+    return [os.getpid()] * len(completions)
+"""
+    scores = await client(source).score(GROUP)
+    with contextlib.suppress(psutil.NoSuchProcess):
+        psutil.Process(int(scores.totals[0])).wait(60)  # this blocks the event loop, and thus the client
+    assert not psutil.pid_exists(int(scores.totals[0]))
 
 
 @pytest.mark.slow
