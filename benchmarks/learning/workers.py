@@ -16,6 +16,7 @@ from p2prl.recipe.presets import SCREENING
 
 SIZES = (1, 4, 8, 16, 32, 256)
 ENOUGH = 8  # workers that feed the learner; only larger swarms have a surplus, and also run without screening
+REVISION = 2  # of the method; in revision 1, the leader did not generate
 
 
 class Run(msgspec.Struct, frozen=True):
@@ -29,6 +30,7 @@ class Run(msgspec.Struct, frozen=True):
     num_steps: int
     groups_per_step: float
     staleness: float
+    revision: int = 1
 
 
 @benchmark
@@ -47,14 +49,15 @@ def workers(
 
     if plot:
         figure_class()  # fail before the runs
-    known = {
-        (run.num_workers, run.screening, run.seed, run.target): run for run in (read_lines(runs, Run) if runs else ())
-    }
+    stored = read_lines(runs, Run) if runs else []
+    known = {(run.num_workers, run.screening, run.seed, run.target): run for run in stored if run.revision == REVISION}
+    if any(run.revision != REVISION for run in stored):
+        report.say(f"{runs} has runs that another release measured differently; they stay there, but are not counted")
     arms = {(size, each): list[Run]() for size in sorted(sizes) for each in (SCREENING, 1) if each > 1 or size > ENOUGH}
     for seed, (size, screening) in itertools.product(range(seeds), arms):
         settings = size, screening, seed, target
         if (run := known.get(settings)) is None:
-            run = Run(*settings, *asyncio.run(workers_run.run(*settings, report.say)))
+            run = Run(*settings, *asyncio.run(workers_run.run(*settings, report.say)), revision=REVISION)
             report.say(f"seed {seed}, {size} workers, screening {screening}: {run.num_steps} steps")
             if runs:
                 add_line(runs, run)

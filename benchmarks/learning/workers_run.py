@@ -16,7 +16,6 @@ from benchmarks.learning import speed_up_run
 from benchmarks.learning.speed_up import time_to
 from benchmarks.learning.virtual_swarm import NUM_OLD
 from benchmarks.staleness.staleness import RunSpec, recipe_of
-from p2prl.errors import ConfigError
 from p2prl.recipe.presets import MAX_AGE
 from p2prl.records import Group
 from p2prl.runtime.paths import Home
@@ -59,9 +58,8 @@ async def run(num_workers: int, screening: int, seed: int, target: float, say: S
         async with _FixedCosts(recipe, Home.locate(Path(folder)), say, num_old=NUM_OLD) as node:
             await speed_up_run.evaluate(node, result, schedule, 0, 0.0, say)
             if (start := result.held_out[0].reward) >= target:
-                raise ConfigError(
-                    f"the model has a reward of {start:.2f} before any training; choose a higher --target"
-                )
+                say(f"the model has a reward of {start:.2f} before any training; choose a higher --target")
+                return Reached(time=0.0, num_steps=0, groups_per_step=0.0, staleness=0.0)
             await speed_up_run.train(node, recipe, result, schedule, say)
     time_s = time_to(result.held_out, target)
     return Reached(

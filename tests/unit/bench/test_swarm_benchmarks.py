@@ -1,16 +1,14 @@
 """`bin/bench swarm` and `bin/bench workers`, at the smallest size."""
 
-import asyncio
 import json
 
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.learning import workers_run
 from benchmarks.learning.workers import workers
 from benchmarks.swarms import swarm_run
 from benchmarks.swarms.swarm import swarm
-from p2prl.errors import ConfigError
+from p2prl.recipe.presets import SCREENING
 
 
 @pytest.mark.slow
@@ -33,6 +31,12 @@ def test_more_workers_reach_a_reward_sooner_and_runs_are_kept(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_target_that_needs_no_training_is_refused():
-    with pytest.raises(ConfigError, match="higher --target"):
-        asyncio.run(workers_run.run(1, 1, 0, 0.5, print))
+def test_a_target_that_needs_no_training_takes_no_time_whatever_an_older_release_stored(tmp_path):
+    settings = {"num_workers": 1, "screening": SCREENING, "seed": 0, "target": 0.5}
+    older = json.dumps(settings | {"time": 7.0, "num_steps": 2, "groups_per_step": 32.0, "staleness": 1.0})
+    (tmp_path / "runs").write_text(older + "\n")
+    options = ["--size=1", "--seeds=1", "--target=0.5", f"--runs={tmp_path / 'runs'}", "--json"]
+    result = CliRunner().invoke(workers, options, catch_exceptions=False)
+    assert [figure["value"] for figure in json.loads(result.stdout)["figures"].values()] == [0.0]
+    assert "higher --target" in result.stderr and "not counted" in result.stderr
+    assert (tmp_path / "runs").read_text().splitlines()[:-1] == [older]
