@@ -232,7 +232,7 @@ async def ends_without_a_trace(engine: Engine, wait_gone) -> None:
     assert [path for path in shared if Path(path).exists()] == []
 
 
-async def test_killed_it_takes_all_of_vllm_with_it(engine: Engine, wait_gone) -> None:
+def takes_all_of_vllm_with_it_when_killed(engine: Engine, wait_gone) -> None:
     process = psutil.Process(engine.child.pid)
     tree = [process, *process.children(recursive=True)]
     assert any(one.name().startswith("VLLM") for one in tree), "there is nothing that could stay"
@@ -260,7 +260,7 @@ async def test_adapters_change_in_mid_answer_merged_or_by_name(model: Path, tmp_
         await engine.child.stop()
 
 
-async def test_an_answer_ends_by_a_stop_string_and_says_so(model: Path) -> None:
+async def test_an_answer_ends_by_a_stop_string_and_a_killed_engine_leaves_nothing(model: Path, wait_gone) -> None:
     engine = Engine(model, stop=("w7", "w12 w"))
     base = Version(0, 0, engine.files.hash)
     stops = load_stop_strings(engine.setup.stop, engine.source, engine.cache, (1,))
@@ -278,5 +278,6 @@ async def test_an_answer_ends_by_a_stop_string_and_says_so(model: Path) -> None:
             assert generated.num_tokens == sum(len(answer.token_ids) for answer in answers)
         with pytest.raises(P2prlError, match="stop strings"):
             await engine.draw(base, 1, Sampling(1.0, 1.0, 0, LONGEST))
+        takes_all_of_vllm_with_it_when_killed(engine, wait_gone)
     finally:
         await engine.child.stop()
