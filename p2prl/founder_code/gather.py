@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from p2prl.errors import ConfigError
 from p2prl.founder_code.bundle import MAIN_MODULE, MAX_BUNDLE_BYTES, MAX_FILES, Bundle
-from p2prl.founder_code.source import parse, read_source, words_of
+from p2prl.founder_code.source import parse, read_source, strings_of
 
 MAX_LEVELS_UP = 2  # from the code to a named file; the bundle's paths would otherwise show the founder's own folders
 _SQLITE = b"SQLite format 3\0"
@@ -54,7 +54,7 @@ def gather(entry: Path, named: Sequence[Path] = (), source: bytes | None = None)
         module=_dotted(entry, import_root) if is_in_package else MAIN_MODULE,
     )
     taken = {place for path in files for place in (path, *path.parents)}
-    words = {word for text in code.values() for word in words_of(text, skip_script=True)}
+    words = {word for text in code.values() for word in strings_of(text)}
     mentioned = {word for word in words if _is_left_out(word, entry.parent, taken)}
     modules = {_dotted(path, root): text for path, text in code.items() if path != entry}
     return Gathered(bundle, modules, (*sorted(mentioned), *(os.path.relpath(path, entry.parent) for path in hidden)))

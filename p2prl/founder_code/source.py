@@ -199,22 +199,31 @@ def _variables(node: ast.AST) -> list[str]:
     return [str(key.value)] if isinstance(key, ast.Constant) else []
 
 
-def words_of(source: bytes, *, skip_script: bool = False) -> set[str]:
-    """Return the parameter names and short strings of the file: the spellings by which it may ask for a column.
+def words_of(source: bytes) -> set[str]:
+    """Return the parameter names and strings of the file: the spellings by which it may ask for a column."""
+    tree = _tree_or_empty(source)
+    return _strings(tree) | {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)}
 
-    `skip_script` leaves out the block under `if __name__ == "__main__"`, which never runs on a node.
-    """
+
+def strings_of(source: bytes) -> set[str]:
+    """Return the strings of the file, except those under `if __name__ == "__main__"`, which never runs on a node."""
+    tree = _tree_or_empty(source)
+    for node in tree.body:
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'":
+            node.body = []
+    return _strings(tree)
+
+
+def _tree_or_empty(source: bytes) -> ast.Module:
     try:
         with warnings.catch_warnings(action="ignore"):
-            tree = ast.parse(source.decode())
+            return ast.parse(source.decode())
     except (SyntaxError, ValueError):  # a Python file among the data
-        return set()
-    for node in tree.body:
-        if skip_script and isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'":
-            node.body = []
-    nodes = list(ast.walk(tree))
-    strings = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
-    return strings | {node.arg for node in nodes if isinstance(node, ast.arg)}
+        return ast.parse("")
+
+
+def _strings(tree: ast.Module) -> set[str]:
+    return {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and isinstance(node.value, str)}
 
 
 def _required(args: ast.arguments) -> tuple[str, ...]:

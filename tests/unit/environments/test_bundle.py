@@ -12,6 +12,7 @@ from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
 from p2prl.founder_code import bundle, consent
 from p2prl.founder_code.client import RewardClient
+from p2prl.founder_code.gather import gather
 from p2prl.founder_code.secret_check import refuse_secrets, secret_variables
 from p2prl.founder_code.source import outline
 from p2prl.operations.consent import settle_consent
@@ -195,3 +196,11 @@ def test_a_file_can_be_exempt_from_the_secret_check_but_not_for_this_machines_se
     with pytest.raises(ConfigError, match="the variable PASSWORD"):
         refuse_secrets(files, {"PASSWORD": "demo:example"})
     assert list(secret_variables({"EOS_TOKEN": "<|im_end|>", "HF_TOKEN": "something"})) == ["HF_TOKEN"]
+
+
+def test_only_a_string_of_the_code_counts_as_the_name_of_a_file(tmp_path):
+    for name in ("answer", "words", "trials"):
+        (tmp_path / name).touch()
+    source = "def f(completions, answer):\n    open('words')\nif __name__ == '__main__':\n    open('trials')\n"
+    (tmp_path / "rewards.py").write_text(source)
+    assert gather(tmp_path / "rewards.py").left_out == ("words",)
