@@ -314,12 +314,13 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str, owne
     by = "only learners that the founder names" if founder else f"only {len(learners)} learners that the recipe names"
     friends = f"{unique_name(owner) if owner else 'none'}, it is a swarm among friends"
     ipfs = "  IPFS network:        used to meet members; its nodes see this machine's network address\n"
+    may_share = recipe.plans_sharing and not founder and not learners and settings.node.role in ("full", "learner")
     sharing = "  this machine:        also computes and uploads gradients if it can, unless you add --role rollout\n"
     return (
         f"Joining the swarm {recipe.name}.\n"
         f"  founder:             {unique_name(founder) if founder else friends}\n"
         f"  who may train it:    {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"
-        f"{sharing if recipe.plans_sharing and not founder and not learners else ''}"
+        f"{sharing if may_share else ''}"
         "  other peers see:     this machine's network address, the node's name, the rollouts that it generates\n"
         f"{ipfs if consent(home, settings) else ''}"
         f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} "

@@ -30,6 +30,13 @@ def test_a_volunteer_reads_who_rules_the_swarm_and_what_it_gets(tmp_path: Path) 
     assert "every member" in introduce(FRIENDS, Home.locate(tmp_path), NodeConfig(), "yes")
 
 
+@pytest.mark.parametrize(("role", "is_told"), [("full", True), ("learner", True), ("rollout", False), ("relay", False)])
+def test_only_a_node_that_may_train_is_told_that_it_uploads_gradients(tmp_path, role, is_told):
+    shared = FRIENDS.model_copy(update={"revision": 2, "learner": FRIENDS.learner.model_copy(update={"committee": 4})})
+    said = introduce(shared, Home.locate(tmp_path), NodeConfig(node={"role": role}), "yes")
+    assert ("uploads gradients" in said) == is_told
+
+
 def join(*until: int, signer: int = 0) -> None:
     roster = Roster(1, tuple(RosterLearner(identity(2 + place).peer_id, each) for place, each in enumerate(until)))
     news = codec.encode(News(codec.sign_record(roster, identity(signer), SWARM), b"", b"", 1))
