@@ -85,6 +85,10 @@ class HeadCandidates:
         self._pauses[candidate.holder] = _Pause(num_failures, now + pause_s)
         self.resume(candidate, leader)
 
+    def has_failed(self, holder: str) -> bool:
+        """Whether the last attempt to follow a head of this holder failed."""
+        return holder in self._pauses
+
     def resume(self, candidate: Candidate, leader: str) -> None:
         """Offer a head again, unless its holder has named another one since."""
         if candidate.holder not in self._announced:

@@ -243,6 +243,10 @@ class Follower:
         versions = self._versions
         head = candidate.manifest_id
         holder = candidate.holder
+        if self._has_vanished(holder):
+            # Its head has probably died with it. Every other peer would wait for that head, and so delay the leader's.
+            await self.manifests.fetch(head, (holder,))
+            return head, ""
         above = self._upstream_peers(head, holder)
         began = context.now()
         await self.manifests.fetch(head, self._holders(holder), above)
@@ -254,6 +258,11 @@ class Follower:
             if is_quick(versions.manifest(head)):
                 versions.candidates.expect_more(began)
         return head, next((peer for peer in above if self.manifests.reliable({peer})), "")
+
+    def _has_vanished(self, holder: str) -> bool:
+        """Whether a peer that does not lead is offline, and its head could not be fetched from the others."""
+        versions = self._versions
+        return holder != versions.leader and self._peers.is_absent(holder) and versions.candidates.has_failed(holder)
 
     async def _fetch_newest(self, candidate: Candidate) -> tuple[bytes, str]:
         """Poll the upstream peer for newer manifests, or a learner if upstream peers recently withheld versions."""

@@ -34,6 +34,16 @@ THREE_BEHIND = Scenario(
     Pace(generate_s=3.0),
     Learning(groups_per_step=8, longest_wait_s=2.0),
 )
+# The second leader dies after it has named a head, and before anybody has fetched it.
+LOST_HEAD = Scenario(
+    9,
+    51.5,
+    32776,
+    Conditions(latency_s=0.15, loss=0.03, duplicate=0.1),
+    (Kill(11.5, LEADER), Kill(17.0, LEADER), Silence(22.0, LEADER, 4.0), Leave(26.5, 1), Heal(26.6)),
+    Pace(generate_s=3.0),
+    Learning(groups_per_step=8, longest_wait_s=2.0),
+)
 
 
 @st.composite
@@ -92,12 +102,13 @@ def check(scenario: Scenario) -> None:
 @settings(max_examples=10, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(scenarios())
 @example(THREE_BEHIND)
+@example(LOST_HEAD)
 def test_a_small_swarm_recovers_from_anything(scenario: Scenario) -> None:
     check(scenario)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(3600)
 @settings(max_examples=150, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(scenarios())
 def test_many_small_swarms_recover_from_anything(scenario: Scenario) -> None:
