@@ -243,8 +243,7 @@ class Follower:
         versions = self._versions
         head = candidate.manifest_id
         holder = candidate.holder
-        if self._has_vanished(holder):
-            # Its head has probably died with it. Every other peer would wait for that head, and so delay the leader's.
+        if self._asks_only(holder):
             await self.manifests.fetch(head, (holder,))
             return head, ""
         above = self._upstream_peers(head, holder)
@@ -259,10 +258,16 @@ class Follower:
                 versions.candidates.expect_more(began)
         return head, next((peer for peer in above if self.manifests.reliable({peer})), "")
 
-    def _has_vanished(self, holder: str) -> bool:
-        """Whether a peer that does not lead is offline, and its head could not be fetched from the others."""
-        versions = self._versions
-        return holder != versions.leader and self._peers.is_absent(holder) and versions.candidates.has_failed(holder)
+    def _asks_only(self, holder: str) -> bool:
+        """Whether to ask no other peer for the head of a holder that is offline, after a failed attempt to follow it.
+
+        That head has probably died with its holder. Each other peer would wait for it, and so delay the leader's versions.
+        If it has survived, the leader hears of it from the workers, and names it. Without a leader, nobody might.
+        """
+        leader = self._versions.leader
+        if not leader or self._peers.is_absent(leader) or holder in ("", leader):
+            return False
+        return self._versions.candidates.has_failed(holder) and holder not in self._peers.live()
 
     async def _fetch_newest(self, candidate: Candidate) -> tuple[bytes, str]:
         """Poll the upstream peer for newer manifests, or a learner if upstream peers recently withheld versions."""

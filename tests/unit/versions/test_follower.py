@@ -65,6 +65,32 @@ async def test_a_head_that_stands_still_gives_way_to_other_news(swarm: Swarm, mo
     assert holds(swarm, node, 2)
 
 
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_a_head_that_died_with_its_holder_is_searched_for_again_only_without_a_leader(tmp_path, has_leader):
+    searches = []
+
+    async def unknown_head(peer, body):
+        searches.append(peer)
+        raise Unreachable("this node does not know that head")
+        yield
+
+    async def program():
+        swarm = Swarm(tmp_path, LoopClock())
+        node = await swarm.newcomer(1)
+        other = swarm.learner.context
+        other.transport.serve_stream("manifests", unknown_head)
+        node.stores.peers.live = lambda: frozenset({node.context.me, other.me})
+        node.versions.prefer(other.me if has_leader else "")
+        lost_head = b"x" * 32
+        node.versions.heard_of(lost_head, factories.identity(9).peer_id)
+        with pytest.raises(TimeoutError):
+            await follow(node, lost_head)
+        swarm.close()
+
+    virtual(program)
+    assert len(searches) == 1 if has_leader else len(searches) > 3
+
+
 async def test_reading_what_came_before_is_no_standstill(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     """Half of a large version takes long to hash again: cut short each time, it would never come."""
     monkeypatch.setattr(follow_room, "STALLED_S", 0.2)
