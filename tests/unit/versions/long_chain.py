@@ -29,7 +29,8 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "")
         has_files = has_files or (wanted.anchor and until - step < WITH_FILES)
         state, contents = _write(node, step, wanted) if has_files else _deleted(step, wanted)
         report = StepReport(Version(1, step, state), "", contents, 1.0, {}, 2, 10, 1.0, ())
-        versions.files.open()
+        if has_files:
+            versions.files.open()
         groups = [
             TrainedGroup(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, maker or context.me)
             for each in range(num_groups)
