@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pydantic import BaseModel
 
 from p2prl.recipe import Recipe
-from p2prl.recipe.released_keys import KEYS_OF_0_1, KEYS_OF_0_2, KEYS_OF_0_3, KEYS_OF_0_4, KEYS_OF_0_5
+from p2prl.recipe.released_keys import KEYS_OF_0_1, KEYS_OF_0_2, KEYS_OF_0_3, KEYS_OF_0_4, KEYS_OF_0_5, KEYS_OF_0_6
 from p2prl.recipe.sections import ALL_LINEAR
 from p2prl.runtime.releases import later_of
 
@@ -22,9 +22,10 @@ LAST_REVISION_OF_0_5 = 3
 def oldest_release(recipe: Recipe) -> str:
     """Return what `needs` should say; "" if 0.2.0, which introduced that key, is enough. It is never lowered."""
     keys = set(_written_keys(recipe))
-    new_keys = keys - KEYS_OF_0_1 - KEYS_OF_0_2 - KEYS_OF_0_3 - KEYS_OF_0_4 - KEYS_OF_0_5
+    if keys - KEYS_OF_0_1 - KEYS_OF_0_2 - KEYS_OF_0_3 - KEYS_OF_0_4 - KEYS_OF_0_5 - KEYS_OF_0_6:
+        return later_of(recipe.needs, "0.7.0")
     has_new_revision = any(revision > LAST_REVISION_OF_0_5 for revision in _revisions(recipe))
-    if new_keys or has_new_revision or recipe.objective.name in OBJECTIVES_OF_0_6:
+    if keys & KEYS_OF_0_6 or has_new_revision or recipe.objective.name in OBJECTIVES_OF_0_6:
         return later_of(recipe.needs, "0.6.0")
     if keys & KEYS_OF_0_5 or not recipe.learner.checkpoint_every:
         return later_of(recipe.needs, "0.5.0")

@@ -46,3 +46,9 @@ KEYS_OF_0_5 = (
     | _keys("model", "end_tokens")
     | _keys("tools", "observation revision step_rewards")
 )
+KEYS_OF_0_6 = (
+    frozenset({"invite_only", "revision"})
+    | _keys("eval", "best_by")
+    | _keys("learner", "batch_growth max_step_kl")
+    | _keys("parent", "learning_rate")
+)

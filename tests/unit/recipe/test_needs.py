@@ -41,7 +41,7 @@ def test_a_new_key_counts_only_where_it_is_used(schema, key):
     without = LaterRecipe.model_validate(tomllib.loads(text))
     using = LaterRecipe.model_validate(tomllib.loads(f"{text}{key} = 1"))
     assert recipes.parse(text, "a").swarm_id == without.swarm_id != using.swarm_id
-    assert (oldest_release(without), oldest_release(using)) == ("0.3.0", "0.6.0")
+    assert (oldest_release(without), oldest_release(using)) == ("0.3.0", "0.7.0")
 
 
 @pytest.mark.parametrize(
@@ -55,6 +55,7 @@ def test_a_new_key_counts_only_where_it_is_used(schema, key):
         ('objective.name = "gepo_regress"', "0.4.0"),
         ("learner.checkpoint_every = 0", "0.5.0"),
         ("learner.steady = true", "0.5.0"),
+        ("revision = 2", "0.6.0"),
         ('needs = "0.4.0"\nlearner.screening = 2', "0.4.0"),
     ],
 )
