@@ -147,7 +147,7 @@ class BadJudge(msgspec.Struct, frozen=True, tag=True):
         return self.fails_one_in > 0 and prompt_index % self.fails_one_in == 0
 
 
-OwnFaultKind = Literal["memory", "driver", "start", "judge", "grader", "nan"]
+OwnFaultKind = Literal["memory", "driver", "start", "judge", "grader", "nan", "gradient"]
 
 
 class OwnFault(msgspec.Struct, frozen=True, tag=True):
@@ -155,7 +155,8 @@ class OwnFault(msgspec.Struct, frozen=True, tag=True):
 
     memory: the trainer runs out of it. driver: it raises on every batch. start: it dies, and does not start. judge: the
     reward code raises, also at the end of an episode. grader: the environment gives peers' groups 0. nan: no gradient
-    is finite.
+    is finite. gradient: its gradients are wrong, also in a leader's checks, but have the usual norm and log ratios. A
+    version with such a gradient has the metric `wrong_gradients`.
     """
 
     at: float
@@ -207,6 +208,7 @@ class Pace(msgspec.Struct, frozen=True):
     encode_s: float = 0.0  # from a step's end until its version is announced; the trainer goes on meanwhile
     memory_states: int = 64  # versions that fit into a node's memory
     card: Card | None = None  # replaces the times of engine and trainer
+    has_large_checkpoints: bool = False  # six times a version's size, as real ones are; otherwise a few bytes
 
 
 class Learning(msgspec.Struct, frozen=True):

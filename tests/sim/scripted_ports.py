@@ -32,6 +32,7 @@ from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.state import Payload, fill_state, open_state, write_payloads
 from p2prl.planning.engine import Plan
+from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Hash, Prompt, Version
 from p2prl.rollout import messages as drawing
@@ -51,6 +52,7 @@ USUAL_TOKENS = 4  # of a completion, for which `Pace.step_s` holds
 FORWARD_SHARE = 1 / 3  # of the time to train on the same tokens
 OWN_FAULT = "this machine fails"  # in the messages of errors that an `OwnFault` causes
 _PART = struct.Struct("<32sd")  # its groups, and when the work on it began
+_WRONG = bytes(32)  # stands for the groups in a wrong gradient
 T = TypeVar("T")
 
 
@@ -112,6 +114,8 @@ class ScriptedChild:
                 return learning.UntrainableBatch(request.id, f"{OWN_FAULT}: RuntimeError")
             if "nan" in self.own_faults and isinstance(script, LearnerScript):
                 return script.answer_without_gradient(request)
+        if isinstance(script, LearnerScript):
+            script.is_faulty = "gradient" in self.own_faults
         return finish()
 
     def _check_alive(self) -> None:
@@ -206,11 +210,13 @@ class EngineScript:
 
 class LearnerScript:
     notice = None
+    is_faulty = False
 
     def __init__(self, setup: learning.Setup, pace: Pace, base: Version, gpu: Gpu, lies: bool = False) -> None:
         self._lies, self._checkpoints = lies, Path(setup.checkpoints)
         self._num_steps = 0  # stands for the optimiser
         self._summed: list[StepInput] = []
+        self._is_sum_wrong = False
         self._gpu, self._recipe_json = gpu, setup.recipe_json
         self._folders, self._pace, self._held = Folders(Path(setup.states), Path(setup.blobs)), pace, base
         self._weights = base_weights(pace)
@@ -274,6 +280,8 @@ class LearnerScript:
                 _check_parts(step)
                 self._num_steps = (self._num_steps or self._saved_steps(copied)) + 1
                 report = msgspec.structs.replace(self._train(step, snapshot), wall_s=self.takes_s(request))
+                if self._is_sum_wrong if is_summed else self._is_wrong(step):
+                    report.metrics["wrong_gradients"] = 1.0
                 self._held = report.version
                 return learning.Trained(id, report)
             case learning.Add(id, unit, is_first, max_norm):
@@ -281,17 +289,19 @@ class LearnerScript:
                 _check_parts(unit)
                 norm = math.sqrt(len(unit.groups))
                 self._summed = ([] if is_first else self._summed) + ([unit] if norm <= max_norm else [])
+                self._is_sum_wrong &= not is_first
+                self._is_sum_wrong |= norm <= max_norm and self._is_wrong(unit)
                 return learning.Added(id, norm)
             case learning.Compute(id, unit, path):
                 self._check_parent(unit)
                 begun = asyncio.get_running_loop().time() - self.takes_s(request)
-                part = _PART.pack(_digest(() if self._lies else unit.group_ids, unit), begun)
+                part = _PART.pack(_WRONG if self._lies or self.is_faulty else _digest(unit.group_ids, unit), begun)
                 head = PartHead(unit.parent, (), log_ratios(unit, self._lies), (0.0, 1.0, 1.0, 1), {})
                 Path(path).write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
                 return learning.Computed(id)
             case learning.Check(id, unit, path):
-                if _read_part(path)[0] != _digest(unit.group_ids, unit):
-                    return learning.BadPartials(id, {0: "it is of other groups"})
+                if self.is_faulty or _read_part(path)[0] != _digest(unit.group_ids, unit):
+                    return learning.BadPartials(id, {0: "its gradient is another one"})
                 return learning.Checked(id, log_ratios(unit))
             case learning.Audit(id, step, states):
                 here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
@@ -305,6 +315,9 @@ class LearnerScript:
                 return self._save(request, self._held, self._num_steps)
             case _:
                 raise P2prlError(f"the learner can't be asked for {type(request).__name__} now")
+
+    def _is_wrong(self, unit: StepInput) -> bool:
+        return any(_read_part(part.path)[0] == _WRONG for part in unit.parts) if unit.parts else self.is_faulty
 
     def answer_without_gradient(self, request: learning.Request) -> learning.Reply:
         """A step of the trainer's own gradient is skipped, and a partial gradient fails."""
@@ -331,7 +344,7 @@ class LearnerScript:
     def _saved_steps(self, copied: protocol.CheckpointFile | None) -> int:
         saved = {path.stem: path.with_suffix(".safetensors") for path in self._checkpoints.glob("*.json")}
         # A deposed leader may free its copy during its last step. The real trainer passes over such a copy too.
-        if copied is not None and Path(copied.path).exists() and Path(copied.path).read_bytes().isdigit():
+        if copied is not None and Path(copied.path).exists() and Path(copied.path).read_bytes().strip().isdigit():
             saved[protocol.checkpoint_paths(self._checkpoints, copied.manifest.version)[0].stem] = Path(copied.path)
         return int(saved[max(saved)].read_text()) if saved else 0
 
@@ -339,7 +352,8 @@ class LearnerScript:
         on_disk, path = protocol.checkpoint_paths(self._checkpoints, version)
         data = Path(request.path or on_disk)
         on_disk.parent.mkdir(parents=True, exist_ok=True)
-        data.write_text(str(num_steps))
+        num_bytes = CHECKPOINT_SIZE_RATIO * len(self._weights) if self._pace.has_large_checkpoints else 0
+        data.write_text(str(num_steps).ljust(num_bytes))
         manifest = protocol.Manifest(1, version, on_disk.name, protocol.hash_of(data), 0.0)
         if not request.path:
             path.write_bytes(msgspec.json.encode(manifest))
@@ -432,9 +446,11 @@ def _read_part(path: str) -> tuple[bytes, float]:
 
 
 def _check_parts(step: StepInput) -> None:
+    """As in the real trainer, a wrong gradient passes: only a recomputation finds it."""
     ids = iter(step.group_ids)
-    if any(_read_part(part.path)[0] != _digest([*itertools.islice(ids, part.num_groups)], step) for part in step.parts):
-        raise P2prlError("the parts are of other groups")
+    for part in step.parts:
+        if _read_part(part.path)[0] not in (_WRONG, _digest([*itertools.islice(ids, part.num_groups)], step)):
+            raise P2prlError("the parts are of other groups")
 
 
 def weights_of(before: bytes, parent: Version, term: int, group_ids: Sequence[Hash]) -> bytes:
