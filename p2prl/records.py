@@ -328,6 +328,7 @@ class MemberList(Wire, frozen=True):
     meeting_secret: bytes
     confirmed: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_MEMBERS)]
     removed: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_MEMBERS)]
+    file_secret: bytes = b""  # holders of the recipe's file prove this to get the list; only the first list has one
 
 
 class Successor(Wire, frozen=True):

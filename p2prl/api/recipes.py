@@ -16,7 +16,7 @@ from p2prl.data import images
 from p2prl.errors import ConfigError
 from p2prl.operations.new_recipe import RecipeRequest, check_name
 from p2prl.operations.reward_file import split_choice
-from p2prl.operations.script_recipe import ScriptRequest, script_recipe
+from p2prl.operations.script_recipe import script_recipe
 from p2prl.operations.tool_files import CodeRequest
 from p2prl.runtime.paths import Home
 
@@ -50,7 +50,7 @@ def make_recipe(
     """Write the recipe `folder`/`name`.toml, as `p2prl recipe new` does, and return its path.
 
     The same arguments give the same swarm, so a script that runs again goes on with its training. A script whose
-    swarm was founded with 0.5.0 keeps the settings of that release, and is told of the current ones.
+    swarm was founded with an earlier release keeps its settings, and is told of the current ones.
 
     Args:
         model: a name on the Hub, a local folder, or a source such as `builtin:addition`. It may be a PEFT adapter.
@@ -84,6 +84,7 @@ def make_recipe(
         request = RecipeRequest(
             name=name,
             path=staged / path.name,
+            replaces=path,
             model=_model_source(model),
             base_model=None if base_model is None else _model_source(base_model),
             chat_template=None if chat_template is None else os.fspath(chat_template),
@@ -101,7 +102,7 @@ def make_recipe(
             settings=toml_value(settings or {}),
             epochs=None if epochs is None else toml_value(epochs),
         )
-        if look := call(script_recipe, Home.locate(home), ScriptRequest(request, path)).look:
+        if look := call(script_recipe, Home.locate(home), request).look:
             print(look, file=sys.stderr)
         if source is not None:
             (target / reward_file).write_text(source, "utf-8")

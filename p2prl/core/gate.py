@@ -74,22 +74,24 @@ class Gate:
         signed = admission.signed if peer in admission.confirmed or self._is_member(peer) else b""
         return codec.encode(Pass(ticket.number, proof(ticket.secret, self.peer_id, peer), signed))
 
+    def _proves(self, peer: str, theirs: Pass, secret: bytes) -> bool:
+        return bool(secret) and hmac.compare_digest(theirs.proof, proof(secret, peer, self.peer_id))
+
     def _check_pass(self, peer: str, theirs: Pass) -> None:
         admission = self._admission
         if theirs.members:
             with contextlib.suppress(StoreError):  # it is saved later
                 admission.take(theirs.members)
-        secret = admission.ticket.secret
-        if (
-            secret
-            and peer not in admission.removed
-            and hmac.compare_digest(theirs.proof, proof(secret, peer, self.peer_id))
-        ):
+        if peer not in admission.removed and self._proves(peer, theirs, admission.ticket.secret):
             admission.proven[peer] = None
             admission.refusals.pop(peer, None)
 
     async def _on_pass(self, peer: str, body: bytes) -> bytes:
-        self._check_pass(peer, codec.decode(body, Pass))
+        theirs = codec.decode(body, Pass)
+        if self._proves(peer, theirs, self._admission.file_secret):  # see `peers/file_admission.py`
+            ours = proof(self._admission.file_secret, self.peer_id, peer)
+            return codec.encode(Pass(self._admission.ticket.number, ours, self._admission.signed))
+        self._check_pass(peer, theirs)
         if peer in self._admission.removed:  # a higher number tells it that it is out, whichever invite it has
             return codec.encode(Pass(self._admission.ticket.number + 1, b""))
         return self._pass_for(peer)

@@ -192,7 +192,7 @@ class Lineage:
             swarm = link.parent.swarm_id
         return ancestry[::-1]
 
-    def first_with_owner(self, swarm: bytes) -> VerifiedSuccessor | None:
+    def last_change_of_owner(self, swarm: bytes) -> VerifiedSuccessor | None:
         """Return the successor on the way to a swarm whose signer became the owner of a run that had none."""
         return next(
             (link for link in self.path_to(swarm) if link.recipe.invite_only and not link.parent.invite_only), None

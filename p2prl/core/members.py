@@ -1,7 +1,7 @@
 """Who belongs to a swarm that admits by invite only: whoever knows its current secret.
 
 The owner is the node that began the run. It is named in the invite and not in the recipe, so a recipe can be written
-anywhere, and whoever runs a copy of it owns a swarm of their own. The owner signs a `MemberList`, which holds the secret.
+anywhere. The owner signs a `MemberList`, which holds the secret. The first list may also admit holders of the recipe's file.
 To remove somebody, it signs a list with a new secret, which members hand only to the keys that the list confirms.
 As with rosters, the highest number wins. One list holds for all recipes of a run.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import msgspec
+from blake3 import blake3
 
 from p2prl.errors import BadSignature, ConfigError, PeerError
 from p2prl.network.meeting import SECRET_BYTES
@@ -37,12 +38,18 @@ class Ticket(msgspec.Struct, frozen=True):
         return f"Ticket({self.owner!r}, {self.number})"
 
 
+def file_secret(key: bytes, root: bytes) -> bytes:
+    """Return what a file's admission key proves in one run. Members learn this, so it must not admit to other runs."""
+    return blake3(key + root, derive_key_context="p2prl admission by file 1").digest(SECRET_BYTES) if key else b""
+
+
 class Admission:
     """A ticket, and the peers that have proved its secret. By itself it serves a visitor that keeps nothing."""
 
     def __init__(self, ticket: Ticket) -> None:
         self.ticket = ticket
         self.signed = b""  # the newest list
+        self.file_secret = b""
         self.confirmed = frozenset[str]()
         self.removed = frozenset[str]()
         self.proven = BoundedDict[str, None](MAX_PEERS)
@@ -131,9 +138,10 @@ class Members(Admission):
         meeting_secret: bytes,
         keep: Collection[str] = (),
         remove: Collection[str] = (),
+        file_secret: bytes = b"",
     ) -> None:
         """Become the owner."""
-        self._sign(owner, now, meeting_secret or secrets.token_bytes(SECRET_BYTES), keep, remove)
+        self._sign(owner, now, meeting_secret or secrets.token_bytes(SECRET_BYTES), keep, remove, file_secret)
 
     def replace_secret(self, owner: Identity, now: float, keep: Collection[str], remove: Collection[str]) -> None:
         """Give a new secret to `keep` alone. The keys `remove` are refused even with it. Raises ConfigError."""
@@ -149,7 +157,13 @@ class Members(Admission):
             raise ConfigError(f"only the swarm's owner can do that. Ask whoever runs {unique_name(self.owner)}")
 
     def _sign(
-        self, owner: Identity, now: float, meeting_secret: bytes, keep: Collection[str], removed: Collection[str]
+        self,
+        owner: Identity,
+        now: float,
+        meeting_secret: bytes,
+        keep: Collection[str],
+        removed: Collection[str],
+        file_secret: bytes = b"",
     ) -> None:
         confirmed = sorted({owner.peer_id, *keep})
         if len(confirmed) > MAX_MEMBERS:
@@ -162,6 +176,7 @@ class Members(Admission):
             meeting_secret=meeting_secret,
             confirmed=tuple(confirmed),
             removed=tuple(removed),
+            file_secret=file_secret,
         )
         state = Ticket(owner.peer_id, record.number, record.secret), codec.sign_record(record, owner, self._root)
         replace_file(self._home.members, codec.encode(state))
@@ -188,6 +203,7 @@ class Members(Admission):
         current = record if record and record.number == ticket.number else None
         self.confirmed = frozenset(current.confirmed if current else ())
         self.removed = frozenset(current.removed if current else ())
+        self.file_secret = current.file_secret if current else b""
         for peer in self.removed:
             self.proven.pop(peer, None)
 

@@ -13,6 +13,7 @@ from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
+from p2prl.core.members import Members
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
@@ -22,6 +23,7 @@ from p2prl.models.tokenizer import FolderTokenizer
 from p2prl.models.tool_format import ToolFormat
 from p2prl.operations import trial, trl_differences
 from p2prl.operations.adapter import find_adapter, merged_source
+from p2prl.operations.admission import key_for
 from p2prl.operations.data_source import recall
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
 from p2prl.operations.epochs import check_epochs, set_epochs, warn_if_epochs_change
@@ -38,6 +40,7 @@ from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
 from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine
 from p2prl.recipe import Recipe
+from p2prl.recipe.admission_key import with_key
 from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
 from p2prl.recipe.sections import SURPLUS_SCREENING, ToolsSection
 from p2prl.runtime.paths import Home
@@ -64,6 +67,7 @@ class RecipeRequest(CodeRequest):
     settings: Settings = field(default_factory=dict)
     epochs: float | None = None
     is_draft: bool = False  # only return the recipe
+    replaces: Path | None = None  # the file that `make_recipe` overwrites with the new one
 
 
 @dataclass(frozen=True)
@@ -125,7 +129,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if model not in (None, origin.model.source) or task is not None:
         text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
         text = f"# {_title(recipe)}\n{text}"
-    _write(request.path, text)
+    _write(request.path, with_key(text, _admission_key(home, recipe, origin, request, reporter)))
     if recipe.swarm_id == origin.swarm_id:
         reporter.note(f"It has the settings of the recipe {origin.name}: nodes that know that one show its name.")
     shows_data = task is not None and task.is_data and bool(model or cached_model(home, recipe.model.source))
@@ -137,6 +141,22 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         except P2prlError as error:
             reporter.warn(str(error))
     return NewRecipe(recipe=recipe, fit=fitting, look=look)
+
+
+def _admission_key(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> bytes:
+    """Return the file's key. There is none if the founder sets invite_only, or copies a private recipe that has none."""
+    if not recipe.invite_only:
+        return b""
+    if "invite_only" in request.settings:
+        if Members(home, recipe.root_id).file_secret:
+            reporter.warn(
+                f"The earlier file of this swarm still admits its holder. To end that: {home.command} swarm revoke"
+            )
+        return b""
+    origin_key = recipes.find_key(request.origin, (home.recipes,)) if request.origin else b""
+    if origin.invite_only and (not origin_key or origin.swarm_id == recipe.swarm_id):
+        return origin_key
+    return key_for(home, recipe, request.replaces)
 
 
 def _note_differences(home: Home, recipe: Recipe, reporter: Reporter) -> None:

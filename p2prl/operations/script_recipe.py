@@ -1,57 +1,64 @@
 """Write the recipe of a script, which must go on with its swarm when it runs again under a later release."""
 
 import contextlib
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import replace
 
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes, incompatibility
 from p2prl.errors import ConfigError
-from p2prl.operations.new_recipe import NewRecipe, RecipeRequest, new_recipe
+from p2prl.operations.new_recipe import NewRecipe, RecipeRequest, check_free, new_recipe
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe import Recipe
+from p2prl.operations.trial import PROPOSED_KEYS
+from p2prl.recipe import REVISION, Recipe
 from p2prl.runtime.paths import Home
 
 
-@dataclass(frozen=True)
-class ScriptRequest:
-    """`earlier` is the file that an earlier run of the script has written, if it exists."""
-
-    request: RecipeRequest
-    earlier: Path
-
-
-def script_recipe(home: Home, script: ScriptRequest, reporter: Reporter) -> NewRecipe:
-    """Like `new_recipe`, but keep revision 1 where the same request has founded a swarm with it."""
-    request = script.request
-    older = replace(request, settings={**request.settings, "revision": 1})
-    runs = _older_runs(home, script) if "revision" not in request.settings else set[bytes]()
-    draft = _draft(home, older) if runs else None
-    if draft is None or draft.swarm_id not in runs:
+def script_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRecipe:
+    """Like `new_recipe`, but keep an earlier revision where the same request has founded a swarm with it."""
+    check_free(request.path)
+    runs = _known_runs(home, request) if "revision" not in request.settings else []
+    if all(run.revision == REVISION and not run.is_successor for run in runs):
         return new_recipe(home, request, reporter)
-    made = new_recipe(home, older, reporter)
     current = _draft(home, request)
+    is_current = current is not None and any(_has_founded(request, current, run) for run in runs)
+    for revision in () if is_current else reversed(range(1, REVISION)):
+        older = replace(request, settings={**request.settings, "revision": revision})
+        draft = _draft(home, older) if any(run.revision == revision or run.is_successor for run in runs) else None
+        if draft is not None and any(_has_founded(request, draft, run) for run in runs):
+            made = new_recipe(home, older, reporter)
+            reporter.warn(_advice(home, request, draft, current))
+            return made
+    return new_recipe(home, request, reporter)
+
+
+def _advice(home: Home, request: RecipeRequest, kept: Recipe, current: Recipe | None) -> str:
     unsettable = ("environment.", "invite_only")
-    better = [each for each in changes(draft, current) if not each.startswith(unsettable)] if current else []
-    remedy = 'To begin a new run with them, add settings={"revision": 2}.'
-    if current and not incompatibility(draft, current):
+    better = [each for each in changes(kept, current) if not each.startswith(unsettable)] if current else []
+    option = f'settings={{"revision": {REVISION}}}' if request.replaces else f"--set revision={REVISION}"
+    remedy = f"To begin a new run with them, add {option}."
+    if current and not incompatibility(kept, current):
         remedy += f" To keep the weights, set them with: {home.command} recipe continue --set KEY=VALUE"
-    reporter.warn(
+    return (
         "This recipe keeps the settings of an earlier release, so that its swarm goes on. A new recipe has better ones: "
-        f"{'; '.join(better) or 'revision 2'}. {remedy}"
+        f"{'; '.join(better) or f'revision {REVISION}'}. {remedy}"
     )
-    return made
 
 
-def _older_runs(home: Home, script: ScriptRequest) -> set[bytes]:
-    """Return the first swarm of each known run of this name that may have begun with revision 1."""
-    runs = set()
-    for path in (script.earlier, *home.recipe_files()):
+def _known_runs(home: Home, request: RecipeRequest) -> list[Recipe]:
+    """Return the earliest known recipe of each run that has the request's name."""
+    known = []
+    for path in filter(None, (request.replaces, home.last_recipe, *home.recipe_files())):
         with contextlib.suppress(ConfigError):
-            recipe = recipes.load(path)
-            if recipe.name == script.request.name and (recipe.revision == 1 or recipe.is_successor):
-                runs.add(recipe.root_id)
-    return runs
+            known.append(recipes.load(path))
+    known.sort(key=lambda recipe: -recipe.parent.generation)
+    return list({recipe.root_id: recipe for recipe in known if recipe.name == request.name}.values())
+
+
+def _has_founded(request: RecipeRequest, draft: Recipe, run: Recipe) -> bool:
+    """Whether the run began with this draft, which a shell script may have tuned with `recipe try --write`."""
+    differing = {change.partition(":")[0] for change in changes(draft, run)}
+    is_tuned = request.replaces is None and differing <= PROPOSED_KEYS - request.settings.keys()
+    return draft.swarm_id == run.root_id or is_tuned
 
 
 def _draft(home: Home, request: RecipeRequest) -> Recipe | None:

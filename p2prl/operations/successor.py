@@ -42,6 +42,7 @@ from p2prl.operations.signing import find_signer, sign_successor, stopped_learne
 from p2prl.operations.stored_rows import num_trained_test_rows
 from p2prl.peers.meeting import known_secret
 from p2prl.recipe import Recipe
+from p2prl.recipe.admission_key import with_key, without_key
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.toml_model import decode_toml
@@ -161,8 +162,8 @@ def follow_successor(home: Home, swarm: str | None, trust_code: bool | None, rep
         reporter.note(f"  {change}")
     if current.invite_only and not recipe.invite_only:
         reporter.warn("That recipe has no owner, so it admits everybody, also those who were removed.")
-    link = lineage.first_with_owner(recipe.swarm_id)
-    if link and link != lineage.first_with_owner(current.swarm_id):
+    link = lineage.last_change_of_owner(recipe.swarm_id)
+    if link and link != lineage.last_change_of_owner(current.swarm_id):
         Members(home, recipe.root_id).accept(Ticket(link.signer))
         reporter.note(f"Its owner is {unique_name(link.signer)}, who can remove members and take back versions.")
     has_consent = False
@@ -265,7 +266,7 @@ def _edited_document(
 def _read_edited(path: Path) -> tuple[Recipe, str]:
     """Read a recipe file whose section [reward] may be written by hand, without the hash of its file."""
     try:
-        document = tomlkit.parse(decode_toml(path.read_bytes()))
+        document = tomlkit.parse(without_key(decode_toml(path.read_bytes())))
     except (OSError, ValueError, TOMLKitError):
         return recipes.find(str(path))  # raises a clear error
     reward = document.get("reward")
@@ -375,7 +376,7 @@ def _steered_rate(origin: StoredVersions, step: int, draft: Recipe) -> float:
 
 def _write_back(path: Path, text: str, reporter: Reporter) -> None:
     try:
-        replace_file(path.resolve(), text.encode())
+        replace_file(path.resolve(), with_key(text, recipes.find_key(str(path))).encode())
     except StoreError:
         reporter.warn(
             f"{shlex.quote(str(path))} can't be written, so it lacks [parent]. Run the node without naming it."

@@ -37,6 +37,7 @@ GOOD = 0.5  # a good share of groups with signal, that is, with rewards that var
 WEAK = 0.1  # below this share, the model can't learn
 SOLVED = 0.5  # of the highest reward; above it, tasks without signal are too easy rather than too hard
 MANY_CUT = 0.05  # share of truncated completions above which the length limit is doubled
+PROPOSED_KEYS = frozenset({"sampling.group_size", "sampling.max_new_tokens", "learner.learning_rate"})
 NUM_TASKS = 64
 MIN_TASKS = 4
 LOWEST_SHARE = 1 / 30  # in revision 1, larger models scale the rate down, but not below this fraction

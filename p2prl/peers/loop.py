@@ -9,8 +9,9 @@ all other voters; the rest call a few neighbours.
 Dead bootstraps are never fatal: the node redials them for ever, together with the peers of its last runs and those on
 its swarm's card. It also keeps searching while it has some peers, since these may be on its side of a partition.
 
-`on_fatal` ends the node, and only in its first minute: for an identity that also runs elsewhere, or a clock that three
-peers contradict and that never was right. An incoming call never changes the problems that the status shows.
+`on_fatal` ends the node in its first minute: for an identity that also runs elsewhere, or a clock that three
+peers contradict and that never was right. It also ends a node that was never admitted, when a bootstrap refuses it.
+An incoming call never changes the problems that the status shows.
 """
 
 import asyncio
@@ -23,7 +24,16 @@ from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.core.members import Members
-from p2prl.errors import BadRecord, NotMember, P2prlError, PeerError, PreflightFailed, StoreError, Unreachable
+from p2prl.errors import (
+    BadRecord,
+    ConfigError,
+    NotMember,
+    P2prlError,
+    PeerError,
+    PreflightFailed,
+    StoreError,
+    Unreachable,
+)
 from p2prl.network.transport import JoinReport
 from p2prl.peers import neighbours, skew
 from p2prl.peers.cards import swarm_card
@@ -78,6 +88,7 @@ HELLO = "p2prl/hello"
 NO_SWARM = bytes(32)  # in the hello of `p2prl relay`
 PING = "ping"  # a tenth of a hello's bytes
 CHECK = "check that a node runs there, that the address is right, and that no firewall blocks it"
+NEVER_ADMITTED = "the swarm refuses this node. Ask a member for the current invite, and start with: p2prl run 'INVITE'"
 NEWCOMER_S = 60.0  # a wrong clock stops a node only this soon after its start
 MAX_GREETED = 64
 MAX_NEW_GREETED = 32  # in one round
@@ -280,9 +291,13 @@ class PeersLoop:
         is_replaced = members.owner != context.me and any(
             number > members.ticket.number for number in members.refusals.values()
         )
-        is_uninvited = not members.has_had_members and any(
-            _peer_of(address) in members.refusals for address in context.config.swarm.join
-        )
+        named = {_peer_of(address) for address in context.config.swarm.join}
+        refusals = [number for peer, number in members.refusals.items() if peer in named]
+        is_uninvited = bool(refusals) and not members.has_had_members
+        # A peer with an older secret than ours may only have missed a removal.
+        is_final = members.owner == context.me or any(number >= members.ticket.number for number in refusals)
+        if is_uninvited and is_final and members.ticket.secret and not members.proven:
+            self._on_fatal(ConfigError(NEVER_ADMITTED))
         # Anybody can claim a newer secret, so that is not believed in the owner's presence.
         if (is_replaced or is_uninvited) and members.owner not in self._peers.others():
             text = "a peer refuses this node, which was removed or lacks the swarm's current invite"

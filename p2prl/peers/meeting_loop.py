@@ -58,6 +58,16 @@ class MeetingLoop:
         )
         return invite_text(invite) if addresses else ""
 
+    def invite_for_status(self) -> str:
+        """Return the whole invite where scripts may take it from the status, or else "".
+
+        That is while the recipe's file admits too, and in the open swarms of revision 1, whose releases showed it there.
+        """
+        invite = self.invite()  # first, since it loads a list that has ended the file's key
+        members = self._context.members
+        is_shown = bool(members.file_secret) if members else self._context.recipe.revision == 1
+        return invite if is_shown else ""
+
     async def run(self) -> None:
         while True:
             await self.follow_consent()

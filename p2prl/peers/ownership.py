@@ -16,13 +16,13 @@ NO_TICKET = (
 )
 
 
-def settle_owner(home: Home, recipe: Recipe, identity: Identity) -> None:
+def settle_owner(home: Home, recipe: Recipe, identity: Identity, file_secret: bytes = b"") -> None:
     """Make a node that begins a run its owner. Raises ConfigError for one that has joined, and has lost the secret."""
     members = Members(home, recipe.root_id)
     if not recipe.invite_only or members.owner:
         return
     lineage = Lineage(recipe, home)
-    link = lineage.first_with_owner(recipe.swarm_id)
+    link = lineage.last_change_of_owner(recipe.swarm_id)
     if link and link.signer != identity.peer_id:
         members.accept(Ticket(link.signer))
     elif not link and is_guest(home, (recipe.root_id, *lineage.links)):
@@ -33,7 +33,7 @@ def settle_owner(home: Home, recipe: Recipe, identity: Identity) -> None:
             "it back, or delete the file and send all members your new invite"
         )
     else:
-        members.found(identity, time.time(), known_secret(home, recipe))
+        members.found(identity, time.time(), known_secret(home, recipe), file_secret=file_secret)
 
 
 def take_ticket(home: Home, recipe: Recipe, ticket: Ticket | None, *, has_versions: bool = False) -> None:
@@ -48,5 +48,7 @@ def take_ticket(home: Home, recipe: Recipe, ticket: Ticket | None, *, has_versio
             f"this home has trained {recipe.name} in the swarm of {unique_name(members.owner)}, and the invite is to that "
             f"of {unique_name(ticket.owner)}. The longer run would replace the other, so join it with another --home"
         )
+    if members.owner not in ("", ticket.owner):
+        home.of(recipe.swarm_id).roster.unlink(missing_ok=True)
     if not ticket.owner == members.owner == Identity.load(home.identity).peer_id:  # the owner needs no invite
         members.accept(ticket)

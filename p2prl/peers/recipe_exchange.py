@@ -12,11 +12,12 @@ from collections.abc import Awaitable, Callable
 
 from p2prl import recipe as recipes
 from p2prl.core.context import NodeContext
+from p2prl.core.gate import REFUSAL
 from p2prl.errors import ConfigError, NotMember, PeerError, SwarmUnreachable, Unreachable, WrongSwarm
 from p2prl.network.meeting import RELAY_ADVICE
 from p2prl.network.transport import Transport, join_or_meet
 from p2prl.peers.invites import Invite
-from p2prl.peers.loop import CHECK
+from p2prl.peers.loop import CHECK, NEVER_ADMITTED
 from p2prl.runtime.paths import Home
 
 METHOD = "p2prl/recipe"
@@ -65,7 +66,7 @@ async def fetch_recipe(
 ) -> str:
     """Ask the invite's peers until one serves the recipe; `then` may ask that peer more, before the transport stops.
 
-    Raises ConfigError for a wrong recipe, SwarmUnreachable.
+    Raises ConfigError for a wrong recipe or a refusal, and SwarmUnreachable.
     """
     await transport.start()
     failure = ""
@@ -78,13 +79,15 @@ async def fetch_recipe(
                     await then(peer)
                     return text
                 except PeerError as error:
-                    if isinstance(error, NotMember):
-                        check = ""
+                    if isinstance(error, NotMember) and transport.meeting_state().now == "off":
+                        raise ConfigError(NEVER_ADMITTED) from None  # through IPFS, another member may yet admit it
                     if not failure:
                         say(f"no peer has sent the recipe yet ({error}); trying for {patience_s:.0f} s{check}")
                     failure = str(error)
                 await asyncio.sleep(RETRY_S)
     except TimeoutError:
+        if REFUSAL in failure:
+            raise ConfigError(NEVER_ADMITTED) from None
         if obstacle := transport.meeting_state().obstacle:
             raise SwarmUnreachable(f"{obstacle}. To fix it, {RELAY_ADVICE}") from None
         raise SwarmUnreachable(

@@ -7,6 +7,7 @@ can override a key.
 A text that names no schema always means schema UNSAID; `find` writes that into the text.
 """
 
+import contextlib
 import difflib
 import os
 import re
@@ -20,6 +21,7 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 
 from p2prl import __version__
 from p2prl.errors import ConfigError
+from p2prl.recipe import admission_key
 from p2prl.recipe.presets import MAX_BATCH_SCALE, TUNED_BATCH
 from p2prl.recipe.sections import (
     MIXTURE,
@@ -92,7 +94,7 @@ class Recipe(Section):
     """The rules for prompts, rewards and evaluation, on which all members must agree. `p2prl recipe new` writes 2."""
     invite_only: bool = False
     """Every connection needs the invite's secret, and the node that began the run can remove members. `p2prl recipe new`
-    writes true."""
+    writes true, and an `admission_key` by which the file admits too, unless you set this yourself."""
     model: ModelSection
     environment: EnvironmentSection
     reward: RewardSection = RewardSection()
@@ -124,6 +126,15 @@ class Recipe(Section):
                 if isinstance(explicit, dict):
                     data = data | {section: {key: value} | explicit}
         return data
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_admission_key(cls, data: Any) -> Any:
+        if not isinstance(data, dict) or admission_key.NAME not in data:
+            return data
+        if not re.fullmatch(admission_key.VALUE, str(data[admission_key.NAME])):
+            raise ValueError(f"{admission_key.NAME} is damaged; copy the founder's file again, or delete that line")
+        return {key: value for key, value in data.items() if key != admission_key.NAME}
 
     @model_validator(mode="after")
     def _public_or_by_invite(self) -> "Recipe":
@@ -310,9 +321,13 @@ def load(path: Path) -> Recipe:
     return _load(path)[0]
 
 
+def _read(path: Path) -> str:
+    return admission_key.without_key(decode_toml(path.read_bytes()))
+
+
 def _load(path: Path) -> tuple[Recipe, str]:
     try:
-        text = decode_toml(path.read_bytes())
+        text = _read(path)
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"can't read the recipe {path}: {getattr(error, 'strerror', error)}") from None
     return parse(text, str(path)), text
@@ -335,6 +350,14 @@ def find(name: str, folders: tuple[Path, ...] = ()) -> tuple[Recipe, str]:
     raise ConfigError(f"there is no recipe {name!r}{hint} There are: {', '.join(sorted(known))}")
 
 
+def find_key(name: str, folders: tuple[Path, ...] = ()) -> bytes:
+    """Return the admission key of the file that `find` reads for this name; b"" if it has none."""
+    for path in (Path(name), *(folder / f"{name}.toml" for folder in folders)):
+        with contextlib.suppress(OSError, ValueError):
+            return admission_key.key_in(decode_toml(path.read_bytes()))
+    return b""
+
+
 def with_schema(recipe: Recipe, text: str) -> str:
     """Write the schema into the text, so that later releases know what it meant. The swarm id stays the same."""
     prefixed = f"schema = {recipe.schema_}\n{text}"
@@ -348,7 +371,7 @@ def available(folders: tuple[Path, ...] = ()) -> dict[str, tuple[str, ...]]:
     for folder in (*folders, shipped("recipes")):
         for path in sorted(folder.glob("*.toml")):
             try:
-                texts[path.stem] = (*texts.get(path.stem, ()), decode_toml(path.read_bytes()))
+                texts[path.stem] = (*texts.get(path.stem, ()), _read(path))
             except (OSError, UnicodeDecodeError):
                 continue  # a broken file must not hide the others
     return texts

@@ -8,6 +8,7 @@ from p2prl import attach
 from p2prl.api.client import Daemon
 from p2prl.peers.invites import parse_invite
 from p2prl.runtime.paths import Home
+from tests.e2e.conftest import DEADLINE_S
 from tests.e2e.test_continue import swarm_of
 from tests.e2e.test_own_task import p2prl
 
@@ -43,7 +44,7 @@ def test_the_owner_of_a_new_swarm_removes_a_member_while_a_friend_is_away(make_n
     friend.start("--role", "relay", recipe=invite)
     friend.wait(lambda: friend.step() >= last_step + 3, "later versions at the friend")
     other.wait(lambda: "not_member" in other.health(), "a word on the removal")
-    again.wait(lambda: "current invite" in again.log, "a refusal")
+    assert again.process.wait(DEADLINE_S) == 2 and "current invite" in again.log
     assert other.step() <= last_step and not Home.locate(again.home).recipes.exists()
     assert parse_invite(attach(friend.home).invite()).ticket == parse_invite(new_invite).ticket
 

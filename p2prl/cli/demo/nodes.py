@@ -6,6 +6,7 @@ homes.
 
 import json
 import os
+import secrets
 import shutil
 import signal
 import subprocess
@@ -19,6 +20,7 @@ from p2prl.api.client import Daemon
 from p2prl.config.limits import Limits
 from p2prl.core.pause import save_limits
 from p2prl.errors import P2prlError
+from p2prl.recipe.admission_key import KEY_BYTES, with_key
 from p2prl.runtime.codec import content_hash
 from p2prl.runtime.fork_server import ForkServer
 from p2prl.runtime.identity import Identity
@@ -74,7 +76,7 @@ class DemoNode:
 class DemoNodes:
     def __init__(self, num_nodes: int, recipe: str, seed: int | None) -> None:
         self._root = Path(tempfile.mkdtemp(prefix="p2prl-demo-"))
-        self._recipe = recipe
+        self._recipe = with_key(recipe, secrets.token_bytes(KEY_BYTES))  # by which the nodes join a private recipe
         self._read_end, self._write_end = os.pipe()
         self._fork_server = ForkServer()  # imports torch once for all nodes' child processes
         self._page = ""

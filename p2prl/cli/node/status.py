@@ -35,7 +35,8 @@ def status(ctx: click.Context, watch: bool, check: bool, as_json: bool) -> None:
     show(reply, as_json)
     if watch:
         for kind, data in daemon.events("status"):
-            reply = data if kind == "status" else daemon.get("/api/v1/status")
+            # Events never have the invite's secrets.
+            reply = data if kind == "status" and not as_json else daemon.get("/api/v1/status")
             if not as_json:
                 click.clear()
             show(reply, as_json)

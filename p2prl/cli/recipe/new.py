@@ -16,6 +16,7 @@ from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB
+from p2prl.operations.script_recipe import script_recipe
 from p2prl.operations.task import Task
 from p2prl.operations.trial import NUM_TASKS, TrialRequest, try_recipe
 from p2prl.recipe import Recipe
@@ -162,7 +163,8 @@ def new(
         settings=parse_params(overrides),
         epochs=epochs,
     )
-    made = new_recipe(home_of(ctx), request, Terminal())
+    write = script_recipe if task is None else new_recipe  # the wizard has converted its data for the newest revision
+    made = write(home_of(ctx), request, Terminal())
     if made.fit is not None:
         echo(f"What the computers will do:\n{fit_text(made.fit)}")
     if made.look is not None:

@@ -34,6 +34,7 @@ from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.meeting import Meeting
 from p2prl.network.transport import Transport
 from p2prl.node.stored_versions import versions_of
+from p2prl.operations.admission import join_or_found
 from p2prl.operations.new_home import create_home
 from p2prl.operations.restart import last_run, restart_warning, same_successor
 from p2prl.peers import recipe_exchange
@@ -118,6 +119,9 @@ def set_up(
     chosen = lineage.chosen()  # the recipe of this lineage that the home has moved on to, if any
     recipe, text = current_recipe(home, recipe, text) if name else chosen or (recipe, text)
     create_home(home, Terminal())  # not before: a mistyped recipe must leave no home behind
+    if recipe.invite_only and not target:
+        key = recipes.find_key(name, (home.recipes,)) if name else b""
+        join_or_found(home, recipe, key, settings, Terminal())
     if (chosen or recipe.is_successor) and (chosen is None or chosen[0].swarm_id != recipe.swarm_id):
         lineage.choose(recipe.swarm_id, by_owner=True)
     before = last_run(home)

@@ -107,6 +107,7 @@ def test_who_joins_by_the_recipe_and_an_address_is_asked_for_the_invite(play):
         head = await shared_version(swarm, 0, 1, 2, 3)
         assert head not in swarm.lives[4].stores.versions.tree
         assert [number for number, life in swarm.lives.items() if "not_member" in notices(life)] == [4]
+        assert [number for number, life in swarm.lives.items() if "current invite" in str(life.fatal)] == [4]
 
     play(program)
 
