@@ -1,8 +1,11 @@
-"""Hand the lead to a faster learner, the heir, together with the optimiser. `leadership/heirs.py` chooses it.
+"""Hand the lead to a faster learner, the heir. `leadership/heirs.py` chooses it.
 
-The leader names the heir as its standby, and trains on while that starts its trainer. Then it stops between two steps,
-lets the heir copy the optimiser of the newest version, and resigns. An ordinary election follows, in which the standby asks
-first. If the heir does not get ready in time, the leader goes on. Releases before 0.6 never get ready.
+The leader names the heir as its standby, and trains on while that starts its trainer. Then it stops between two steps, and
+resigns once the heir has loaded the newest version. An ordinary election follows, in which the standby asks first. If the
+heir does not get ready in time, the leader goes on. Releases before 0.6 never get ready.
+
+Nobody waits for the optimiser state, since its transfer can take as long as many steps. As after a failover, the heir starts
+from the last copy that it made as standby, if any.
 """
 
 import asyncio
@@ -12,10 +15,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import PeerError
 from p2prl.leadership.heirs import Heirs
 from p2prl.leadership.store import Leadership
-from p2prl.learner.checkpoints import Request
-from p2prl.learner.standby import COPY_S, Standby
 from p2prl.peers.store import Peers
-from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO
 from p2prl.records import Hash, Version, Wire
 from p2prl.runtime import codec
 from p2prl.versions.store import HeadMove, Versions
@@ -32,7 +32,7 @@ class LeadOffer(Wire, frozen=True):
     """`head` is the version at which the leader has stopped; None while it trains on."""
 
     head: Version | None = None
-    has_optimiser: bool = False
+    has_optimiser: bool = False  # Only release 0.6 sets and reads this.
 
 
 class Readiness(Wire, frozen=True):
@@ -49,14 +49,12 @@ class Handover:
         peers: Peers,
         versions: Versions,
         leadership: Leadership,
-        standby: Standby,
         loaded_id: Callable[[], Hash | None],
     ) -> None:
         self._context = context
         self._peers = peers
         self._versions = versions
         self._leadership = leadership
-        self._standby = standby
         self._loaded_id = loaded_id
         self._heirs = Heirs(context.me, leadership.token_bytes)
         self._named_at = 0.0
@@ -99,15 +97,11 @@ class Handover:
         self._named_at = self._context.now()
         self.is_due = False
 
-    async def complete(self, request: Request) -> None:
-        """Give the heir the optimiser, and resign. The trainer must hold the head, and make no step meanwhile."""
+    async def complete(self) -> None:
+        """Resign once the heir has the head. This node must make no step meanwhile."""
         heir = self._leadership.heir
-        offer = LeadOffer(self._versions.head, self._standby.may_send_to(heir))
-        if offer.has_optimiser:
-            await self._standby.checkpoints.begin(request, is_for_standby=not self._context.recipe.replays_steps)
-            await self._standby.checkpoints.finish()
-        if not await self._gets_ready(heir, offer):
-            self._end_offer(heir, "it did not get the newest version and the optimiser in time")
+        if not await self._gets_ready(heir, LeadOffer(self._versions.head)):
+            self._end_offer(heir, "it did not get the newest version in time")
             return
         self._context.log.info("this node hands the lead to a faster learner", peer=heir)
         self._leadership.resign()
@@ -115,8 +109,9 @@ class Handover:
 
     async def _gets_ready(self, heir: str, offer: LeadOffer) -> bool:
         context = self._context
-        copy_s = CHECKPOINT_SIZE_RATIO * self._versions.max_bytes / (context.transport.uplink or SLOW_UPLINK)
-        deadline = context.now() + LOAD_S + min(COPY_S, 2 * copy_s)
+        head = self._versions.manifest(self._versions.head_id)
+        delta_s = head.contents[0].content_bytes / (context.transport.uplink or SLOW_UPLINK) if head else 0.0
+        deadline = context.now() + LOAD_S + 2 * delta_s
         while self._leadership.heir == heir and context.now() < deadline and not context.pause.reason:
             if (await self._ask(heir, offer)).is_ready:
                 return self._leadership.heir == heir
@@ -143,7 +138,4 @@ class Handover:
         if peer != self._leadership.leader or not is_able:
             return codec.encode(Readiness())
         is_ready = offer.head == self._versions.head and loaded_id == self._versions.head_id
-        if is_ready and offer.has_optimiser and self._standby.lacks_optimiser:
-            self._standby.hurry()
-            is_ready = False
         return codec.encode(Readiness(has_trainer=True, is_ready=is_ready))

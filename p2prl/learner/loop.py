@@ -123,7 +123,7 @@ class LearnerLoop:
         )
         self._checkpoints = standby.checkpoints
         self.handover = Handover(
-            context, peers, versions, leadership, standby, lambda: self._loaded_id if learner.alive else None
+            context, peers, versions, leadership, lambda: self._loaded_id if learner.alive else None
         )
         self.last: dict[str, float] = {}  # metrics of our last published step
 
@@ -195,7 +195,7 @@ class LearnerLoop:
     async def _hand_over(self) -> None:
         await self._publisher.finish()
         if self.handover.is_due and self._loaded_id == self._versions.head_id:
-            await self.handover.complete(self._request)
+            await self.handover.complete()
             self._interrupt()
 
     async def _checkpoint_before_stop(self) -> None:

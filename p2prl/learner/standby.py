@@ -58,7 +58,6 @@ class Standby:
         self.in_memory: protocol.CheckpointFile | None = None  # the newest copy, where it is not on the disk
         self._only_copies = not context.recipe.replays_steps
         self._newest: Version | None = None  # of the checkpoints that were copied
-        self._hurried_at: Version | None = None  # the head at which the leader waits for our copy
         self._urgent_at = -math.inf  # when bytes of a partial gradient went to the leader last
         context.transport.serve(CHECKPOINT, self._on_checkpoint)
         context.transport.serve_stream(OPTIMISER, self._serve)
@@ -163,12 +162,11 @@ class Standby:
                 last_leader = ""
             leader = leadership.leader
             began = context.now()
-            is_awaited = self._hurried_at == self._versions.head and self.lacks_optimiser and not self.copied
-            if not (is_awaited or self._needs_copy()) or leader in ("", context.me) or not leadership.stands_by():
+            if not self._needs_copy() or leader in ("", context.me) or not leadership.stands_by():
                 continue
             is_early = leader == last_leader and began < retry_at
             has_asked = self._only_copies and asked_head == self._versions.head_id
-            if (is_early or has_asked) and not is_awaited:
+            if is_early or has_asked:
                 continue
             asked_head = self._versions.head_id
             try:
@@ -182,17 +180,6 @@ class Standby:
             pause_s = 4 * pause_s if leader == last_leader else ASK_S  # each copy costs the leader's uplink
             last_leader = leader
             retry_at = max(context.now() + pause_s, began + self._only_copies * (context.now() - began) / COPY_SHARE)
-
-    @property
-    def lacks_optimiser(self) -> bool:
-        """Whether this node could copy a newer optimiser than it has."""
-        if self._only_copies:
-            return self._newest != self._versions.head and not self._saves_traffic()
-        return not self._is_exact
-
-    def hurry(self) -> None:
-        """Copy the head's optimiser at once, since the leader waits to hand over."""
-        self._hurried_at = self._versions.head
 
     def _free_unneeded(self) -> None:
         is_paused = self._context.pause.current is not None

@@ -26,6 +26,7 @@ TOP_TOKENS = 256  # that are compared at each position; all others count as one
 NUM_PROBES = 4  # that wait for their window, so that the momentum has forgotten them
 BFLOAT16_NOISE = 0.001  # the divergence between two passes whose products are rounded differently
 MIN_PROBABILITY = 1e-6
+TAKEOVER_WINDOW = 2  # A new leader measures early, so that the rate adapts even if no leader stays for long.
 
 
 class Probe(NamedTuple):
@@ -47,6 +48,7 @@ class Window:
     probes: tuple[Probe, ...] = ()
     before: Distributions | None = None
     rates: tuple[float, ...] = ()
+    num_steps: int = WINDOW
 
     def with_step(self, rate: float) -> "Window":
         return replace(self, rates=(*self.rates, rate))
@@ -54,7 +56,7 @@ class Window:
 
 def advance(window: Window, policy: Policy, rows: Rows, recipe: Recipe) -> tuple[Window, Movement | None]:
     """Call this before the step on `rows`. Return the window of that step, and the measurement of one that has ended."""
-    if not rows.batch.live.any() or (window.before is not None and len(window.rates) < WINDOW):
+    if not rows.batch.live.any() or (window.before is not None and len(window.rates) < window.num_steps):
         return window, None
     probes = (*window.probes, _probe_of(policy, rows, recipe.learner.micro_batch_tokens))[-NUM_PROBES:]
     if not window.probes:
@@ -67,7 +69,9 @@ def advance(window: Window, policy: Policy, rows: Rows, recipe: Recipe) -> tuple
         noise = BFLOAT16_NOISE if policy.compute == "bfloat16" else 0.0
         if math.isfinite(divergence):
             movement = Movement(max(0.0, divergence - noise), sum(window.rates))
-    return Window(probes, _distributions(policy, probes[0])), movement
+    has_taken_over = window.before is None and policy.version.step > len(window.rates)
+    num_steps = TAKEOVER_WINDOW if has_taken_over else WINDOW
+    return Window(probes, _distributions(policy, probes[0]), num_steps=num_steps), movement
 
 
 def _probe_of(policy: Policy, rows: Rows, budget: int) -> Probe:

@@ -1,14 +1,16 @@
 """Who leads after ordinary mishaps, and with which optimiser."""
 
 import asyncio
-from itertools import groupby
+from itertools import groupby, pairwise
 
 import pytest
 from msgspec.structs import replace
 
-from p2prl.errors import Unreachable
 from p2prl.leadership import heirs
-from p2prl.learner.standby import Standby
+from p2prl.learner.handover import Handover, Readiness
+from p2prl.learner.standby import COPY_AFTER
+from p2prl.runtime import codec
+from tests.sim.memory_transport import Link
 from tests.sim.programs import PACE, health, scenario, versions_in
 from tests.sim.scenarios import Crash, Join, Pace, Rest
 from tests.sim.swarm import play
@@ -41,13 +43,13 @@ def lost_optimiser_steps(version):
     ],
     ids=["pause", "restart", "committee"],
 )
-def test_the_fastest_learner_leads_again_with_the_optimiser(mishap, values):
+def test_the_fastest_learner_leads_again_with_a_recent_optimiser(mishap, values):
     async def program(swarm):
         assert await swarm.until(lambda: len(terms(swarm)) == 3, 300, 5.0)
         await asyncio.sleep(45)
         first, second, third = terms(swarm)
         assert (first.node, second.node, third.node) == (0, 1, 0)
-        assert lost_optimiser_steps(third) == lost_optimiser_steps(second)
+        assert lost_optimiser_steps(third) <= lost_optimiser_steps(second) + COPY_AFTER
         assert not swarm.recorder.faults
 
     play(scenario(2, paces={1: SLOW}, events=(mishap,), **{"pace": FAST} | values), program)
@@ -58,7 +60,6 @@ def test_a_newcomer_that_announces_a_high_speed_keeps_the_lead_only_if_it_has_it
     async def program(swarm):
         await asyncio.sleep(110 * len(leaders))
         assert [each.node for each in terms(swarm)] == leaders
-        assert not any(map(lost_optimiser_steps, terms(swarm)[1:]))
 
     pace = replace(PACE, step_s=10.0, speeds=(1.0, 0.5, 100.0))
     play(scenario(3, pace=pace, paces={2: replace(pace, step_s=step_s)}, events=(Join(20.0, 2),)), program)
@@ -74,15 +75,36 @@ def test_a_fast_learner_with_too_few_steps_for_a_measurement_gets_a_trial():
     play(scenario(2, pace=FAST, paces={1: SLOW}), program)
 
 
-def test_the_leader_goes_on_if_the_optimiser_does_not_arrive(monkeypatch):
-    async def fail(standby, leader):
-        raise Unreachable("the connection broke")
+def test_handovers_to_a_friend_who_pauses_cost_no_versions_although_the_optimiser_is_slow_to_copy(monkeypatch):
+    """A lone step takes the founder 30 s and the friend 15 s. A copy of the optimiser takes 80 s."""
+
+    async def program(swarm):
+        for _ in range(2):
+            await asyncio.sleep(240)
+            await swarm.suffer(Rest(0, 1, 60))
+        assert max(after.at - before.at for before, after in pairwise(swarm.chain())) < 60
+        return len(swarm.chain()), len(terms(swarm))
+
+    monkeypatch.setattr("p2prl.network.metered_transport.MeteredTransport.up_item_bytes", lambda transport: 2**14)
+    pace = replace(PACE, speeds=(1.0, 2.0), step_s=0.2, lot_group_s=7.5, state_bytes=2**19, has_large_checkpoints=True)
+    links = dict.fromkeys((0, 1), Link(up=6 * 2**19 / 80))
+    sharing = {"committee": 16, "revision": 2, "groups_per_step": 4, "group_size": 16}
+    friends = scenario(2, pace=pace, links=links, events=(Join(20, 1),), **sharing)
+    num_versions, num_turns = play(friends, program)
+    monkeypatch.setattr(heirs, "MIN_GAIN", 1e9)
+    num_without, _ = play(friends, program)
+    assert num_turns > 3 and num_versions >= 0.95 * num_without
+
+
+def test_the_leader_goes_on_if_the_heir_does_not_load_its_version(monkeypatch):
+    async def fail(handover, peer, body):
+        return codec.encode(Readiness(has_trainer=True))
 
     async def program(swarm):
         assert await swarm.until(lambda: "can't take the lead" in str(swarm.recorder.warnings), 200)
         assert len(await versions_in(swarm, 30)) >= 4 and len(terms(swarm)) == 1
 
-    monkeypatch.setattr(Standby, "_copy", fail)
+    monkeypatch.setattr(Handover, "_on_offer", fail)
     play(scenario(2, pace=replace(PACE, speeds=(1.0, 4.0)), events=(Join(20.0, 1),)), program)
 
 

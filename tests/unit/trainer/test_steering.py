@@ -141,3 +141,20 @@ def test_a_trainer_brakes_and_the_next_leader_goes_on_from_its_rate(tmp_path, tr
     assert measured[0] > 4 * measured[-1] > 0
     assert last.metrics["lr"] <= last.metrics["steered_lr"] < rate / 2
     assert next(train("second", last, 1)).metrics["steered_lr"] == last.metrics["steered_lr"]
+
+
+@pytest.mark.slow
+def test_the_brake_works_although_every_fifth_step_has_a_new_leader_without_an_optimiser(tmp_path):
+    recipe = braked(learning_rate=1e-3)
+    report = None
+    rates = []
+    for turn in range(3):
+        policy = Policy.load(recipe, tmp_path / "models")
+        trainer = trainer_of(recipe, policy, tmp_path / str(turn))
+        if report:
+            trainer.handle(protocol.Follow(0, report.path, report.version))
+        for _ in range(5):
+            step = replace(make_step(policy, 4, len(rates)), steered_rate=rates[-1] if rates else 0.0)
+            report = trainer.handle(protocol.Train(0, step)).report
+            rates.append(report.metrics["steered_lr"])
+    assert rates[4] > rates[9] > rates[14]
