@@ -16,7 +16,8 @@ from collections.abc import Mapping
 import click
 import msgspec
 
-from p2prl.learner.committee.leader import CHECKED_SHARE, SILENT_S
+from p2prl.learner.committee.checks import CHECKED_SHARE
+from p2prl.learner.committee.leader import SILENT_S
 from p2prl.learner.committee.scheduler import WorkScheduler
 from p2prl.planning.resources import DELTA_SHARE
 from tests.sim import swarm

@@ -422,17 +422,25 @@ class Leadership:
             eligible=self.candidates(),
             head=versions.head,
             num_groups=versions.num_groups if versions.is_head_valid else -1,
-            can_lead=is_able and not self._gives_way() and context.now() - self._resigned_at >= RESIGNED_S,
+            can_lead=is_able and not self._reason_to_give_way() and context.now() - self._resigned_at >= RESIGNED_S,
             manifest_id=versions.head_id,
             lag_s=self.lag_s,
             proven=versions.is_of(versions.head_id, self.term, self.leader),
             heir=self.heir,
         )
 
-    def _gives_way(self) -> bool:
-        """Whether this node keeps failing at a learner's duties, and another could lead instead."""
+    def _reason_to_give_way(self) -> str:
+        """Return why another learner should lead in place of this node, or ""."""
         context = self._context
-        return context.fitness.should_step_down and any(peer != context.me for peer in self.candidates())
+        candidates = self.candidates()
+        if context.fitness.should_step_down and any(peer != context.me for peer in candidates):
+            return context.fitness.why
+        is_barred = context.me in self._distrusted and context.me not in candidates
+        if is_barred and any(
+            peer in candidates and not info.num_setbacks for peer, info in self._peers.infos().items()
+        ):
+            return "its gradients have failed their checks"
+        return ""
 
     def _decide(self, event: election.Event) -> tuple[election.Action, ...]:
         self._election, actions = election.decide(self._election, event, self._context.now())
@@ -458,8 +466,8 @@ class Leadership:
                 self.votes = votes
             case election.Renew(term, sequence, resigns):
                 self._renew(term, sequence, resigns)
-            case election.StepDown() if self._gives_way():
-                self._context.log.warning("this node leaves the lead to another", why=self._context.fitness.why)
+            case election.StepDown() if why := self._reason_to_give_way():
+                self._context.log.warning("this node leaves the lead to another", why=why)
             case _:
                 pass
 

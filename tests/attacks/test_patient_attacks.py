@@ -20,7 +20,7 @@ from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.store import header_of
 from p2prl.leadership.make_roster import make_roster
 from p2prl.leadership.store import EVERYBODY, OLD_LEASE_S
-from p2prl.learner.committee.leader import BARRED_AT, REPEAT_WINDOW, CommitteeMembers
+from p2prl.learner.committee.checks import BARRED_AT, REPEAT_WINDOW, GradientChecks
 from p2prl.records import Announcement, Completion, Group, Segment, Trajectory, Version
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
@@ -210,13 +210,13 @@ def test_53_weights_that_answer_the_public_held_out_prompts_alone_are_stopped(mo
 def test_54_a_member_that_lies_whenever_a_check_is_not_certain_is_barred_whatever_its_patience(patience: int) -> None:
     used = list[int]()
     for seed in range(100):
-        source, seats, owed = random.Random(seed), CommitteeMembers(2), 2  # checks that it is honest for
+        source, checks, owed = random.Random(seed), GradientChecks("leader"), 2  # checks that it is honest for
         used.append(0)
-        while not seats.barred:
-            is_checked = seats.should_check("member", False, source.random())
+        while not checks.barred:
+            is_checked = checks.should_check("member", "roster", source.random())
             used[-1] += not owed and not is_checked
             if is_checked and not owed:
-                seats.sent_false_partial("member")
+                checks.record_failure("member", "roster")
                 owed = patience
             elif is_checked:
                 owed -= 1

@@ -28,6 +28,7 @@ from p2prl.errors import BadRecord, LearnerError, PeerError
 from p2prl.groups import pools
 from p2prl.leadership.rank import rank
 from p2prl.leadership.store import Leadership
+from p2prl.learner.committee.checks import GradientChecks, Standing
 from p2prl.learner.committee.exchange import download, reported_ratios
 from p2prl.learner.committee.member import CommitteeMember, Compute
 from p2prl.learner.committee.scheduler import WorkScheduler
@@ -58,88 +59,42 @@ REVIEW_S = 300.0  # between two reviews of the membership
 IDLE_S = 900.0  # a member drops in rank for each such span of rounds in which it delivered nothing
 LONG_WAIT = 0.25  # if the leader waits for groups longer than this fraction of a step, one more member samples
 SHORT_WAIT = 0.05  # if it waits no longer than this fraction, one more member trains
-FIRST_PARTIALS = 2  # the first partial gradients of a learner on the roster are all checked
-PROBATION = 10  # the same for any other peer, and after a failed check
-CHECKED_SHARE = 1 / 32  # of the other partial gradients
-INITIAL_STALE_SCORE = 2  # see `is_behind`
-MAX_STALE_SCORE = 5
-STRUCK_SHARE = 1 / 4  # fraction checked of a member with a strike
-REPEAT_WINDOW = 30  # a second failure within this many checks bars a member
-BARRED_AT = 3  # strikes
 NOTICE = "false_gradients"
+OWN_NOTICE = "own_gradients_differ"
+OWN_REMEDY = "check this machine's GPU, its driver and any overclocking; until then, run it with --role rollout"
 
 
 class CommitteeMembers:
-    """Chooses the members of the committee, which train instead of sampling, and which gradients to check. No I/O.
+    """Chooses the members of the committee. No I/O.
 
     A member stays until the next review, since starting a trainer is slow. A peer that announces a high speed and delivers
-    nothing ranks below all others. A failed check is a strike. One may be chance: another machine's rounding can put a
-    completion on the other side of a clipping threshold. But strikes never expire, so cheating rarely does not pay: a
-    member is checked more often after the first, and barred at the third.
+    nothing ranks below all others.
     """
 
     def __init__(self, max_members: int) -> None:
         self.members: tuple[str, ...] = ()
-        self.strikes: Counter[str] = Counter()
         # Members beyond the first `_num_learning` train only if they can sample meanwhile.
         self._max_members = self._num_learning = max_members
-        self.num_partials: Counter[str] = Counter()
-        self._checks_since_failure: dict[str, int] = {}
-        self._stale_scores: Counter[str] = Counter()
         self._idle_s: dict[str, float] = {}
         self._review_at: float | None = None
 
-    @property
-    def barred(self) -> set[str]:
-        return {peer for peer, num in self.strikes.items() if num >= BARRED_AT}
-
-    def fill(self, ranked: Sequence[str], incumbents: Collection[str], now: float) -> None:
+    def fill(
+        self, ranked: Sequence[str], incumbents: Collection[str], now: float, barred: Collection[str] = ()
+    ) -> None:
         """Fill the committee with the best-ranked peers. Between reviews, current members (`incumbents`) have priority."""
         if self._review_at is None:
             self._review_at = now + REVIEW_S
         elif now >= self._review_at:
             self._review_at = now + REVIEW_S
             incumbents = ()
-        eligible = [peer for peer in ranked if peer not in self.barred]
-        eligible.sort(key=lambda peer: (peer not in incumbents, self._idle_s.get(peer, 0.0) // IDLE_S))
+        eligible = sorted(
+            ranked, key=lambda peer: (peer in barred, peer not in incumbents, self._idle_s.get(peer, 0.0) // IDLE_S)
+        )
         self.members = tuple(eligible[: self._max_members])
 
     def gets_work(self, peer: str, stops_sampling: bool) -> bool:
         """Whether a peer is to learn now. `stops_sampling`: its engine would have to leave the GPU."""
-        return peer not in self.barred and peer in self.members[: self._num_learning if stops_sampling else None]
-
-    def should_check(self, peer: str, is_stranger: bool, chance: float) -> bool:
-        """Count a partial gradient that is here, and return whether to compute it again.
-
-        `chance` is a random number from 0 to 1.
-        """
-        self.num_partials[peer] += 1
-        is_new = self.num_partials[peer] <= (PROBATION if is_stranger else FIRST_PARTIALS)
-        is_suspect = self._stale_scores[peer] > 0 or self._checks_since_failure.get(peer, PROBATION) < PROBATION
-        is_due = is_new or is_suspect or chance < (STRUCK_SHARE if self.strikes[peer] else CHECKED_SHARE)
-        if is_due and peer in self._checks_since_failure:
-            self._checks_since_failure[peer] += 1
-        return is_due
-
-    def is_doubted(self, peer: str) -> bool:
-        return bool(self.strikes[peer] or self._stale_scores[peer])
-
-    def is_behind(self, peer: str, looks_old: bool) -> bool:
-        """Record a passed check, and return whether the member evidently computes with the previous version's weights.
-
-        `looks_old`: the partial gradient fits those weights better. The first such result sets the member's stale score to
-        INITIAL_STALE_SCORE. While it is positive, every partial gradient is checked and moves it up or down by 1.
-        """
-        score = self._stale_scores[peer]
-        score = self._stale_scores[peer] = (
-            min(max(score + 1, INITIAL_STALE_SCORE), MAX_STALE_SCORE) if looks_old else max(score - 1, 0)
-        )
-        return score == MAX_STALE_SCORE
-
-    def sent_false_partial(self, peer: str) -> None:
-        is_soon = self._checks_since_failure.get(peer, REPEAT_WINDOW) < REPEAT_WINDOW
-        self.strikes[peer] = BARRED_AT if is_soon else min(self.strikes[peer] + 1, BARRED_AT)
-        self._checks_since_failure[peer] = 0
+        return peer in self.members[: self._num_learning if stops_sampling else None]
 
     def demote(self, members: Collection[str]) -> None:
         """Rank members whose work unit failed or was overdue below other peers, until they deliver again."""
@@ -191,6 +146,7 @@ class Committee:
         self._member = member
         self._scheduler = WorkScheduler(context.me)
         self._membership = CommitteeMembers(context.recipe.learner.committee - 1)
+        self._checks = GradientChecks(context.me)
         self._seats = Seats()
         self._step: StepInput | None = None  # while its round is open
         self._parent_id = b""
@@ -215,40 +171,60 @@ class Committee:
         leadership = self._leadership
         while True:
             self._sync_strikes()
+            self._show_notices()
             if leadership.leads:
                 ranked = [peer for peer in self._eligible() if not self._seats.is_released(peer, self._context.now())]
-                self._membership.fill(ranked, {*filter(leadership.is_in_committee, ranked)}, self._context.now())
+                self._membership.fill(
+                    ranked, {*filter(leadership.is_in_committee, ranked)}, self._context.now(), self._checks.barred
+                )
                 leadership.appoint_committee(self._membership.members)
             await asyncio.sleep(FILL_EVERY_S)
 
     def strikes(self) -> tuple[str, ...]:
-        """Return `Manifest.strikes`, which passes strikes on to later leaders if there is a founder. Learners come first."""
+        """Return `Manifest.strikes`, which passes strikes on to later leaders. Learners come first."""
         self._sync_strikes()  # old strikes that were published under a new roster would undo its pardon
         rosters = self._context.rosters
-        struck = sorted(self._membership.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
-        return tuple(struck[:MAX_STRIKES]) if rosters.founder else ()
+        struck = sorted(self._checks.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
+        return tuple(struck[:MAX_STRIKES])
 
     def _sync_strikes(self) -> None:
-        """Adopt the strikes in the head's manifest, and show a notice of barred members. A new roster clears all strikes."""
+        """Adopt the strikes in the head's manifest. A new roster clears all strikes."""
         context = self._context
+        checks = self._checks
         if self._roster != context.rosters.number:
             self._roster = context.rosters.number
-            self._membership.strikes.clear()
+            checks.strikes.clear()
+            checks.forget_comparisons()
         head = self._versions.manifest(self._versions.head_id)
-        if head is not None and head.roster == self._roster:
-            published = Counter(head.strikes)
-            self._membership.strikes = (
-                self._membership.strikes | published if self._leadership.leads or not self._roster else published
-            )
-        self._leadership.distrust(self._membership.barred)
-        if not (barred := self._membership.barred):
-            context.log.clear(NOTICE)
+        published = head.strikes if head is not None and head.roster == self._roster else ()
+        if not self._leadership.leads:
+            checks.strikes = Counter(published)
+        elif self._versions.head.term != self._leadership.term:
+            checks.strikes |= Counter(published)
+        # A leader that has barred itself steps down only once a manifest says so.
+        self._leadership.distrust(checks.barred if context.me in published else checks.barred - {context.me})
+
+    def _show_notices(self) -> None:
+        log = self._context.log
+        me = self._context.me
+        barred = self._checks.barred
+        if me in barred or (self._checks.is_outvoted and (self._roster or self._leadership.leads)):
+            fix = f"{OWN_REMEDY}. Any new roster of the founder lifts all bars" if self._roster else OWN_REMEDY
+            log.notice(OWN_NOTICE, "this machine's gradients differ from another learner's, so it may be faulty", fix)
+        else:
+            log.clear(OWN_NOTICE)
+        others = barred - {me}
+        if others and not self._roster:  # no roster ever clears the strikes of a friend who has stopped training
+            others &= {peer for peer, info in self._peers.infos().items() if info.can_help} & self._peers.live()
+        if not others:
+            log.clear(NOTICE)
             return
-        names = " and ".join(map(friendly_name, sorted(barred)[:3]))
-        fix = "the founder should revoke it, or pardon it with any new roster" if self._roster else "check that machine"
-        context.log.notice(
-            NOTICE, f"gradients of {names} failed their checks, so it gets no more work in the committee", fix
-        )
+        names = " and ".join(map(friendly_name, sorted(others)[:3]))
+        if self._roster:
+            fix = "the founder should revoke it, or pardon it with any new roster"
+        else:
+            fix = "check that machine's GPU and driver; if no third learner shares the steps, check the leader's too"
+        log.notice(NOTICE, f"gradients of {names} failed their checks, so they are not used", fix)
 
     def _eligible(self) -> list[str]:
         """Return the peers that may be members: the roster, proven peers, new ones; each by speed and uplink."""
@@ -264,7 +240,11 @@ class Committee:
         # The number of parameters is half the bytes of the bf16 weights.
         part_bytes = gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
         ranked = rank(infos, context.swarm, learner.committee * part_bytes / context.recipe.step_tokens)
-        honest = (peer for peer in ranked if not self._context.trust.standing(peer).is_quarantined)
+        honest = (
+            peer
+            for peer in ranked
+            if not self._is_excluded(peer) and not self._context.trust.standing(peer).is_quarantined
+        )
         return sorted(
             honest, key=lambda peer: (not context.rosters.may_learn(peer), self._context.trust.standing(peer).is_new)
         )
@@ -281,8 +261,9 @@ class Committee:
         self._term = leadership.term
         self._inherited = {}
         self._sync_strikes()
+        self._checks.forget_comparisons()
         rows = learner_rows(self._versions.history())
-        self._membership.num_partials |= Counter({peer: row.parts for peer, row in rows.items()})
+        self._checks.num_partials |= Counter({peer: row.parts for peer, row in rows.items()})
         if context.recipe.plans_sharing:
             return batch
         peers = [
@@ -362,7 +343,15 @@ class Committee:
         return GatheredPartial(receipt, unit.group_ids, PartFile(str(path), size))
 
     def may_work(self, peer: str) -> bool:
-        return self._membership.gets_work(peer, stops_sampling=False)
+        return self._membership.gets_work(peer, stops_sampling=False) and not self._is_excluded(peer)
+
+    def _is_excluded(self, peer: str) -> bool:
+        return peer in self._checks.barred and not self.is_friend(peer)
+
+    def _standing(self, peer: str) -> Standing:
+        if self.is_friend(peer):
+            return "friend"
+        return "roster" if self._context.rosters.may_learn(peer) else "stranger"
 
     def is_friend(self, peer: str) -> bool:
         """Whether the peer could lead without anybody's leave, so that checks need to find only faulty machines."""
@@ -371,23 +360,23 @@ class Committee:
 
     async def should_check(self, unit: StepInput, peer: str, path: Path, *, is_sample: bool = False) -> bool:
         """Return whether to compute a partial gradient again. `is_sample`: the step's plan has set time aside for that."""
-        is_stranger = not self._context.rosters.may_learn(peer)
-        is_due = self.suspicion.must_recompute(unit, await asyncio.to_thread(reported_ratios, path)) or is_sample
-        if self.is_friend(peer) and not self._membership.is_doubted(peer):
-            return is_due
-        chance = 0.0 if is_due else self._random.random()
-        return peer != self._context.me and self._membership.should_check(peer, is_stranger, chance)
+        is_suspicious = self.suspicion.must_recompute(unit, await asyncio.to_thread(reported_ratios, path))
+        is_required = is_suspicious or is_sample or not self._checks.has_matched(peer)
+        return peer != self._context.me and self._checks.should_check(
+            peer, self._standing(peer), self._random.random(), is_required=is_required
+        )
 
     async def verify(self, step: StepInput, partial_grad: GatheredPartial, check: Check) -> str:
         """Compute a partial gradient again, and return what is wrong with it."""
         match await check(unit := with_partials(step, [partial_grad])):
             case protocol.Checked(_, log_ratios, looks_old):
                 self.suspicion.scored(unit, log_ratios)
-                return (
-                    "it is of the version before"
-                    if self._membership.is_behind(partial_grad.receipt.member, looks_old)
-                    else ""
-                )
+                peer = partial_grad.receipt.member
+                if self._checks.record_staleness(peer, looks_old):
+                    return "it is of the version before"
+                if any(group.has_advantage for group in unit.groups):
+                    self._checks.record_match(peer, self._standing(peer))
+                return ""
             case protocol.BadPartials(_, faults):
                 return faults[0]
             case protocol.UntrainableBatch(_, message):  # an honest member would have found so too
@@ -400,7 +389,7 @@ class Committee:
         faulty = {partial_grads[number].receipt.member: why for number, why in faults.items()}
         for peer, why in faulty.items():
             if peer != self._context.me:
-                self._membership.sent_false_partial(peer)
+                self._checks.record_failure(peer, self._standing(peer))
                 self._context.log.blame(BadRecord(f"sent a partial gradient that can't be used: {why}", peer=peer))
         return tuple(partial_grad for partial_grad in partial_grads if partial_grad.receipt.member not in faulty)
 
@@ -457,7 +446,12 @@ class Committee:
             self._leadership.leads and peer in self._membership.members and request.parent_id == self._versions.head_id
         ):
             step = self._step if request.parent_id == self._parent_id else None
-            if step and self._membership.gets_work(peer, request.stops_drawing) and (unit := self._next_unit(peer)):
+            if (
+                step
+                and self.may_work(peer)
+                and self._membership.gets_work(peer, request.stops_drawing)
+                and (unit := self._next_unit(peer))
+            ):
                 return codec.encode(lot_of(step, unit))
             if self._context.now() >= ends_at:
                 break

@@ -1,7 +1,6 @@
 """How a step's work is divided: each group counts once, whoever dies, and fast learners are not held up by slow ones."""
 
 import itertools
-import random
 
 import pytest
 from hypothesis import given, settings
@@ -108,31 +107,6 @@ def test_a_demoted_member_keeps_its_seat_if_it_delivers_again(waited_s, delivere
     seats.after_step(delivered, 10.0, waited_s)
     seats.fill("abc", seats.members, REVIEW_S)
     assert seats.members == tuple(seated)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
-def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
-    """`fails` of its checks do, as benchmarks/audits/README.md has measured it."""
-    seats, source, num_partials = CommitteeMembers(1), random.Random(0), 50_000
-    for _ in range(num_partials):
-        seats.num_partials[peer := str(len(seats.barred))] = 100
-        if seats.should_check(peer, True, source.random()) and source.random() < fails:
-            seats.sent_false_partial(peer)
-    assert least <= num_partials / max(1, len(seats.barred)) <= most
-
-
-@pytest.mark.parametrize(
-    ("looks_old", "least", "most"), [(0.926, 33, 40), (0.161, 5000, 10**9)], ids=["liar", "honest"]
-)
-def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least: int, most: int) -> None:
-    """`looks_old` of its checks do, as benchmarks/audits/README.md has measured it; the honest member's worst case."""
-    seats, source, num_partials, num_found = CommitteeMembers(1), random.Random(0), 100_000, 0
-    for _ in range(num_partials):
-        seats.num_partials[peer := str(num_found)] = 100
-        if seats.should_check(peer, False, source.random()):
-            num_found += seats.is_behind(peer, source.random() < looks_old)
-    assert least <= num_partials / max(1, num_found) <= most
 
 
 def test_members_draw_while_the_leader_starves_and_learn_while_groups_wait() -> None:

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from p2prl.learner.committee import leader
-from p2prl.learner.committee.leader import PROBATION
+from p2prl.learner.committee.checks import PROBATION, GradientChecks
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.step_records import StepInput
 from p2prl.trainer.parallel.messages import Lot
@@ -105,8 +104,9 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
     delivers = CommitteeMember._deliver
     monkeypatch.setattr(CommitteeMember, "_deliver", deliver)
     monkeypatch.setattr(scripted_ports, "log_ratios", log_ratios)
-    monkeypatch.setattr(leader, "FIRST_PARTIALS", 0)
-    monkeypatch.setattr(leader, "CHECKED_SHARE", 1e-9)
+    monkeypatch.setattr("p2prl.learner.committee.checks.FIRST_PARTIALS", 0)
+    monkeypatch.setattr("p2prl.learner.committee.checks.CHECKED_SHARE", 1e-9)
+    monkeypatch.setattr(GradientChecks, "has_matched", lambda checks, peer: True)
     trace = four(30.0, num_versions=4)
     (found,) = (step for step in trace.chain if false[0].hex() in step.groups)
     assert any(checked for _, checked in found.parts)

@@ -69,7 +69,8 @@ def test_friends_get_one_unit_a_version_and_are_sampled_in_turn(monkeypatch):
         assert sum(gaps(made)) < 0.75 * ALONE_S * len(gaps(made))
         for node in (1, 2):
             assert len(made) - 1 <= len(parts_of(swarm, node)) <= len(made) + 1
-            assert [part.num_groups for part in parts_of(swarm, node) if part.checked] == [1]
+            first, *later = parts_of(swarm, node)
+            assert first.checked and [part.num_groups for part in later if part.checked] == [1]
         await swarm.kill(0)
         first, *later = (each.manifest for each in await versions_in(swarm, 50))
         assert first.metrics["optimiser_steps"] >= first.version.step - 6 and later[-1].parts

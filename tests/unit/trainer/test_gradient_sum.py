@@ -93,6 +93,19 @@ def test_a_float32_member_passes_the_checks_of_a_bfloat16_leader(tmp_path, monke
         member.handle(protocol.Follow(0, reports[-1].path, reports[-1].version))
 
 
+@pytest.mark.parametrize(("factor", "passes"), [(1.0, True), (0.5, False), (-1.0, False)])
+@pytest.mark.parametrize("faulty", [0, 1], ids=["leader", "member"])
+def test_only_a_check_shows_a_wrong_backward_pass_on_either_side(tmp_path, faulty, factor, passes):
+    leader, member = trainers = [trainer_of(tmp_path, "addition") for _ in range(2)]
+    for value in trainers[faulty]._policy.trained:
+        value.register_hook(lambda gradient: factor * gradient)
+    step = make_step(leader._policy, 4, 1)
+    unit = computed(member, step, step.group_ids, tmp_path / "part")
+    assert isinstance(reply_to(leader, protocol.Add(0, unit, True)), protocol.Added)
+    reply = reply_to(leader, protocol.Check(0, unit, unit.parts[0].path))
+    assert isinstance(reply, protocol.Checked if passes else protocol.BadPartials)
+
+
 @pytest.mark.parametrize("share", [1.0, 0.01])
 def test_refused_gradients_and_abandoned_steps_leave_no_trace(tmp_path, share):
     lone, leader, member = (trainer_of(tmp_path, "addition", part_share=share) for _ in range(3))
