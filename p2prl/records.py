@@ -22,6 +22,7 @@ MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
 MAX_STRIKES = 48
 MAX_SCREENED_OUT = 4096  # groups of one version
+MAX_ANCESTORS = 1024
 MAX_MEMBERS = 512  # of each kind in a `MemberList`, which must fit into one call
 MAX_GROUP_SIZE = 256
 MAX_GROUP_BYTES = 8 * 2**20
@@ -308,7 +309,7 @@ class Roster(Wire, frozen=True):
     learners: Annotated[tuple[RosterLearner, ...], Meta(max_length=64)]
     go_on_from: Hash = bytes(32)
     since: Count = 0
-    all_learn: bool = False  # among friends, whose owner signs a roster only to go back
+    all_learn: bool = False  # among friends, whose owner signs a roster only to choose a version
 
     def covers(self, learner: str, number: int) -> bool:
         """Whether a version after `go_on_from` is valid, given its learner and the number of that learner's roster."""
@@ -344,6 +345,9 @@ class Successor(Wire, frozen=True):
     roster: Annotated[bytes, Meta(max_length=8192)] = b""
     steps: Annotated[tuple[Count, ...], Meta(max_length=512)] = ()
     curves: Annotated[dict[Name, Annotated[tuple[float | None, ...], Meta(max_length=512)]], Meta(max_length=64)] = {}
+    takes_over: bool = False  # the signer replaces the owner, for each member who follows by hand
+    # The manifest ids of the first version and of those before it, by which a member sees that its own branch is left out.
+    ancestors: Annotated[tuple[Tag, ...], Meta(max_length=MAX_ANCESTORS)] = ()
 
 
 class VoteRequest(Wire, frozen=True):

@@ -31,10 +31,20 @@ def successor_of(parent: Recipe, /, start: Version | None = None, **sections: An
     return parse(tomlkit.dumps(values | {name: values[name] | keys for name, keys in sections.items()}), "a successor")
 
 
-def sign(parent: Recipe, recipe: Recipe | str, key: Identity, learners: Sequence[RosterLearner] = ()) -> bytes:
+def sign(
+    parent: Recipe,
+    recipe: Recipe | str,
+    key: Identity,
+    learners: Sequence[RosterLearner] = (),
+    *,
+    ancestors: Sequence[bytes] = (),
+    takes_over: bool = False,
+) -> bytes:
     """Return the sealed `Successor`, with a first roster if there are `learners`."""
     roster = b""
     if learners and isinstance(recipe, Recipe):
         roster = codec.sign_record(Roster(1, tuple(learners)), key, recipe.swarm_id)
     text = recipe if isinstance(recipe, str) else text_of(recipe)
-    return codec.sign_record(Successor(parent=text_of(parent), recipe=text, roster=roster), key, parent.swarm_id)
+    tags = tuple(manifest_id[:8] for manifest_id in ancestors)
+    record = Successor(parent=text_of(parent), recipe=text, roster=roster, takes_over=takes_over, ancestors=tags)
+    return codec.sign_record(record, key, parent.swarm_id)

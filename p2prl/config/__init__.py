@@ -92,7 +92,7 @@ class SwarmSection(Section):
     join: tuple[str, ...] = ()
     """Addresses of peers to join through."""
     follow: bool = True
-    """Move to a successor recipe that the swarm's founder signed; false: only by `p2prl recipe follow`."""
+    """Move to a successor recipe that the swarm's founder or owner signed; false: only by `p2prl recipe follow`."""
     relay: bool = True
     """Use relays where two peers can't reach each other directly."""
     ipfs: Annotated[bool | Literal["ask"], BeforeValidator(check_ipfs)] = "ask"

@@ -17,15 +17,16 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from p2prl.core.members import Admission
-from p2prl.errors import NotMember, PeerError, StoreError, Unreachable
+from p2prl.errors import BadSignature, NotMember, PeerError, StoreError, Unreachable
 from p2prl.network.meeting import proof
 from p2prl.network.transport import BY_IPFS, CallHandler, JoinReport, StreamHandler, TopicHandler, Transport, closing
 from p2prl.records import Count, Wire
 from p2prl.runtime import codec
 
 METHOD = "p2prl/admit"
-# A confirmed member that still runs the recipe from before the swarm had an owner needs these to hear of the successor.
-FOR_CONFIRMED = frozenset({"p2prl/hello", "p2prl/lineage"})
+LINEAGE = "p2prl/lineage"
+# A confirmed member that still runs the recipe from before the swarm had this owner needs these to hear of the successor.
+FOR_CONFIRMED = frozenset({"p2prl/hello", LINEAGE})
 FOR_RELAYS = frozenset({"p2prl/hello", "p2prl/reach", "p2prl/seen-at"})  # `p2prl relay` knows no secret
 MEETING_ROUNDS = 15  # in which a search that has met an outsider waits for a member
 ROUND_S = 2.0
@@ -91,7 +92,8 @@ class Gate:
         if self._proves(peer, theirs, self._admission.file_secret):  # see `peers/file_admission.py`
             ours = proof(self._admission.file_secret, self.peer_id, peer)
             return codec.encode(Pass(self._admission.ticket.number, ours, self._admission.signed))
-        self._check_pass(peer, theirs)
+        with contextlib.suppress(BadSignature):  # it follows another owner
+            self._check_pass(peer, theirs)
         if peer in self._admission.removed:  # a higher number tells it that it is out, whichever invite it has
             return codec.encode(Pass(self._admission.ticket.number + 1, b""))
         return self._pass_for(peer)
@@ -111,7 +113,14 @@ class Gate:
                 return
             raise NotMember("it is not a member of this swarm", peer=peer) from None
         theirs = codec.decode(reply, Pass)
-        self._check_pass(peer, theirs)
+        try:
+            self._check_pass(peer, theirs)
+        except BadSignature:
+            if not admission.knows(peer):
+                raise
+            if method == LINEAGE:  # it has accepted another owner, and its successor says whom
+                return
+            raise NotMember("it follows another owner", peer=peer) from None
         if not self._is_member(peer):
             admission.refusals[peer] = theirs.number
             raise NotMember(REFUSAL, peer=peer)

@@ -56,6 +56,10 @@ class VerifiedSuccessor(NamedTuple):
     def changes(self) -> list[str]:
         return changes(self.parent, self.recipe)
 
+    @property
+    def changes_owner(self) -> bool:
+        return self.recipe.invite_only and (self.record.takes_over or not self.parent.invite_only)
+
 
 class UnreadableSuccessor(PeerError):
     """A correctly signed successor whose recipe this release can't parse."""
@@ -193,20 +197,22 @@ class Lineage:
         return ancestry[::-1]
 
     def last_change_of_owner(self, swarm: bytes) -> VerifiedSuccessor | None:
-        """Return the successor on the way to a swarm whose signer became the owner of a run that had none."""
-        return next(
-            (link for link in self.path_to(swarm) if link.recipe.invite_only and not link.parent.invite_only), None
-        )
+        """Return the last successor on the way to a swarm whose signer became the run's owner."""
+        return next((link for link in reversed(self.path_to(swarm)) if link.changes_owner), None)
 
     def newest(self) -> list[VerifiedSuccessor]:
         """Return the successors of the highest generation, unless that is the recipe's own and it is the only one.
 
         There are several if the lineage forked. The next successor of either branch resolves the fork. Those that a
-        removed member has signed are left out, unless the run has followed them.
+        removed member has signed are left out, unless the run has followed them. If the owner has signed one that is
+        ahead of this recipe, no other member's can stand in its way.
         """
-        removed = Members(self._home, self.recipe.root_id).removed if self.links and self.recipe.invite_only else ()
         links = [link for _, link in sorted(self.links.items())]
-        links = [link for link in links if link.signer not in removed or link.swarm == self.recipe.swarm_id]
+        if links and self.recipe.invite_only:
+            members = Members(self._home, self.recipe.root_id)
+            links = [link for link in links if link.signer not in members.removed or link.swarm == self.recipe.swarm_id]
+            ahead = [link for link in links if link.recipe.parent.generation > self.recipe.parent.generation]
+            links = [link for link in ahead if link.signer == members.owner] or links
         last = max((link.recipe.parent.generation for link in links), default=0)
         latest = [link for link in links if link.recipe.parent.generation == last]
         is_own = [link.swarm for link in latest] == [self.recipe.swarm_id]

@@ -55,6 +55,10 @@ class Admission:
         self.proven = BoundedDict[str, None](MAX_PEERS)
         self.refusals = BoundedDict[str, int](MAX_PEERS)  # the number that each peer with another secret claims
 
+    def knows(self, peer: str) -> bool:
+        """Whether the peer is a member, also if it has not proved the secret since this node started."""
+        return False
+
     def take(self, data: bytes) -> None:
         """Adopt a signed list if it is newer. A visitor has no use for one."""
 
@@ -69,6 +73,7 @@ class Members(Admission):
         self._list: MemberList | None = None
         self._is_saved = True
         self._met_path = self._home.members.with_suffix(".met")
+        self._unpinned_path = self._home.members.with_suffix(".unpinned")
         # Each member's name, and the number of the last secret that it proved.
         self._met = _read(self._met_path, dict[str, tuple[str, int]]) or {}
         self.refresh()
@@ -90,6 +95,9 @@ class Members(Admission):
         joined = {peer for peer, (_, number) in self._met.items() if number == self.ticket.number}
         peers = sorted((joined | self.confirmed) - {self.owner})
         return {peer: self._met[peer][0] if peer in self._met else friendly_name(peer) for peer in peers}
+
+    def knows(self, peer: str) -> bool:
+        return peer in self.known()
 
     def ever_known(self) -> dict[str, str]:
         """Like `known`, with those who were removed or not confirmed, and with the owner if that is another node."""
@@ -141,6 +149,7 @@ class Members(Admission):
         file_secret: bytes = b"",
     ) -> None:
         """Become the owner."""
+        self.mark_pinned()
         self._sign(owner, now, meeting_secret or secrets.token_bytes(SECRET_BYTES), keep, remove, file_secret)
 
     def replace_secret(self, owner: Identity, now: float, keep: Collection[str], remove: Collection[str]) -> None:
@@ -148,13 +157,31 @@ class Members(Admission):
         self.check_owner(owner.peer_id)
         before = self._list.removed if self._list else ()
         removed = [peer for peer in dict.fromkeys((*before, *remove)) if peer not in keep and peer != self.owner]
+        unpinned = self.unpinned() | ({*self.known(), *remove} - {*keep, self.owner})
+        replace_file(self._unpinned_path, codec.encode((self.ticket.number, sorted(unpinned))))
         self._sign(owner, now, self.meeting_secret, keep, removed[-MAX_MEMBERS:])
+
+    def unpinned(self) -> frozenset[str]:
+        """Return, at the owner, the members that were shut out since it last pinned a version.
+
+        They count only once their secret is replaced here, or they would be sent the pin. Release 0.6.0 never pinned.
+        """
+        old_number, peers = _read(self._unpinned_path, tuple[int, frozenset[str]]) or (0, self.removed)
+        return peers if self.ticket.number > old_number else frozenset()
+
+    def mark_pinned(self) -> None:
+        old_number, _ = _read(self._unpinned_path, tuple[int, frozenset[str]]) or (0, ())
+        if not old_number or self.ticket.number > old_number:  # otherwise a command has just removed somebody else
+            replace_file(self._unpinned_path, codec.encode((0, ())))
 
     def check_owner(self, peer: str) -> None:
         if not self.owner:
             raise ConfigError(f"this swarm has not run in this home. Start it first: {self._home.command} run")
         if peer != self.owner:
-            raise ConfigError(f"only the swarm's owner can do that. Ask whoever runs {unique_name(self.owner)}")
+            raise ConfigError(
+                f"only the swarm's owner can do that. That is {unique_name(self.owner)}. If its key is lost, "
+                f"offer the members to take over: {self._home.command} swarm revoke {self.owner}"
+            )
 
     def _sign(
         self,

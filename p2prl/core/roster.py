@@ -2,7 +2,7 @@
 
 In a swarm with a founder (its administrator's key), the roster decides: a numbered list of learners and their expiry times,
 signed by the founder for this swarm. Without a founder, the recipe decides. Among friends, an owner (see `members.py`)
-signs rosters too, but only to roll the run back.
+signs rosters too, but only to roll the run back or to pin a version after a removal.
 
 The roster with the highest number wins. Different rosters with the same number are called twins. They arise when the
 founder signs from a backup or a second machine, so both are intended and they are merged. A roster is written to disk
@@ -20,11 +20,12 @@ from pathlib import Path
 import msgspec
 
 from p2prl.core.members import Members
-from p2prl.errors import BadRecord, BadSignature, PeerError, Stale
+from p2prl.errors import BadRecord, BadSignature, PeerError, Stale, StoreError
 from p2prl.recipe import Recipe
 from p2prl.records import Hash, Manifest, Roster, RosterLearner
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
+from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import replace_file
 
 MAX_TWINS = 4  # those with the greatest hashes are kept; this many fit in one RPC
@@ -199,6 +200,14 @@ class Rosters:
         self.on_change()
         return RosterOutcome.TWIN if is_twin else RosterOutcome.NEW
 
+    def go_on_from(self, manifest_id: Hash, owner: Identity) -> None:
+        """Among friends, sign a roster that discards all versions but this one and its ancestors. Raises StoreError."""
+        assert self._members is not None
+        number = max(self.number + 1, int(self._clock.unix() * 1e6))  # which no earlier version can have foreseen
+        roster = Roster(number=number, learners=(), go_on_from=manifest_id, since=number, all_learn=True)
+        self.take(codec.sign_record(roster, owner, self.swarm))
+        self._members.mark_pinned()
+
     def _read_twins(self) -> None:
         """Load the twins saved before a restart. Peers have them too, so a corrupt file is ignored."""
         with contextlib.suppress(OSError, PeerError, msgspec.MsgspecError):
@@ -212,6 +221,9 @@ class Rosters:
         """
         if not self.is_used or _mtime_ns(self._path) == self._file_mtime_ns:
             return None
+        if self._members:  # the same command may have removed a member, who must not get this roster
+            with contextlib.suppress(StoreError):
+                self._members.refresh()
         try:
             outcome = self.take(self._path.read_bytes(), is_from_file=True)
         except (OSError, PeerError):

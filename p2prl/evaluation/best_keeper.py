@@ -24,7 +24,7 @@ class BestKeeper:
     def moved(self, version: Version) -> None:
         """Handle a new version of the chain that this node follows, and the score that came with it."""
         # A new roster (the founder's list of learners) or a stop may revoke versions.
-        seen = self._store.results.newest, self._context.rosters.newest
+        seen = self._store.results.newest, self._context.rosters.newest, self._versions.is_head_valid
         can_link = any(self._versions.files.is_saved(best.version.hash) for best in self._store.unsaved_best)
         if seen != self._seen or can_link:
             self._seen = seen
@@ -78,5 +78,10 @@ class BestKeeper:
                 best.path.unlink()
 
     def _is_revoked(self, version: Version) -> bool:
-        manifest_id = self._versions.tree.find(version)
-        return manifest_id is not None and not self._versions.tree.is_valid(manifest_id)
+        """The ancestors of the version that a roster goes on from can't be heads, but they stay part of the run."""
+        tree = self._versions.tree
+        manifest_id = tree.find(version)
+        roster = self._context.rosters.newest
+        if manifest_id is None or roster is None or tree.is_valid(manifest_id) or roster.go_on_from not in tree:
+            return False
+        return tree.common_ancestor(manifest_id, roster.go_on_from) != manifest_id

@@ -32,8 +32,10 @@ from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
+from p2prl.node.branch_notices import BranchNotices
 from p2prl.node.contribution import Contribution
 from p2prl.node.losses import Losses
+from p2prl.node.removal_pin import RemovalPin
 from p2prl.node.stores import Stores
 from p2prl.node.succession import NUM_ASKED, Succession
 from p2prl.node.swarm_news import ask_for_heads, serve_news
@@ -123,6 +125,9 @@ class Loops:
         self.contribution = Contribution(self._stores)
         supervisor.start("contribution", self.contribution.run)
         supervisor.start("losses", Losses(self._stores).run)
+        supervisor.start("branches", BranchNotices(self._stores).run)
+        if context.members and context.members.owner == context.me:
+            supervisor.start("removal", RemovalPin(self._stores, context.members).run)
         supervisor.start("weights", self.follower.run)
         supervisor.start("copies", self.follower.copies.run)
         supervisor.start("scrub", self.follower.copies.scrub)

@@ -13,7 +13,7 @@ import shutil
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
@@ -43,6 +43,7 @@ from p2prl.versions.chain.publish_plan import changes_nothing
 from p2prl.versions.chain.recovery import find_recoveries
 from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
 from p2prl.versions.chain.tree import BASE_ID, is_valid_under
+from p2prl.versions.dropped import DroppedBranch, read_manifests
 from p2prl.versions.transfer.partial import content_path
 from p2prl.versions.weight_files import why_state_invalid
 
@@ -59,6 +60,7 @@ class StoredVersions:
     chain: tuple[Manifest, ...]  # the head and its ancestors, oldest first; most old ones are pruned
     ids: Mapping[int, Hash] = field(default_factory=dict)  # of the chain's manifests, by step
     roster: Roster | None = None  # the founder's newest, less the learners that others have stopped
+    fork_step: int | None = None  # for a dropped branch; what the home knows of later steps concerns another one
 
     @property
     def base(self) -> Version:
@@ -69,6 +71,20 @@ class StoredVersions:
         """Return the versions of another swarm of the lineage, by its id in hex, if its recipe is known here."""
         recipe_and_text = Lineage(self.recipe, self.home).recipe_of(bytes.fromhex(swarm)) if swarm else None
         return recipe_and_text and versions_of(self.home, *recipe_and_text)
+
+    def of_dropped(self, branch: DroppedBranch) -> "StoredVersions":
+        """Return the chain of a dropped branch. Raises StoreError."""
+        shared = (each for each in self.chain if each.version.step <= branch.fork_step)
+        by_step = {each.version.step: each for each in (*shared, *read_manifests(self.home, branch))}
+        return replace(self, chain=tuple(by_step[step] for step in sorted(by_step)), ids={}, fork_step=branch.fork_step)
+
+    def has_manifest(self, manifest_id: Hash) -> bool:
+        """Whether this is a version of the swarm, on any branch."""
+        if not self.home.database.is_file():
+            return False
+        with _reading(self.home.database) as connection:
+            row = connection.execute("SELECT sealed FROM manifests WHERE id = ?", (manifest_id,)).fetchone()
+        return row is not None and isinstance(_verify_record(row[0], self.recipe.swarm_id), Manifest)
 
     def lineage(self) -> list["StoredVersions"]:
         """Return the versions of this swarm and of those before it, the newest first."""
@@ -242,7 +258,7 @@ class StoredVersions:
 
     def kept_best(self) -> Best | None:
         """Return the version that the node keeps for its reward, unless it was taken back."""
-        best = find_best(self.home.states)
+        best = find_best(self.home.states) if self.fork_step is None else None
         if best is None or self.roster is None or (self.roster.go_on_from == codec.ZERO_HASH and self.chain):
             return best
         later = (manifest.version for manifest in self.chain if manifest.version.step >= best.version.step)
@@ -258,6 +274,8 @@ class StoredVersions:
         """Return all that is known here of this recipe's evaluations."""
         published = self._published()
         history = History(read_history(self.home).scores, published.judged_from)
+        if self.fork_step is not None:
+            history = history.up_to(self.fork_step)
         history = history.filled_from(published_scores(self.history(), published.num_sets))
         history = history.filled_from({self.base.step: published.base} if published.base else {})
         return history.with_kept(self.kept_best(), self.recipe.eval.best_by).up_to(self.head.step)

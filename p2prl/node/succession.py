@@ -1,7 +1,7 @@
 """Move a node into its swarm's successor, a changed recipe that continues the run, or tell its owner why it stays.
 
-The lineage is the run's first recipe and its signed successors (`links`). A node follows by itself only in a swarm with a
-founder, the administrator whose key signs them.
+The lineage is the run's first recipe and its signed successors (`links`). A node follows by itself only those that a
+public swarm's founder has signed, or among friends the swarm's owner.
 
 `decide` is the rule. The loop only saves the choice and calls `on_switch`: whoever runs the node then stops it, and starts
 one for `Lineage.chosen` (see `node/inheritance.py` for the files that carry over).
@@ -17,7 +17,7 @@ from p2prl.node.stores import Stores
 from p2prl.peers.lineage_exchange import LineageExchange
 from p2prl.recipe import Recipe
 from p2prl.runtime.backoff import backoff_s
-from p2prl.runtime.identity import friendly_name
+from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.releases import UPDATE
 
 POLL_S = 1.0
@@ -50,12 +50,18 @@ class Decision(NamedTuple):
 
 
 def decide(
-    recipe: Recipe, newest: Sequence[VerifiedSuccessor], follows: bool, obstacle: Callable[[Recipe], str], command: str
+    recipe: Recipe,
+    newest: Sequence[VerifiedSuccessor],
+    follows: bool,
+    obstacle: Callable[[Recipe], str],
+    command: str,
+    owner: str = "",
 ) -> Decision:
     """Decide for a node that runs `recipe`.
 
     `newest` has several successors if the lineage forked. `follows` is the setting swarm.follow. `obstacle` returns why
-    this machine can't follow a recipe unasked, or "". `command` is how the user calls p2prl.
+    this machine can't follow a recipe unasked, or "". `command` is how the user calls p2prl. `owner` is the swarm's
+    owner, if that is another node.
     """
     others = [link for link in newest if link.swarm != recipe.swarm_id]
     if not others:
@@ -70,17 +76,21 @@ def decide(
         message = f"this run was continued more than once, with different recipes: {names}"
         fix = f"the next `p2prl recipe continue` of either one settles it. To choose now: {command} recipe follow ID"
         return Decision(message=message, fix=fix)
-    if not recipe.learner.founder:
+    if link.record.takes_over and link.signer != owner and recipe.invite_only:
+        message = f"{unique_name(link.signer)} offers to replace the swarm's owner, and to go on as {description}"
+        return Decision(message=message, fix=f"only if the owner's key is lost, and you know that node: {follow}")
+    if not recipe.learner.founder and link.signer != owner:
         if why := obstacle(link.recipe):
             description += f", but {why}"
         return Decision(
             message=f"{friendly_name(link.signer)} continued this run as {description}", fix=f"to follow: {follow}"
         )
+    signer = "the founder" if recipe.learner.founder else "the swarm's owner"
     if not follows:
-        message = f"the founder continued this run as {description}; swarm.follow is off, so this node stays"
+        message = f"{signer} continued this run as {description}; swarm.follow is off, so this node stays"
         return Decision(message=message, fix=f"to follow: {follow}")
     if why := obstacle(link.recipe):
-        message = f"the founder continued this run as {description}, but {why}"
+        message = f"{signer} continued this run as {description}, but {why}"
         return Decision(message=message, fix=f"to follow now: {follow}", pauses=True)
     return Decision(follow=link)
 
@@ -141,7 +151,10 @@ class Succession:
         if len(newest) == 1 and newest[0].swarm not in self._extra_resources:
             demands = await asyncio.to_thread(self.needs_consent, lineage.agreed(), newest[0].recipe)
             self._extra_resources[newest[0].swarm] = demands
-        outcome = decide(context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command)
+        owner = context.members.owner if context.members and context.members.owner != context.me else ""
+        outcome = decide(
+            context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command, owner
+        )
         if newest or self.exchange.unreadable:  # peers of the successor are no wrong network
             context.log.clear("wrong_network")
         if outcome.follow:

@@ -9,7 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -30,6 +30,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
+from p2prl.versions import dropped
 
 MAX_REPLY_BYTES = 2**20
 
@@ -46,6 +47,7 @@ class ExportRequest:
     adapter: bool = False
     repository: str | None = None
     is_private: bool = False
+    dropped: str = ""  # the name or step of a dropped branch's last version
 
 
 class ExportReply(msgspec.Struct, frozen=True):
@@ -62,12 +64,18 @@ def export(home: Home, request: ExportRequest, reporter: Reporter) -> Export:
     """Write the folder, which must be new or empty, and upload it if the request names a repository."""
     check_folder(request.folder)
     versions = read_versions(home, request.recipe)
-    step = _choose_step(versions, request, reporter)
-    versions = versions.swarm_containing(step)  # a run that changed its recipe has a swarm for each recipe
-    version = versions.version(step)
+    if request.dropped:
+        versions, branch = _find_dropped(versions, request)
+        version = branch.head
+        files = replace(versions, home=dropped.home_of(versions.home, branch))
+    else:
+        step = _choose_step(versions, request, reporter)
+        versions = versions.swarm_containing(step)  # a run that changed its recipe has a swarm for each recipe
+        version = versions.version(step)
+        files = versions
     target = request.folder.absolute()
     with _scratch(target) as scratch:
-        state = versions.weights_file(version, scratch, lambda: prepare_base_weights(versions)) if version.step else ""
+        state = files.weights_file(version, scratch, lambda: prepare_base_weights(versions)) if version.step else ""
         earlier = _earlier_weights(versions, version, request.average - 1, scratch)
         reply = run_child(build_export_request(versions, version, str(state), target, request.adapter, earlier))
     message = f"{versions.recipe.name}, version {version}"
@@ -83,6 +91,25 @@ def export(home: Home, request: ExportRequest, reporter: Reporter) -> Export:
         files=reply.files,
         url=push(target, request.repository, message, request.is_private) if request.repository else "",
     )
+
+
+def _find_dropped(versions: StoredVersions, request: ExportRequest) -> tuple[StoredVersions, dropped.DroppedBranch]:
+    if request.best or request.step is not None or request.average > 1:
+        raise ConfigError(
+            "only the last version of a dropped branch is kept: leave out --version, --best and --average"
+        )
+    kept = [(swarm, branch) for swarm in versions.lineage() for branch in dropped.read_dropped(swarm.home)]
+    matches = [
+        (swarm, branch) for swarm, branch in kept if request.dropped in (str(branch.head), str(branch.head.step))
+    ]
+    if len(matches) != 1:
+        names = ", ".join(str(branch.head) for _, branch in kept) or "none"
+        raise ConfigError(
+            f"{request.dropped[:80]!r} is not the last version of one dropped branch of {versions.recipe.name}. They are "
+            f"kept for {dropped.KEEP_DAYS} days, and there are: {names}. For another run, add --recipe"
+        )
+    swarm, branch = matches[0]
+    return swarm.of_dropped(branch), branch
 
 
 def _choose_step(versions: StoredVersions, request: ExportRequest, reporter: Reporter) -> int:

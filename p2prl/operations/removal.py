@@ -8,8 +8,7 @@ from p2prl.core.members import Members
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
-from p2prl.records import Hash, Roster
-from p2prl.runtime import codec
+from p2prl.records import Hash
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity, friendly_name, is_peer_id, unique_name
 from p2prl.runtime.paths import Home
@@ -32,8 +31,17 @@ def plan_removal(known: Mapping[str, str], remove: Collection[str], keep: Collec
     return Removal(keep=kept or tuple(peer for peer in known if peer not in removed), remove=removed)
 
 
+def names_owner(members: Members, names: Collection[str]) -> bool:
+    known = {members.owner: friendly_name(members.owner)} | members.ever_known()
+    return any(_is_called(known, members.owner, name) for name in names)
+
+
+def _is_called(known: Mapping[str, str], peer: str, name: str) -> bool:
+    return name in (peer, known[peer], friendly_name(peer), unique_name(peer))
+
+
 def _find(known: Mapping[str, str], name: str) -> str:
-    matches = [peer for peer in known if name in (peer, known[peer], friendly_name(peer), unique_name(peer))]
+    matches = [peer for peer in known if _is_called(known, peer, name)]
     if name in known:  # a member may have taken another's id as its name
         return name
     if len(matches) == 1:
@@ -62,7 +70,4 @@ def go_back(home: Home, recipe: Recipe, manifest_id: Hash) -> None:
     owner = Identity.load(home.identity)
     members = Members(home, recipe.root_id)
     members.check_owner(owner.peer_id)
-    rosters = Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock(), members)
-    number = max(rosters.number + 1, time.time_ns() // 1000)  # which no earlier version can have foreseen
-    roster = Roster(number=number, learners=(), go_on_from=manifest_id, since=number, all_learn=True)
-    rosters.take(codec.sign_record(roster, owner, recipe.swarm_id))
+    Rosters(recipe, home.of(recipe.swarm_id).roster, SystemClock(), members).go_on_from(manifest_id, owner)

@@ -1,6 +1,7 @@
 """Find the key that may sign for a swarm, and sign a successor with it."""
 
 import time
+from itertools import islice, takewhile
 from pathlib import Path
 
 from p2prl.core.lineage import VerifiedSuccessor, read_successor
@@ -9,7 +10,7 @@ from p2prl.errors import ConfigError
 from p2prl.evaluation import curves
 from p2prl.node.stored_versions import StoredVersions
 from p2prl.recipe import Recipe
-from p2prl.records import Roster, Successor
+from p2prl.records import MAX_ANCESTORS, Roster, Successor
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity
@@ -47,6 +48,8 @@ def sign_successor(
     origin_versions: StoredVersions,
     recipe: Recipe,
     text: str,
+    *,
+    takes_over: bool = False,
 ) -> VerifiedSuccessor:
     """Sign the successor, with the training curves so far and a new roster (the list of authorised learners)."""
     parent = versions.recipe
@@ -62,7 +65,14 @@ def sign_successor(
     )
     # The column "t" holds the steps, which are stored apart.
     named = [(name, tuple(column)) for name, column in curves.columns(rows).items() if name != "t"]
+    ancestors = takewhile(versions.ids.__contains__, range(recipe.start.step, 0, -1))
     record = Successor(
-        parent=versions.recipe_text, recipe=text, roster=roster, steps=tuple(rows), curves=dict(named[:MAX_CURVES])
+        parent=versions.recipe_text,
+        recipe=text,
+        roster=roster,
+        steps=tuple(rows),
+        curves=dict(named[:MAX_CURVES]),
+        takes_over=takes_over,
+        ancestors=tuple(versions.ids[step][:8] for step in islice(ancestors, MAX_ANCESTORS)),
     )
     return read_successor(codec.sign_record(record, signer, parent.swarm_id), parent)

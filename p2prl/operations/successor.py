@@ -40,9 +40,10 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.signing import find_signer, sign_successor, stopped_learners
 from p2prl.operations.stored_rows import num_trained_test_rows
-from p2prl.peers.meeting import known_secret
+from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key, without_key
+from p2prl.records import MAX_MEMBERS
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.toml_model import decode_toml
@@ -66,7 +67,7 @@ class ContinueRequest:
     trust_code: bool | None = None
     is_dry: bool = False
     epochs: float | None = None
-    removal: Removal | None = None  # makes this node the owner of a swarm among friends that has none
+    removal: Removal | None = None  # makes this node the owner of a swarm among friends
 
 
 @dataclass(frozen=True)
@@ -94,7 +95,8 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         warn_if_epochs_change(parent, draft, reporter)
     signed = _signed_before(home, lineage, draft, request)
     differences = tuple(changes(parent, draft))
-    _check_edit(home, parent, draft, is_unchanged=not differences and step is None and not request.best)
+    is_unchanged = not differences and step is None and not request.best and not request.removal
+    _check_edit(home, parent, draft, is_unchanged=is_unchanged)
     if num_trained := num_trained_test_rows(home, parent, draft):
         reporter.warn(
             f"{num_trained:,} test prompts were training rows of this run, which flatters the score. Name a test set "
@@ -111,11 +113,13 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     elif step is None:
         step = _first_step(versions, request)
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
-    _check_schedule(draft, step)
+    if not request.removal:  # a finished run may need a new owner too
+        _check_schedule(draft, step)
     for peer in stopped_learners(versions):
         reporter.warn(
             f"The other learners have stopped {friendly_name(peer)}, so it is not a learner of the successor."
         )
+    members = Members(home, parent.root_id)
     planned = Successor(
         swarm="",
         step=step,
@@ -125,16 +129,18 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         parent=parent.swarm_id.hex(),
         state_hash=versions.version(step).hash.hex(),
         optimiser_change=optimiser_change(origin_versions.recipe, draft),
-        members_follow=bool(draft.learner.founder),
+        members_follow=bool(draft.learner.founder) or (parent.invite_only and members.owner == signer.peer_id),
     )
     if request.is_dry:
         return planned
     recipe, text = (signed.recipe, signed.record.recipe) if signed else _start_from(home, versions, step, document)
     optimiser_step = carry_optimiser(origin_versions, recipe)
+    takes_over = parent.invite_only and request.removal is not None
+    link = signed or sign_successor(home, signer, versions, origin_versions, recipe, text, takes_over=takes_over)
     if removal := request.removal:
-        members = Members(home, parent.root_id)
-        members.found(signer, time.time(), known_secret(home, parent), removal.keep, removal.remove)
-    lineage.add(signed or sign_successor(home, signer, versions, origin_versions, recipe, text))
+        removed = [*sorted(members.removed - {*removal.keep, *removal.remove}), *removal.remove][-MAX_MEMBERS:]
+        members.found(signer, time.time(), known_secret(home, parent), removal.keep, removed)
+    lineage.add(link)
     lineage.choose(recipe.swarm_id, by_owner=True)
     if edited and os.path.isfile(edited) and not Path(edited).resolve().is_relative_to(home.state.resolve()):
         _write_back(Path(edited), text, reporter)
@@ -164,8 +170,16 @@ def follow_successor(home: Home, swarm: str | None, trust_code: bool | None, rep
         reporter.warn("That recipe has no owner, so it admits everybody, also those who were removed.")
     link = lineage.last_change_of_owner(recipe.swarm_id)
     if link and link != lineage.last_change_of_owner(current.swarm_id):
-        Members(home, recipe.root_id).accept(Ticket(link.signer))
-        reporter.note(f"Its owner is {unique_name(link.signer)}, who can remove members and take back versions.")
+        new_owner = link.signer
+        if current.invite_only and not swarm:
+            raise ConfigError(
+                f"that successor makes {unique_name(new_owner)} the swarm's owner. If you have agreed on that, name it: "
+                f"{home.command} recipe follow {recipe.swarm_id.hex()[:8]}"
+            )
+        if secret := known_secret(home, current):  # it is in the old owner's list, and leads to the new one
+            keep_secret(home, current, secret)
+        Members(home, recipe.root_id).accept(Ticket(new_owner))
+        reporter.note(f"Its owner is {unique_name(new_owner)}, who can remove members and take back versions.")
     has_consent = False
     if recipe.has_reward_code:
         settings = _settings(home)

@@ -1,6 +1,7 @@
 """Settle who owns a run that admits by invite only: this node, the node that an invite names, or a successor's signer."""
 
 import time
+from collections.abc import Container
 
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members, Ticket
@@ -36,19 +37,27 @@ def settle_owner(home: Home, recipe: Recipe, identity: Identity, file_secret: by
         members.found(identity, time.time(), known_secret(home, recipe), file_secret=file_secret)
 
 
-def take_ticket(home: Home, recipe: Recipe, ticket: Ticket | None, *, has_versions: bool = False) -> None:
-    """Keep the ticket of an invite. Raises ConfigError if none is here, or if it would hand a swarm to another owner."""
+def take_ticket(
+    home: Home, recipe: Recipe, ticket: Ticket | None, *, has_versions: bool = False, heirs: Container[str] = ()
+) -> None:
+    """Keep the ticket of an invite. Raises ConfigError if none is here, or if it would hand a swarm to another owner.
+
+    `heirs` have signed a successor that takes this run over. Running the invite of one accepts it as the owner.
+    """
     members = Members(home, recipe.root_id)
     if ticket is None:
         if not members.owner:
             raise ConfigError(f"{recipe.name} {NO_TICKET}")
         return
-    if members.owner not in ("", ticket.owner) and (members.has_had_members or has_versions):
+    if ticket.owner in members.removed or (members.owner in heirs and ticket.owner not in heirs):
+        return  # a script still has the invite from before the run changed its owner
+    is_other_run = members.owner not in ("", ticket.owner) and ticket.owner not in heirs
+    if is_other_run and (members.has_had_members or has_versions):
         raise ConfigError(
             f"this home has trained {recipe.name} in the swarm of {unique_name(members.owner)}, and the invite is to that "
             f"of {unique_name(ticket.owner)}. The longer run would replace the other, so join it with another --home"
         )
-    if members.owner not in ("", ticket.owner):
+    if is_other_run:
         home.of(recipe.swarm_id).roster.unlink(missing_ok=True)
     if not ticket.owner == members.owner == Identity.load(home.identity).peer_id:  # the owner needs no invite
         members.accept(ticket)

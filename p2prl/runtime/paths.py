@@ -270,6 +270,11 @@ class Home:
         return self.cache / "blobs" / self.swarm
 
     @property
+    def dropped(self) -> Path:
+        """The last versions of branches that gave way to others, kept for some days."""
+        return self.cache / "dropped" / self.swarm
+
+    @property
     def parts(self) -> Path:
         """Partial gradients of the current step, computed here or by other learners."""
         return self.cache / "parts" / self.swarm

@@ -36,10 +36,12 @@ from p2prl.step_records import StepReport
 from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import step_row
+from p2prl.versions.chain.forks import MIN_REPORTED, find_fork
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, check_votes, make_manifest
 from p2prl.versions.chain.recovery import Recovery, find_recoveries, find_spare
 from p2prl.versions.chain.table import ManifestTable
 from p2prl.versions.chain.tree import OrderKey, VersionTree, order_key
+from p2prl.versions.dropped import DroppedBranch, DroppedBranches
 from p2prl.versions.sync.candidates import HeadCandidates
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from p2prl.versions.transfer.transfer import Progress
@@ -203,6 +205,8 @@ class Versions:
         self.adopted = asyncio.Event()  # set with each new head
         self._has_weights = asyncio.Event()  # set when the head's weights have become available
         self.lost: Loss | None = None  # the last time that damaged files took the head back
+        self.dropped = DroppedBranches(context.home, self.base, context.config.storage.cache)
+        self.may_follow: Callable[[Hash], bool] = lambda manifest_id: True  # see `node/removal_pin.py`
         self._subscribers: list[Callable[[HeadMove], None]] = []
         self._pins: Callable[[], Pins] = Pins
         self._metrics: Callable[[], Mapping[str, float]] = dict
@@ -333,11 +337,33 @@ class Versions:
         self.news.set()
 
     def _note_loss(self, last_id: bytes) -> None:
-        """A valid head gives way to a worse one only if its weights can't be built."""
+        """Note what a move of the head costs. A valid head gives way to a worse one only if its weights can't be built."""
         if last_id in self.tree and self.tree.is_valid(last_id) and self.is_better(last_id):
             self.lost = Loss(last_id, self.tree.link(last_id).version.step, self.head.step, self._context.now())
         elif self.lost and self.tree.is_on_chain(self.head_id, self.lost.manifest_id):
             self.lost = None  # a peer had it
+        if last_id in self.tree and not (self.lost and self.lost.manifest_id == last_id):
+            self._keep_dropped(last_id)
+        for branch in self.dropped.branches:
+            if self.tree.is_on_chain(self.head_id, self.tree.find(branch.head) or b""):  # it has won after all
+                self.dropped.forget(branch)
+
+    def _keep_dropped(self, last_id: bytes) -> None:
+        """Set the last head aside if the new one lacks several of its versions."""
+        fork = find_fork(self.tree, last_id, self.head_id)
+        if fork.num_dropped(self._context.me) < MIN_REPORTED:
+            return
+        head = fork.old[-1].version
+        branch = DroppedBranch(
+            head=head,
+            fork_step=fork.step,
+            is_exact=fork.is_exact,
+            rival=fork.new[0].learner if fork.new and self.tree.is_valid(last_id) else "",
+            dropped_at=self._context.unix(),
+        )
+        self._context.log.warning("dropped a branch of versions", last=str(head), num_versions=branch.num_versions)
+        manifests = [*filter(None, map(self.manifest, self.tree.ancestors(last_id)))]
+        self.dropped.add(branch, self.recoveries(head).get(head), manifests)
 
     # -- for the owners of other state ------------------------------------------------------------------------------
 

@@ -254,6 +254,13 @@ class Life:
                 raise StoreError("can't keep weights: the disk fails")
             add_state(staged, name)
 
+        def on_adopt(manifest_id: Hash) -> None:
+            recorder.adopted(now(), number, self.context.swarm, versions.head_id, manifest_id)
+            type(versions).adopt(versions, manifest_id)
+
+        if self._place.last_head[0] == self.context.swarm:
+            recorder.adopted(now(), number, self.context.swarm, self._place.last_head[1], versions.head_id)
+        versions.adopt = on_adopt
         groups.add_own = on_made
         groups._give_up = on_give_up
         versions.sign = on_sign  # pyright: ignore[reportAttributeAccessIssue]

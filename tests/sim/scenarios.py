@@ -130,9 +130,25 @@ class LearnersDown(msgspec.Struct, frozen=True, tag=True):
 
 
 class Continue(msgspec.Struct, frozen=True, tag=True):
-    """The founder continues the run in a successor recipe, at the first learner that runs and from its head."""
+    """The run continues in a successor recipe, from the head of its owner or of the founder's first learner that runs."""
 
     at: float
+
+
+class Remove(msgspec.Struct, frozen=True, tag=True):
+    """The owner removes a member, whose node keeps running, and readmits it after a while."""
+
+    at: float
+    node: int
+    for_s: float
+
+
+class TakeTurns(msgspec.Struct, frozen=True, tag=True):
+    """Only `side` is online for a while, and then for as long only the others."""
+
+    at: float
+    side: tuple[int, ...]
+    for_s: float
 
 
 class BadJudge(msgspec.Struct, frozen=True, tag=True):
@@ -166,7 +182,21 @@ class OwnFault(msgspec.Struct, frozen=True, tag=True):
 
 
 # Faults that end by themselves.
-Passing = Continue | Crash | Rest | Cut | Sleep | Skew | BadDisk | SlowBatch | LearnersDown | BadJudge | OwnFault
+Passing = (
+    Continue
+    | Crash
+    | Rest
+    | Cut
+    | Sleep
+    | Skew
+    | BadDisk
+    | SlowBatch
+    | LearnersDown
+    | BadJudge
+    | OwnFault
+    | Remove
+    | TakeTurns
+)
 Event = Kill | Restart | Join | Leave | Partition | Silence | Heal | Passing
 
 
@@ -261,6 +291,7 @@ class Scenario(msgspec.Struct, frozen=True):
     cache_bytes: int = 0  # each node's `storage.cache`; 0: the default
     knows_workers: bool = True  # the learners start with a good reputation for every node
     polls_rarely: bool = False  # idle loops wake up less often, so that hours are affordable
+    has_owner: bool = False  # node 0 owns a swarm among friends, and the others have its invite
 
     @property
     def first_nodes(self) -> tuple[int, ...]:

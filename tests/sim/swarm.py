@@ -18,6 +18,7 @@ from typing import TypeVar
 from unittest import mock
 
 from p2prl.core.lineage import read_successor
+from p2prl.core.members import Members
 from p2prl.core.supervisor import end_tasks
 from p2prl.founder_code import consent
 from p2prl.leadership.make_roster import make_roster
@@ -136,6 +137,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
         schema=SCHEMA if scenario.num_learners else UNSAID,
         name="simulated",
         revision=numbers.revision,
+        invite_only=scenario.has_owner,
         model=ModelSection(source="builtin:addition", hash=base_hash.hex()),
         environment=EnvironmentSection(name="addition", max_turns=numbers.tool_turns or 1),
         tools=ToolsSection(functions=("tool",) if numbers.tool_turns else ()),
@@ -202,6 +204,12 @@ class Swarm:
         self._number_of = {place.peer: place.number for place in self.places}
         if scenario.num_learners:
             self._name_learners(self.places[: scenario.num_learners])
+        if scenario.has_owner:
+            self.members_at(0).found(self.places[0].identity, 1.0, b"")
+            self.places[0].identity.save(self.places[0].home.identity)
+            for place in self.places[1:]:
+                self.invite(place.number)
+        self.removals: dict[int, tuple[float, float]] = {}  # from when to when a node was shut out
         self.swarm_id = self.world.recipe.swarm_id  # of the newest recipe
         self._newest = 0  # step of any head
         self._last = -1  # node of the event before
@@ -273,6 +281,12 @@ class Swarm:
         """Whether all faults under way are failures of single machines' parts, and there is one."""
         return 0 < len(self._tasks) == sum(len(place.own_faults) for place in self.places)
 
+    def members_at(self, number: int) -> Members:
+        return Members(self.places[number].home, self.world.recipe.root_id)
+
+    def invite(self, number: int) -> None:
+        self.members_at(number).accept(self.members_at(0).ticket)
+
     def leader(self) -> int | None:
         leaderships = ((life.stores.leadership, number) for number, life in self.lives.items())
         return max(((each.term, number) for each, number in leaderships if each.leads), default=(0, None))[1]
@@ -287,12 +301,7 @@ class Swarm:
 
     def chain(self) -> list[Published]:
         """Return the versions of the best chain, the oldest first."""
-        found = list[Published]()
-        name = self.best().head_id
-        while name in self.recorder.published:
-            found.append(self.recorder.published[name])
-            name = found[-1].parent_id
-        return found[::-1]
+        return list(self.recorder.ancestry(self.best().head_id).values())[::-1]
 
     def trained_by(self, since: float = 0.0) -> Counter[int]:
         """Count the groups of each node (-1: other keys) in the best chain's versions from `since` on."""
@@ -358,6 +367,11 @@ class Swarm:
                 place.own_faults.remove(kind)
             case scenarios.Continue():
                 await self._continue()
+            case scenarios.Remove(_, node, for_s):
+                await self._remove(self._place(node), for_s)
+            case scenarios.TakeTurns(_, side, for_s):
+                await self._crash([place.number for place in self.places if place.number not in side], for_s)
+                await self._crash(side, for_s)
             case scenarios.Cut(_, side, for_s, one_way):
                 await self._cut([self._place(node).peer for node in side], for_s, one_way)
             case scenarios.Sleep(_, node, for_s):
@@ -414,23 +428,40 @@ class Swarm:
         if place.life is not None:
             place.life.context.pause.resume()
 
+    async def stop(self, number: int) -> None:
+        """As `p2prl stop` does."""
+        await self._leave(self.places[number], self.lives[number])
+
+    async def _remove(self, place: Place, for_s: float) -> None:
+        if place.peer not in self.members_at(0).known() or not self.members_at(place.number).has_had_members:
+            return
+        owner = self.places[0]
+        others = [other.peer for other in self.places if other is not place]
+        self.removals[place.number] = self.now, self.now + for_s
+        self.members_at(0).replace_secret(owner.identity, owner.clock.unix(), others, [place.peer])
+        await asyncio.sleep(for_s)
+        self.members_at(0).replace_secret(owner.identity, owner.clock.unix(), [*others, place.peer], [])
+
     async def _continue(self) -> None:
         def learners() -> list[Life]:
             return [
                 life
                 for life in self.lives.values()
                 if life.context.can_learn and not (life.fatal or life.context.pause.current)
+                if not self.scenario.has_owner or life is self.places[0].life
             ]
 
         while not await self.until(learners, 60.0, 1.0):
             if len(self._tasks) == 1:  # no other fault will restart a learner that its disk or clock has stopped
                 self.start(0)
         context, versions = learners()[0].context, learners()[0].stores.versions
-        assert context.rosters.newest is not None
         await versions.wait_for_weights()
         shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
         recipe = successor_of(context.recipe, versions.head, learner={"learning_rate": 1e-4})
-        signed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)
+        if self.scenario.has_owner:
+            signed = sign(context.recipe, recipe, context.identity, ancestors=[name for name, _ in versions.history()])
+        else:
+            signed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)
         context.lineage.add(read_successor(signed, context.recipe))
         context.lineage.choose(recipe.swarm_id, by_owner=True)
         self.swarm_id = recipe.swarm_id

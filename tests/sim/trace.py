@@ -159,6 +159,16 @@ class Published(msgspec.Struct, frozen=True):
     groups: tuple[TrainedGroup, ...]
 
 
+class Switch(msgspec.Struct, frozen=True):
+    """A node's head moved to another branch. Both lists have manifest ids, the newest first."""
+
+    at: float
+    node: int
+    swarm: Hash
+    lost: tuple[Hash, ...]
+    gained: tuple[Hash, ...]
+
+
 class Line(msgspec.Struct, frozen=True):
     """A line of a node's log."""
 
@@ -182,6 +192,7 @@ class Recorder:
         self.made: dict[Hash, Made] = {}
         self.given_up: list[GivenUp] = []
         self.published: dict[Hash, Published] = {}  # also versions that no node remembers
+        self.switches: list[Switch] = []
         self.num_messages = 0
         self._digest = blake3()
         self._head_of: dict[int, str] = {}
@@ -200,6 +211,21 @@ class Recorder:
         for index, fall in enumerate(self.falls):
             if fall.led and fall.recovered_s is None and fall.node != move.node and move.term > fall.term:
                 self.falls[index] = msgspec.structs.replace(fall, recovered_s=move.at - fall.at)
+
+    def adopted(self, at: float, node: int, swarm: Hash, old_head: Hash, new_head: Hash) -> None:
+        if new_head in self.published and self.published[new_head].parent_id == old_head:
+            return
+        old, new = self.ancestry(old_head), self.ancestry(new_head)
+        if lost := tuple(name for name in old if name not in new):
+            self.switches.append(Switch(at, node, swarm, lost, tuple(name for name in new if name not in old)))
+
+    def ancestry(self, head: Hash) -> dict[Hash, Published]:
+        """Return a version and its ancestors, the newest first."""
+        found = {}
+        while head in self.published:
+            found[head] = self.published[head]
+            head = found[head].parent_id
+        return found
 
     def leader(self, move: LeaderMove) -> None:
         if self._leader_of.get(move.node) != (move.term, move.leader):

@@ -35,6 +35,12 @@ from p2prl.cli.terminal import Terminal
 @click.option(
     "--recipe", "name", default="", metavar="NAME", help="Use this recipe's swarm. Default: the one that ran last."
 )
+@click.option(
+    "--dropped",
+    default="",
+    metavar="VERSION",
+    help="The last version of a branch that was lost, as `weights` names it.",
+)
 @click.option("--adapter", is_flag=True, help="Only the adapters of a LoRA recipe, for the peft library.")
 @click.option(
     "--push-to-hub", "repository", metavar="OWNER/NAME", help="Upload the folder to the Hugging Face Hub, too."
@@ -43,7 +49,7 @@ from p2prl.cli.terminal import Terminal
 @json_command
 def export(
     ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
-    repository: str | None, private: bool, name: str, as_json: bool,
+    repository: str | None, private: bool, name: str, dropped: str, as_json: bool,
 ) -> None:  # fmt: skip
     """Write a version as a Hugging Face folder, ready for AutoModelForCausalLM.from_pretrained.
 
@@ -60,6 +66,7 @@ def export(
         adapter=adapter,
         repository=repository,
         is_private=private,
+        dropped=dropped,
     )
     written = operation.export(home_of(ctx), request, Terminal())
     if wants_json(ctx, as_json):

@@ -55,8 +55,10 @@ def list_(ctx: click.Context, as_json: bool) -> None:
 
 def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> None:
     from p2prl.node.storage.account import measure_home
+    from p2prl.versions.dropped import read_dropped
 
     versions = _versions(ctx)
+    dropped = [branch for swarm in versions.lineage() for branch in read_dropped(swarm.home)]
     account = measure_home(versions.home)
     limit_bytes = _limit_bytes(versions.home)
     usage = _disk_report(versions, _store(versions.home))
@@ -77,6 +79,10 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
                     "bytes_here": awaited.here_bytes,
                 },
                 "versions": [_row(stored) for stored in retained],
+                "dropped": [
+                    {"version": str(branch.head), "versions": branch.num_versions, "expires_at": branch.expires_at}
+                    for branch in dropped
+                ],
                 "ahead": {"files": usage.ahead.num_files, "bytes": usage.ahead.num_bytes},
                 "others": {"files": usage.others.num_files, "bytes": usage.others.num_bytes},
                 "other_recipes": {"folders": len(other_swarms), "bytes": sum(other_swarms.values())},
@@ -106,6 +112,8 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
             )
             for warning in versions.best_warnings():
                 echo(f"! {warning}")
+    for branch in dropped:
+        echo(f"a branch of {branch.num_versions} versions was dropped; {branch.how_to_export(versions.home)}")
     shown = retained[:num_shown]
     for stored in shown:
         score = (

@@ -225,15 +225,16 @@ def revoke(
     """Remove members and replace the invite, or revoke a public swarm's learners.
 
     Among friends, only the members whom you confirm get the new secret. Without PEER, this only replaces the invite.
+    If the owner's key is lost, name the owner as PEER: the members can then accept your node in its place.
 
-    The versions that they made are kept. With --go-on-from, all nodes return to an earlier version instead.
+    The versions that they have made so far are kept. With --go-on-from, all nodes return to an earlier version instead.
     """
     home = home_of(ctx)
     recipe, _ = find_recipe(home, name)
     if not recipe.learner.founder:
         if key or out:
             raise ConfigError("--key and --out are for public swarms. Among friends, the node's own key signs")
-        if recipe.invite_only:
+        if recipe.invite_only and not friends.is_takeover(home, recipe, peers):
             start = None if step is None else _manifest_id(home, recipe, step)
             friends.revoke_members(home, recipe, peers, keep, start, yes=yes)
         else:
@@ -300,7 +301,7 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
     `step` is a step number, or a hex id as `p2prl swarm roster --json` prints it.
     """
     if re.fullmatch(r"[0-9a-f]{64}", step):
-        if recipe.invite_only and bytes.fromhex(step) not in read_versions(home).ids.values():  # it signs at its node
+        if recipe.invite_only and not versions_of(home, recipe, "").has_manifest(bytes.fromhex(step)):
             raise ConfigError(f"no version of {recipe.name} has this id. Give a number from: {home.command} weights")
         return bytes.fromhex(step)
     versions = read_versions(home)

@@ -269,7 +269,9 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
     if current.invite_only:
         related = (recipe, *(link.parent for link in fetched.links), current)
         has_versions = any(versions_of(home, each, "").chain for each in related if each.invite_only)
-        take_ticket(home, current, invite.ticket, has_versions=has_versions)
+        links = (*fetched.links, *Lineage(recipe, home).links.values())
+        heirs = {link.signer for link in links if link.record.takes_over}
+        take_ticket(home, current, invite.ticket, has_versions=has_versions, heirs=heirs)
     if recipe.learner.founder and not path.exists():
         announce_resource_use(current, home, settings, fetched.pace, may_ask=may_ask)
     home.recipes.mkdir(parents=True, exist_ok=True)

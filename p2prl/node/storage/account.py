@@ -44,7 +44,7 @@ def measure_home(home: Home) -> DiskAccount:
         "compiled": compile_caches(home),
         "models": (home.models, home.reward_models, home.cache / "merged"),
         "archive": (shared.archive,),
-        "versions": (home.states, home.blobs, home.start.parent),
+        "versions": (home.states, home.blobs, home.start.parent, home.dropped),
         "checkpoints": (home.checkpoints, home.parts),
         "other_recipes": weight_folders(shared),
         "database": (*home.state.glob(f"{home.database.name}*"), *home.state.glob("*.manifests")),
@@ -58,7 +58,7 @@ def measure_home(home: Home) -> DiskAccount:
 
 
 def weight_folders(home: Home) -> tuple[Path, ...]:
-    return home.states, home.blobs, home.start.parent, home.checkpoints, home.parts
+    return home.states, home.blobs, home.start.parent, home.checkpoints, home.parts, home.dropped
 
 
 def compile_caches(home: Home) -> tuple[Path, ...]:

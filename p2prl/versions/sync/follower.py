@@ -204,6 +204,8 @@ class Follower:
         holder = candidate.holder
         fetch = self._fetch_newest if candidate.manifest_id == NEWEST else self._fetch
         manifest_id, upstream = await fetch(candidate)
+        if versions.is_better(manifest_id) and not versions.may_follow(manifest_id):
+            return
         served = self.manifests.reliable({upstream} - {""})
         began = self._context.now()
         source, only_until = await self._wait_for_turn(manifest_id)

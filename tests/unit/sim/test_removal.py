@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from p2prl.core.members import Members
 from p2prl.operations.removal import Removal, go_back, remove_members
 from p2prl.peers.ownership import settle_owner
+from p2prl.recipe import REVISION
 from p2prl.records import Roster
 from tests.sim import swarm as simulator
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -16,34 +16,10 @@ from tests.unit.sim.test_revocation import after_versions, notices
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture
-def play(monkeypatch):
-    open_recipe = simulator.recipe_of
-
-    class Invited(simulator.Swarm):
-        def __init__(self, *args):
-            super().__init__(*args)
-            owner, *friends = self.places
-            owner.identity.save(owner.home.identity)
-            members_of(self, 0).found(owner.identity, 1.0, b"")
-            for friend in friends:
-                invite(self, friend.number)
-
-    monkeypatch.setattr(simulator, "Swarm", Invited)
-    monkeypatch.setattr(
-        simulator, "recipe_of", lambda *args: open_recipe(*args).model_copy(update={"invite_only": True})
-    )
-    learning = Learning(groups_per_step=8, max_in_flight=8, max_age=64, revision=2)
-    scenario = Scenario(5, 1e5, 1, pace=Pace(step_s=5.0, generate_s=2.0), learning=learning, polls_rarely=True)
-    return lambda program: simulator.play(scenario, program)
-
-
-def members_of(swarm, number):
-    return Members(swarm.places[number].home, swarm.swarm_id)
-
-
-def invite(swarm, number):
-    members_of(swarm, number).accept(members_of(swarm, 0).ticket)
+def play(program):
+    learning = Learning(groups_per_step=8, max_in_flight=8, max_age=64, revision=REVISION)
+    pace = Pace(step_s=5.0, generate_s=2.0)
+    simulator.play(Scenario(5, 1e5, 1, pace=pace, learning=learning, polls_rarely=True, has_owner=True), program)
 
 
 async def revoke(swarm, keep, remove=()):
@@ -65,12 +41,12 @@ async def shared_version(swarm, *numbers):
     return first.head_id
 
 
-def test_only_confirmed_members_go_on_also_if_they_were_away_and_the_owner_is(play):
+def test_only_confirmed_members_go_on_also_if_they_were_away_and_the_owner_is():
     async def program(swarm):
         before = await shared_version(swarm, 0, 1, 2, 3, 4)
         await after_versions(swarm, 2)
         await swarm.kill(2)
-        assert len(members_of(swarm, 0).known()) == 4
+        assert len(swarm.members_at(0).known()) == 4
         await revoke(swarm, keep=(1, 2), remove=(3,))  # node 4 stands for another key with the old invite
         await revoke(swarm, keep=(1, 2))
         await swarm.kill(0)
@@ -81,13 +57,13 @@ def test_only_confirmed_members_go_on_also_if_they_were_away_and_the_owner_is(pl
         assert swarm.lives[2].stores.versions.tree.is_on_chain(after, before)
         for number in (3, 4):
             assert after not in swarm.lives[number].stores.versions.tree
-            assert members_of(swarm, number).ticket.number == 1
+            assert swarm.members_at(number).ticket.number == 1
             assert "not_member" in notices(swarm.lives[number])
         assert swarm.lives[1].stores.peers.others() == [swarm.places[2].peer]
         assert "not_member" not in notices(swarm.lives[1]) | notices(swarm.lives[2])
 
-        invite(swarm, 3)
-        invite(swarm, 4)
+        swarm.invite(3)
+        swarm.invite(4)
         await asyncio.sleep(30)
         last = await shared_version(swarm, 1, 2, 4)
         assert last not in swarm.lives[3].stores.versions.tree
@@ -96,7 +72,7 @@ def test_only_confirmed_members_go_on_also_if_they_were_away_and_the_owner_is(pl
     play(program)
 
 
-def test_who_joins_by_the_recipe_and_an_address_is_asked_for_the_invite(play):
+def test_who_joins_by_the_recipe_and_an_address_is_asked_for_the_invite():
     async def program(swarm):
         await swarm.kill(4)
         place = swarm.places[4]
@@ -112,7 +88,7 @@ def test_who_joins_by_the_recipe_and_an_address_is_asked_for_the_invite(play):
     play(program)
 
 
-def test_the_owner_removes_the_leader_and_all_return_to_a_good_version(play):
+def test_the_owner_removes_the_leader_and_all_return_to_a_good_version():
     async def program(swarm):
         await after_versions(swarm, 2)
         await swarm.kill(0)

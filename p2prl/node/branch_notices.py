@@ -1,0 +1,132 @@
+"""Tell a node's owner that its versions may give way to another branch, and when they have."""
+
+import asyncio
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from shlex import quote
+
+from p2prl.core.lineage import VerifiedSuccessor
+from p2prl.errors import PeerError
+from p2prl.node.stores import Stores
+from p2prl.records import Hash, Manifest
+from p2prl.runtime import codec
+from p2prl.versions.chain.forks import MIN_REPORTED
+from p2prl.versions.dropped import DAY_S, DroppedBranch
+
+DROPPED = "branch_dropped"
+LEFT_BEHIND = "versions_left_behind"
+FRIENDS_AWAY = "friends_away"
+POLL_S = 5.0
+ALONE_S = 30.0
+EXPIRE_EVERY_S = 3600.0
+STAY_ONLINE = "one node that stays online prevents this, even a small one with --role relay"
+
+
+def num_left_behind(own: Iterable[tuple[int, Hash]], start_step: int, ancestors: Sequence[bytes]) -> int:
+    """Count the versions that a successor is known to lack. `own` has their steps and manifest ids, the newest first."""
+    num_versions = 0
+    for step, manifest_id in own:
+        age = start_step - step
+        if age >= len(ancestors) or (age >= 0 and manifest_id.startswith(ancestors[age])):
+            break
+        num_versions += 1
+    return num_versions
+
+
+class BranchNotices:
+    def __init__(self, stores: Stores) -> None:
+        self._stores = stores
+        self._context = stores.context
+        self._started_at = stores.context.now()
+        self._alone_since = stores.context.now()
+        self._expired_at = -math.inf
+        if stores.versions.head == stores.versions.base and not stores.context.rosters.founder:
+            self._show_left_behind()
+
+    async def run(self) -> None:
+        context = self._context
+        while True:
+            if context.now() - self._expired_at >= EXPIRE_EVERY_S:
+                self._expired_at = context.now()
+                self._stores.versions.dropped.expire(context.unix())
+            if context.now() - self._started_at > DAY_S:
+                context.log.clear(LEFT_BEHIND)
+            self._show_dropped()
+            self._show_friends_away()
+            await asyncio.sleep(POLL_S)
+
+    def _show_dropped(self) -> None:
+        context = self._context
+        recent = [each for each in self._stores.versions.dropped.branches if context.unix() - each.dropped_at < DAY_S]
+        if not recent:
+            context.log.clear(DROPPED)
+            return
+        branch = max(recent, key=lambda each: each.num_versions)
+        lost = "lost" if branch.is_exact else "may have lost up to"
+        steps = f"{branch.fork_step + 1} to {branch.head.step}"
+        message = f"this node {lost} {branch.num_versions} versions ({steps}), because {self._cause(branch)}"
+        if len(recent) > 1:
+            message += f". That is the longest of {len(recent)} losses within a day, which `p2prl weights` lists"
+        fix = branch.how_to_export(context.home) if branch.is_kept else "check the disk, which could not keep them"
+        context.log.notice(DROPPED, message, fix)
+
+    def _cause(self, branch: DroppedBranch) -> str:
+        rosters = self._context.rosters
+        if not branch.rival:
+            who = "founder or learners" if rosters.founder else "owner"
+            return f"the swarm's {who} chose another version to go on from"
+        name = self._stores.peers.name_of(branch.rival)
+        cause = f"{name} trained further while the two were apart, and the longer branch wins"
+        return cause if rosters.founder else f"{cause}; {STAY_ONLINE}"
+
+    def _show_friends_away(self) -> None:
+        context = self._context
+        stores = self._stores
+        trains = stores.leadership.leads and not stores.versions.is_finished
+        if not trains or stores.peers.others() or not self._has_friends():
+            self._alone_since = context.now()
+            context.log.clear(FRIENDS_AWAY)
+        elif context.now() - self._alone_since >= ALONE_S:
+            message = (
+                "this node trains while all its friends are away. If one of them trains apart from it, earlier or later, "
+                "only the longer branch of versions stays when they meet"
+            )
+            context.log.notice(FRIENDS_AWAY, message, STAY_ONLINE)
+
+    def _has_friends(self) -> bool:
+        """Whether this node knows another member that may train."""
+        context = self._context
+        if context.members:
+            friends = {context.members.owner, *context.members.known()}
+        else:
+            friends = {address.rpartition("/")[2] for address in self._stores.peers.known_addresses()}
+        return not context.rosters.founder and any(map(context.rosters.may_learn, friends - {context.me}))
+
+    def _show_left_behind(self) -> None:
+        """After the move to a successor, report the versions of the last recipe here that it does not build on."""
+        context = self._context
+        links = reversed(context.lineage.path_to(context.swarm))
+        link = next((link for link in links if any(self._own_versions(link))), None)
+        if link is None or link.signer == context.me:
+            return
+        start_step = link.recipe.start.step
+        num_versions = num_left_behind(self._own_versions(link), start_step, link.record.ancestors)
+        if num_versions >= MIN_REPORTED:
+            file = context.home.of(link.parent.swarm_id).recipe_file
+            context.log.notice(
+                LEFT_BEHIND,
+                f"this node lost {num_versions} versions, because {self._stores.peers.name_of(link.signer)} continued "
+                f"the run in a new recipe from a version {start_step} that lacks them",
+                f"the last one stays until you delete it: {context.home.command} export DIR --recipe {quote(str(file))}",
+            )
+
+    def _own_versions(self, link: VerifiedSuccessor) -> Iterator[tuple[int, Hash]]:
+        table = self._stores.versions.table
+        manifest_id = table.head(link.parent.swarm_id)
+        while (signed := table.get(manifest_id)) is not None:
+            try:
+                manifest = codec.verify_record(signed, Manifest, link.parent.swarm_id).record
+            except PeerError:  # another release or recipe made it
+                return
+            yield manifest.version.step, manifest_id
+            manifest_id = manifest.parent_id
