@@ -17,8 +17,12 @@ from msgspec.structs import replace
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
-from p2prl.node import contribution
+from p2prl.node import branch_notices, contribution, removal_pin
+from p2prl.operations.training_choice import SHARING
+from p2prl.recipe import REVISION, presets
+from p2prl.recipe.sections import SURPLUS_SCREENING
 from p2prl.trust.reputation import INNOCENT
+from tests.sim import lost_versions
 from tests.sim.life import Life
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.reasons import false_reasons
@@ -35,11 +39,13 @@ from tests.sim.scenarios import (
     Learning,
     OwnFault,
     Pace,
+    Remove,
     Rest,
     Scenario,
     Skew,
     Sleep,
     SlowBatch,
+    TakeTurns,
 )
 from tests.sim.scripted_engine import quality
 from tests.sim.scripted_ports import OWN_FAULT
@@ -48,6 +54,7 @@ from tests.sim.trace import Published
 
 LONG_EVERY = 32  # seeds; these have faults of half an hour to two hours
 SURPLUS_EVERY = 3  # seeds
+OTHER_EVERY = 4  # seeds; these are public or older swarms, and the rest have what `recipe new` writes
 LIMIT_S = 1e6
 HEAL_S = 90.0  # and HEAL_VERSIONS, from the last fault to one head. A failed loop starts again within a minute
 HEAL_VERSIONS = 6
@@ -57,6 +64,7 @@ MIN_PACE = 0.8  # of the groups a second that the swarm trains on without faults
 PACE_VERSIONS = 12  # over which a pace is measured
 WARM_VERSIONS = 6  # before that, without faults
 SMALL_CACHE_BYTES = 300_000  # for 8 states, so that audits rebuild old ones
+SLOW_UPLINK = 100_000  # bytes a second
 LOOK_S = 5.0
 MAX_ROWS = 256  # of a table that does not record history
 GROWTH_VERSIONS = 6  # between two measurements of the tables
@@ -99,8 +107,9 @@ class Result(msgspec.Struct, frozen=True):
 def scenario_of(seed: int) -> Scenario:
     source = random.Random(seed)
     is_long = seed % LONG_EVERY == LONG_EVERY - 1
+    is_new = seed % OTHER_EVERY != 0
     num_nodes = source.randint(3, 4) if is_long else source.randint(3, 7)
-    num_learners = min(source.choice((0, 0, 1, 2, 3)), num_nodes - 1)
+    num_learners = min(source.choice((0, 1, 2, 3)), num_nodes - 1) * (not is_new)
     step_s = 30.0 if is_long else source.choice((2.0, 4.0, 4.0, 10.0))
     learning = Learning(
         groups_per_step=source.choice((2, 4, 4, 8)),
@@ -122,12 +131,14 @@ def scenario_of(seed: int) -> Scenario:
     for _ in range(source.randint(2, 6)):
         at += source.uniform(0, 5 * step_s + 10)
         events.append(_fault(source, round(at, 1), num_nodes, is_long, events))
-    if num_learners and source.random() < 0.25:
+    if (num_learners or is_new) and source.random() < 0.25:
         events.append(Continue(round(source.uniform(20.0, at), 1)))
     if learning.scorers:
         events += _bad_judges(random.Random(f"judge {seed}"), at)
     events += _own_faults(random.Random(f"own {seed}"), at, num_learners or num_nodes, bool(learning.scorers))
     events += _desktop_faults(random.Random(f"desktop {seed}"), at, num_nodes)
+    if is_new:
+        events += _friends_faults(random.Random(f"friends {seed}"), at, num_nodes, step_s)
     if is_long:
         events += [SlowBatch(100.0, num_nodes - 1, 1800.0), Sleep(200.0, source.choice((LEADER, 1)), 7200.0)]
     scenario = Scenario(
@@ -150,7 +161,9 @@ def scenario_of(seed: int) -> Scenario:
         polls_rarely=is_long or source.random() < 0.5,
     )
     scenario = _with_publishing(random.Random(f"publishing {seed}"), scenario)
-    if seed % SURPLUS_EVERY == 0 and not is_long:
+    if is_new:
+        scenario = _with_new_recipe(random.Random(f"recipe {seed}"), scenario)
+    elif seed % SURPLUS_EVERY == 0 and not is_long:
         scenario = _with_surplus(scenario)
     elif source.random() >= 0.6:
         scenario = replace(scenario, learning=replace(learning, screening=4), knows_workers=source.random() < 0.5)
@@ -165,6 +178,34 @@ def with_speeds(scenario: Scenario, speeds: tuple[float, ...]) -> Scenario:
     pace = replace(scenario.pace, speeds=speeds)
     paces = {node: replace(pace, step_s=pace.step_s / speed) for node, speed in enumerate(speeds)}
     return replace(scenario, pace=pace, paces=paces)
+
+
+def _with_new_recipe(source: random.Random, scenario: Scenario) -> Scenario:
+    """Give the swarm an owner and the settings of `recipe new`. In half of the seeds, sharing a step pays."""
+    learning = replace(
+        scenario.learning,
+        revision=REVISION,
+        max_age=presets.MAX_AGE,
+        checkpoint_every=presets.CHECKPOINT_EVERY,
+        surplus=SURPLUS_SCREENING,
+        **SHARING,
+    )
+    pace = replace(scenario.pace, has_large_checkpoints=True)
+    if source.random() < 0.5:
+        pace = replace(pace, lot_group_s=2 * pace.step_s / learning.groups_per_step)
+    return replace(scenario, learning=learning, pace=pace, has_owner=True, up=source.choice((0, SLOW_UPLINK)))
+
+
+def _friends_faults(source: random.Random, until: float, num_nodes: int, step_s: float) -> Iterator[Event]:
+    def period() -> dict[str, float]:
+        return {"at": round(source.uniform(20.0, until), 1), "for_s": round(20 + source.uniform(2, 20) * step_s, 1)}
+
+    if source.random() < 0.5:
+        yield Remove(node=source.randrange(1, num_nodes), **period())
+    if source.random() < 0.4:
+        yield TakeTurns(side=tuple(sorted(source.sample(range(num_nodes), num_nodes // 2))), **period())
+    if source.random() < 0.3:
+        yield OwnFault(node=source.choice((LEADER, source.randrange(num_nodes))), kind="gradient", **period())
 
 
 def _desktop_faults(source: random.Random, until: float, num_nodes: int) -> Iterator[Rest | OwnFault]:
@@ -315,6 +356,7 @@ class _Search:
         self._check_groups()
         self._check_pools()
         self._check_restarts()
+        self._check_lost_versions()
         self._check_logs()
         self._check_tables()
         if not self._found and not await self._watch(lambda: not self._complaints(), self._patience_s):
@@ -350,6 +392,7 @@ class _Search:
                 return False
             await asyncio.sleep(max(LOOK_S, self._scenario.pace.step_s))
             self._check_handover()
+            self._answer_split()
             self._healthy = {number: each for number, each in self._healthy.items() if number in self._swarm.lives}
             for number, life in self._swarm.lives.items():
                 self._check_peers(number, life)
@@ -357,6 +400,13 @@ class _Search:
                 if life.fatal is not None:
                     await self._swarm.kill(number)
         return True
+
+    def _answer_split(self) -> None:
+        """An owner who is asked to choose between two branches keeps their own."""
+        owner = self._swarm.lives.get(0)
+        notice = owner and owner.context.log.notices.get(removal_pin.NOTICE)
+        if notice and "split" in notice.message and owner.context.members.unpinned():
+            owner.context.rosters.go_on_from(owner.stores.versions.head_id, owner.context.identity)
 
     def _broke(self, invariant: str, detail: str) -> None:
         self._found.setdefault(invariant, Violation(invariant, detail))
@@ -492,6 +542,8 @@ class _Search:
             each.manifest.version.step > recipe.start.step and made[each.groups[0].id].swarm != recipe.swarm_id
             for each in swarm.recorder.published.values()
         )
+        facts[branch_notices.DROPPED] = bool(lost_versions.losses_of(swarm, number))
+        facts[branch_notices.LEFT_BEHIND] = lost_versions.was_left_behind(swarm, number)
         facts["weights_gone"] = any(
             (each.node, each.reason) == (number, "weights_gone") for each in swarm.recorder.given_up
         )
@@ -556,6 +608,12 @@ class _Search:
         for place in self._swarm.places:
             for lost in place.lost_heads:
                 self._broke("no version is lost", f"node {place.number} lost its head: {lost}")
+
+    def _check_lost_versions(self) -> None:
+        for detail in lost_versions.unreported(self._swarm):
+            self._broke("adopted versions stay, or their loss is reported", detail)
+        for detail in lost_versions.replaced_by_removed(self._swarm):
+            self._broke("a removed node replaces nothing", detail)
 
     def _check_logs(self) -> None:
         """Nothing fails but for a bad disk, a bad judge, a machine's own fault or a wrong clock."""

@@ -9,6 +9,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from p2prl.core.fitness import Fitness
+from p2prl.core.members import Members
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.pools import Selector
 from p2prl.groups.reward_queue import ScoringLoop
@@ -20,10 +21,24 @@ from p2prl.learner.batch import BatchBuilder
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.suspects import Suspects
 from p2prl.peers.loop import PeersLoop
+from p2prl.recipe import REVISION
 from p2prl.telemetry.node_log import NodeLog
+from p2prl.versions.store import Versions
 from p2prl.versions.weight_files import WeightStore
 from tests.sim.fault_search import LIMIT_S, Result, check, with_speeds
-from tests.sim.scenarios import LEADER, BadJudge, Crash, Cut, Learning, OwnFault, Pace, Rest, Scenario
+from tests.sim.scenarios import (
+    LEADER,
+    BadJudge,
+    Crash,
+    Cut,
+    Learning,
+    OwnFault,
+    Pace,
+    Remove,
+    Rest,
+    Scenario,
+    TakeTurns,
+)
 
 _LEARNING = Learning(groups_per_step=4, longest_wait_s=4.0, max_age=256, max_in_flight=4)
 CALM = Scenario(3, LIMIT_S, 1, pace=Pace(step_s=2.0, generate_s=2.0), learning=_LEARNING, polls_rarely=True)
@@ -51,6 +66,11 @@ SCENARIOS |= {"pools": POOLS}
 SCENARIOS |= {"judge": BROKEN_JUDGE, "grader": BROKEN_GRADER, "driver": BROKEN_DRIVER}
 UNEQUAL = with_speeds(replace(CALM, num_nodes=2, events=(Rest(30.0, 0, 20.0),)), (1.0, 0.2))
 SCENARIOS |= {"unequal": UNEQUAL, "nan": replace(_TWO_LEARNERS, events=(OwnFault(30.0, LEADER, 330.0, "nan"),))}
+
+
+_FRIENDS = replace(CALM, num_nodes=2, has_owner=True, learning=replace(_LEARNING, revision=REVISION))
+SCENARIOS |= {"turns": replace(_FRIENDS, events=(TakeTurns(20.0, (1,), 60.0),))}
+SCENARIOS |= {"removal": replace(_FRIENDS, events=(Remove(20.0, 1, 120.0), Crash(60.0, 0, 60.0)))}
 
 
 class Mutant(NamedTuple):
@@ -159,6 +179,10 @@ MUTANTS = {
     "a step reuses the groups of the one being published": Mutant(
         "no loop fails", "crash", BatchBuilder, "_unused", lambda _, batches: batches._groups.to_train()
     ),
+    "a branch is dropped in silence": Mutant(
+        "adopted versions stay, or their loss is reported", "turns", Versions, "_keep_dropped", lambda *_: None
+    ),
+    "a removal pins nothing": Mutant("a removed node replaces nothing", "removal", Members, "unpinned", lambda *_: ()),
     "lost peers are not searched for": Mutant(
         "one head", "split", PeersLoop, "search", lambda *_: asyncio.sleep(LIMIT_S)
     ),

@@ -56,7 +56,15 @@ def test_a_bad_range_of_seeds_is_explained(seeds: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["a list grows with each version", "half are refused as unknown_version"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "a list grows with each version",
+        "half are refused as unknown_version",
+        "a branch is dropped in silence",
+        "a removal pins nothing",
+    ],
+)
 def test_a_planted_bug_breaks_its_invariant_alone(name: str) -> None:
     """`bin/bench faults --mutants` tries all of them."""
     assert [each.invariant for each in MUTANTS[name].search().violations] == [MUTANTS[name].invariant]
