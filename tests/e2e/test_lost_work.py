@@ -54,7 +54,7 @@ def test_members_accept_a_new_owner_by_hand_and_then_follow_its_recipes_by_thems
     founder.end()
     shutil.rmtree(founder.home)
 
-    founder.start(*IDLE, "--join", address(friend), recipe=file)
+    address(founder.start(*IDLE, "--join", address(friend), recipe=file))
     founder.wait(
         lambda: len(json.loads(p2prl(founder.home, "swarm", "roster", "--json"))["members"]) == 2, "both friends"
     )

@@ -65,6 +65,7 @@ PACE_VERSIONS = 12  # over which a pace is measured
 WARM_VERSIONS = 6  # before that, without faults
 SMALL_CACHE_BYTES = 300_000  # for 8 states, so that audits rebuild old ones
 SLOW_UPLINK = 100_000  # bytes a second
+GRADIENT_NOTICES = ("false_gradients", "own_gradients_differ")
 LOOK_S = 5.0
 MAX_ROWS = 256  # of a table that does not record history
 GROWTH_VERSIONS = 6  # between two measurements of the tables
@@ -468,17 +469,23 @@ class _Search:
             self._broke("one healthy learner makes versions", f"none from {since:.0f} s to {swarm.now:.0f} s")
 
     def _check_peers(self, number: int, life: Life) -> None:
+        """A check of a gradient fails if either machine has a faulty card."""
+        faulty = self._swarm.faulty_cards
         for place in self._swarm.places:
             charges = {
                 "quarantines": life.context.trust.standing(place.peer).is_quarantined,
-                "counts faults of": life.context.log.faults.of(place.peer),
+                "counts faults of": life.context.log.faults.of(place.peer) and not faulty & {number, place.number},
                 "suspects the prompts of": life.context.trust.counters.is_cherry_picking(place.peer),
             }
             for charge in filter(charges.get, charges):
                 self._broke(
                     "no honest peer is blamed", f"{self._swarm.now:.0f} s: node {number} {charge} node {place.number}"
                 )
-        for code in {"doubtful_versions", "stopped_learner", "false_gradients"} & life.context.log.notices.keys():
+        for code in {
+            "doubtful_versions",
+            "stopped_learner",
+            *(() if faulty else GRADIENT_NOTICES),
+        } & life.context.log.notices.keys():
             self._broke("no honest peer is blamed", f"{self._swarm.now:.0f} s: node {number} says {code}")
 
     @property
@@ -544,6 +551,8 @@ class _Search:
         )
         facts[branch_notices.DROPPED] = bool(lost_versions.losses_of(swarm, number))
         facts[branch_notices.LEFT_BEHIND] = lost_versions.was_left_behind(swarm, number)
+        # A bar lasts until a shared step checks that member again.
+        facts |= dict.fromkeys(GRADIENT_NOTICES, bool(swarm.chain()[-1].manifest.strikes))
         facts["weights_gone"] = any(
             (each.node, each.reason) == (number, "weights_gone") for each in swarm.recorder.given_up
         )

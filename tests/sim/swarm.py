@@ -209,6 +209,7 @@ class Swarm:
             self.places[0].identity.save(self.places[0].home.identity)
             for place in self.places[1:]:
                 self.invite(place.number)
+        self.faulty_cards: set[int] = set()  # nodes that have had wrong gradients
         self.removals: dict[int, tuple[float, float]] = {}  # from when to when a node was shut out
         self.swarm_id = self.world.recipe.swarm_id  # of the newest recipe
         self._newest = 0  # step of any head
@@ -363,6 +364,8 @@ class Swarm:
             case scenarios.OwnFault(_, node, for_s, kind):
                 place = self._place(node)
                 place.own_faults.append(kind)
+                if kind == "gradient":
+                    self.faulty_cards.add(place.number)
                 await asyncio.sleep(for_s)
                 place.own_faults.remove(kind)
             case scenarios.Continue():
