@@ -28,9 +28,7 @@ class Recorder:
         self._seconds[report.nodeid] += report.duration
 
     def pytest_sessionfinish(self) -> None:
-        earlier = {
-            test: seconds for test, seconds in read(self._root).items() if (self._root / _file_of(test)).exists()
-        }
+        earlier = {test: seconds for test, seconds in read(self._root).items() if (self._root / file_of(test)).exists()}
         measured = {test: round(seconds, 2) for test, seconds in self._seconds.items()}
         (self._root / FILE).parent.mkdir(exist_ok=True)
         (self._root / FILE).write_text(json.dumps(earlier | measured, indent=0, sort_keys=True) + "\n")
@@ -45,7 +43,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark the tests that were measured to be slow, unless their file was asked for by name."""
     stored = read(config.rootpath, STORED)
-    named = {Path(_file_of(argument)).absolute() for argument in config.args}
+    named = {Path(file_of(argument)).absolute() for argument in config.args}
     for item in items:
         if item.nodeid in stored and item.path not in named:
             item.add_marker(pytest.mark.slow)
@@ -53,7 +51,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def store(root: Path) -> None:
     known = read(root, STORED) | read(root)
-    slow = {test: took_s for test, took_s in known.items() if took_s > QUICK_S and (root / _file_of(test)).exists()}
+    slow = {test: took_s for test, took_s in known.items() if took_s > QUICK_S and (root / file_of(test)).exists()}
     (root / STORED).write_text(json.dumps(slow, indent=0, sort_keys=True) + "\n")
 
 
@@ -67,7 +65,7 @@ def read(root: Path, file: Path = FILE) -> dict[str, float]:
 def summary(seconds: dict[str, float]) -> str:
     by_file = Counter[str]()
     for test, took_s in seconds.items():
-        by_file[_file_of(test)] += took_s
+        by_file[file_of(test)] += took_s
     lines = [f"{len(seconds)} tests took {by_file.total() / 60:.1f} minutes together."]
     for title, counts in (("files", by_file), ("tests", Counter(seconds))):
         lines += ["", f"The slowest {title}:"]
@@ -75,7 +73,7 @@ def summary(seconds: dict[str, float]) -> str:
     return "\n".join(lines)
 
 
-def _file_of(test: str) -> str:
+def file_of(test: str) -> str:
     return test.partition("::")[0]
 
 

@@ -6,7 +6,10 @@ on:
 permissions:
   contents: write
 jobs:
+  test:
+    uses: ./.github/workflows/nightly.yml
   publish:
+    needs: test
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5

@@ -1,15 +1,17 @@
-"""`bin/test --changed` chooses the right slow tests, and every run records its durations."""
+"""`bin/test --changed` and `--ci` choose the right slow tests, and every run records its durations."""
 
 import json
 import os
 import subprocess
 import sys
+from collections import Counter
 from fnmatch import fnmatch
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from tests import durations
+from tests import durations, rotation
 from tests.changed import CONCERNS, concerns
 
 ROOT = Path(__file__).parents[2]
@@ -71,3 +73,31 @@ def test_a_change_runs_its_own_slow_tests_and_all_quick_ones_and_records_them(tm
     (tmp_path / durations.FILE).unlink()
     run(sys.executable, "-m", "pytest", "-p", "tests.durations", "-m", "not slow")
     assert list(durations.read(tmp_path)) == ["test_new.py::test_quick"]
+
+
+def test_ci_stays_within_its_budget_and_its_fixed_tests_exist():
+    stored = durations.read(ROOT, durations.STORED)
+    shares = rotation.shares_of(stored)
+    for share in range(rotation.NUM_SHARES):
+        assert sum(took_s for test, took_s in stored.items() if shares.get(test, share) == share) < 0.4 * sum(
+            stored.values()
+        )
+    for pattern in rotation.ALWAYS:
+        file, _, name = pattern.partition("::")
+        assert f"def {name.partition('*')[0]}" in (ROOT / "tests" / file).read_text(), pattern
+
+
+def test_eight_commits_in_a_row_run_each_rotating_test_once_and_the_others_always(tmp_path):
+    stored = {f"test_{number}.py::test": 3.0 + number for number in range(11)}
+    (tmp_path / "tests").mkdir()
+    (tmp_path / durations.STORED).write_text(json.dumps(stored | {"short": 2.0}))
+    config = SimpleNamespace(rootpath=tmp_path, hook=SimpleNamespace(pytest_deselected=lambda items: None))
+    git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    subprocess.run([*git, "init", "--quiet"], check=True)
+    num_runs = Counter()
+    for _ in range(8):
+        subprocess.run([*git, "commit", "--quiet", "--allow-empty", "-m", "change"], check=True)
+        items = [SimpleNamespace(nodeid=test) for test in (*stored, "short", "new")]
+        rotation.pytest_collection_modifyitems(config, items)
+        num_runs.update(item.nodeid for item in items)
+    assert num_runs == dict.fromkeys(stored, 1) | {"short": 8, "new": 8}
