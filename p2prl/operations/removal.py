@@ -46,7 +46,7 @@ def _find(known: Mapping[str, str], name: str) -> str:
         return name
     if len(matches) == 1:
         return matches[0]
-    listed = ", ".join(f"{known[peer]} ({peer})" for peer in matches or known) or "none"
+    listed = ", ".join(f"{known[peer]!r} ({peer})" for peer in matches or known) or "none"
     if matches:
         raise ConfigError(f"several members are called {name!r}. Give the id of one: {listed}")
     raise ConfigError(f"this node knows no other member {name!r}. It knows: {listed}")

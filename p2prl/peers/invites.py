@@ -65,7 +65,7 @@ def is_guest(home: Home, swarms: Iterable[bytes]) -> bool:
 
 def is_invite(text: str) -> bool:
     """Whether the user meant an invite, be it whole or not."""
-    return SCHEME in text.lower()
+    return any(mark in text.lower() for mark in (SCHEME, SECRET_MARK, TICKET_MARK))
 
 
 def unwrap(pasted: str) -> str:

@@ -9,6 +9,7 @@ from p2prl.config import NodeSection
 from p2prl.core.lineage import Lineage, read_successor
 from p2prl.core.members import Members, Ticket
 from p2prl.errors import ConfigError
+from p2prl.node.succession import decide
 from p2prl.operations.removal import Removal, plan_removal
 from p2prl.peers.invites import Invite, invite_text, parse_invite
 from p2prl.peers.ownership import settle_owner, take_ticket
@@ -127,3 +128,39 @@ def test_a_name_must_mean_one_member():
     for remove, keep, why in ((["bob"], [], "several"), (["zed"], [], "no other member"), (["ann"], [ANN], "both")):
         with pytest.raises(ConfigError, match=why):
             plan_removal(known, remove, keep)
+
+
+def test_a_members_name_cannot_add_lines_to_an_error():
+    with pytest.raises(ConfigError) as caught:
+        plan_removal({ANN: "ann\x1b[31m\nRemoved:"}, ["zed"], [])
+    assert str(caught.value).isprintable()
+
+
+@pytest.mark.parametrize("words", [[invite_text(INVITE).removeprefix("p2prl://")], ["--join", invite_text(INVITE)]])
+def test_the_error_for_a_mistyped_invite_does_not_repeat_its_secrets(home, words):
+    result = CliRunner().invoke(group, ["--home", str(home.state.parent), "run", *words])
+    assert (
+        result.exit_code == 2 and TICKET.secret.hex() not in result.output and INVITE.secret.hex() not in result.output
+    )
+
+
+def test_a_members_successors_do_not_stand_in_the_way_of_the_owners(home):
+    take_ticket(home, RECIPE, TICKET)
+    lineage = Lineage(RECIPE, home)
+    rival = successor_of(RECIPE, learner={"max_age": 9})
+    for parent, recipe, signer in (
+        (RECIPE, rival, 3),
+        (rival, successor_of(rival), 3),
+        (RECIPE, successor_of(RECIPE), 1),
+    ):
+        assert decide(RECIPE, lineage.newest(), True, lambda _: "", "p2prl", ANN).follow is None
+        lineage.add(read_successor(sign(parent, recipe, identity(signer), takes_over=parent is rival), RECIPE))
+    assert decide(RECIPE, lineage.newest(), True, lambda _: "", "p2prl", ANN).follow.signer == ANN
+    assert decide(RECIPE, lineage.newest(), False, lambda _: "", "p2prl", ANN).follow is None
+
+
+def test_the_invite_of_a_new_owner_is_accepted_and_that_of_the_old_one_then_changes_nothing(home):
+    take_ticket(home, RECIPE, TICKET)
+    for ticket in (Ticket(BOB, 5, bytes(16)), TICKET):
+        take_ticket(home, RECIPE, ticket, has_versions=True, heirs={BOB})
+        assert Members(home, RECIPE.root_id).owner == BOB
