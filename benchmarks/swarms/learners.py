@@ -1,24 +1,20 @@
-"""`bin/bench learners`: how many versions an hour a committee of revision 1 makes.
+"""`bin/bench learners`: how many versions an hour a committee makes.
 
 Generation costs nothing here. `bin/bench sharing` counts it, for new recipes.
 
 Learners have 1, .46, .22 and .1 of the fastest one's speed, and so on again. Each receives with 100 Mbit/s.
 
-Modelled: only `WorkScheduler` runs. A member starts when the leader has sent the version twice, and uploads one part at a
-time; the leader checks its share of the parts. Simulated: whole nodes run in virtual time, with their transfers under caps,
-the standby's downloads and a second for the optimiser. Files and lines are smaller by the same factor.
+Modelled: the leader's plan for a step, without checks. A member starts when the leader has sent the version twice.
+Simulated: whole nodes run in virtual time, with their transfers under caps and a second for the optimiser. Files and lines
+are smaller by the same factor.
 """
 
-import heapq
 import itertools
-from collections.abc import Mapping
 
 import click
 import msgspec
 
-from p2prl.learner.committee.checks import CHECKED_SHARE
-from p2prl.learner.committee.leader import SILENT_S
-from p2prl.learner.committee.scheduler import WorkScheduler
+from p2prl.allocation import gradients
 from p2prl.planning.resources import DELTA_SHARE
 from tests.sim import swarm
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -31,7 +27,6 @@ DOWN = 100e6 / 8
 SIZES, LINES = (1, 2, 4, 8, 16), (10, 100)
 WARM_UP = 3  # versions
 SMALLER = 16
-AGAIN_S = 0.5  # until an idle learner asks again
 
 
 class Model(msgspec.Struct, frozen=True):
@@ -44,66 +39,24 @@ class Model(msgspec.Struct, frozen=True):
 
 
 MODELS = (
-    Model("1.5B", 1440, 1.54e9 * 2 * 0.0047, 4e6),  # the largest part of SmolLM2 in results/thinning.jsonl
+    Model("1.5B", 1440, 1.54e9 * 2 * 0.0047, 4e6),  # 1 % of the entries, as measured with SmolLM2
     Model("7B LoRA", 388, 0.171 * 81e6, DELTA_SHARE["lora"] * 81e6),  # whole parts, as measured with addition-lora
 )
 
 
-class Lines(msgspec.Struct, frozen=True):
-    """Seconds that a member needs to send a part, that the leader needs to receive one, and until members can begin."""
-
-    up_s: float = 0.0
-    down_s: float = 0.0
-    joins_s: float = 0.0
-
-
-def race(
-    scheduler: WorkScheduler,
-    speeds: Mapping[str, float],
-    now: float,
-    lines: Lines = Lines(),
-    dead: Mapping[str, float] | None = None,
-) -> float:
-    """Run a round with learners of these speeds (tokens/s), and return its end. `dead`: when some of them die."""
-    scheduler.begin(GROUPS, {}, now)
-    dead, line_at, leader_at = dead or {}, dict.fromkeys(speeds, now), now
-    todo: list[tuple[float, str, str, tuple[bytes, ...]]] = sorted(
-        [(now + lines.joins_s * (peer != LEADER), "idle", peer, ()) for peer in speeds]
-        + [(at + SILENT_S, "missed", peer, ()) for peer, at in dead.items()]
-    )
-    while not scheduler.is_over:
-        now, event, peer, unit = heapq.heappop(todo)
-        if event == "missed":
-            scheduler.drop(peer)
-        elif dead.get(peer, now) < now:
-            continue
-        elif event == "arrived":
-            scheduler.arrive(peer, unit, now)
-        elif event == "computed":
-            if scheduler.offer(peer, unit, now) and peer != LEADER:
-                line_at[LEADER] = max(now, line_at[LEADER]) + lines.down_s
-                line_at[peer] = max(max(now, line_at[peer]) + lines.up_s, line_at[LEADER])
-            heapq.heappush(todo, (now if peer == LEADER else max(now, line_at[peer]), "arrived", peer, unit))
-            heapq.heappush(todo, (now, "idle", peer, ()))
-        elif unit := scheduler.ask(peer, now):
-            heapq.heappush(todo, (at := now + len(unit) * GROUP_TOKENS / speeds[peer], "computed", peer, unit))
-            leader_at = at if peer == LEADER else leader_at
-        else:
-            heapq.heappush(todo, (now + AGAIN_S, "idle", peer, ()))
-    return max(now, leader_at)
-
-
-def modelled(model: Model, shares: tuple[float, ...], mbit: int, num_versions: int = 16) -> float:
+def modelled(model: Model, shares: tuple[float, ...], mbit: int) -> float:
     """Return the versions an hour of learners with these shares of the model's speed."""
     up = mbit * 1e6 / 8
-    lines = Lines(model.part_bytes / up, model.part_bytes / DOWN, 2 * model.version_bytes / up)
-    speeds = {f"{number:02}": model.speed * share for number, share in enumerate(shares)}
-    scheduler, ends = WorkScheduler(LEADER), [0.0]
-    for _ in range(WARM_UP + num_versions):
-        over = race(scheduler, speeds, ends[-1], lines)
-        checked = CHECKED_SHARE * sum(work.num_tokens for work in scheduler.units.values() if work.done_by != LEADER)
-        ends.append(over + checked / model.speed)
-    return 3600 * num_versions / (ends[-1] - ends[WARM_UP])
+    team = {
+        f"{number:02}": gradients.Learner(
+            1 / (model.speed * share), 2 * model.version_bytes / up, model.part_bytes / up
+        )
+        for number, share in enumerate(shares)
+    }
+    token_s = team[LEADER].token_s
+    team[LEADER] = gradients.Learner(token_s)
+    plan = gradients.plan(GROUPS, gradients.Estimate(LEADER, team, token_s, add_s=model.part_bytes / DOWN))
+    return 3600 / (plan.summed_s if plan else token_s * sum(GROUPS.values()))
 
 
 def scenario_of(model: Model, size: int, mbit: int, num_versions: int) -> Scenario:

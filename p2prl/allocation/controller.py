@@ -43,12 +43,13 @@ class Controller:
         self._supplied_batch = self.max_batch  # the size that the quota is meant for
 
     def plan_step(
-        self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float
+        self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float, *, is_forced: bool = False
     ) -> gradients.Plan | None:
         """Return who shares a step on groups of these sizes, or None if the leader makes it alone."""
         supply_s = 0.0 if self.supply.has_reserve else self.supply.shortage_s
         estimate = self._estimate(members, waited_s, supply_s)
-        plan = estimate and gradients.plan(sizes, estimate)
+        planner = gradients.forced_plan if is_forced else gradients.plan
+        plan = estimate and planner(sizes, estimate)
         self._is_sharing = plan is not None
         self._awaits_workers = bool(supply_s) or not self.supply.batches
         return plan

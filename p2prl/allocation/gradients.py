@@ -12,6 +12,9 @@ from p2prl.records import MAX_UNIT_GROUPS, Hash
 MIN_GAIN = 1.1  # over a lone step, since members also lose time for generation
 MEMBER_GAIN = 1.02  # that a larger team must have over a smaller one
 CHECK_COST = 2.0  # of recomputing a group, in gradients: a check has two more forward passes
+# The demo sets this environment variable for its nodes, since the built-in model's steps are too short to be worth sharing.
+FORCE_SHARING = "P2PRL_FORCE_SHARING"
+FORCED_PATIENCE_S = 4.0
 
 
 class Learner(NamedTuple):
@@ -48,6 +51,7 @@ class Plan(NamedTuple):
     learners: Mapping[str, Learner]
     summed_s: float  # until all gradients are added
     sampled: str = ""
+    patience_s: float = 0.0  # For this long, nobody takes work from stragglers.
 
 
 def deal(sizes: Mapping[Hash, float], learners: Mapping[str, Learner]) -> Deal:
@@ -88,6 +92,13 @@ def plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
     return next(each for each in plans if each.summed_s <= MEMBER_GAIN * best_s)
 
 
+def forced_plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
+    """Return a plan with equal shares for all learners, whether or not that pays."""
+    learner = Learner(token_s=max(estimate.alone_token_s, FORCED_PATIENCE_S / sum(sizes.values())))
+    team = dict.fromkeys(estimate.learners, learner) | {estimate.leader: learner._replace(max_groups=math.inf)}
+    return Plan(team, deal(sizes, team).end_s, patience_s=FORCED_PATIENCE_S) if len(team) > 1 else None
+
+
 def best_batch(sizes: Sequence[float], estimate: Estimate, smallest: int, largest: int, current: int = 0) -> int:
     """Return the number of groups like these with which steps teach the most in a given time.
 
@@ -115,4 +126,4 @@ def with_sample(chosen: Plan, sizes: Mapping[Hash, float], leader: str, member: 
         leader: own._replace(send_s=CHECK_COST * own.token_s * max(sizes.values())),
         member: chosen.learners[member]._replace(max_groups=1),
     }
-    return Plan(learners, deal(sizes, learners).end_s, member)
+    return Plan(learners, deal(sizes, learners).end_s, member, chosen.patience_s)

@@ -21,7 +21,7 @@ from p2prl.errors import ConfigError
 from p2prl.runtime.toml_model import Section, decode_toml, explain
 
 ENV_PREFIX = "P2PRL_"
-NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE"}
+NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE", "P2PRL_FORCE_SHARING"}
 RESERVED_ENV = NOT_CONFIG  # its released name
 
 

@@ -75,11 +75,7 @@ class DelegatedAudits:
         leader = self._leadership.leader
         head = self._versions.head
         is_wanted = context.rosters.founder and context.recipe.sampling.is_verifiable and context.can_learn
-        # In revision 1, a committee member that shares its GPU and got no work unit is needed for sampling.
-        must_sample = (
-            context.recipe.replays_steps and self._gpu_lock.shared and self._leadership.is_in_committee(context.me)
-        )
-        if not is_wanted or must_sample or leader in ("", context.me) or self._asked_head == versions.head_id:
+        if not is_wanted or leader in ("", context.me) or self._asked_head == versions.head_id:
             return
         self._asked_head = versions.head_id
         try:

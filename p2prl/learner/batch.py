@@ -214,11 +214,6 @@ class BatchBuilder:
         groups = self._groups.load([row.id for row in wanted]).values()
         return tuple(pools.unselected(group, self._context.recipe) for group in groups)
 
-    def usable(self) -> list[Hash]:
-        """Return the waiting groups that are not too old."""
-        valid_ages = range(self._rules.max_age + 1)
-        return [row.id for row in self._groups.to_train() if self._groups.staleness(row) in valid_ages]
-
     async def waiting(self) -> Waiting:
         rows = self._unused()
         valid_ages = range(self._rules.max_age + 1)

@@ -1,6 +1,6 @@
 """Decides when the leader saves its optimiser, and has the trainer do that while it computes the next gradient.
 
-Checkpoints on the disk let a learner go on after a restart. Those that only a single learner's standby asked for are
+Checkpoints on the disk let a learner go on after a restart. Those that only the standby asked for are
 needed within seconds or never, so they stay in memory where there is room.
 """
 
@@ -54,11 +54,7 @@ class Checkpoints:
         else:
             interval_s = checkpoint_interval_s(self._versions.max_bytes)
             is_regular = self.is_owed and self._context.now() - self._saved_at >= interval_s
-        if (
-            is_regular
-            or learner.is_finished(version.step)
-            or (self._is_requested and self._context.recipe.replays_steps)
-        ):
+        if is_regular or learner.is_finished(version.step):
             await self.begin(request)
         elif self._is_requested and not self.is_saving:
             await self.begin(request, is_for_standby=True)

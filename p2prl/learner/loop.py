@@ -36,7 +36,7 @@ from p2prl.learner.archive import Archive
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.audits import DelegatedAudits
 from p2prl.learner.batch import SHORT_NOTICE, BatchBuilder
-from p2prl.learner.committee.leader import Committee, with_partials
+from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.committee.shared_step import SharedSteps
 from p2prl.learner.engine_check import EngineCheck
@@ -232,7 +232,7 @@ class LearnerLoop:
             )
             self._was_killed = False
             self._log_notes(ready.notes)
-        if self._loaded_id != versions.head_id or self._standby.copied:
+        if self._loaded_id != versions.head_id:
             await self._publisher.finish()
             await versions.wait_for_weights()
             head_id = versions.head_id
@@ -241,9 +241,7 @@ class LearnerLoop:
             if versions.tree.link(head_id).learner != context.me:
                 self._checkpoints.optimiser_lost()
             with versions.reading(head):
-                steps, copied = await self._standby.steps_since(self._loaded_id)
-                async with self._gpu_lock.learn() if steps or copied else contextlib.nullcontext():
-                    followed = await self._request(lambda number: protocol.Follow(number, path, head, steps, copied))
+                followed = await self._request(lambda number: protocol.Follow(number, path, head))
             self._log_notes(followed.notes)
             self._loaded_id = head_id
         self._leadership.stand(True)
@@ -258,7 +256,7 @@ class LearnerLoop:
     async def _step_when_full(self) -> None:
         choice = await self._batches.choose()
         selection = self._batches.screen(choice.batch, self.audit_queue.is_due)
-        chosen = self._audits.in_step = await self._committee.inherit(selection.batch, self._batches.usable)
+        chosen = self._audits.in_step = selection.batch
         rows = (await self._batches.waiting()).rows if chosen and self._suspects.is_searching else []
         waiting = [row.id for row in rows if row.id not in choice.dropped]
         if (ids := self._suspects.batch(chosen, waiting)) != selection.batch:
@@ -391,8 +389,7 @@ class LearnerLoop:
     async def _after_step(self, made: MadeStep) -> None:
         step = made.step
         report = made.report
-        needs_head = self._context.recipe.replays_steps  # its manifest names the files of the next step
-        await self._publisher.finish(None if needs_head else OVERLAP_FROM * report.wall_s)
+        await self._publisher.finish(OVERLAP_FROM * report.wall_s)
         if self._batches.parent != report.version:
             return  # it was discarded
         await self._archive.keep(report, step)
@@ -411,7 +408,7 @@ class LearnerLoop:
         self._record_outcome(was_skipped=bool(made.report.metrics.get("skipped")))
         if self._loaded_id is not None:  # else the trainer has ended meanwhile
             self._loaded_id = self._versions.head_id
-        self._committee.published(made.receipts, made.report.wall_s, made.report.metrics["wait_s"])
+        self._committee.record_version(made.receipts, made.report.wall_s)
         self._log_progress()
 
     def _record_outcome(self, *, was_skipped: bool) -> None:
@@ -454,16 +451,7 @@ class LearnerLoop:
         """Return the step as made, its partial gradients' receipts, and the trainer's reply: None for a lost round."""
         if self._shared is not None:
             return await self._shared.make(step, self._request, self._check, partial(self._apply, snapshot))
-        if not self._context.recipe.replays_steps:
-            return step, (), await self._apply(snapshot, step, is_summed=False)
-        partial_grads = await self._committee.gather(step, self._compute, self._check)
-        while partial_grads:
-            shared = with_partials(step, partial_grads)
-            reply = await self._request(lambda number, shared=shared: protocol.Train(number, shared, str(snapshot)))
-            if not isinstance(reply, protocol.BadPartials):
-                return shared, tuple(partial_grad.receipt for partial_grad in partial_grads), reply
-            partial_grads = self._committee.refuse(partial_grads, reply.found)
-        return step, (), None
+        return step, (), await self._apply(snapshot, step, is_summed=False)
 
     async def _apply(self, snapshot: Path, step: StepInput, is_summed: bool) -> protocol.Reply:
         copied = self._standby.in_memory
@@ -478,7 +466,7 @@ class LearnerLoop:
         if not isinstance(reply, protocol.UntrainableBatch):
             return reply
         own = msgspec.structs.replace(unit, parts=())
-        if await self._member.gradient_file(self._versions.head_id, own, self._compute, reuses=False) is None:
+        if await self._member.gradient_file(self._versions.head_id, own, self._compute) is None:
             raise LearnerError(f"a partial gradient can't be checked: {reply.message}")
         return await self._compare(unit)
 
@@ -565,11 +553,7 @@ class LearnerLoop:
         """Estimate this machine's time to generate a step's completions and then train on them; 0 if it is not known."""
         speed = self._context.measures.best_rollout_speed
         step_s = report.wall_s if self._shared is None else self._shared.alone_s
-        return (
-            round(1000 * (report.num_tokens / speed + step_s))
-            if speed and not self._context.recipe.replays_steps
-            else 0
-        )
+        return round(1000 * (report.num_tokens / speed + step_s)) if speed else 0
 
     def _log_progress(self) -> None:
         context = self._context

@@ -145,7 +145,7 @@ class Publisher:
         began = self._context.now()  # by the node's clock, so that a simulation repeats exactly
         with versions.reading(*(base.version for base in bases)):
             blobs = self._context.home.blobs
-            small_pieces = self._context.recipe.plans_sharing
+            small_pieces = self._context.recipe.has_sharing_formats
             written = await asyncio.to_thread(
                 write_contents, state, name, blobs, bases, is_anchor, self._threads, small_pieces
             )

@@ -1,17 +1,10 @@
 """Replicates the leader's optimiser state to the standby, the learner that is next in line to lead.
 
-A committee is several learners that each compute a partial gradient of a step.
-
 The standby copies checkpoints periodically, and loads the newest when it has to make a step. Such copies stay in memory
-where there is room. In a committee of revision 1, it copies one checkpoint instead, and then replays every step from its
-partial gradients. It fetches them from the members that computed them, which spares the leader's uplink.
-
-Only the standby gets a checkpoint, and only if the connection can carry it within COPY_S. Without one, its optimiser state
-converges to the leader's as it replays steps.
+where there is room. Only the standby gets a checkpoint, and only if the connection can carry it within COPY_S.
 """
 
 import asyncio
-import itertools
 import math
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -19,133 +12,35 @@ from pathlib import Path
 import msgspec
 
 from p2prl.core.context import NodeContext
-from p2prl.core.supervisor import end_tasks
 from p2prl.errors import PeerError, Unreachable
-from p2prl.groups import pools, rewards
-from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
 from p2prl.learner.checkpoints import Checkpoints
-from p2prl.learner.committee.exchange import KEPT_STEPS, download, receive, receive_into, send, serve_partial
-from p2prl.learner.committee.member import CommitteeMember
+from p2prl.learner.committee.exchange import receive, receive_into, send
 from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO, CHECKPOINT_VERSIONS
-from p2prl.records import Hash, Manifest, Version
+from p2prl.records import Version
 from p2prl.runtime import codec
-from p2prl.step_records import STEERED_RATE, PartFile, StepInput
 from p2prl.trainer import protocol
-from p2prl.trainer.parallel.messages import CHECKPOINT, GRADIENT, OPTIMISER
+from p2prl.trainer.parallel.messages import CHECKPOINT, OPTIMISER
 from p2prl.versions.store import Versions
 
 COPY_S = 600.0
 ASK_S = 1.0
-COPY_SHARE = 0.05  # of the time, at most, for copies of a single learner's checkpoints
-COPY_AFTER = 4  # versions between two such copies
-YIELD_S = 1.0  # between the items of a partial gradient for the standby, while other uploads are more urgent
-MAX_YIELD_S = 30.0
+COPY_SHARE = 0.05  # Copies take at most this share of the time.
+COPY_AFTER = 4  # A copy is renewed when it is this many versions old.
 
 
 class Standby:
-    def __init__(
-        self, context: NodeContext, versions: Versions, leadership: Leadership, groups: Groups, member: CommitteeMember
-    ) -> None:
+    def __init__(self, context: NodeContext, versions: Versions, leadership: Leadership) -> None:
         self._context = context
         self._versions = versions
         self._leadership = leadership
-        self._member = member
-        self._groups = groups
-        self._is_exact = True  # whether our learner has the leader's optimiser, as all have at version 0
-        self.copied: Version | None = None  # a checkpoint that our learner has yet to load
         self.checkpoints = Checkpoints(context, versions)  # ours, as leader
         self.in_memory: protocol.CheckpointFile | None = None  # the newest copy, where it is not on the disk
-        self._only_copies = not context.recipe.replays_steps
         self._newest: Version | None = None  # of the checkpoints that were copied
-        self._urgent_at = -math.inf  # when bytes of a partial gradient went to the leader last
         context.transport.serve(CHECKPOINT, self._on_checkpoint)
         context.transport.serve_stream(OPTIMISER, self._serve)
-        context.transport.serve_stream(GRADIENT, self._serve_partial)
-
-    async def _serve_partial(self, peer: str, body: bytes) -> AsyncIterator[bytes]:
-        """Send a partial gradient.
-
-        Versions and partial gradients for the leader go before the standby's copies: a round waits for them.
-        """
-        if not self._context.rosters.may_learn(peer):
-            raise Unreachable("only learners get partial gradients")
-        spare_s = MAX_YIELD_S
-        is_first = True
-        async for item in serve_partial(self._context, body):
-            is_busy = self._context.now() < max(self._urgent_at, self._versions.uploads.last_at) + YIELD_S / 2
-            if peer == self._leadership.leader:
-                self._urgent_at = self._context.now()
-            elif is_busy and spare_s > 0 and not is_first:
-                spare_s -= YIELD_S
-                await asyncio.sleep(YIELD_S)
-            is_first = False
-            yield item
 
     # -- the standby ------------------------------------------------------------------------------------------------
-
-    async def steps_since(self, loaded_id: Hash | None) -> tuple[tuple[StepInput, ...], Version | None]:
-        """Return the steps from `loaded_id` to the head, () if unavailable, and any new checkpoint to load first."""
-        copied = self.copied
-        self.copied = None
-        head = self._versions.head
-        recent = [manifest for _, manifest in itertools.islice(self._versions.history(), KEPT_STEPS)]
-        is_first = [manifest.parent == copied if copied else manifest.parent_id == loaded_id for manifest in recent]
-        missed = recent[: is_first.index(True) + 1] if any(is_first) else []
-        steps = ()
-        if not self._only_copies and self._leadership.stands_by() and all(manifest.parts for manifest in missed):
-            try:
-                steps = tuple([await self._step(manifest) for manifest in reversed(missed)])
-            except PeerError as error:
-                self._context.log.blame(error)
-        self._is_exact = bool(copied or not head.step or (steps and self._is_exact))
-        return steps, copied
-
-    async def _step(self, manifest: Manifest) -> StepInput:
-        context = self._context
-        versions = self._versions
-        groups = await self._member.fetch(manifest.learner, manifest.group_ids)
-
-        async def partials_of(member: str) -> dict[Hash, str]:
-            holders = [*dict.fromkeys((member, manifest.learner))]
-            part_hashes = [partial_grad.part_hash for partial_grad in manifest.parts if partial_grad.member == member]
-            return {
-                part_hash: str(await download(context, versions, holders, manifest.parent_id, part_hash))
-                for part_hash in part_hashes
-            }
-
-        pulls = [
-            asyncio.create_task(partials_of(member))
-            for member in sorted({partial_grad.member for partial_grad in manifest.parts})
-        ]
-        try:
-            paths = {
-                part_hash: path for downloaded in await asyncio.gather(*pulls) for part_hash, path in downloaded.items()
-            }
-        finally:
-            await end_tasks(pulls)
-        files = tuple(
-            PartFile(paths[partial_grad.part_hash], partial_grad.num_groups) for partial_grad in manifest.parts
-        )
-        ages = tuple(
-            tuple(versions.tree.age(manifest.parent_id, version) or 0 for version in group.versions) for group in groups
-        )
-        ids = manifest.group_ids
-        term = manifest.version.term
-        chances = self._groups.prompts.chances(manifest.group_ids, groups)
-        step = StepInput(
-            groups=groups,
-            group_ids=ids,
-            ages=ages,
-            parent=manifest.parent,
-            term=term,
-            rho_on=manifest.rho_on,
-            parts=files,
-            chances=chances,
-            reward_range=rewards.nonzero_range(rewards.range_in(manifest.metrics)),
-            steered_rate=manifest.metrics.get(STEERED_RATE, 0.0),
-        )
-        return pools.with_kept(step, pools.unpacked(ids, manifest.kept), context.recipe)
 
     async def run(self) -> None:
         """Copy the leader's checkpoint when this node stands by without its optimiser. Training goes on meanwhile."""
@@ -165,7 +60,7 @@ class Standby:
             if not self._needs_copy() or leader in ("", context.me) or not leadership.stands_by():
                 continue
             is_early = leader == last_leader and began < retry_at
-            has_asked = self._only_copies and asked_head == self._versions.head_id
+            has_asked = asked_head == self._versions.head_id
             if is_early or has_asked:
                 continue
             asked_head = self._versions.head_id
@@ -173,13 +68,12 @@ class Standby:
                 async with asyncio.timeout(COPY_S):
                     if not await self._copy(leader):
                         continue
-                # Resets the backoff, which is multiplied by 4 below, unless a committee's last copy was soon of no use.
-                pause_s = ASK_S / 4 if self._only_copies or began - retry_at > COPY_S else pause_s
+                pause_s = ASK_S / 4  # resets the backoff
             except (PeerError, OSError) as error:
                 context.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
             pause_s = 4 * pause_s if leader == last_leader else ASK_S  # each copy costs the leader's uplink
             last_leader = leader
-            retry_at = max(context.now() + pause_s, began + self._only_copies * (context.now() - began) / COPY_SHARE)
+            retry_at = max(context.now() + pause_s, began + (context.now() - began) / COPY_SHARE)
 
     def _free_unneeded(self) -> None:
         is_paused = self._context.pause.current is not None
@@ -199,8 +93,6 @@ class Standby:
         self.in_memory = None
 
     def _needs_copy(self) -> bool:
-        if not self._only_copies:
-            return not (self._is_exact or self.copied)
         step = self._versions.head.step
         is_behind = self._newest is None or step - self._newest.step not in range(COPY_AFTER)
         return step > 0 and is_behind and not self._saves_traffic()
@@ -208,7 +100,7 @@ class Standby:
     def _saves_traffic(self) -> bool:
         """Whether to skip periodic copies because this node has a traffic limit."""
         limits = self._context.pause.limits
-        return self._only_copies and bool(limits.daily_traffic or limits.monthly_traffic)
+        return bool(limits.daily_traffic or limits.monthly_traffic)
 
     async def _copy(self, leader: str) -> bool:
         """Download the leader's checkpoint; return False while it has no recent one."""
@@ -221,7 +113,7 @@ class Standby:
             return False  # the learner would make the steps up to a later checkpoint twice
         items = context.transport.stream(leader, OPTIMISER, codec.encode(offered.version), max_bytes=max_bytes)
         memory = self._versions.files.memory
-        if (path := memory.create(max_bytes) if self._only_copies else None) is not None:
+        if (path := memory.create(max_bytes)) is not None:
             try:
                 await receive_into(items, leader, offered.data_hash, path)
             except BaseException:  # re-raised, a cancellation too
@@ -235,7 +127,6 @@ class Standby:
         else:
             await self._receive_to_disk(items, leader, offered)
         self._newest = offered.version
-        self.copied = None if self._only_copies else offered.version
         context.log.info("copied the leader's optimiser", version=str(offered.version))
         return True
 
@@ -264,7 +155,7 @@ class Standby:
         if not self.may_send_to(peer) or self.checkpoints.is_saving:
             return b""
         interval = self._context.recipe.learner.checkpoint_every or CHECKPOINT_VERSIONS
-        recent = range(interval if self._only_copies else KEPT_STEPS // 2)
+        recent = range(interval)
         newest = self.checkpoints.newest
         if newest is not None and newest.manifest.version.step == self._versions.head.step + 1:
             return b""  # its version is being published
@@ -281,6 +172,6 @@ class Standby:
         is_newest = newest is not None and newest.manifest.version == version
         on_disk, _ = protocol.checkpoint_paths(self._context.home.checkpoints, version)
         async for item in send(self._context, Path(newest.path) if newest and is_newest else on_disk):
-            if self._only_copies and self.checkpoints.newest is newest:
+            if self.checkpoints.newest is newest:
                 self.checkpoints.release()  # the file is open now, and the next copy is of a new one
             yield item

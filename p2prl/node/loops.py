@@ -203,8 +203,8 @@ class Loops:
         # `WorkerSuspicion` keeps a committee member from framing a worker.
         num_candidates = max(context.recipe.group_sizes) * context.recipe.learner.max_screening
         suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs, num_candidates)
-        committee = Committee(context, peers, versions, leadership, member, suspicion)
-        standby = Standby(context, versions, leadership, groups, member)
+        committee = Committee(context, peers, versions, leadership, suspicion)
+        standby = Standby(context, versions, leadership)
         process = self._ports.learner
         self.learner = LearnerLoop(
             context,

@@ -65,7 +65,7 @@ def _other_activity(stores: Stores, code: str) -> str:
     if leadership.leads:
         return "trains the model"
     me = stores.context.me
-    has_work = not stores.context.recipe.plans_sharing or "gradients" in _teamwork(stores).work_of(me)
+    has_work = "gradients" in _teamwork(stores).work_of(me)
     if leadership.is_in_committee(me) and has_work:
         return "helps to train the model"
     return "checks rollouts and stands by to train" if leadership.stands_by() else ""

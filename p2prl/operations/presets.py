@@ -29,12 +29,10 @@ def is_starter(recipe: Recipe) -> bool:
     return any(recipe.swarm_id == recipes.find(name)[0].swarm_id for name in (FOR_BUILTIN, FOR_HUB, SMALL, LARGE))
 
 
-def demo_recipe(num_learners: int = 1) -> str:
+def demo_recipe() -> str:
     """Return the text of the built-in model's recipe, with the settings that `recipe new` gives it."""
     origin, document = editable_copy(recipes.find(FOR_BUILTIN))
     write_presets(document, origin)
-    if num_learners > 1:  # later revisions share a step only where that pays, and this model's are too short
-        document["revision"] = 1
     set_needs(document, FOR_BUILTIN)
     return tomlkit.dumps(document)
 
@@ -90,7 +88,7 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         values["learner.max_in_flight"] = groups_per_step  # or a worker could not keep up with the learner
     if groups_per_step is not None and origin.learner.batch_growth > 1:
         values["learner.batch_growth"] = 1
-    if settings.get("revision") == 1 and origin.plans_sharing:  # its committee would share every step
+    if settings.get("revision") == 1 and origin.revision > 1 and origin.plans_sharing:  # older leaders share every step
         values |= {"learner.committee": 1, "learner.batch_growth": 1}
     if not from_starter:
         return values

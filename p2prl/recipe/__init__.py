@@ -240,12 +240,17 @@ class Recipe(Section):
     @property
     def plans_sharing(self) -> bool:
         """Whether the leader decides for each step if a committee shares it."""
-        return self.learner.committee > 1 and self.revision > 1
+        return self.learner.committee > 1
+
+    @property
+    def has_sharing_formats(self) -> bool:
+        """Whether deltas may have small pieces, and whole gradients a dense encoding. Nodes before 0.6 read neither."""
+        return self.plans_sharing and self.revision > 1
 
     @property
     def replays_steps(self) -> bool:
-        """Whether every step is made of partial gradients in files, from which the standby repeats it."""
-        return self.learner.committee > 1 and self.revision == 1
+        """Always false: since 0.7, a standby copies the optimiser state under every recipe."""
+        return False
 
     @property
     def weighs_pools(self) -> bool:

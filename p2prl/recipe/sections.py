@@ -329,8 +329,8 @@ class LearnerSection(Section):
     groups_per_step: Annotated[int, Field(ge=1, le=1024)] = 32
     """The batch size, in groups."""
     batch_growth: Annotated[int, Field(ge=1, le=16)] = 1
-    """While a committee shares the steps, the leader may double the batch, up to this many times `groups_per_step`. It needs
-    `revision` 2, and has no effect with `last_version` or `fill_step`. `p2prl recipe new` writes 4 beside a committee, unless
+    """While a committee shares the steps, the leader may double the batch, up to this many times `groups_per_step`. It has
+    no effect with `last_version` or `fill_step`. `p2prl recipe new` writes 4 beside a committee, unless
     you set the batch size."""
     fill_step: bool = False
     """Experimental. Groups with equal rewards have no gradient. With true they don't count in `groups_per_step`, so that a

@@ -45,7 +45,6 @@ class PartialGradient:
     log_ratios: tuple[tuple[int, float], ...] = ()  # (group's index in the step, log importance ratio)
     # (a group's lowest reward, its prompt's relative sampling probability)
     lowest: tuple[tuple[float, float], ...] = ()
-    share: float = 1.0  # fraction of each work unit's gradient entries that sparsification kept
     # What the kept completions of pools stand for, beyond their own number and their own tokens.
     unkept_completions: float = 0.0
     unkept_tokens: float = 0.0

@@ -20,7 +20,6 @@ from torch.optim.adamw import adamw
 
 from p2prl.errors import LearnerError
 from p2prl.recipe.sections import LearnerSection
-from p2prl.trainer.step_size import sparsity_factor
 
 Moments = dict[int, dict[str, Any]]
 """Adam's state by parameter number, under torch's names. If schedule-free, exp_avg is the `lead` of `_schedule_free`."""
@@ -147,8 +146,8 @@ class Optimiser:
             return "its moments are impossible with clipped gradients"
         if self._is_schedule_free:  # the lead is less than the sum of all steps, each of which is bounded
             max_step = 1 / math.sqrt(1 - beta2) + learner.weight_decay * master.abs().max().item()
-            # With the largest factor that sparsification can put on the rate.
-            max_step *= learner.learning_rate * sparsity_factor(EPS)
+            # Releases before 0.7 doubled the rate for sparse gradients, and their checkpoints must stay valid.
+            max_step *= 2 * learner.learning_rate
             if state["exp_avg"].abs().max() > SLACK * num_versions * max_step:
                 return "its lead is impossible after so few versions"
         elif beta1**2 < beta2:  # then Cauchy-Schwarz bounds the length of a step

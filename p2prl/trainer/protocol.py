@@ -47,16 +47,11 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
 
 
 class Follow(msgspec.Struct, frozen=True, tag=True):
-    """Load the version whose weights are at `path`. With the `steps` that led to it, the optimiser goes on.
-
-    `copied` names a checkpoint of the leader to begin with.
-    """
+    """Load the version whose weights are at `path`."""
 
     id: int
     path: str
     version: Version
-    steps: tuple[StepInput, ...] = ()
-    copied: Version | None = None
 
 
 class Manifest(msgspec.Struct, frozen=True):

@@ -49,7 +49,6 @@ from p2prl.trainer.step_size import (
     gradient_factor,
     remaining_share,
     selection_factor,
-    sparsity_factor,
     unsolved_share,
     warmup_share,
 )
@@ -231,8 +230,6 @@ def apply_gradient(
     unsolved = unsolved_share(partial_grad.lowest, solved_from) if section.step_unsolved else 1.0
     full_rate = allowed_rate(recipe, steered_rate)
     rate = full_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
-    if learner.training == "full":  # sparsified adapters learn at the same rate, and lose their reward at a higher one
-        rate *= sparsity_factor(partial_grad.share)
     if recipe.revision == 1:
         rate *= selection_factor(pool_multiple)
     if learner.max_step_kl:

@@ -52,15 +52,6 @@ def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: floa
     return min(1.0, limit / (norm + 1e-6))
 
 
-def sparsity_factor(share: float) -> float:
-    """Return the learning rate's factor when this share of a gradient's entries is sent: 1 for all of it, 2 from 1 % down.
-
-    Adam moves only the values that got a gradient, so a sparsified step is shorter.
-    benchmarks/learning/README.md has the runs.
-    """
-    return min(2.0, 1.0 - math.log10(share) / 2)
-
-
 def selection_factor(pool_multiple: float) -> float:
     """Return the learning rate's factor for completions that were selected from pools of this multiple of a plain group.
 

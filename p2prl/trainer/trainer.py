@@ -78,7 +78,6 @@ class Trainer:
         max_tokens = min(recipe.learner.micro_batch_tokens, pass_tokens or fastest_tokens(device, saturating, recipe))
         self.ranks = policy.ranks
         self.micro_batch_size = MicroBatchSize(checkpoints, device, max_tokens)
-        self._replayed_step = -math.inf  # step of the last version at which the optimiser was the leader's
         self._has_followed = False
         self._parents = deque[Version](maxlen=2)  # of the last steps, which the daemon may yet discard
         self._snapshot: dict[str, torch.Tensor] | None = None  # the file of the last step's weights, mapped
@@ -102,8 +101,6 @@ class Trainer:
         if not _continues_sum(request):
             self._sum.clear()
         match request:
-            case protocol.Follow(id, path, version, steps, copied) if steps or copied:
-                return protocol.Followed(id, version, tuple(self._replay(steps, copied, Path(path), version)))
             case protocol.Follow(id, path, version):
                 return protocol.Followed(id, version, tuple(self._follow(Path(path), version)))
             case protocol.Train():
@@ -172,8 +169,7 @@ class Trainer:
         if restored is not None:
             notes.append(Note(f"{version}: optimiser taken from the checkpoint"))
         else:
-            is_near = 0 <= version.step - self._replayed_step <= checkpoint.MAX_BEHIND
-            self._policy.follow(path, version, keeps_optimiser=is_near or goes_back)
+            self._policy.follow(path, version, keeps_optimiser=goes_back)
             self._policy.optimiser.skip_versions(loaded.step, version.step)
             if (
                 not self._has_followed and not goes_back
@@ -190,32 +186,6 @@ class Trainer:
         notes = _warnings(faults)
         if older:
             notes.append(Note(f"{self._policy.version}: optimiser taken from the checkpoint of {older}"))
-        return notes
-
-    def _replay(self, steps: Sequence[StepInput], copied: Version | None, path: Path, version: Version) -> list[Note]:
-        """Replay the leader's steps, to get its optimiser state. Where rounding differs, the published weights win."""
-        policy = self._policy
-        recipe = self._recipe
-        self._before_change()
-        self._parents.clear()
-        self._window = divergence.Window()
-        notes = _warnings(checkpoint.restore_newest(policy, self._checkpoints, copied)[1]) if copied else []
-        reached = policy.version.step
-        try:
-            with policy.on_compute_device():
-                for step in steps if steps and steps[0].parent == policy.version else ():
-                    policy.version = step.parent
-                    partial_grad = partials.merge_files(policy, step, recipe.learner, is_repeated=True)
-                    apply_gradient(policy, partial_grad, recipe, step.rho_on, step.pool_multiple, step.steered_rate)
-                    reached = step.parent.step + 1
-                    del partial_grad  # its gradient, before the next one is made
-        except (partials.BadPartials, BadGroups, OSError) as error:
-            notes.append(Note(f"the step from {policy.version} can't be repeated: {error}"))
-        finally:
-            policy.follow(path, version, keeps_optimiser=True)
-            policy.optimiser.skip_versions(reached, version.step)
-        self._replayed_step = version.step
-        self._has_followed = True
         return notes
 
     def _audit(self, number: int, step: StepInput, old: OldWeights) -> protocol.Audited:
@@ -328,14 +298,10 @@ class Trainer:
     ) -> tuple[PartialGradient, Step]:
         """Compute a gradient and take the step. Return the partial gradient without its tensors."""
         policy = self._policy
-        learner = self._recipe.learner
         step = request.step
         with ThreadPoolExecutor(1) as pool:
             reserving = pool.submit(self._reserve, snapshot)
-            if request.is_summed:
-                partial_grad = self._sum.take(step)
-            else:
-                partial_grad = partials.merge_files(policy, step, learner) if step.parts else self._gradient(rows)
+            partial_grad = self._sum.take(step) if request.is_summed else self._gradient(rows)
             measure = partial(measure_rho_on, policy, step)
             known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
         window, movement = self._measure_movement(rows)

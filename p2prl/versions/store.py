@@ -475,7 +475,7 @@ class Versions:
 
     def check(self, manifest: Manifest) -> None:
         """Make the checks that don't need the parent. Raises BadRecord."""
-        publish_plan.check(manifest, self.max_bytes, allows_small_pieces=self._context.recipe.plans_sharing)
+        publish_plan.check(manifest, self.max_bytes, allows_small_pieces=self._context.recipe.has_sharing_formats)
         if not math.isfinite(manifest.published_at):
             raise BadRecord("the time of a manifest is not a finite number", peer=manifest.learner)
 

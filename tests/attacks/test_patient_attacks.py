@@ -237,7 +237,7 @@ def test_54_the_next_leader_knows_who_lied_and_a_new_roster_pardons() -> None:
         leader.context.rosters.take(sign_twins(swarm)[0])
         assert await swarm.until(lambda: leader.stores.leadership.is_in_committee(liar), 5, 0.1)
 
-    pace = Pace(step_s=1.0, speeds=(4.0, 2.0, 1.0), liars=(2,))
+    pace = Pace(step_s=0.2, lot_group_s=3.0, speeds=(4.0, 2.0, 1.9), liars=(2,))
     learning = Learning(groups_per_step=6, max_in_flight=6, committee=3)
     play(replace(FOUR, num_nodes=3, num_learners=3, pace=pace, learning=learning, polls_rarely=False), program)
 

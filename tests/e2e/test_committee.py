@@ -7,6 +7,7 @@ import pytest
 import tomlkit
 
 from p2prl import recipe
+from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.cli.demo.command import with_committee
 from p2prl.node.stored_versions import read_versions
 from p2prl.recipe import presets
@@ -24,7 +25,8 @@ def goes_on(node, after: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_committee_outlives_all_of_its_learners(make_node, wait_gone, tmp_path) -> None:
+def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_gone, tmp_path) -> None:
+    monkeypatch.setenv(FORCE_SHARING, "1")
     path = tmp_path / "three.toml"
     path.write_text(with_committee(recipe.find("addition")[1], 3))
     leader = make_node("leader").start(recipe=str(path))
@@ -63,12 +65,7 @@ def test_a_committee_outlives_all_of_its_learners(make_node, wait_gone, tmp_path
         assert node.end() == 0
     wait_gone(left)
     check_chains(members, newest, dead=[leader])
-    assert not [
-        text
-        for node in (leader, *members)
-        for text in ("can't be used", "can't be repeated", "corrupt")
-        if text in node.log
-    ]
+    assert not [text for node in (leader, *members) for text in ("can't be used", "corrupt") if text in node.log]
 
 
 @pytest.mark.slow
@@ -90,7 +87,7 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
 
 
 @pytest.mark.long  # it needs an idle machine, since the leader decides by measured times
-def test_a_leader_of_revision_2_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
+def test_a_leader_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
     values = tomlkit.parse(recipe.find("addition-lora")[1]).unwrap() | {
         "revision": 2,
         "objective": presets.HUB_OBJECTIVE,

@@ -13,7 +13,10 @@ from pathlib import Path
 import pytest
 
 from p2prl import __version__
+from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.api.client import Daemon
+from p2prl.cli.demo.command import with_committee
+from p2prl.node.stored_versions import read_versions
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 
@@ -110,3 +113,28 @@ def test_a_worker_of_another_release_follows_a_successor(make_node, tmp_path, ol
     worker.wait(lambda: worker.status().get("swarm", {}).get("id") == successor["swarm"], "the successor")
     worker.wait(lambda: worker.step() > successor["step"] + 1, "versions of the successor")
     assert not worker.status()["given"]["refused"]
+
+
+def has_used_gradients(leader, member) -> bool:
+    """Whether the leader has published a gradient of the member that it recomputed."""
+    leader_id, member_id = (node.status()["node"]["peer_id"] for node in (leader, member))
+    own = [each for each in read_versions(Home.locate(leader.home)).chain if each.learner == leader_id]
+    return any(part.member == member_id and part.checked for each in own for part in each.parts)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+def test_two_releases_share_each_others_steps_under_a_recipe_of_revision_1(make_node, tmp_path, version) -> None:
+    path = tmp_path / "two.toml"
+    path.write_text(with_committee(Path(RECIPE).read_text(), 2).replace("[learner]", "[learner]\npart_share = 1.0"))
+    wheel_first = launcher_of(version, tmp_path)
+    forced = ("env", f"{FORCE_SHARING}=1", sys.executable, "-m", "p2prl")
+    old = make_node("old").start(recipe=str(path), launcher=wheel_first)
+    old.wait(old.step, "first version")
+    new = make_node("new").start("--join", address(old), recipe=str(path), launcher=forced)
+    new.wait(lambda: new.step() and has_used_gradients(old, new), "a gradient for the older leader")
+    lead_until_death(old, new, __version__)
+    old.start("--join", address(new), recipe=str(path), launcher=wheel_first)
+    old.wait(lambda: old.step() and has_used_gradients(new, old), "a gradient for the newer leader")
+    lead_until_death(new, old, version)
+    assert "can't be used" not in old.log + new.log

@@ -51,7 +51,6 @@ NUM_CHANGED = 16  # words that a step changes, at most
 USUAL_TOKENS = 4  # of a completion, for which `Pace.step_s` holds
 FORWARD_SHARE = 1 / 3  # of the time to train on the same tokens
 OWN_FAULT = "this machine fails"  # in the messages of errors that an `OwnFault` causes
-_PART = struct.Struct("<32sd")  # its groups, and when the work on it began
 _WRONG = bytes(32)  # stands for the groups in a wrong gradient
 T = TypeVar("T")
 
@@ -216,6 +215,7 @@ class LearnerScript:
         self._lies, self._checkpoints = lies, Path(setup.checkpoints)
         self._num_steps = 0  # stands for the optimiser
         self._summed: list[StepInput] = []
+        self._summed_ratios: dict[tuple[Hash, ...], tuple[tuple[float, ...], ...]] = {}  # as members reported them
         self._is_sum_wrong = False
         self._gpu, self._recipe_json = gpu, setup.recipe_json
         self._folders, self._pace, self._held = Folders(Path(setup.states), Path(setup.blobs)), pace, base
@@ -266,20 +266,21 @@ class LearnerScript:
 
     def answer(self, request: learning.Request) -> learning.Reply:
         match request:
-            case learning.Follow(id, path, version, steps, copied):
+            case learning.Follow(id, path, version):
                 if not Path(path).is_file():
                     raise P2prlError(f"the weights of {version} are not at {path}")
-                if self._num_steps and version.step > self._held.step and not self._recipe.replays_steps:
+                if self._num_steps and version.step > self._held.step:
                     self._num_steps = 0  # another learner's version makes the optimiser useless
-                self._repeat(steps, copied)
                 self._held, self._weights = version, read_version(Path(path))
                 return learning.Followed(id, version)
             case learning.Train(id, step, snapshot, copied, is_summed):
                 self._check_parent(step)
                 assert not is_summed or step.group_ids == sum((unit.group_ids for unit in self._summed), ())
-                _check_parts(step)
                 self._num_steps = (self._num_steps or self._saved_steps(copied)) + 1
                 report = msgspec.structs.replace(self._train(step, snapshot), wall_s=self.takes_s(request))
+                if is_summed:
+                    ratios = sum((self._summed_ratios[unit.group_ids] for unit in self._summed), ())
+                    report = msgspec.structs.replace(report, log_ratios=ratios)
                 if self._is_sum_wrong if is_summed else self._is_wrong(step):
                     report.metrics["wrong_gradients"] = 1.0
                 self._held = report.version
@@ -289,18 +290,22 @@ class LearnerScript:
                 _check_parts(unit)
                 norm = math.sqrt(len(unit.groups))
                 self._summed = ([] if is_first else self._summed) + ([unit] if norm <= max_norm else [])
+                if is_first:
+                    self._summed_ratios.clear()
+                self._summed_ratios[unit.group_ids] = (
+                    reported_ratios(Path(unit.parts[0].path)) if unit.parts else log_ratios(unit)
+                )
                 self._is_sum_wrong &= not is_first
                 self._is_sum_wrong |= norm <= max_norm and self._is_wrong(unit)
                 return learning.Added(id, norm)
             case learning.Compute(id, unit, path):
                 self._check_parent(unit)
-                begun = asyncio.get_running_loop().time() - self.takes_s(request)
-                part = _PART.pack(_WRONG if self._lies or self.is_faulty else _digest(unit.group_ids, unit), begun)
+                part = _WRONG if self._lies or self.is_faulty else _digest(unit.group_ids, unit)
                 head = PartHead(unit.parent, (), log_ratios(unit, self._lies), (0.0, 1.0, 1.0, 1), {})
                 Path(path).write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
                 return learning.Computed(id)
             case learning.Check(id, unit, path):
-                if self.is_faulty or _read_part(path)[0] != _digest(unit.group_ids, unit):
+                if self.is_faulty or _read_part(path) != _digest(unit.group_ids, unit):
                     return learning.BadPartials(id, {0: "its gradient is another one"})
                 return learning.Checked(id, log_ratios(unit))
             case learning.Audit(id, step, states):
@@ -317,29 +322,19 @@ class LearnerScript:
                 raise P2prlError(f"the learner can't be asked for {type(request).__name__} now")
 
     def _is_wrong(self, unit: StepInput) -> bool:
-        return any(_read_part(part.path)[0] == _WRONG for part in unit.parts) if unit.parts else self.is_faulty
+        return any(_read_part(part.path) == _WRONG for part in unit.parts) if unit.parts else self.is_faulty
 
     def answer_without_gradient(self, request: learning.Request) -> learning.Reply:
         """A step of the trainer's own gradient is skipped, and a partial gradient fails."""
         if isinstance(request, learning.Compute | learning.Check):
             raise P2prlError(f"{OWN_FAULT}: the gradient is not finite")
-        if not isinstance(request, learning.Train) or request.step.parts:
+        if not isinstance(request, learning.Train):
             return self.answer(request)
         self._check_parent(request.step)
         report = self._report(request.step, request.snapshot)
         report.metrics["skipped"] = 1.0
         self._held = report.version
         return learning.Trained(request.id, report)
-
-    def _repeat(self, steps: Sequence[StepInput], copied: Version | None) -> None:
-        if copied:
-            self._held, self._num_steps = (
-                copied,
-                int(protocol.checkpoint_paths(self._checkpoints, copied)[0].read_text()),
-            )
-        for step in steps if steps and steps[0].parent == self._held else ():
-            _check_parts(step)
-            self._num_steps += 1
 
     def _saved_steps(self, copied: protocol.CheckpointFile | None) -> int:
         saved = {path.stem: path.with_suffix(".safetensors") for path in self._checkpoints.glob("*.json")}
@@ -393,9 +388,8 @@ class LearnerScript:
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
         metrics["equal_reward_groups"] = sum(not group.has_advantage for group in step.groups)
         metrics["tokens"] = num_tokens
-        if step.parts or step.term > step.parent.term > 0:
+        if step.term > step.parent.term > 0:
             metrics["optimiser_steps"] = self._num_steps
-            metrics |= {f"part_begun_{number}": _read_part(part.path)[1] for number, part in enumerate(step.parts[:8])}
         return StepReport(
             version=Version(step.term, step.parent.step + 1, published.hash),
             path=str(published.path),
@@ -405,8 +399,7 @@ class LearnerScript:
             num_answers=len(rewards),
             num_tokens=num_tokens,
             wall_s=self._step_s(step),
-            log_ratios=tuple(each for part in step.parts for each in reported_ratios(Path(part.path)))
-            or log_ratios(step),
+            log_ratios=log_ratios(step),
             fresh_ess={"": (0.0, 1.0, 1.0, 1)},
         )
 
@@ -441,15 +434,15 @@ def _digest(group_ids: Sequence[Hash], step: StepInput) -> bytes:
     return blake3(b"".join(group_ids) + completions + weights.encode()).digest()
 
 
-def _read_part(path: str) -> tuple[bytes, float]:
-    return _PART.unpack_from(split_partial(memoryview(Path(path).read_bytes()))[1])
+def _read_part(path: str) -> bytes:
+    return bytes(split_partial(memoryview(Path(path).read_bytes()))[1][: len(_WRONG)])
 
 
 def _check_parts(step: StepInput) -> None:
     """As in the real trainer, a wrong gradient passes: only a recomputation finds it."""
     ids = iter(step.group_ids)
     for part in step.parts:
-        if _read_part(part.path)[0] not in (_WRONG, _digest([*itertools.islice(ids, part.num_groups)], step)):
+        if _read_part(part.path) not in (_WRONG, _digest([*itertools.islice(ids, part.num_groups)], step)):
             raise P2prlError("the parts are of other groups")
 
 

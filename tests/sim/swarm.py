@@ -613,7 +613,6 @@ class Swarm:
                     on_chain=id in behind,
                     shares={self._number_of[peer]: num for peer, num in groups_by_learner(manifest).items()},
                     parts=tuple((self._number_of[part.member], part.checked) for part in manifest.parts),
-                    parts_begun=tuple(at for name, at in metrics.items() if name.startswith("part_begun")),
                     optimiser_steps=int(metrics.get("optimiser_steps", 0)),
                 )
             )

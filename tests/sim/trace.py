@@ -44,7 +44,6 @@ class Step(msgspec.Struct, frozen=True):
     on_chain: bool
     shares: dict[int, int] = {}  # groups by the node that computed their gradient
     parts: tuple[tuple[int, bool], ...] = ()  # the node of each, and whether it was checked
-    parts_begun: tuple[float, ...] = ()
     optimiser_steps: int = 0  # that its leader's optimiser has seen
 
 

@@ -64,7 +64,7 @@ def demo(
     from p2prl import recipe as recipes
     from p2prl.operations.presets import demo_recipe
 
-    text = recipes.find(recipe)[1] if recipe else demo_recipe(learners or 1)  # raises what each node would raise
+    text = recipes.find(recipe)[1] if recipe else demo_recipe()  # raises what each node would raise
     if learners:
         text = with_committee(text, learners)
     size = recipes.parse(text, f"{recipe or 'addition'} with --learners").learner.committee
@@ -101,7 +101,7 @@ def why_unfinished(snapshot: Snapshot, failover: "Failover", death: "MemberDeath
     if not failover.is_over:
         missing = "the failover of --kill-leader-at is not complete"
     elif not death.is_over:
-        missing = "--kill-member-at is not complete. It needs a recipe whose steps are shared"
+        missing = "--kill-member-at is not complete"
     else:
         missing = "some nodes are still behind"
     return f"the target is reached, but after {limit_s:.0f} s {missing}. Allow more time with --limit"

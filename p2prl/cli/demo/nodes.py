@@ -16,6 +16,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.api.client import Daemon
 from p2prl.config.limits import Limits
 from p2prl.core.pause import save_limits
@@ -123,7 +124,7 @@ class DemoNodes:
         with (node.folder / "demo.log").open("ab") as log:
             node.process = subprocess.Popen(
                 command, pass_fds=(self._read_end,), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                start_new_session=True, env={**os.environ, "TMPDIR": str(node.folder)},
+                start_new_session=True, env={**os.environ, "TMPDIR": str(node.folder), FORCE_SHARING: "1"},
             )  # fmt: skip
 
     def poll(self) -> None:

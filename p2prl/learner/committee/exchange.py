@@ -8,18 +8,18 @@ No file is read or written on the event loop. Of a download only the size and th
 import asyncio
 import shutil
 import threading
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 from p2prl.core.context import NodeContext
-from p2prl.errors import BadRecord, PeerError, Unreachable
+from p2prl.errors import BadRecord, Unreachable
 from p2prl.records import Hash
 from p2prl.runtime import codec
 from p2prl.trainer.parallel.messages import GRADIENT, MAX_HEAD_BYTES, PartRequest, split_partial
 from p2prl.trainer.protocol import hash_of, max_partial_bytes
 from p2prl.versions.store import Versions
 
-KEPT_STEPS = 8  # steps whose partial gradients are kept, so that the learner next in line to lead can replay them
+KEPT_STEPS = 8  # A standby before 0.7 fetches the partial gradients of so many steps.
 _folders_lock = threading.Lock()
 
 
@@ -43,30 +43,25 @@ def reported_ratios(path: Path) -> tuple[tuple[float, ...], ...]:
         return ()
 
 
-def serve_partial(context: NodeContext, body: bytes) -> AsyncIterator[bytes]:
+async def serve_partial(context: NodeContext, peer: str, body: bytes) -> AsyncIterator[bytes]:
+    if not context.rosters.may_learn(peer):
+        raise Unreachable("only learners get partial gradients")
     name = codec.decode(body, PartRequest).part_hash.hex()
     root = context.home.parts
-    return send(context, next(root.glob(f"*/{name}"), root / name))
+    async for item in send(context, next(root.glob(f"*/{name}"), root / name)):
+        yield item
 
 
-async def download(
-    context: NodeContext, versions: Versions, holders: Sequence[str], parent_id: Hash, part_hash: Hash
-) -> Path:
-    """Return a partial gradient's file, from this disk or from the first holder that sends it. Raises PeerError."""
+async def download(context: NodeContext, versions: Versions, peer: str, parent_id: Hash, part_hash: Hash) -> Path:
+    """Return a partial gradient's file, from this disk or from the peer. Raises PeerError."""
     path = await asyncio.to_thread(folder_for, context.home.parts, parent_id) / part_hash.hex()
     if path.is_file():
         return path
     learner = context.recipe.learner
-    (peer, *others) = holders
     # The number of parameters is half the bytes of the bf16 weights.
     max_bytes = max_partial_bytes(versions.max_bytes // 2, learner.part_share, learner.part_bits)
-    try:
-        items = context.transport.stream(peer, GRADIENT, codec.encode(PartRequest(part_hash)), max_bytes=max_bytes)
-        await receive(items, peer, path.name, path)
-    except PeerError:
-        if not others:
-            raise
-        return await download(context, versions, others, parent_id, part_hash)
+    items = context.transport.stream(peer, GRADIENT, codec.encode(PartRequest(part_hash)), max_bytes=max_bytes)
+    await receive(items, peer, path.name, path)
     return path
 
 

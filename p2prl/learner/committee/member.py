@@ -1,11 +1,11 @@
 """Compute work units for the leader, as a member of its committee, and offer the partial gradients.
 
-A work unit (`Lot` on the wire) is a subset of a step's groups. Its partial gradient belongs to a version and not to a
-leader, so it is computed once, however many leaders assign it.
+A work unit (`Lot` on the wire) is a subset of a step's groups.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 from p2prl.core.context import NodeContext
@@ -17,7 +17,7 @@ from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.rewards import nonzero_range
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
-from p2prl.learner.committee.exchange import folder_for
+from p2prl.learner.committee.exchange import folder_for, serve_partial
 from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
 from p2prl.step_records import StepInput
@@ -25,9 +25,8 @@ from p2prl.trainer.parallel import messages as wire
 from p2prl.trainer.parallel.messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
 from p2prl.trainer.protocol import hash_of
 
-BUSY_S = 1.0  # between two heartbeats
+HEARTBEAT_S = 1.0
 GROUPS_AT_ONCE = 64
-Totals = tuple[float, ...]  # the rewards of a work unit, which another leader may have scored otherwise
 # Writes the partial gradient of a work unit; returns False if its groups can't be used.
 Compute = Callable[[StepInput, Path], Awaitable[bool]]
 
@@ -41,10 +40,10 @@ class CommitteeMember:
         self._groups = groups
         self._exchange = exchange
         self._gpu_lock = gpu_lock
-        self._parent_id = b""  # names the version that the current step starts from
-        self._files: dict[tuple[Lot, Totals], Path | None] = {}  # on that version; None until the work unit is computed
+        self._last_offer: tuple[int, Lot, PartOffer] | None = None  # The first item is the term.
         self._late_call: asyncio.Task[bytes] | None = None
         context.transport.serve(wire.HELD, self._on_held)
+        context.transport.serve_stream(wire.GRADIENT, partial(serve_partial, context))
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
         """Ask the leader for a work unit, compute it, and offer the partial gradient. Return whether there was one."""
@@ -68,6 +67,17 @@ class CommitteeMember:
             self._late_call = asyncio.create_task(call, name="tell the leader that we are late")
 
     async def _deliver(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
+        """Offer the unit's gradient. The leader assigns a unit again if that offer is lost."""
+        term = self._leadership.term
+        last = self._last_offer
+        if last is not None and last[:2] == (term, unit) and last[2].parent_id == parent_id:
+            offer = last[2]
+        else:
+            offer = await self._compute(unit, parent_id, parent, compute)
+        self._last_offer = (term, unit, offer) if offer.num_bytes else None
+        await self._call(wire.PARTIAL, offer)
+
+    async def _compute(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> PartOffer:
         groups = await self.fetch(self._leadership.leader, unit.group_ids)
         if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
             raise BadRecord("sent ages that don't fit the groups of a work unit")
@@ -84,11 +94,11 @@ class CommitteeMember:
         async with self._gpu_lock.learn():  # pauses sampling if it shares the GPU
             path = await self.gradient_file(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
-        await self._call(wire.PARTIAL, PartOffer(parent_id, unit.number, *file))
+        return PartOffer(parent_id, unit.number, *file)
 
     async def _send_heartbeats(self) -> None:
         while True:
-            await asyncio.sleep(BUSY_S)
+            await asyncio.sleep(HEARTBEAT_S)
             await self._call(wire.BUSY, None)
 
     async def _call(self, method: str, record: object, timeout_s: float = 2.0) -> bytes:
@@ -102,34 +112,17 @@ class CommitteeMember:
             context.log.blame(error, leader)
         return b""
 
-    async def gradient_file(
-        self, parent_id: Hash, unit: StepInput, compute: Compute, *, reuses: bool = True
-    ) -> Path | None:
+    async def gradient_file(self, parent_id: Hash, unit: StepInput, compute: Compute) -> Path | None:
         """Return the file with the partial gradient of a work unit; None where its groups can't be used."""
-        if parent_id != self._parent_id:
-            self._parent_id = parent_id
-            self._files = {}
-        totals = tuple(trajectory.reward for group in unit.groups for trajectory in group.trajectories)
-        totals += tuple(reward for name in unit.group_ids if name in unit.pools for reward in unit.pools[name].rewards)
-        key = (Lot(0, unit.group_ids, unit.ages, unit.reward_range, pools.packed(unit.group_ids, unit.kept)), totals)
-        if (path := self._files.setdefault(key, None)) is None or not reuses or not path.is_file():
-            path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
-            if not await compute(unit, path):
-                return None
-            path = self._files[key] = path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
-        return path
-
-    def held(self, parent_id: Hash) -> tuple[GroupIds, ...]:
-        """Return the work units that this node has computed, or is computing, on this version."""
-        return (
-            tuple(unit.group_ids for unit, _ in self._files)[: wire.MAX_HELD_UNITS]
-            if parent_id == self._parent_id
-            else ()
-        )
+        path = await asyncio.to_thread(folder_for, self._context.home.parts, parent_id) / "staged"
+        if not await compute(unit, path):
+            return None
+        return path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
 
     async def _on_held(self, peer: str, body: bytes) -> bytes:
+        """A leader before 0.7 asks for its predecessor's work units, and would count a missing reply as a fault."""
         self._context.rosters.check(peer, "asks for work units")  # raises unless it is a learner
-        return codec.encode(HeldLots(self.held(codec.decode(body, LotRequest).parent_id)))
+        return codec.encode(HeldLots(()))
 
     async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:
         """Return groups from this node's disk or from the leader."""

@@ -37,6 +37,7 @@ class Round:
         self._free = dict(sizes)
         self._timings = timings
         self._began_at = now
+        self._patient_until = now + plan.patience_s
         self._absent = set(plan.learners)  # they have not asked yet
         self._timed = set[str]()
 
@@ -51,6 +52,9 @@ class Round:
         self._absent.discard(peer)
         if unit := self.units.get(peer):
             return unit.group_ids if unit.offered_at is None else ()
+        awaits_members = now < self._patient_until and bool(self._absent or self.units)
+        if peer in self._timed and awaits_members:
+            return ()
         if peer == self._leader and not self._free:
             self._take_over(now)
         if group_ids := deal(self._free, self._available(peer, now)).units.get(peer, ()):

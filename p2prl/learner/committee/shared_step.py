@@ -1,4 +1,4 @@
-"""Make the leader's steps in a committee of revision 2: alone, or with the members where that pays.
+"""Make the leader's steps: alone, or with the members where that pays.
 
 `allocation` plans a step, and `Round` hands out its work units. The leader begins its own unit at once, while the parent
 version is still on its way to the members. Whenever its trainer is free, it adds the gradients that have arrived.
@@ -9,6 +9,7 @@ A step is made of its whole batch or not at all: the groups of a gradient that i
 import asyncio
 import contextlib
 import math
+import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -25,16 +26,12 @@ from p2prl.errors import LearnerError, PeerError
 from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import download
 from p2prl.learner.committee.leader import (
-    SILENT_S,
-    TICK_S,
     Check,
     Committee,
-    GatheredPartial,
     lot_of,
     num_tokens,
     unit_number,
     unit_of,
-    with_partials,
 )
 from p2prl.learner.committee.round import Round, Unit
 from p2prl.peers.store import Peers
@@ -49,11 +46,13 @@ from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import BUSY, PARTIAL, WAIT_S, WORK_UNIT, GroupIds, Lot, LotRequest, PartOffer
 from p2prl.versions.store import Versions
 
-SAMPLE_EVERY = 32  # shared steps, after which one group of one friend is computed again
-MAX_NORM_RATIO = 4.0  # over the largest recent norm that the leader vouches for; a larger gradient is computed again
-NUM_NORMS = 32
-NUM_VERSIONS = 64  # whose loading is timed
-FORWARD_SHARE = 1 / 3  # of a gradient's work, which is all that a group with equal rewards needs
+TICK_S = 0.2
+SILENT_S = 4.0  # A member that is silent for this long loses its work unit.
+SAMPLE_EVERY = 32  # Once in so many shared steps, the leader recomputes one group of one friend.
+MAX_NORM_RATIO = 4.0  # A gradient is recomputed if it is this many times as large as any recent verified one.
+NORM_HISTORY = 32
+LOAD_TIME_HISTORY = 64
+FORWARD_SHARE = 1 / 3  # A group with equal rewards needs only the forward pass, which is this share of the work.
 Request = Callable[[Callable[[int], protocol.Request]], Awaitable[protocol.Reply]]
 Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]  # makes the step; the flag is `Train.is_summed`
 Outcome = tuple[StepInput, tuple[PartReceipt, ...], protocol.Reply | None]
@@ -104,11 +103,12 @@ class SharedSteps:
         self._parent = parent
         self._controller = controller
         self._timings = controller.timings
+        self._is_forced = gradients.FORCE_SHARING in os.environ
         self.alone_s = 0.0  # that the last step took, or would have taken, without members
         self._contacts = BoundedDict[str, _Contact](MAX_LEARNERS)
-        self._made_at = BoundedDict[Version, float](NUM_VERSIONS)
+        self._made_at = BoundedDict[Version, float](LOAD_TIME_HISTORY)
         self._last_began_at = -math.inf
-        self._norms = deque[float](maxlen=NUM_NORMS)  # each over the root of its number of groups
+        self._norms = deque[float](maxlen=NORM_HISTORY)  # each over the root of its number of groups
         self._taken_over = BoundedDict[str, Unit](MAX_LEARNERS)
         self._sampled_at = BoundedDict[str, float](MAX_LEARNERS)
         self._num_unsampled = 0  # shared steps
@@ -127,7 +127,7 @@ class SharedSteps:
         }
         plan = self._plan(sizes, waited_s)
         self._last_began_at = began_at
-        self._committee.suspicion.begin()
+        self._committee.begin_step()
         receipts = ()
         if plan is not None:
             gathering = _Gathering(step, Round(self._context.me, plan, sizes, self._timings, began_at), plan.sampled)
@@ -159,7 +159,7 @@ class SharedSteps:
 
     def _plan(self, sizes: Mapping[Hash, float], waited_s: float) -> gradients.Plan | None:
         me = self._context.me
-        if (plan := self._controller.plan_step(sizes, self._claims(), waited_s)) is None:
+        if (plan := self._controller.plan_step(sizes, self._claims(), waited_s, is_forced=self._is_forced)) is None:
             return None
         self._num_unsampled += 1
         friends = [peer for peer in plan.learners if peer != me and self._committee.is_friend(peer)]
@@ -237,8 +237,7 @@ class SharedSteps:
     ) -> None:
         """Add a member's gradient or refuse it. A large norm is no fault, but a reason to compute the gradient again."""
         size = len(group_ids)
-        part = GatheredPartial(PartReceipt(peer, bytes.fromhex(path.name), size), group_ids, PartFile(str(path), size))
-        unit = with_partials(gathering.step, [part])
+        unit = replace(unit_of(gathering.step, group_ids), parts=(PartFile(str(path), size),))
 
         async def add(max_norm: float) -> protocol.Reply:
             began_at = self._context.now()
@@ -251,15 +250,15 @@ class SharedSteps:
         reply = None if is_due else await add(max_norm)
         is_checked = is_due or (isinstance(reply, protocol.Added) and reply.norm > max_norm)
         if is_checked:
-            fault = await self._committee.verify(gathering.step, part, check)
+            fault = await self._committee.verify(unit, peer, check)
             reply = protocol.BadPartials(0, {0: fault}) if fault else await add(math.inf)
         match reply:
             case protocol.Added(_, norm):
-                gathering.added[group_ids] = replace(part.receipt, checked=is_checked)
+                gathering.added[group_ids] = PartReceipt(peer, bytes.fromhex(path.name), size, checked=is_checked)
                 if is_checked:
                     self._vouch_for(norm, size)
             case protocol.BadPartials(_, found):
-                self._committee.refuse([part], found)
+                self._committee.record_failure(peer, found[0])
                 gathering.round.drop(peer, group_ids)
             case _:  # the sum may be half changed
                 self._timings.failed(peer)
@@ -334,7 +333,7 @@ class SharedSteps:
 
     async def _pull(self, gathering: _Gathering, peer: str, offer: PartOffer) -> None:
         try:
-            path = await download(self._context, self._versions, [peer], offer.parent_id, offer.part_hash)
+            path = await download(self._context, self._versions, peer, offer.parent_id, offer.part_hash)
         except PeerError as error:
             self._context.log.blame(error, peer)
             gathering.round.drop(peer)

@@ -2,8 +2,8 @@
 
 A work unit is some whole groups of the step; a partial gradient is the gradient of a work unit, with all that the leader
 needs besides. A learner calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the
-partial gradient's file by the stream `gradient`. A new leader calls `held`. The standby calls `checkpoint`, and pulls its
-file by the stream `optimiser`.
+partial gradient's file by the stream `gradient`. The standby calls `checkpoint`, and pulls its file by the stream
+`optimiser`. Only leaders before 0.7 call `held`, or read `stops_drawing`.
 
 In the released names of messages and methods, "lot" means work unit and "part" means partial gradient.
 """

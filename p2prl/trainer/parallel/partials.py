@@ -1,11 +1,10 @@
-"""Write, merge and verify partial gradients: each is one learner's gradient of a work unit, a subset of a step's groups.
+"""Write, read and verify partial gradients: each is one learner's gradient of a work unit, a subset of a step's groups.
 
 A partial gradient follows from the parent version, the work unit's groups and the recipe alone, so any learner can compute
 it again.
 
-Invariants: partial gradients are merged in the order in which the step lists them. What follows from the groups (rewards,
-ages, numbers of completions) is counted here, never taken from a file; the effective sample size follows from the log
-ratios. A file that contradicts them is named, and then nothing is trained.
+What follows from the groups (rewards, ages, numbers of completions) is counted here, never taken from a file; the effective
+sample size follows from the log ratios. A file that contradicts them is refused.
 """
 
 import math
@@ -26,7 +25,7 @@ from p2prl.recipe.sections import LearnerSection
 from p2prl.step_records import Ratios, StepInput
 from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.logprobs import all_logprobs
-from p2prl.trainer.metrics import PartialGradient, by_group, merge, summary, with_log_ratios
+from p2prl.trainer.metrics import PartialGradient, by_group, summary, with_log_ratios
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.parallel import compression, dense
@@ -172,7 +171,7 @@ class BadPartials(LearnerError):
 
 
 def _is_dense(recipe: Recipe) -> bool:
-    return recipe.plans_sharing and recipe.learner.part_share == 1
+    return recipe.has_sharing_formats and recipe.learner.part_share == 1
 
 
 def encode(gradient: Sequence[Tensor], recipe: Recipe) -> bytes:
@@ -204,43 +203,6 @@ def write(path: Path, partial_grad: PartialGradient, unit: StepInput, recipe: Re
     )
     gradient = encode(partial_grad.gradient, recipe) if partial_grad.gradient else b""
     path.write_bytes(head_bytes(head) + gradient)
-
-
-def merge_files(
-    policy: Policy, step: StepInput, learner: LearnerSection, *, is_repeated: bool = False
-) -> PartialGradient:
-    """Return the merged partial gradient of `step.parts`, in a committee of revision 1. Raises BadPartials.
-
-    `is_repeated`: the leader has accepted these partial gradients, and the policy may differ from their parent by rounding.
-    """
-    gradient = [policy.shards.zeros(value) for value in policy.trained]
-    begins = policy.ranks.begins(policy.trained)
-    partial_grads = []
-    bad = dict[int, str]()
-    first = 0
-    for number, file in enumerate(step.parts):
-        groups = slice(first, first + file.num_groups)
-        unit = msgspec.structs.replace(
-            step, groups=step.groups[groups], group_ids=step.group_ids[groups], ages=step.ages[groups]
-        )
-        try:
-            rows = collate(unit, learner.max_age, policy.vocab_size)
-            sample = b"" if is_repeated else weights_sample(policy, unit)
-            partial_grad, data = read_head(Path(file.path), unit, rows, sample)
-            if partial_grad.num_completions:
-                compression.add(data, gradient, learner.part_share, learner.part_bits, begins)
-            partial_grads.append(
-                replace(
-                    partial_grad, log_ratios=tuple((first + group, value) for group, value in partial_grad.log_ratios)
-                )
-            )
-        except BadRecord as error:
-            bad[number] = str(error)
-        first += file.num_groups
-    if bad:
-        raise BadPartials(bad)
-    merged = merge(partial_grads)
-    return replace(merged, gradient=gradient if merged.num_completions else [], share=learner.part_share)
 
 
 def claimed_ratios(path: Path, unit: StepInput, rows: Rows) -> Ratios:

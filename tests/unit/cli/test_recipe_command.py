@@ -350,11 +350,6 @@ def test_a_null_character_in_the_model_source_is_refused(tmp_path: Path) -> None
     assert "control characters" in result.stderr
 
 
-def test_the_demos_learners_share_every_step():
-    shared = recipe.parse(with_committee(demo_recipe(3), 3), "the demo")
-    assert shared.learner.committee == 3 and not shared.plans_sharing
-
-
 @pytest.mark.parametrize(
     ("reward", "are_over", "cause"),
     [

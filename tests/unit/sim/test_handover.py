@@ -108,25 +108,23 @@ def test_the_leader_goes_on_if_the_heir_does_not_load_its_version(monkeypatch):
     play(scenario(2, pace=replace(PACE, speeds=(1.0, 4.0)), events=(Join(20.0, 1),)), program)
 
 
-@pytest.mark.parametrize("revision", [1, 2])
-def test_a_member_that_is_barred_for_false_gradients_does_not_take_the_lead(revision):
+def test_a_member_that_is_barred_for_false_gradients_does_not_take_the_lead():
     async def program(swarm):
         assert await swarm.until(lambda: "false_gradients" in health(swarm, 2), 200)
         await swarm.suffer(Rest(0, 0, 15.0))
         assert swarm.leader() == 2
 
     pace = Pace(speeds=(1.0, 0.6, 0.3), lot_group_s=2.0, liars=(1,))
-    play(scenario(3, 3, pace, committee=3, groups_per_step=8, revision=revision), program)
+    play(scenario(3, 3, pace, committee=3, groups_per_step=8, revision=2), program)
 
 
-@pytest.mark.parametrize(("revision", "max_lost"), [(1, 0), (2, 6)])
-def test_a_committees_standby_has_the_optimiser_after_many_pauses(revision, max_lost):
+def test_a_committees_standby_has_the_optimiser_after_many_pauses():
     async def program(swarm):
         await asyncio.sleep(30)
         for _ in range(6):
             await swarm.suffer(Rest(0, 1, 10.0))
             await asyncio.sleep(45)
         await swarm.kill(0)
-        assert lost_optimiser_steps((await versions_in(swarm, 40))[0]) <= max_lost
+        assert lost_optimiser_steps((await versions_in(swarm, 40))[0]) <= 6
 
-    play(scenario(2, pace=Pace(speeds=(1.0, 0.6), lot_group_s=5.0), committee=2, revision=revision), program)
+    play(scenario(2, pace=Pace(speeds=(1.0, 0.6), lot_group_s=5.0), committee=2, revision=2), program)

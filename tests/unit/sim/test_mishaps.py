@@ -21,15 +21,14 @@ PUBLIC = {"groups_per_step": 8, "group_size": 4, "surplus": 32, "is_dictated": T
 
 
 def committee(pace=PACE, **values):
-    return scenario(3, 0, pace, **{"committee": 3, "groups_per_step": 8, "polls_rarely": False} | values)
+    return scenario(3, 0, pace, **{"committee": 3, "revision": 2, "groups_per_step": 8, "polls_rarely": False} | values)
 
 
 async def groups_a_minute(swarm, seconds):
     return sum(len(each.groups) for each in await versions_in(swarm, seconds)) * 60 / seconds
 
 
-@pytest.mark.parametrize("revision", [1, 2])
-def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up(revision):
+def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up():
     async def program(swarm):
         await asyncio.sleep(60)
         faults = (OwnFault(0, 1, 60, kind) for kind in ("memory", "driver", "start"))
@@ -42,23 +41,21 @@ def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up(revisi
         assert await groups_a_minute(swarm, 120) >= 0.75 * ALONE
         assert "false_gradients" not in swarm.recorder.warnings
 
-    play(committee(revision=revision), program)
+    play(committee(), program)
 
 
 @pytest.mark.parametrize("has_gpu", [False, True])
-@pytest.mark.parametrize("revision", [1, 2])
-def test_members_help_with_pools_and_never_run_reward_code_without_consent(has_gpu, revision):
+def test_members_help_with_pools_and_never_run_reward_code_without_consent(has_gpu):
     async def program(swarm):
         await asyncio.sleep(100)
         assert await groups_a_minute(swarm, 100) > ALONE
         assert not any(swarm.lives[node].environment.num_scored or health(swarm, node) for node in (1, 2))
 
     pace = replace(PACE, generate_s=0.05, group_s=0.5, has_gpu=has_gpu)
-    play(committee(pace, group_size=4, surplus=32, scorers=(0,), revision=revision), program)
+    play(committee(pace, group_size=4, surplus=32, scorers=(0,)), program)
 
 
-@pytest.mark.parametrize("revision", [1, 2])
-def test_a_member_whose_memory_always_runs_out_loses_its_seat(revision):
+def test_a_member_whose_memory_always_runs_out_loses_its_seat():
     async def program(swarm):
         def has_seat(node):
             return swarm.lives[0].stores.leadership.is_in_committee(swarm.places[node].peer)
@@ -68,7 +65,7 @@ def test_a_member_whose_memory_always_runs_out_loses_its_seat(revision):
         await swarm.happen(OwnFault(0, member, 1e4, "memory"))
         assert await swarm.until(lambda: has_seat(3 - member), 400, 5.0)
 
-    play(committee(committee=2, polls_rarely=True, revision=revision), program)
+    play(committee(committee=2, polls_rarely=True), program)
 
 
 def test_members_on_slow_lines_do_not_slow_the_leader_down():

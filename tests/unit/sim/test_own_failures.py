@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.environments.scorer import zero_rewards
 from p2prl.errors import P2prlError
 from p2prl.learner.loop import LearnerLoop
@@ -149,4 +150,5 @@ def test_a_gradient_from_before_the_leaders_outage_is_no_evidence_against_a_memb
         faults = swarm.lives[swarm.leader()].context.log.faults
         assert not await swarm.until(lambda: any(faults.of(place.peer) for place in swarm.places), 20)
 
+    monkeypatch.setenv(FORCE_SHARING, "1")
     play(scenario(2, 2, committee=2, groups_per_step=2), program)

@@ -1,4 +1,4 @@
-"""Whole nodes of a committee of revision 2, in virtual time."""
+"""Whole nodes of a committee in virtual time."""
 
 import asyncio
 import itertools

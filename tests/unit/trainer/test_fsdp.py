@@ -83,7 +83,8 @@ def other_requests(ranks: Ranks, folder: Path) -> dict[str, Any]:
     learner.handle(protocol.Compute(0, unit, str(path)))
     ranks.all_gather(None)
     learner.handle(protocol.Check(0, unit, str(path)))
-    second = train(learner, msgspec.structs.replace(unit, parts=(PartFile(str(path), 5),)))
+    learner.handle(protocol.Add(0, msgspec.structs.replace(unit, parts=(PartFile(str(path), 5),)), True))
+    second = learner.handle(protocol.Train(0, unit, is_summed=True)).report
     learner.handle(protocol.Checkpoint(0))
     ranks.all_gather(None)
     learner.handle(protocol.Follow(0, first.path, first.version))

@@ -1,4 +1,4 @@
-"""In revision 2, a shared step is a lone learner's up to quantisation, and an unshared one is that bit for bit."""
+"""A shared step is a lone learner's up to quantisation, and an unshared one is that bit for bit."""
 
 import contextlib
 import math

@@ -23,9 +23,10 @@ from p2prl.trainer.collate import collate
 from p2prl.trainer.metrics import PartialGradient, by_group, merge
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import partials
+from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.parallel.messages import PartHead
 from p2prl.trainer.parallel.partials import MAX_ROUNDING, difference, weights_sample
-from p2prl.trainer.step import apply_gradient, compute_gradient
+from p2prl.trainer.step import compute_gradient
 from p2prl.trainer.trainer import Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 
@@ -101,46 +102,32 @@ def learner(policy, recipe, tmp_path) -> Trainer:
     return Trainer(dense, policy, folders, tmp_path / "checkpoints")
 
 
-def with_partials(learner: Trainer, step: StepInput, folder: Path) -> StepInput:
-    """Compute the step's four groups in two lots, in files."""
-    files = []
+def computed_units(learner: Trainer, step: StepInput, folder: Path) -> list[StepInput]:
+    """Compute the step's four groups in two work units, in files."""
+    units = []
     for number, picked in enumerate(([0], [1, 2, 3])):
         path = str(folder / f"part{number}")
         assert reply_to(learner, protocol.Compute(7, unit_of(step, picked), path)) == protocol.Computed(7)
-        files.append(PartFile(path, len(picked)))
-    return msgspec.structs.replace(step, parts=tuple(files))
+        units.append(msgspec.structs.replace(unit_of(step, picked), parts=(PartFile(path, len(picked)),)))
+    return units
 
 
 def test_a_step_from_files_is_the_step_of_one_learner(learner, policy, tools, tmp_path) -> None:
     step = tools.make_step(policy, 4, 1, rho_on=0.0)
-    step = with_partials(learner, step, tmp_path)
-    merged = partials.merge_files(policy, step, learner._recipe.learner)
+    total = GradientSum(policy, learner._recipe)
+    for number, unit in enumerate(computed_units(learner, step, tmp_path)):
+        total.add_file(unit, collate(unit, 8), Path(unit.parts[0].path), math.inf)
+        learner.handle(protocol.Add(1, unit, is_first=not number))
+    merged = total.take(step)
     alone = compute_gradient(policy, collate(step, 8), learner._recipe)
     assert relative_error(merged.gradient, alone.gradient) < 0.02  # 8 bits a value
     assert merged.ess.rho == pytest.approx(alone.ess.rho, rel=1e-9)
     for mine, theirs in zip(by_group(merged, 4), by_group(alone, 4), strict=True):
         assert sorted(mine) == pytest.approx(sorted(theirs), abs=1e-5)
-    trained = reply_to(learner, protocol.Train(2, step))
+    trained = reply_to(learner, protocol.Train(2, step, is_summed=True))
     assert isinstance(trained, protocol.Trained) and trained.report.version == policy.version
     assert (trained.report.num_answers, trained.report.metrics["skipped"]) == (32, 0.0)
     assert [len(ratios) for ratios in trained.report.log_ratios] == [8] * 4
-
-
-@pytest.mark.parametrize(
-    ("name", "share", "times"), [("addition", 1.0, 1.0), ("addition", 0.01, 2.0), ("addition-lora", 0.01, 1.0)]
-)
-def test_a_thinned_step_of_all_weights_has_a_higher_rate(
-    tools, tmp_path, name: str, share: float, times: float
-) -> None:
-    recipe = recipe_with(find(name)[0], learner={"part_share": share})
-    policy = Policy.load(recipe, tmp_path / "models")
-    step = tools.make_step(policy, 2, 1)
-    alone = compute_gradient(policy, collate(step, 8), recipe)
-    partials.write(path := tmp_path / "part", alone, step, recipe, weights_sample(policy, step))
-    shared = msgspec.structs.replace(step, parts=(PartFile(str(path), 2),))
-    merged = partials.merge_files(policy, shared, recipe.learner)
-    one, thinned = (apply_gradient(policy, part, recipe, 1.0).metrics["lr"] for part in (alone, merged))
-    assert one > 0 and thinned == pytest.approx(times * one, rel=1e-4)
 
 
 def forge(path: Path, **over: Any) -> None:
@@ -165,14 +152,14 @@ FORGED: tuple[tuple[dict[str, Any], str], ...] = (
 
 
 def test_a_part_that_contradicts_the_groups_is_named_and_changes_nothing(learner, policy, tools, tmp_path) -> None:
-    step = with_partials(learner, tools.make_step(policy, 4, 1), tmp_path)
-    first, second = (Path(part.path) for part in step.parts)
+    units = computed_units(learner, tools.make_step(policy, 4, 1), tmp_path)
+    first, second = (Path(unit.parts[0].path) for unit in units)
     honest = first.read_bytes()
 
     def refused() -> dict[int, str]:
-        reply = reply_to(learner, protocol.Train(3, step))
-        assert isinstance(reply, protocol.BadPartials) and policy.version == step.parent
-        return reply.found
+        replies = [reply_to(learner, protocol.Add(3, unit, True)) for unit in units]
+        assert policy.version == units[0].parent
+        return {n: reply.found[0] for n, reply in enumerate(replies) if not isinstance(reply, protocol.Added)}
 
     for over, says in FORGED:
         first.write_bytes(honest)
@@ -289,11 +276,11 @@ def test_a_member_without_the_version_is_found_by_its_first_part_however_small_t
     reply_to(member, protocol.Compute(2, unit, path))
     assert isinstance(reply_to(leader, protocol.Check(3, unit, path)), protocol.Checked), "within rounding"
     wrong = {0: "it was computed with other weights than the version's"}
-    assert reply_to(leader, protocol.Train(4, step)) == protocol.BadPartials(4, wrong)
+    assert reply_to(leader, protocol.Add(4, step, True)) == protocol.BadPartials(4, wrong)
     old.version = before
     reply_to(member, protocol.Follow(5, first.report.path, policy.version))
     reply_to(member, protocol.Compute(6, unit, path))
-    assert isinstance(reply_to(leader, protocol.Train(7, step)), protocol.Trained)
+    assert isinstance(reply_to(leader, protocol.Add(7, step, True)), protocol.Added)
 
 
 def test_adapters_of_version_0_may_be_rounded_differently(tools, tmp_path) -> None:
@@ -318,36 +305,6 @@ def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learne
     trained = reply_to(standby, protocol.Train(4, tools.make_step(other, 2, 4)))
     assert isinstance(trained, protocol.Trained) and "taken from the checkpoint" in trained.notes[0].text
     assert other.optimiser.num_steps == 3
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("optimiser", ["adamw", "schedule_free"])
-@pytest.mark.parametrize("copies", [False, True], ids=["from the start", "from a checkpoint"])
-def test_a_standby_that_repeats_the_steps_has_the_leaders_optimiser(
-    learner, tools, tmp_path, copies: bool, optimiser: str
-) -> None:
-    recipe = recipe_with(learner._recipe, learner={"optimiser": optimiser})
-    leader, other = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
-    learner = Trainer(recipe, leader, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
-    folders = Folders(tmp_path / "other" / "states", tmp_path / "other" / "blobs")
-    standby = Trainer(recipe, other, folders, tmp_path / "other" / "checkpoints")
-    steps, path = [], ""
-    for seed in (1, 2, 3):
-        (tmp_path / str(seed)).mkdir()
-        step = with_partials(learner, tools.make_step(leader, 4, seed, rho_on=0.0), tmp_path / str(seed))
-        trained = reply_to(learner, protocol.Train(2, step))
-        assert isinstance(trained, protocol.Trained)
-        steps.append(msgspec.structs.replace(step, rho_on=trained.report.rho_on))
-        path = trained.report.path
-        if seed == 1:
-            checkpoint.save(leader, tmp_path / "other" / "checkpoints", 0.0)
-    follow = protocol.Follow(3, path, leader.version, tuple(steps[copies:]), steps[1].parent if copies else None)
-    assert reply_to(standby, follow) == protocol.Followed(3, leader.version)
-    assert other.version == leader.version and other.optimiser.num_steps == 3
-    for name, master in leader.masters.items():
-        assert torch.equal(other.masters[name], master)
-    for mine, theirs in zip(other.optimiser.moments.values(), leader.optimiser.moments.values(), strict=True):
-        assert all(torch.equal(mine[key], theirs[key]) for key in mine)
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from p2prl.recipe import find
-from p2prl.step_records import PartFile
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import all_logprobs, with_base
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import partials
+from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.parallel.partials import weights_sample
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from tests.unit.trainer.test_partials import recipe_with, relative_error
@@ -59,8 +59,9 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
         recipe,
         weights_sample(policy, step),
     )
-    shared = msgspec.structs.replace(step, parts=(PartFile(str(tmp_path / "part"), 8),))
-    part = partials.merge_files(policy, shared, recipe.learner)
+    total = GradientSum(policy, recipe)
+    total.add_file(step, collate(step, 8), tmp_path / "part", float("inf"))
+    part = total.take(step)
     assert part.ess_weights.n > part.num_completions
     assert part.ess.rho < apply_gradient(policy, part, recipe, 1.0).metrics["lr_multiplier"] == part.ess_weights.rho < 1
 
