@@ -222,7 +222,7 @@ def _desktop_faults(source: random.Random, until: float, num_nodes: int) -> Iter
 
 
 def _with_surplus(scenario: Scenario) -> Scenario:
-    """Make workers quick enough for pools, of which half is kept."""
+    """Make workers quick enough for a surplus."""
     pace = replace(scenario.pace, generate_s=scenario.pace.generate_s / 8, group_s=scenario.pace.step_s / 16)
     return replace(scenario, pace=pace, learning=replace(scenario.learning, group_size=4, surplus=12, revision=2))
 
@@ -355,7 +355,6 @@ class _Search:
         if not self._found:
             await self._check_pace(healed_at)
         self._check_groups()
-        self._check_pools()
         self._check_restarts()
         self._check_lost_versions()
         self._check_logs()
@@ -592,26 +591,6 @@ class _Search:
                 self._broke(
                     "no group is lost", f"{group.hex()[:8]}, made by node {made.node} at {made.at:.0f} s, vanished"
                 )
-
-    def _check_pools(self) -> None:
-        """Each group has the size that the chain asked for, and is reported with the reward of all its completions."""
-        recorder = self._swarm.recorder
-        learning = self._scenario.learning
-        asked = {each.manifest.version: each.manifest.pool_size for each in recorder.published.values()}
-        sampled = {(made.num_completions, round(made.reward_mean, 9)) for made in recorder.made.values()}
-        for version in self._swarm.chain() if learning.surplus > 1 else ():
-            for group in version.groups:
-                made = recorder.made[group.id]
-                size = made.num_completions
-                # A successor begins anew, and a host of tools may be a version ahead.
-                is_asked = (
-                    size == asked.get(made.versions[0], size) or size == learning.group_size or learning.tool_turns
-                )
-                if not is_asked or len(group.kept) != (size > learning.group_size) * learning.group_size // 2:
-                    self._broke("pools follow the chain", f"{group.id.hex()[:8]} has {size}, and {group.kept} is kept")
-                is_whole = not group.kept or (group.num_answers, round(group.reward_mean, 9)) in sampled
-                if not is_whole and not learning.scorers:
-                    self._broke("rewards are of whole pools", f"{group.id.hex()[:8]} is reported as {group}")
 
     def _check_restarts(self) -> None:
         for place in self._swarm.places:

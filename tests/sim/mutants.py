@@ -11,14 +11,12 @@ from msgspec.structs import replace
 from p2prl.core.fitness import Fitness
 from p2prl.core.members import Members
 from p2prl.groups.admission_loop import AdmissionLoop
-from p2prl.groups.pools import Selector
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.store import Groups
 from p2prl.groups.table import GroupTable
 from p2prl.groups.verdicts import Verdicts
 from p2prl.leadership.heirs import Heirs
 from p2prl.learner.batch import BatchBuilder
-from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.suspects import Suspects
 from p2prl.peers.loop import PeersLoop
 from p2prl.recipe import REVISION
@@ -56,13 +54,13 @@ BROKEN_GRADER = replace(_TWO_LEARNERS, events=(OwnFault(30.0, LEADER, 20.0, "gra
 BROKEN_DRIVER = replace(_TWO_LEARNERS, num_learners=1, events=(OwnFault(30.0, LEADER, 90.0, "driver"),))
 # Each must pass without a planted bug.
 SCENARIOS = {"calm": CALM, "fork": FORK, "split": SPLIT, "outage": OUTAGE, "crash": CRASH}
-POOLS = replace(
+SURPLUS = replace(
     CALM,
     pace=Pace(step_s=2.0, generate_s=0.1, group_s=0.05),
     learning=replace(_LEARNING, groups_per_step=2, group_size=4, surplus=12, is_dictated=True),
     events=(Crash(30.0, LEADER, 5.0),),
 )
-SCENARIOS |= {"pools": POOLS}
+SCENARIOS |= {"surplus": SURPLUS}
 SCENARIOS |= {"judge": BROKEN_JUDGE, "grader": BROKEN_GRADER, "driver": BROKEN_DRIVER}
 UNEQUAL = with_speeds(replace(CALM, num_nodes=2, events=(Rest(30.0, 0, 20.0),)), (1.0, 0.2))
 SCENARIOS |= {"unequal": UNEQUAL, "nan": replace(_TWO_LEARNERS, events=(OwnFault(30.0, LEADER, 330.0, "nan"),))}
@@ -128,14 +126,6 @@ def _convict_at_once(worked: Callable, suspects: Suspects, batch: Any) -> list[b
     return list(suspects._strikes)
 
 
-def _audit_as_first(score: Callable, loop: LearnerLoop, audit: Any) -> object:
-    return score(loop, replace(audit, kept={}))
-
-
-def _report_the_kept(account: Callable, loop: LearnerLoop, report: Any, step: Any, *rest: Any) -> object:
-    return account(loop, report, step, *rest[:-1], list(step.groups))
-
-
 def _forget_deltas(scan: Callable, files: WeightStore) -> None:
     scan(files)
     files._content_bytes.clear()
@@ -168,13 +158,6 @@ MUTANTS = {
         "one healthy learner makes versions", "nan", Fitness, "failed", lambda *_: None
     ),
     "a slow leader stays": Mutant("the pace comes back", "unequal", Heirs, "choose", lambda *_: ""),
-    "audits take kept completions for the first ones": Mutant(
-        "no honest peer is blamed", "pools", LearnerLoop, "_score", _audit_as_first
-    ),
-    "the kept completions' reward is reported": Mutant(
-        "rewards are of whole pools", "pools", LearnerLoop, "_account", _report_the_kept
-    ),
-    "pools are trained on whole": Mutant("pools follow the chain", "pools", Selector, "to_train", lambda *_: {}),
     "a restart does not find the deltas": Mutant("no version is lost", "crash", WeightStore, "scan", _forget_deltas),
     "a step reuses the groups of the one being published": Mutant(
         "no loop fails", "crash", BatchBuilder, "_unused", lambda _, batches: batches._groups.to_train()
