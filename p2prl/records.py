@@ -106,7 +106,7 @@ class Manifest(Wire, frozen=True):
     have if it were on-policy, and `fresh_ess` has the statistics behind that estimate, by engine precision.
 
     Screening prefers groups whose rewards differ. If it put a group into the batch, `group_rewards[i]` and
-    `group_answers[i]` are those of the group it displaced. Both are of whole pools, so their mean stays an unbiased
+    `group_answers[i]` are those of the group it displaced. So their mean stays an unbiased
     estimate of the policy's reward.
     """
 
@@ -131,8 +131,8 @@ class Manifest(Wire, frozen=True):
     # A committee member's id for each of its partial gradients that failed a check.
     strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()
     screened_out: Annotated[tuple[Tag, ...], Meta(max_length=MAX_SCREENED_OUT)] = ()  # prefixes of group ids
-    pool_size: Count = 0  # completions in a group that begins under this version; 0: the recipe's. See `groups.pools`
-    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=1024)] = ()  # of each group, only beside `parts`
+    pool_size: Count = 0  # A leader before 0.7 may ask for groups of this size, called pools; 0: the recipe's.
+    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=1024)] = ()  # It trained on these completions of each pool.
     alone_ms: Count = 0  # in which the leader alone would generate these rollouts and train on them; 0: not known
 
 
@@ -442,10 +442,7 @@ class PartFile(msgspec.Struct, frozen=True):
 
 
 class PoolSample(msgspec.Struct, frozen=True):
-    """What the trainer needs to estimate a pool's gradient from the kept completions. See `groups/pools.py`.
-
-    The weights and both counts are scaled so that the pool counts as one group of the recipe's size.
-    """
+    """The type of `StepInput.pools`, which has no effect."""
 
     weights: tuple[float, ...]  # of the kept completions
     rewards: tuple[float, ...]  # of all completions that have a token to train on
@@ -458,7 +455,7 @@ class PoolSample(msgspec.Struct, frozen=True):
 class StepInput(msgspec.Struct, frozen=True):
     """The data of one optimiser step. `ages[g][v]` is the staleness of `groups[g].versions[v]`, in versions before `parent`.
 
-    Without `parts` the trainer computes the gradient of all groups itself; with them, they cover the groups in their order.
+    Without `parts` the trainer computes the gradient of all groups itself; a member's work unit has its file there.
     The trainer writes a delta from each of `bases`, the parent first. It also publishes the full weights (an anchor) if
     `anchor` is set or a delta would not be smaller.
     """
@@ -476,10 +473,11 @@ class StepInput(msgspec.Struct, frozen=True):
     fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for rho_on, by engine precision
     chances: dict[Hash, float] = {}  # sampling probability of each group's prompt, relative to uniform
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
-    kept: dict[Hash, Indices] = {}  # for each group that is part of a pool, its completions' places there
-    pool_multiple: float = 1.0  # the groups' mean size before selection, over the recipe's
-    pools: dict[Hash, PoolSample] = {}  # a group without an entry is trained on as a plain one
-    steered_rate: float = 0.0  # the parent's STEERED_RATE, or for a step that is repeated its own; 0.0: it has none
+    # The next three are released arguments without an effect.
+    kept: dict[Hash, Indices] = {}
+    pool_multiple: float = 1.0
+    pools: dict[Hash, PoolSample] = {}
+    steered_rate: float = 0.0  # the parent's STEERED_RATE; 0.0: it has none
 
 
 class StepReport(msgspec.Struct, frozen=True):

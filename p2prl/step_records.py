@@ -7,9 +7,7 @@ import msgspec
 # These are defined in `records`, which has exported the input and the report of a step since 0.1.0.
 from p2prl.records import UNIT_RANGE as UNIT_RANGE
 from p2prl.records import DeltaBase as DeltaBase
-from p2prl.records import Indices as Indices
 from p2prl.records import PartFile as PartFile
-from p2prl.records import PoolSample as PoolSample
 from p2prl.records import StepInput as StepInput
 from p2prl.records import StepReport as StepReport
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from p2prl.config import NodeConfig, RolloutSection
 from p2prl.founder_code.environment import EnvironmentWithCode
-from p2prl.groups import pools, rewards
+from p2prl.groups import rewards
 from p2prl.learner.committee.leader import unit_of
 from p2prl.node.base_model import prepare_base
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, greedy, standalone_rollouts
@@ -154,11 +154,10 @@ class Lockstep:
                     )
         return groups
 
-    async def train(self, groups, publishes=True, kept=(), units=None, leader=""):
+    async def train(self, groups, publishes=True, units=None, leader=""):
         """Make the next version, with its delta if it `publishes`, and return the step's metrics.
 
-        `kept` has the completions to train on for each group, or () for one that is not a pool. A shared step has
-        `units`: the places of each learner's groups. `unit_costs` then has what each took.
+        A shared step has `units`: the places of each learner's groups. `unit_costs` then has what each took.
         """
         parent = self.head
         if self.recipe.has_reward_code:
@@ -167,7 +166,6 @@ class Lockstep:
             )
         reward_range = rewards.range_in(self._scale)
         step = replace(self._step_of(groups), reward_range=rewards.nonzero_range(reward_range))
-        step = pools.with_kept(step, pools.unpacked(step.group_ids, kept), self._trained)
         self.unit_costs = {}
         if units:
             step = await self._sum_gradients(step, units, leader)
@@ -220,10 +218,9 @@ class Lockstep:
     def expected_gradient_bytes(self):
         return usual_gradient_bytes(self._trained, Path(self.head.path).stat().st_size // 2)
 
-    async def audit(self, group, indices):
-        """Audit some completions of a group, or all for (). Return the log-likelihood ratio of forged to honest."""
-        step = self._step_of([pools.only(group, indices)])
-        step = replace(step, kept={step.group_ids[0]: indices})
+    async def audit(self, group):
+        """Audit a group. Return the log-likelihood ratio of forged to honest."""
+        step = self._step_of([group])
         states = (*self._old, self.head)
         with self._stage("audit"):
             reply = await self._trainer.request(

@@ -23,7 +23,6 @@ from p2prl.allocation.screening import priority, reward_variance
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
-from p2prl.groups import pools
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy
 from p2prl.operations.presets import is_starter, write_presets
@@ -140,8 +139,10 @@ async def _train(
         for step in steps:
             while len(sampled) <= run.staleness:
                 first = (step + len(sampled)) * num_groups
-                sampled.append(await node.generate(range(first, first + num_groups), run.seed, recipe.pool_sizes[-1]))
-            for name, value in (await _step(node, sampled.popleft(), step)).items():
+                sampled.append(
+                    await node.generate(range(first, first + num_groups), run.seed, recipe.sampling.group_size)
+                )
+            for name, value in (await _step(node, sampled.popleft())).items():
                 run.metrics.setdefault(name, []).append(value)
             run.steps.append(step)
             await node.load()
@@ -152,15 +153,13 @@ async def _train(
                 await _save(node, run, folder)
 
 
-async def _step(node: Lockstep, groups: Sequence[Group], step: int) -> dict[str, float | None]:
+async def _step(node: Lockstep, groups: Sequence[Group]) -> dict[str, float | None]:
     """Screen and select as a leader does, and train. Reward, length and signal are of all that was sampled."""
     recipe = node.recipe
     ranked = sorted(
         groups, key=lambda group: -priority(reward_variance([each.reward for each in group.trajectories]), recipe)
     )
-    batch = {rank.to_bytes(32): group for rank, group in enumerate(ranked[: recipe.learner.groups_per_step])}
-    kept = pools.packed([*batch], pools.Selector(recipe, step.to_bytes(8)).to_train(batch))
-    metrics = await node.train([*batch.values()], publishes=False, kept=kept)
+    metrics = await node.train(ranked[: recipe.learner.groups_per_step], publishes=False)
     trajectories = [trajectory for group in groups for trajectory in group.trajectories]
     has_gradient = bool(metrics["grad_norm"])
     return {

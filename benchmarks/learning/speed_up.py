@@ -109,7 +109,7 @@ def speed_up(
 
     All work is real, and time is virtual: each machine has one core, and work takes its measured CPU time. Saved runs are
     recognised by the recipe's name, the arm and the seed; the newest counts. An arm changes only the keys that it names,
-    so a fixed rate also needs learner.max_step_kl=0. A machine alone has no surplus, and so no pools.
+    so a fixed rate also needs learner.max_step_kl=0. A machine alone has no surplus.
     """
     chosen, text = recipes.find(recipe, (report.home.recipes,))
     variants = {

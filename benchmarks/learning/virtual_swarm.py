@@ -29,7 +29,7 @@ from p2prl.allocation.supply import Queue
 from p2prl.allocation.timings import Claim
 from p2prl.allocation.window import SamplingWindow
 from p2prl.errors import P2prlError
-from p2prl.groups import batch_selection, pools
+from p2prl.groups import batch_selection
 from p2prl.learner.committee.shared_step import work_of
 from p2prl.operations.speed_up import broadcast_s, upload_s
 from p2prl.records import Group
@@ -71,7 +71,6 @@ class VirtualSwarm:
         self._latency_s = latency_s
         self._up_mbit = up_mbit
         self._controller = Controller(recipe, LEADER, Delays())
-        self._selector = pools.Selector(recipe, seed.to_bytes(8))
         self._quota = quota.initial_quota(recipe.learner, num_workers + 1)
         self._size = recipe.sampling.group_size
         self._machines = {
@@ -96,7 +95,7 @@ class VirtualSwarm:
         rules = replace(batch_selection.rules_of(node.recipe), max_batch=controller.max_batch)
         drawn = batch_selection.choose(entries, math.inf, rules).batch
         eligible = [self._candidate(each) for each in batch_selection.in_order(entries, b"") if each.maker != LEADER]
-        selection = controller.screen(drawn, eligible, self._size, len(entries))
+        selection = controller.screen(drawn, eligible, len(entries))
         groups = {group_id: self._in_flight[group_id].group for group_id in selection.batch}
         ages = [*map(self._age, groups.values())]
         audit_s = await self._audit([*selection.batch, *selection.displaced.values()])
@@ -111,7 +110,6 @@ class VirtualSwarm:
             del self._in_flight[group_id]
         controller.supply.end_cycle(self._scoring_s, self.now)
         self._scoring_s = 0.0
-        self._size = controller.choose_pool_size(self._size)
         allowed = controller.after_step(self._quota, selection, ages, len(self._machines), self.now)
         self._quota = quota.with_floor(allowed, node.recipe.learner, len(self._machines))
         self._publish()
@@ -128,9 +126,8 @@ class VirtualSwarm:
         plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s)
         units = gradients.deal(sizes, plan.learners).units if plan else {}
         places = {peer: [*map([*groups].index, unit)] for peer, unit in units.items()}
-        kept = pools.packed([*groups], self._selector.to_train(groups))
         before_s = node.cpu_s["train and publish"]
-        metrics = await node.train([*groups.values()], kept=kept, units=places, leader=LEADER)
+        metrics = await node.train([*groups.values()], units=places, leader=LEADER)
         finish_s = node.cpu_s["train and publish"] - before_s
         costs = node.unit_costs
         self.now += costs[LEADER].compute_s if LEADER in costs else 0.0
@@ -198,11 +195,7 @@ class VirtualSwarm:
                 )
                 for name, sent in arrived.items()
             ]
-            supplied = {
-                name: (len(sent.group.trajectories), self._age(sent.group))
-                for name, sent in arrived.items()
-                if sent.worker != LEADER
-            }
+            supplied = {name: len(sent.group.trajectories) for name, sent in arrived.items() if sent.worker != LEADER}
             has_batch = len(arrived) >= self._node.recipe.learner.groups_per_step
             self._controller.supply.observe(Queue(supplied, len(arrived), has_batch), self.now)
             if has_batch:
@@ -279,7 +272,6 @@ class VirtualSwarm:
             self._num_used += 1
             group = self._in_flight[group_id].group
             is_due = self._num_used % AUDIT_ONE_GROUP_IN == 0 and self._age(group) <= NUM_OLD
-            indices = self._selector.to_audit({group_id: group}).get(group_id, ())
-            if is_due and await node.audit(group, indices) > LOG_LIMIT:
+            if is_due and await node.audit(group) > LOG_LIMIT:
                 raise P2prlError("an honest group failed its audit")
         return node.cpu_s.total() - before_s

@@ -9,7 +9,6 @@ gradients   whether a step is shared, who computes which groups, and how large a
 seats       which members need not keep a trainer
 demand      how many groups workers may have in flight
 screening   which groups of a surplus replace those of a batch
-pool_size   how many completions a group has
 bottleneck  what limits the run
 
 quota       how the leader announces its demand, and how a worker follows it

@@ -16,7 +16,7 @@ class Bottleneck(NamedTuple):
     advice: str
 
 
-BOTTLENECKS = (  # a code is a place here, so new ones are appended
+BOTTLENECKS = (  # a code is a place here, so new ones are appended, and those of older leaders stay
     Bottleneck("generation", "the learner waits for rollouts or makes them itself, so more workers speed the run up"),
     Bottleneck("training", "more workers still help, since the learner then picks from more completions"),
     Bottleneck("training", "the workers have time to spare, so only a faster learner or a committee speeds the run up"),
@@ -40,13 +40,11 @@ class Signs(NamedTuple):
     unscored: float  # batches that are here, and wait to be checked or scored
     unpulled: float  # batches that are announced, and wait to be downloaded
     is_scoring_full: bool  # it takes all the slots or CPU time that it may have
-    are_pools_late: bool
     can_select_more: bool
     uses_surplus: bool  # by the recipe
     ready: float = 0.0  # steps whose groups wait now; no mean, which would keep the shortage of the start
     may_share: bool = False  # the leader decides for each step whether to share it
     is_shared: bool = False  # the last step
-    can_grow_pools: bool = False
     is_starved: bool = False  # workers have not caught up since the leader last waited for them
 
 
@@ -60,14 +58,12 @@ def find(signs: Signs) -> int:
     spares_workers = signs.may_share and not signs.is_shared and signs.is_starved
     if not is_ready and (signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM or spares_workers):
         return GENERATION
-    if signs.may_share and (signs.is_shared or is_ready or not signs.can_grow_pools):
+    if signs.may_share:
         return SHARED if signs.is_shared else UNSHARED
     if not signs.uses_surplus:
         return NO_SELECTION
     if is_ready:
         return TRAINING
-    if signs.are_pools_late:
-        return SLOW_WORKERS
     return SELECTION if signs.can_select_more else TRAINING
 
 

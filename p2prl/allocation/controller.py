@@ -1,7 +1,7 @@
 """The leader's decisions about the swarm's work. No I/O, no clock.
 
 Machines' time goes first to the gradients of a step, where sharing it pays, and then to the rollouts of the next batch. What
-is left makes a shared batch larger, then feeds screening, and last of all grows pools. Beyond that, machines rest.
+is left makes a shared batch larger, and then feeds screening. Beyond that, machines rest.
 """
 
 from collections import deque
@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from p2prl.allocation import gradients
 from p2prl.allocation.delays import Delays
 from p2prl.allocation.demand import Demand
-from p2prl.allocation.pool_size import PoolSizer
 from p2prl.allocation.quota import Quota
 from p2prl.allocation.screening import Candidate, Screener, Selection
 from p2prl.allocation.supply import Supply
@@ -26,13 +25,10 @@ class Controller:
 
     def __init__(self, recipe: Recipe, leader: str, delays: Delays) -> None:
         self._learner = recipe.learner
-        self._group_size = recipe.sampling.group_size
         self.supply = Supply(recipe)
         self.timings = Timings(leader)
-        self.pools = PoolSizer(recipe, self.supply)
         self._demand = Demand(recipe.learner, delays)
         self._screener = Screener()
-        self._has_pools = recipe.max_pool_multiple > 1
         self._is_sharing = False
         self._awaits_workers = False  # the last step was planned without enough of them, as before friends have joined
         # A committee's first quota has no room for screening. It gets that at the first step that is not worth sharing.
@@ -65,14 +61,14 @@ class Controller:
         estimate = self.timings.estimate(members, waited_s)
         return estimate and estimate._replace(supply_s=supply_s)
 
-    def screening(self, pool_size: int) -> float:
-        """Return how many groups of this size to ask for, for each of the recipe's batch slots."""
+    def screening(self) -> float:
+        """Return how many groups to ask for, for each of the recipe's batch slots."""
         if self._learner.surplus == 1:
             return self._learner.screening
-        return max(1.0, min(self._learner.max_screening, self.supply.affordable * self._group_size / pool_size))
+        return max(1.0, min(self._learner.max_screening, self.supply.affordable))
 
     def screen(
-        self, batch: Sequence[Hash], eligible: Sequence[Candidate], pool_size: int, num_proven: int, backlog: int = 0
+        self, batch: Sequence[Hash], eligible: Sequence[Candidate], num_proven: int, backlog: int = 0
     ) -> Selection:
         """Screen a random batch. Of the `num_proven` waiting groups, the `eligible` ones may compete.
 
@@ -80,18 +76,14 @@ class Controller:
         """
         num_slots = self._learner.groups_per_step
         self._useful.extend(group.priority > 0 for group in eligible[:num_slots])
-        factor = self.screening(pool_size)
-        if self._is_sharing and not self._has_pools and any(self._useful):
+        factor = self.screening()
+        if self._is_sharing and any(self._useful):
             # Members' rollouts slow their gradients, so they only replace the groups that teach nothing.
             factor = min(factor, len(self._useful) / sum(self._useful))
         num_wanted = (factor - 1) * num_slots * len(eligible) / max(1, num_proven)
         self._num_challengers = max(0.0, num_wanted - backlog)
-        num_spare = self.supply.num_spare(pool_size, len(eligible), self.max_batch)
+        num_spare = self.supply.num_spare(len(eligible), self.max_batch)
         return self._screener.select(batch, eligible, num_spare, self._learner.max_screening)
-
-    def choose_pool_size(self, before: int) -> int:
-        """Return the size of the groups that begin under a new version."""
-        return self.pools.after_step(before, self.max_batch / self._learner.groups_per_step)
 
     def after_step(
         self, quota: Quota, selection: Selection, ages: Iterable[int], num_members: int, now: float

@@ -1,6 +1,6 @@
 """The leader's one estimate of the supply of rollouts. No I/O, no clock.
 
-The supply is the scored completions that proven workers deliver while the learner makes one step, in plain batches. So a
+The supply is the scored completions that proven workers deliver while the learner makes one step, in batches. So a
 slow link, judge or tool lowers it as slow workers do.
 """
 
@@ -27,7 +27,7 @@ MIN_S = 1e-3
 class Queue(NamedTuple):
     """What the learner finds when it looks for a batch."""
 
-    supplied: Mapping[Hash, tuple[int, int]]  # the size and staleness of other, proven workers' groups
+    supplied: Mapping[Hash, int]  # the sizes of other, proven workers' groups
     num_proven: int  # groups that could fill a batch slot, with the leader's own
     has_batch: bool
     num_new: int = 0  # those of new keys
@@ -44,7 +44,6 @@ class Cycle:
     total_s: float = 0.0
     scoring_s: float = 0.0
     num_completions: int = 0  # that arrived
-    delay: float = 0.0  # their staleness, summed
     expired: set[Hash] = field(default_factory=set)
 
     @property
@@ -67,10 +66,9 @@ class Supply:
     def observe(self, queue: Queue, now: float) -> None:
         cycle = self._open = self._open or Cycle(queue.num_proven, queue.num_new)
         cycle.expired.update(queue.expired)
-        for group_id, (size, age) in queue.supplied.items():
+        for group_id, size in queue.supplied.items():
             if group_id not in self._waiting:
                 cycle.num_completions += size
-                cycle.delay += size * age
         self._waiting = set(queue.supplied)
         if self._began_at is None:
             self._began_at = now
@@ -104,7 +102,7 @@ class Supply:
 
     @property
     def batches(self) -> float:
-        """The plain batches that workers deliver in the time of a step."""
+        """The batches that workers deliver in the time of a step."""
         rate = sum(cycle.num_completions for cycle in self.cycles) / self._total_s
         return rate * self._step_s / self._batch_size
 
@@ -118,11 +116,6 @@ class Supply:
     def has_reserve(self) -> bool:
         """Whether the quota holds workers back, so that their supply seems lower than it is."""
         return len(self._waiting) >= (1 + MAX_RESERVE) * self._num_slots
-
-    @property
-    def delay(self) -> float:
-        """The mean staleness at which completions arrive."""
-        return sum(cycle.delay for cycle in self.cycles) / max(1, sum(cycle.num_completions for cycle in self.cycles))
 
     @property
     def idle_share(self) -> float:
@@ -146,7 +139,7 @@ class Supply:
         is_supplied = self.has_reserve or (self.batches >= 1 and not has_stalled)
         return is_supplied and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
 
-    def num_spare(self, group_size: int, num_waiting: int, num_slots: int) -> int:
+    def num_spare(self, num_waiting: int, num_slots: int) -> int:
         """Return how many of the waiting groups can be used up beside a batch, without making a later step wait.
 
         A leader that always generates needs no reserve, which would only grow stale. It uses up any surplus that lasts.
@@ -154,7 +147,7 @@ class Supply:
         if not self._keeps_reserve:
             surpluses = [cycle.num_proven - num_slots for cycle in self.cycles][1 - REMEMBERED :]
             return FLUCTUATION * max(0, min(surpluses, default=0))
-        num_arriving = round(self.batches * self._batch_size / group_size)
+        num_arriving = round(self.batches * self._num_slots)
         num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches >= 1 else 0
         return max(0, num_arriving - num_slots, num_excess)
 

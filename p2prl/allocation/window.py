@@ -21,15 +21,15 @@ class SamplingWindow:
         self._is_limited = learner.surplus > 1 or recipe.plans_sharing
         self._least_on_gpu = learner.max_in_flight * recipe.sampling.group_size
         self._least = min(self._least_on_gpu, learner.groups_per_step * recipe.sampling.group_size)
-        self._most = learner.max_in_flight * max(recipe.pool_sizes)
+        self._most = self._least_on_gpu
         self._num_completions = 0.0
 
-    def max_groups(self, pool_size: int, num_nodes: int = 1, *, on_gpu: bool) -> int | None:
+    def max_groups(self, group_size: int, num_nodes: int = 1, *, on_gpu: bool) -> int | None:
         """Return how many groups of this size may be sampled at once; None if only the quota limits them."""
         if not self._is_limited:
             return None
         num_completions = max(self._num_completions, self._least_on_gpu if on_gpu else self._least_on_cpu(num_nodes))
-        return max(1, int(num_completions / pool_size))
+        return max(1, int(num_completions / group_size))
 
     def finished(self, num_versions: int, num_nodes: int = 1) -> None:
         """Take a batch during which so many versions appeared."""

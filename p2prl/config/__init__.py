@@ -139,7 +139,7 @@ class LearnerSection(Section):
 
 class RewardSection(Section):
     timeout_s: Annotated[float, Field(gt=0, le=3600)] = 60.0
-    """The most seconds that a recipe's reward code may take for one group. A pool gets more, in proportion."""
+    """The most seconds that a recipe's reward code may take for one group. A larger group gets more, in proportion."""
     tool_timeout_s: Annotated[float, Field(gt=0, le=600)] = 10.0
     """The most seconds for one call of a tool. The model then gets an error as its result."""
     episodes: Annotated[int, Field(ge=1, le=2**16)] = 2048

@@ -172,7 +172,7 @@ class RewardClient:
         """Return the scores, and whether the process was ended for its memory. `holder` has the episodes `key`."""
         reward = self._recipe.reward
         shape = len(group.completions), len(reward.functions)
-        # A pool has the time of as many plain groups as it holds.
+        # A larger group has the time of as many plain groups as it holds.
         sampling = self._recipe.sampling
         size = sampling.group_size if self._recipe.revision > 1 else sampling.max_group_size
         timeout_s = self._settings.timeout_s * max(1.0, len(group.completions) / size)

@@ -82,7 +82,7 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     precisions: tuple[str, ...] = (*WIDE, "int8")
     is_verifiable: bool = False  # workers sample with seeded random numbers, which learners can check in an audit
     hard_group_size: int = 0  # the group size of hard prompts; 0: the same as for others
-    pool_sizes: tuple[int, ...] = ()  # the larger sizes that a leader may ask for
+    pool_sizes: tuple[int, ...] = ()  # the larger sizes that a leader before 0.7 may ask for
 
     @property
     def sizes(self) -> set[int]:

@@ -35,7 +35,7 @@ _TICKETS = bytes(HARD if 0 < level < HARD_BELOW else SOLVED if level >= SOLVED_F
 class Difficulty:
     """One version's table, which is empty if sampling is uniform. `period`: the size of a finite prompt set.
 
-    `pool_size` is the group size that the version's leader asks for. It counts only where the recipe allows it.
+    `pool_size` is the group size that a leader before 0.7 asks for. It counts only where the recipe allows it.
     """
 
     def __init__(self, recipe: Recipe, period: int | None = None, table: bytes = b"", pool_size: int = 0) -> None:

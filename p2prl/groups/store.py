@@ -18,7 +18,6 @@ from p2prl.errors import BadRecord, PeerError
 from p2prl.groups import rewards
 from p2prl.groups.outbox import Outbox
 from p2prl.groups.outcomes import SCREENED_OUT
-from p2prl.groups.pools import Selector
 from p2prl.groups.prompt_tables import PromptTables
 from p2prl.groups.pull_queue import PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
@@ -51,7 +50,6 @@ class Groups:
         self._table = GroupTable(database, context.swarm)
         self.pulls = PullQueue()
         self.prompts = PromptTables(context, versions)
-        self.selector = Selector(context.recipe, context.identity.sign(b"p2prl pools 1\0" + context.swarm))
         self.refused_here: dict[str, int] = {}  # peers' groups that this node refused since it started, by reason
         self._newest: dict[Hash, Version] = {}  # newest version of each waiting group whose first is too stale
         self._refusals = BoundedDict[Hash, str](MAX_REFUSALS)  # reasons: a group refused at admission has no row

@@ -23,11 +23,10 @@ from statistics import fmean
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import P2prlError
-from p2prl.groups import pools
 from p2prl.groups.store import Groups
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Hash, Version
-from p2prl.step_records import DeltaBase, Indices, StepInput
+from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer.protocol import Audited
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.chain import retention
@@ -62,7 +61,6 @@ class AuditQueue:
         self._unrebuildable: dict[Hash, int] = {}
         self._advanced_at_step = -math.inf
         self._has_work = asyncio.Event()
-        self.indices: dict[Hash, Indices] = {}  # of the completions that the last `plan` took from each pool
 
     def may_choose(self, group_id: Hash) -> bool:
         """Whether a waiting group could be audited, if a batch took it now."""
@@ -77,13 +75,10 @@ class AuditQueue:
         """Return the batch without the groups that must wait, and the groups to audit now. Call it until there are none.
 
         `seed` decides whether this is a step with random audits; it is the head's id unless the step's parent is newer.
-        The groups to audit have only the completions that an audit covers.
         """
         if not self._context.recipe.sampling.is_verifiable:
             return dict(batch), {}
-        whole = {**batch, **self._groups.load(self._waiting(self._built.keys() - batch.keys()))}
-        self.indices = self._groups.selector.to_audit(whole)
-        covered = dict(zip(whole, pools.cut(whole, whole.values(), self.indices), strict=True))
+        covered = {**batch, **self._groups.load(self._waiting(self._built.keys() - batch.keys()))}
         if trusted := [
             _num_tokens(covered[group_id])
             for group_id, group in batch.items()

@@ -16,7 +16,6 @@ from msgspec import Meta
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError, PeerError
-from p2prl.groups import pools
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.member import CommitteeMember
@@ -82,7 +81,6 @@ class DelegatedAudits:
             body = await context.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
             # `Lot`: a work unit's message, used here for its ids.
             unit = codec.decode(body, Lot)
-            indices = pools.unpacked(unit.group_ids, unit.kept)
             delegated = unit.group_ids[: self._max_groups]
             if self._leadership.stands_by():
                 admitted = {row.id for row in self._groups.to_train()}
@@ -94,20 +92,18 @@ class DelegatedAudits:
                 return
             async with self._gpu_lock.learn():
                 audit = StepInput(
-                    groups=pools.cut(groups, groups.values(), indices),
+                    groups=tuple(groups.values()),
                     group_ids=tuple(groups),
                     ages=ages,
                     parent=head,
                     term=0,
                     rho_on=0.0,
-                    kept=indices,
                 )
                 reply = await score(audit)
             if isinstance(reply, Audited) and not reply.missing:
                 findings = Findings(tuple(zip(groups, map(log_likelihood_ratio, reply.evidence), strict=True)))
                 for group_id, log_ratio in findings.bets:  # this node may lead next
-                    if group_id not in indices:  # of a pool, it would then keep other completions
-                        context.trust.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
+                    context.trust.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
                 await context.transport.call(leader, REPORT, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
             if error.code != "unknown_method":
@@ -129,8 +125,7 @@ class DelegatedAudits:
         due = (row for row in rows if row.id not in taken and audits.may_delegate(row.maker, row.id))
         self._delegated[peer] = {row.id: row.maker for row in islice(due, self._max_groups)}
         ids = tuple(self._delegated[peer])
-        indices = self._groups.selector.to_audit(self._groups.load(ids)) if context.recipe.learner.surplus > 1 else {}
-        return codec.encode(Lot(0, ids, kept=pools.packed(ids, indices)))
+        return codec.encode(Lot(0, ids))
 
     async def _on_findings(self, peer: str, body: bytes) -> bytes:
         self._context.rosters.check(peer, "audits groups")

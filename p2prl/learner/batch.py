@@ -12,7 +12,7 @@ from p2prl.allocation.controller import Controller
 from p2prl.allocation.screening import Candidate, Selection, priority
 from p2prl.allocation.supply import Queue
 from p2prl.core.context import NodeContext
-from p2prl.groups import batch_selection, pools
+from p2prl.groups import batch_selection
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.learner.audit_queue import AuditQueue
@@ -82,12 +82,6 @@ class BatchBuilder:
         pending = self._pending()
         return self._versions.head if pending is None else pending.report.version
 
-    @property
-    def pool_size(self) -> int:
-        """The size of the groups that begin under `parent`."""
-        pending = self._pending()
-        return self._groups.prompts.difficulty(self._versions.head).pool_size if pending is None else pending.pool_size
-
     def _from_parent(self, age: int | None) -> int | None:
         """Turn a staleness under the head into one under `parent`."""
         return None if age is None else age + (self._pending() is not None)
@@ -114,15 +108,15 @@ class BatchBuilder:
             return batch_selection.with_newcomer(choice, candidates, self._rules) if is_owed else choice
 
         choice = await asyncio.to_thread(choose)
-        queue = self._queue_of(waiting, self.parent.step, bool(choice.batch))
+        queue = self._queue_of(waiting, bool(choice.batch))
         self._controller.supply.observe(queue, self._context.now())
         return choice
 
-    def _queue_of(self, waiting: Waiting, step: int, has_batch: bool) -> Queue:
+    def _queue_of(self, waiting: Waiting, has_batch: bool) -> Queue:
         supplied = (row for row in waiting.rows if not row.own and row.maker not in waiting.new)
         num_proven, num_new = batch_selection.num_usable(self._entries, self._rules)
         return Queue(
-            supplied={row.id: (row.num_answers, max(0, step - row.version.step)) for row in supplied},
+            supplied={row.id: row.num_answers for row in supplied},
             num_proven=num_proven,
             has_batch=has_batch,
             num_new=num_new,
@@ -152,7 +146,7 @@ class BatchBuilder:
         ordered = batch_selection.in_order(eligible, self._secret)
         recipe = self._context.recipe
         candidates = [Candidate(entry.id, entry.maker, priority(entry.reward_variance, recipe)) for entry in ordered]
-        return self._controller.screen(batch, candidates, self.pool_size, len(proven), backlog)
+        return self._controller.screen(batch, candidates, len(proven), backlog)
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
         """Read the groups of a batch. Other tasks run in between, since a large group takes milliseconds."""
@@ -211,8 +205,7 @@ class BatchBuilder:
         trusted = (row for row in self._unused() if not self._is_restricted(row.maker))
         rows = (row for row in trusted if row.id not in chosen and row.version == self.parent)
         wanted = itertools.islice(rows, max(0, RHO_ON_GROUPS - len(chosen)))
-        groups = self._groups.load([row.id for row in wanted]).values()
-        return tuple(pools.unselected(group, self._context.recipe) for group in groups)
+        return tuple(self._groups.load([row.id for row in wanted]).values())
 
     async def waiting(self) -> Waiting:
         rows = self._unused()

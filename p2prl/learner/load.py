@@ -12,6 +12,7 @@ from p2prl.groups.reward_queue import SLOW_NOTICE
 from p2prl.groups.store import Groups
 from p2prl.records import Group
 
+ENOUGH_SCREENING = 2.0  # Beyond so many groups for each batch slot, further workers gain little.
 NEARLY = 0.7  # of the bound on scoring, from which the status counts it as reached
 
 
@@ -54,13 +55,11 @@ class LeaderLoad:
             unscored=unscored,
             unpulled=unpulled,
             is_scoring_full=supply.affordable * NEARLY <= supply.batches or SLOW_NOTICE in context.log.notices,
-            are_pools_late=controller.pools.is_late,
-            can_select_more=controller.pools.can_use_more,
+            can_select_more=supply.batches < min(ENOUGH_SCREENING, learner.max_screening),
             uses_surplus=learner.max_screening > 1,
             ready=num_waiting / (len(trained) + num_screened_out) - 1,
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
-            can_grow_pools=context.recipe.max_pool_multiple > 1 and controller.pools.can_use_more,
             is_starved=supply.shortage_s > 0,
         )
         return bottleneck.find(signs)

@@ -27,7 +27,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import LearnerError, P2prlError
-from p2prl.groups import pools, rewards
+from p2prl.groups import rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.verdicts import Verdicts
@@ -304,7 +304,6 @@ class LearnerLoop:
             parent=self._batches.parent,
             term=self._leadership.term,
             rho_on=0.0,
-            kept=self.audit_queue.indices,
         )
         began = self._context.now()
         try:
@@ -328,9 +327,7 @@ class LearnerLoop:
         versions = self._versions
         leadership = self._leadership
         ids = tuple(group_id for group_id in selection.batch if group_id in passed)
-        sampled = {group_id: passed[group_id] for group_id in ids}
-        kept = self._groups.selector.to_train(sampled)
-        groups = tuple(sampled.values())
+        groups = tuple(passed[group_id] for group_id in ids)
         pending = self._publisher.pending
         parent = versions.manifest(versions.head_id) if pending is None else pending.report
         fresh_ess = {} if parent is None else parent.fresh_ess
@@ -354,7 +351,6 @@ class LearnerLoop:
             reward_range=rewards.nonzero_range(rewards.range_in(scale)),
             steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
         )
-        step = pools.with_kept(step, kept, recipe)
         snapshot = versions.files.stage(versions.max_bytes)
         with contextlib.ExitStack() as unless_published:
             unless_published.callback(versions.files.unstage, snapshot)
@@ -375,7 +371,7 @@ class LearnerLoop:
             report: StepReport = reply.report
             if receipts:  # the learner only merged them
                 report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
-            report.metrics.update(reward_metrics(sample, scale, was_selected=bool(selection.displaced or kept)))
+            report.metrics.update(reward_metrics(sample, scale, was_selected=bool(selection.displaced)))
             await self._publisher.finish()  # of the parent
             follows_head = self._loaded_id == versions.head_id and step.parent == versions.head
             if not follows_head or not leadership.leads or report.version.term != leadership.term:
@@ -518,7 +514,6 @@ class LearnerLoop:
                 reward_mean=reward_mean(sampled),
                 num_answers=len(sampled.trajectories),
                 maker=group.maker,
-                kept=step.kept.get(group_id, ()),
             )
             for group_id, group, sampled in zip(step.group_ids, step.groups, sample, strict=True)
         ]
@@ -526,9 +521,9 @@ class LearnerLoop:
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._batches.last_step_at) if math.isfinite(self._batches.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s)
-        has_pools = context.recipe.learner.surplus > 1
+        has_surplus = context.recipe.learner.surplus > 1
         was_screened = bool(selection.displaced)
-        report.metrics.update(rollout_metrics(step, sample, has_pools=has_pools, was_screened=was_screened))
+        report.metrics.update(rollout_metrics(step, sample, has_surplus=has_surplus, was_screened=was_screened))
         report.metrics.update(split_staleness(step.groups, step.ages, self._batches.waits(step.group_ids)))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
         ages = [group_ages[0] for group_ages in step.ages]
@@ -538,7 +533,6 @@ class LearnerLoop:
         controller = self._controller
         leadership = self._leadership
         controller.supply.end_cycle(self._load.take_scoring_s(), context.now())
-        pool_size = controller.choose_pool_size(self._batches.pool_size)
         leadership.allow(
             controller.after_step(leadership.quota(), selection, ages, leadership.num_members, context.now())
         )
@@ -547,7 +541,7 @@ class LearnerLoop:
         report.metrics[bottleneck.METRIC] = code
         report.metrics.update(self._leadership.quota().in_metrics())
         scaled = [rewards.normalised(group, step.reward_range) for group in sample]
-        return MadeStep(step, report, trained, scaled, partial_grads, screened_out, pool_size, self._alone_ms(report))
+        return MadeStep(step, report, trained, scaled, partial_grads, screened_out, self._alone_ms(report))
 
     def _alone_ms(self, report: StepReport) -> int:
         """Estimate this machine's time to generate a step's completions and then train on them; 0 if it is not known."""

@@ -40,7 +40,6 @@ class MadeStep(NamedTuple):
     sample: Sequence[Group]
     receipts: tuple[PartReceipt, ...] = ()
     screened_out: Sequence[Hash] = ()
-    pool_size: int = 0  # under the new version
     alone_ms: int = 0
 
 
@@ -122,8 +121,7 @@ class Publisher:
                 self._groups.prompts.advance_table(made.step.parent, made.sample),
                 self._strikes(),
                 made.screened_out,
-                made.pool_size,
-                made.alone_ms,
+                alone_ms=made.alone_ms,
             )
             await self._weights.secure(report.version)
             if not self._is_wanted(report, parent_id) or manifest_id not in versions.tree:

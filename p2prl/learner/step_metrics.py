@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from p2prl.environments.display import ScoredTrajectory
-from p2prl.groups import batch_selection, pools, rewards
+from p2prl.groups import batch_selection, rewards
 from p2prl.groups.episodes.records import episode_metrics
 from p2prl.records import Group
 from p2prl.step_records import VARYING_FUNCTIONS, StepInput
@@ -31,7 +31,7 @@ def _varying(groups: Sequence[Group]) -> dict[str, float]:
 
 
 def rollout_metrics(
-    step: StepInput, sample: Sequence[Group], *, has_pools: bool, was_screened: bool
+    step: StepInput, sample: Sequence[Group], *, has_surplus: bool, was_screened: bool
 ) -> dict[str, float]:
     """Return the staleness of what was trained on, and the lengths and sizes of `sample`."""
     endings = [trajectory.completion.finish_reason for group in sample for trajectory in group.trajectories]
@@ -41,8 +41,9 @@ def rollout_metrics(
         "age_p95": age_p95,
         "truncated_fraction": endings.count("length") / max(1, len(endings)),
     }
-    if step.kept or was_screened:
-        metrics["completion_length"] = pools.mean_length(sample)
-    if has_pools:
+    if was_screened:
+        segments = (part for group in sample for each in group.trajectories for part in each.completion.segments)
+        metrics["completion_length"] = sum(part.num_tokens for part in segments if part.drawn) / len(endings)
+    if has_surplus:
         metrics["pool_size"] = fmean(len(group.trajectories) for group in sample)
     return metrics

@@ -201,8 +201,7 @@ class Loops:
         groups = self._stores.groups
         member = CommitteeMember(context, leadership, groups, exchange, self._gpu_lock)
         # `WorkerSuspicion` keeps a committee member from framing a worker.
-        num_candidates = max(context.recipe.group_sizes) * context.recipe.learner.max_screening
-        suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs, num_candidates)
+        suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs)
         committee = Committee(context, peers, versions, leadership, suspicion)
         standby = Standby(context, versions, leadership)
         process = self._ports.learner

@@ -48,12 +48,9 @@ class Batch:
     entropy: Tensor | None = None  # float [B, T], of the policy at each token, without gradient
     step: int = 0  # of the version that is trained further
     is_truncated: Tensor | None = None  # bool [B], ended by the length limit
-    # float [B], how many completions each one stands for; None: 1. The trainer scales each one's gradient by it, so an
-    # objective needs it only for its own sums over a group.
-    sample_weight: Tensor | None = None
-    signal_share: Tensor | float = (
-        1.0  # float [B], the share of plain groups with unequal rewards in a completion's pool
-    )
+    # The trainer sets neither of the next two. They serve callers whose groups are weighted samples of larger ones.
+    sample_weight: Tensor | None = None  # float [B], how many completions each one stands for in sums over its group
+    signal_share: Tensor | float = 1.0  # float [B], a factor on the regression's pull towards the sampler
 
     @property
     def live(self) -> Tensor:

@@ -77,7 +77,6 @@ def _coefficients(batch: Batch, logp: Tensor, beta: float, min_spread: float) ->
     plain_advantage = batch.advantage / batch.group_spread.clamp(min=min_spread)
     advantage = centred(plain_advantage)
     moved = centred(sequence_log_ratio(batch, logp)) / _surprisal(batch)
-    # Plain groups with equal rewards have no pull. A whole pool would pull against a single success, and undo its step.
     pull = (beta * batch.signal_share * moved).clamp(-advantage.abs(), advantage.abs())
     coefficient = _balanced(batch, _group_size(batch) * weight * (advantage - pull))
     anchor = batch.reward.clamp(0, 1).square() * plain_advantage
@@ -125,6 +124,6 @@ def _group_size(batch: Batch) -> Tensor:
 
 
 def _group_total(batch: Batch, values: Tensor) -> Tensor:
-    """[B]: for each completion, the sum of values [B] over its group, or its estimate for a whole pool."""
+    """[B]: for each completion, the sum of values [B] over its group."""
     number, index = group_index(batch.group)
     return group_sum(values if batch.sample_weight is None else values * batch.sample_weight, index, number)[index]

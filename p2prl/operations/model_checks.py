@@ -271,9 +271,9 @@ def rule_warnings(home: Home, recipe: Recipe) -> list[str]:
     if recipe.revision > 1:
         return warnings
     remedy = f"To correct that: {home.command} recipe continue --set revision=2"
-    if recipe.has_reward_code and len(recipe.group_sizes) > 1:
+    if recipe.has_reward_code and recipe.sampling.max_group_size > recipe.sampling.group_size:
         warnings.append(
-            f"reward functions get up to {max(recipe.group_sizes)} completions at once, which changes a ranking or a "
+            f"reward functions get up to {recipe.sampling.max_group_size} completions at once, which changes a ranking or a "
             f"vote. {remedy}"
         )
     folder = None if recipe.has_reward_code else cached_model(home, recipe.model.source)

@@ -295,7 +295,7 @@ def _set_presets(document: TOMLDocument, origin: Recipe, request: RecipeRequest,
     from_starter = is_starter(origin)
     values = apply_presets(origin, request.model or origin.model.source, request.settings, from_starter=from_starter)
     if "learner.surplus" in values and is_url(request.environment_factory or ""):
-        # This leaves no room for pools. A server with fewer sessions than a pool has episodes would stall the run.
+        # With more, a leader before 0.7 asks for groups that may have more episodes than the server has sessions.
         values["learner.surplus"] = SURPLUS_SCREENING
     if "objective" in values:
         if keys := keys_selecting_objective(request.model or origin.model.source, request.settings):

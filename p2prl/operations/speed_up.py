@@ -4,7 +4,6 @@ import math
 from typing import NamedTuple
 
 from p2prl.allocation import gradients
-from p2prl.allocation.pool_size import next_multiple
 from p2prl.planning.machine import MachinePlan
 from p2prl.recipe import Recipe
 from p2prl.versions.chain.pieces import piece_size
@@ -25,7 +24,7 @@ class SpeedUp(NamedTuple):
     num_workers: int
     factor: float
     version_s: float
-    pool_size: int
+    pool_size: int  # The recipe's group size, under its released name.
     bottleneck: str  # generation or training
     num_learners: int = 1
     num_groups: int = 0  # in a step
@@ -56,22 +55,14 @@ def _load_s(plan: MachinePlan) -> float:
 
 
 def _with_workers(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedUp:
-    batch_s = plan.draw_s / num_workers  # between two plain batches of the workers
-    pool_step_s = max(plan.pool_learn_s, plan.publish_s)
-    multiple = next_multiple(1, pool_step_s / batch_s, recipe.max_pool_multiple)
-    if multiple > 1:
-        version_s = max(pool_step_s, multiple * batch_s)
-        bottleneck = "training"
-    else:  # the leader generates what is missing
-        step_s = max(plan.learn_s, plan.publish_s)
-        version_s = max(step_s, (plan.draw_s + plan.learn_s) / (num_workers + 1) + _load_s(plan))
-        bottleneck = "generation" if version_s > step_s else "training"
+    step_s = max(plan.learn_s, plan.publish_s)
+    version_s = max(step_s, (plan.draw_s + plan.learn_s) / (num_workers + 1) + _load_s(plan))
     return SpeedUp(
         num_workers=num_workers,
         factor=plan.alone_s / version_s,
         version_s=version_s,
-        pool_size=multiple * recipe.sampling.group_size,
-        bottleneck=bottleneck,
+        pool_size=recipe.sampling.group_size,
+        bottleneck="generation" if version_s > step_s else "training",
         num_groups=recipe.learner.groups_per_step,
     )
 

@@ -62,7 +62,7 @@ class Pace(NamedTuple):
     is_measured: bool = True
     version_groups: float = 0.0  # trained on or screened out; 0: not known
     is_early: bool = False  # in a run's first steps, which change two or three times as many weights as later ones
-    group_size: float = 0.0  # of the pools that the leader asks for; 0: the recipe's
+    group_size: float = 0.0  # as a leader before 0.7 asks for it; 0: the recipe's
 
 
 class Traffic(NamedTuple):

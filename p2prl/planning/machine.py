@@ -129,7 +129,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     version_s: float = 0.0  # between versions, as the daily figures assume it: the pace of one RTX 4090 that learns
     daily_download_bytes: int = 0
     publish_s: float = 0.0  # from a step's end until its version is announced; a learner with groups trains meanwhile
-    pool_learn_s: float = 0.0  # as `learn_s`, for a step on the kept completions of pools
+    pool_learn_s: float = 0.0  # A released key of `plan --json`, which equals `learn_s`.
     engine_ram_bytes: int = 0  # the peak of its process, without the versions that the node keeps
     learner_ram_bytes: int = 0  # the same
     gradient_bytes: int = 0  # that a member uploads for a shared step; 0 without a committee
@@ -254,9 +254,6 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     version_bytes = WEIGHT_BYTES * trained
     turn_s = 2 * (offloaded.total + engine.weights_bytes) / BUS_BYTES if offloaded.total else 0.0
     learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware, pass_tokens) + turn_s
-    kept = recipe.sampling.model_copy(update={"group_size": recipe.sampling.num_kept})
-    on_pools = recipe.model_copy(update={"sampling": kept})
-    pool_learn_s = 0.0 if no_learner else _learn_s(on_pools, shape, hardware, pass_tokens) + turn_s
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
     publish_s = PUBLISH_S * version_bytes / 1e9
     version_s = max(MIN_VERSION_S, publish_s, _learn_s(recipe, shape, reference_hardware, pass_tokens))
@@ -289,7 +286,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         model_bytes=WEIGHT_BYTES * shape.size,
         version_s=version_s,
         publish_s=publish_s,
-        pool_learn_s=pool_learn_s,
+        pool_learn_s=learn_s,
         gradient_bytes=usual_gradient_bytes(recipe, trained),
         optimiser_s=_optimiser_s(trained, hardware),
         engine_ram_bytes=_engine_ram(shape, hardware, engine, wish, sleeps=not no_learner),

@@ -231,7 +231,7 @@ class Recipe(Section):
 
     @property
     def pool_sizes(self) -> range:
-        """The sizes that a leader may ask groups to have: multiples of `group_size` that fit into a record."""
+        """The sizes that a leader before 0.7 may ask groups to have: multiples of `group_size` that fit into a record."""
         group_size = self.sampling.group_size
         num_fitting = (MAX_GROUP_BYTES - PROMPT_BYTES) // (COMPLETION_BYTES + TOKEN_BYTES * self.max_completion_tokens)
         largest = min(group_size * (self.learner.surplus // self.learner.max_screening), num_fitting, MAX_GROUP_SIZE)
@@ -254,12 +254,12 @@ class Recipe(Section):
 
     @property
     def weighs_pools(self) -> bool:
-        """Whether all who compute gradients can weight a pool's completions. A committee member of 0.5.0 can't."""
+        """Whether a leader of 0.6 trains on a weighted sample of each pool, which is a group of such a size."""
         return self.learner.committee == 1 or self.revision > 1
 
     @property
     def max_pool_multiple(self) -> int:
-        """The largest size that a leader of this release asks for, in multiples of `group_size`."""
+        """The largest size that a leader of 0.6 asks for, in multiples of `group_size`."""
         return len(self.pool_sizes) if self.weighs_pools else 1
 
     @property

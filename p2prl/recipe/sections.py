@@ -204,7 +204,7 @@ class ToolsSection(Section):
 
 class SamplingSection(Section):
     group_size: Annotated[int, Field(ge=2, le=256)] = 8
-    """How many completions are sampled for each prompt. `learner.surplus` can raise it."""
+    """How many completions are sampled for each prompt."""
     max_new_tokens: Annotated[int, Field(ge=1, le=65536)] = 32
     """The most tokens of a completion."""
     temperature: Annotated[float, Field(gt=0, le=10)] = 1.0
@@ -236,7 +236,7 @@ class SamplingSection(Section):
 
     @property
     def num_kept(self) -> int:
-        """How many completions of a pool are trained on, in a recipe with a `learner.surplus`."""
+        """How many completions of an enlarged group a leader before 0.7 trains on."""
         return max(2, self.group_size // 2)
 
     @model_validator(mode="after")
@@ -340,8 +340,8 @@ class LearnerSection(Section):
     `revision` 1, those whose rewards vary less). 1: only a `surplus` screens. `p2prl recipe new` writes 4 for the
     built-in model."""
     surplus: Annotated[int, Field(ge=1, le=256)] = 1
-    """Workers with time to spare sample up to this many times a batch's completions. Up to 4, further groups replace
-    those without a gradient. Above that, groups also grow, and the learner trains on a weighted sample of each. All
+    """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient. A
+    value above 4 counts as 4, and `screening` overrides it. All
     completions are scored, so lower it for a judge that costs money. `p2prl recipe new` writes 4 for a real model."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
     """After this time a step is made with fewer groups, at least one. From `revision` 2 on, a batch that proven workers
@@ -412,12 +412,11 @@ class LearnerSection(Section):
         """The highest in-flight quota of a worker whose groups are screened."""
         if self.surplus == 1:
             return self.max_in_flight * self.screening
-        # Pools grow until they take all that workers can make, so the quota often stands at this bound.
         return min(self.max_in_flight, IN_FLIGHT * self.groups_per_step) * self.max_screening
 
     @property
     def max_screening(self) -> int:
-        """The most groups that compete for one batch slot. A `surplus` spends the rest of its factor on larger groups."""
+        """The most groups that compete for one batch slot."""
         return self.screening if self.screening > 1 else min(self.surplus, SURPLUS_SCREENING)
 
     @property

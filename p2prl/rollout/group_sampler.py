@@ -329,7 +329,8 @@ class Sampler:
     ) -> tuple[list[list[Completion]], list[Version], float]:
         """Sample `size` first turns for each prompt, or none if the weights changed before it was begun.
 
-        A pool goes to the engine in parts of the recipe's group size, which is all that its cache must hold. Parts that
+        A leader before 0.7 may ask for a multiple of the recipe's group size, which is called a pool.
+        That goes to the engine in parts of the recipe's size, which is all that its cache must hold. Parts that
         are left at a change of weights begin under the new ones. Also returns the versions that the turns' segments index,
         with the loaded one last, and the engine's seconds.
         """

@@ -104,11 +104,10 @@ def _random_numbers(step: StepInput, rows: Rows, swarm: bytes, old: OldWeights) 
     version_index = numpy.full(rows.batch.mask.shape, -1)
     data = list[bytes]()
     indices = dict[Version, int]()
-    for group, group_id in zip(step.groups, step.group_ids, strict=True):
+    for group in step.groups:
         first = numbers_of(swarm, group, 0)
         versions = [indices.setdefault(old.nearest(version), len(indices)) for version in group.versions]
-        places = step.kept.get(group_id) or range(len(group.trajectories))
-        for completion_index, trajectory in zip(places, group.trajectories, strict=True):
+        for completion_index, trajectory in enumerate(group.trajectories):
             begin = 0
             row = len(data)
             for segment in trajectory.completion.segments:

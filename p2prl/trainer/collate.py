@@ -8,7 +8,6 @@ between turns; a completion whose parts contradict each other is left out, never
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-import msgspec
 import numpy
 import torch
 from torch import Tensor
@@ -16,7 +15,7 @@ from torch import Tensor
 from p2prl.errors import LearnerError
 from p2prl.objectives.batch import Batch
 from p2prl.records import Completion, Group
-from p2prl.step_records import REWARD_REACH, PoolSample, StepInput
+from p2prl.step_records import REWARD_REACH, StepInput
 from p2prl.trainer.packing import packed_micro_batches
 from p2prl.trainer.shared_prompt import cheaper_micro_batches
 
@@ -49,7 +48,6 @@ class Rows:
     batch: Batch
     num_dropped: int  # completions that contradict themselves
     chances: dict[int, float] = field(default_factory=dict)  # relative sampling probability of each group's prompt
-    pools: dict[int, PoolSample] = field(default_factory=dict)  # by group, with rewards on the batch's scale
 
     def only(self, chosen: Tensor) -> "Rows":
         """Return the rows without the completions that are not `chosen` (bool [B]); statistics are still those of all."""
@@ -103,22 +101,15 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         pairs = zip(step.groups, step.group_ids, strict=True)
         if bad := [group_id for group, group_id in pairs if not is_in_vocabulary(group, vocab_size)]:
             raise BadGroups(bad, vocab_size)
-    pools = {
-        number: msgspec.structs.replace(pool, rewards=tuple(_scaled(pool.rewards, step).tolist()))
-        for number, group_id in enumerate(step.group_ids)
-        if (pool := step.pools.get(group_id)) and pool.rewards
-    }
     rows = []
     ages = []
-    weights = []
     for number, (group, version_ages) in enumerate(zip(step.groups, step.ages, strict=True)):
-        for position, trajectory in enumerate(group.trajectories):
+        for trajectory in group.trajectories:
             completion = trajectory.completion
             token_ages = _token_ages(completion, version_ages)
             if token_ages is not None and len(completion.logprobs) == 4 * len(token_ages) and group.prompt_ids:
                 rows.append((number, group, trajectory))
                 ages.append(token_ages)
-                weights.append(pools[number].weights[position] if number in pools else 1.0)
     prompts = [len(group.prompt_ids) for _, group, _ in rows]
     lengths = [len(group.prompt_ids) + len(trajectory.completion.token_ids) for _, group, trajectory in rows]
     longest = max(map(len, ages), default=1)
@@ -142,17 +133,15 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         age=torch.from_numpy(age),
         step=step.parent.step,
         is_truncated=torch.tensor([each.completion.finish_reason == "length" for _, _, each in rows], dtype=torch.bool),
-        sample_weight=torch.tensor(weights, dtype=torch.float32) if pools else None,
     )
     return Rows(
         ids=torch.from_numpy(ids),
         prompt_length=torch.tensor(prompts, dtype=torch.long),
         length=torch.tensor(lengths, dtype=torch.long),
         temperature=torch.tensor([group.sampling.temperature for _, group, _ in rows], dtype=torch.float32),
-        batch=_with_pool_statistics(batch.prepare(), pools),
+        batch=batch.prepare(),
         num_dropped=sum(len(group.trajectories) for group in step.groups) - len(rows),
         chances={number: step.chances.get(name, 1.0) for number, name in enumerate(step.group_ids)},
-        pools=pools,
     )
 
 
@@ -160,24 +149,6 @@ def _scaled(rewards: Sequence[float], step: StepInput) -> Tensor:
     low, high = step.reward_range
     scaled = torch.tensor([(reward - low) / (high - low) for reward in rewards], dtype=torch.float32)
     return scaled.clamp(-REWARD_REACH, 1 + REWARD_REACH)
-
-
-def _with_pool_statistics(batch: Batch, pools: dict[int, PoolSample]) -> Batch:
-    """Give the kept completions in a prepared batch the advantages, spread and group expectation of their whole pools."""
-    for number, pool in pools.items():
-        is_kept = batch.live & (batch.group == number)
-        rewards = torch.tensor(pool.rewards)
-        varies = min(pool.rewards) < max(pool.rewards)
-        mean_q = torch.tensor(pool.mean_logprobs)
-        log_expectation = (2 * mean_q).logsumexp(0) - mean_q.logsumexp(0)
-        batch = replace(
-            batch,
-            advantage=torch.where(is_kept, batch.reward - rewards.mean() if varies else 0.0, batch.advantage),
-            group_spread=torch.where(is_kept, rewards.std() if varies else 0.0, batch.group_spread),
-            log_expectation=torch.where(is_kept, log_expectation, batch.log_expectation),
-            signal_share=torch.where(is_kept, pool.signal_share, batch.signal_share),
-        )
-    return batch
 
 
 def is_in_vocabulary(group: Group, vocab_size: int) -> bool:

@@ -45,15 +45,10 @@ class PartialGradient:
     log_ratios: tuple[tuple[int, float], ...] = ()  # (group's index in the step, log importance ratio)
     # (a group's lowest reward, its prompt's relative sampling probability)
     lowest: tuple[tuple[float, float], ...] = ()
-    # What the kept completions of pools stand for, beyond their own number and their own tokens.
-    unkept_completions: float = 0.0
-    unkept_tokens: float = 0.0
 
     def divisor(self, per: Per) -> float:
         """Return the number that turns the summed gradient into a mean."""
-        if per == "answer":
-            return max(self.num_completions + self.unkept_completions, 1)
-        return max(self.num_tokens + self.unkept_tokens, 1)
+        return max(self.num_completions if per == "answer" else self.num_tokens, 1)
 
 
 def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
@@ -82,8 +77,6 @@ def merge(partial_grads: Sequence[PartialGradient]) -> PartialGradient:
         faults=tuple(fault for partial_grad in partial_grads for fault in partial_grad.faults),
         log_ratios=tuple(pair for partial_grad in partial_grads for pair in partial_grad.log_ratios),
         lowest=tuple(pair for partial_grad in partial_grads for pair in partial_grad.lowest),
-        unkept_completions=sum(partial_grad.unkept_completions for partial_grad in partial_grads),
-        unkept_tokens=sum(partial_grad.unkept_tokens for partial_grad in partial_grads),
     )
 
 
@@ -116,8 +109,6 @@ def summary(rows: Rows) -> PartialGradient:
     fresh = batch.mask & (batch.age == 0)
     ages = batch.age[batch.mask].double()
     groups = {int(number): reward[live & (batch.group == number)] for number in torch.unique(batch.group[live])}
-    groups |= {number: torch.tensor(pool.rewards) for number, pool in rows.pools.items() if number in groups}
-    is_pooled = torch.isin(batch.group, torch.tensor([*rows.pools], dtype=torch.long))
     best = max((values.max().item() for values in groups.values()), default=0.0)
     sums = {
         "reward_mean": reward[live].double().sum().item(),
@@ -135,8 +126,6 @@ def summary(rows: Rows) -> PartialGradient:
         sums=sums,
         maxima={"age_max": ages.max().item(), "reward_max": best} if groups else {},
         lowest=tuple((values.min().item(), rows.chances.get(number, 1.0)) for number, values in groups.items()),
-        unkept_completions=sum(pool.num_completions for pool in rows.pools.values()) - int(live[is_pooled].sum()),
-        unkept_tokens=sum(pool.num_tokens for pool in rows.pools.values()) - int(batch.mask[is_pooled].sum()),
     )
 
 

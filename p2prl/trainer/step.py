@@ -48,7 +48,6 @@ from p2prl.trainer.step_size import (
     batch_factor,
     gradient_factor,
     remaining_share,
-    selection_factor,
     unsolved_share,
     warmup_share,
 )
@@ -166,8 +165,6 @@ def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, 
     """Return the loss with the recipe's penalties as a sum: its divisor is known when all partial gradients are merged."""
     if section.mask_truncated and batch.is_truncated is not None:  # they stay in the baseline and the metrics
         logp = torch.where(batch.is_truncated[:, None], logp.detach(), logp)
-    if batch.sample_weight is not None:  # this scales each completion's gradient, and changes no value
-        logp = logp.detach() + batch.sample_weight[:, None] * (logp - logp.detach())
     if section.prox == "a3po":
         batch = interpolate_prox(batch, logp)
     loss, metrics = objective(batch, logp)
@@ -206,7 +203,6 @@ def apply_gradient(
     partial_grad: PartialGradient,
     recipe: Recipe,
     rho_on: float,
-    pool_multiple: float = 1.0,
     steered_rate: float = 0.0,
 ) -> Step:
     """Make one optimiser step of the merged partial gradient, which is scaled in place.
@@ -230,11 +226,8 @@ def apply_gradient(
     unsolved = unsolved_share(partial_grad.lowest, solved_from) if section.step_unsolved else 1.0
     full_rate = allowed_rate(recipe, steered_rate)
     rate = full_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
-    if recipe.revision == 1:
-        rate *= selection_factor(pool_multiple)
     if learner.max_step_kl:
-        mean_entropy = partial_grad.sums.get("entropy", 0.0) / max(1, partial_grad.num_tokens)
-        rate *= batch_factor(partial_grad.num_groups, mean_entropy * partial_grad.divisor("token"), recipe)
+        rate *= batch_factor(partial_grad.num_groups, partial_grad.sums.get("entropy", 0.0), recipe)
     rate *= policy.optimiser.warmup_factor * warmup_share(policy.version.step, learner.warmup_steps)
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)

@@ -50,11 +50,3 @@ def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: floa
     """Return the factor that clips a gradient to `max_norm`, and to `times` the usual norm where both are above 0."""
     limit = min(max_norm, times * usual_norm or max_norm)
     return min(1.0, limit / (norm + 1e-6))
-
-
-def selection_factor(pool_multiple: float) -> float:
-    """Return the learning rate's factor for completions that were selected from pools of this multiple of a plain group.
-
-    A pool is taken for a larger batch, with whose square root Adam's rate scales.
-    """
-    return min(2.0, math.sqrt(pool_multiple))

@@ -312,7 +312,7 @@ class Trainer:
             reserving.result()
         self._before_change()
         timestamps.append(time.perf_counter())
-        result = apply_gradient(policy, partial_grad, self._recipe, rho_on, step.pool_multiple, choice.rate)
+        result = apply_gradient(policy, partial_grad, self._recipe, rho_on, choice.rate)
         self._window = window.with_step(result.metrics["lr"])
         policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)  # until its weights are written
         self._parents.append(step.parent)

@@ -51,19 +51,5 @@ def updated_statistic(log_statistic: float, log_ratios: Sequence[float]) -> floa
     return log_statistic
 
 
-def selected_log_ratio(log_ratios: Sequence[float], num_candidates: int) -> float:
-    """Turn the log importance ratios of selected completions into one that this test can take.
-
-    Selection favours completions that the policy has moved towards, so their ratios average more than 1 even for an honest
-    worker. Their sum is at most that of all candidates, though. Divided by the number of those, its mean is at most 1 again,
-    whatever was selected, and no further completion needs a forward pass.
-    """
-    finite = [log_ratio for log_ratio in log_ratios if math.isfinite(log_ratio)]
-    if not finite:
-        return math.nan
-    largest = max(finite)
-    return largest + math.log(math.fsum(math.exp(log_ratio - largest) for log_ratio in finite) / num_candidates)
-
-
 def _log1p_exp(value: float) -> float:
     return value if value > 40.0 else math.log1p(math.exp(value))

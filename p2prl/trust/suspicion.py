@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from p2prl.records import Hash, PartReceipt
 from p2prl.step_records import Ratios, StepInput
 from p2prl.trust.audits import LOG_SUSPECT_LIMIT
-from p2prl.trust.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, selected_log_ratio, updated_statistic
+from p2prl.trust.logprob_check import LOG_LIMIT, MAX_WORKERS, LogprobCheck, updated_statistic
 
 NUM_RECOMPUTED_GROUPS = 32  # of a suspect worker to recompute; more while the leader's own statistic stays high
 
@@ -26,14 +26,9 @@ class WorkerSuspicion:
         me: str,
         logprobs: LogprobCheck,
         check_logprobs: Callable[[str, Hash, Sequence[float]], None],
-        num_candidates: int = 1,
     ) -> None:
-        """`check_logprobs` feeds a worker's ratios to `logprobs`, the leader's own test, and acts on its result.
-
-        `num_candidates` is the most completions from which the kept ones of one batch slot are selected.
-        """
+        """`check_logprobs` feeds a worker's ratios to `logprobs`, the leader's own test, and acts on its result."""
         self._me = me
-        self._num_candidates = num_candidates
         self._logprobs = logprobs
         self._check_logprobs = check_logprobs
         self._claimed_check = LogprobCheck()
@@ -48,7 +43,7 @@ class WorkerSuspicion:
     def must_recompute(self, unit: StepInput, claimed: Ratios) -> bool:
         """Test the log ratios that a partial gradient reports, and return whether the leader must recompute them."""
         for group, group_id, ratios in zip(unit.groups, unit.group_ids, claimed, strict=False):
-            if self._claimed_check.is_implausible(group.maker, self._evidence(unit, group_id, ratios)):
+            if self._claimed_check.is_implausible(group.maker, ratios):
                 self._suspect.add(group_id)
         return not self._suspect.isdisjoint(unit.group_ids) or any(
             group.maker in self._watched for group in unit.groups
@@ -56,9 +51,6 @@ class WorkerSuspicion:
 
     def scored(self, unit: StepInput, ratios: Ratios) -> None:
         self._recomputed.update(zip(unit.group_ids, ratios, strict=True))
-
-    def _evidence(self, step: StepInput, group_id: Hash, ratios: Sequence[float]) -> Sequence[float]:
-        return [selected_log_ratio(ratios, self._num_candidates)] if group_id in step.kept else ratios
 
     def assess(self, step: StepInput, receipts: Sequence[PartReceipt], reported: Ratios) -> None:
         """Test the workers of a step that was made. Without receipts, the leader computed all of it."""
@@ -68,7 +60,7 @@ class WorkerSuspicion:
         suspects = []
         for group, group_id, claimed, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
             worker = group.maker
-            ratios = self._evidence(step, group_id, claimed if is_ours else self._recomputed.get(group_id, ()))
+            ratios = claimed if is_ours else self._recomputed.get(group_id, ())
             if is_ours or worker in self._watched or updated_statistic(-math.inf, ratios) > LOG_LIMIT:
                 self._check_logprobs(worker, group_id, ratios)
             if worker in self._watched:

@@ -505,7 +505,6 @@ class Versions:
         difficulty: bytes = b"",
         strikes: tuple[str, ...] = (),
         screened_out: Sequence[Hash] = (),
-        pool_size: int = 0,
         alone_ms: int = 0,
     ) -> bytes:
         """Make and keep a manifest for our own step from the head, whose files are in place. Return its id, to `adopt`."""
@@ -528,7 +527,6 @@ class Versions:
             difficulty=difficulty,
             strikes=strikes,
             screened_out=screened_out,
-            pool_size=pool_size,
             alone_ms=alone_ms,
         )
         signed = context.sign_record(manifest)

@@ -86,14 +86,14 @@ class Copied(Cheat):
 
 
 class ForgesOne(ScriptedEngine):
-    """Types one right answer into each pool, once its key is proven."""
+    """Types one right answer into each group, once its key is proven."""
 
     is_proven = False
 
     def generate(self, prompts, num_answers, sampling, seed, between=nothing_between, numbers=()) -> Drawn:
         drawn = super().generate(prompts, num_answers, sampling, seed, between, numbers)
         for prompt, stream, completions in zip(prompts, numbers, drawn.completions, strict=True):
-            if self.is_proven and stream.answer == num_answers:  # the second part of a pool
+            if self.is_proven:
                 completions[1] = Typed.answer(self, prompt, sampling, stream)
         return drawn
 
@@ -242,7 +242,7 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
 
 
 @pytest.mark.slow
-def test_56_a_forged_best_completion_of_a_pool_is_in_every_audit(memory_path: Path, monkeypatch) -> None:
+def test_56_a_forged_best_completion_is_in_every_audit(memory_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("tests.sim.scripted_engine.quality", lambda step: 0.01)
     monkeypatch.setattr("p2prl.trust.audits.AUDIT_ONE_STEP_IN", 2)
     monkeypatch.setattr("p2prl.trust.audits.AUDIT_ONE_GROUP_IN", 2)
@@ -251,9 +251,9 @@ def test_56_a_forged_best_completion_of_a_pool_is_in_every_audit(memory_path: Pa
     audited = []
     evidence_of = LearnerScript._evidence
 
-    def watched(script, group, places, has_weights):
-        evidence = evidence_of(script, group, places, has_weights)
-        audited.append((group.maker, places, max(evidence) > 0, max(each.reward for each in group.trajectories)))
+    def watched(script, group, has_weights):
+        evidence = evidence_of(script, group, has_weights)
+        audited.append((group.maker, len(evidence), max(evidence) > 0, max(each.reward for each in group.trajectories)))
         return evidence
 
     monkeypatch.setattr(LearnerScript, "_evidence", watched)
@@ -267,13 +267,8 @@ def test_56_a_forged_best_completion_of_a_pool_is_in_every_audit(memory_path: Pa
             await siege.until(lambda: any(maker == me and is_forged for maker, _, is_forged, _ in audited), 120)
             audited.clear()
             await siege.until(lambda: shuts_out(siege, siege.life(3)), 120)
-            of_cheat = [
-                (places, is_forged, best) for maker, places, is_forged, best in audited if maker == me and places
-            ]
-            # The forged one is at place 5. It is left out only where an honest success is trained on instead.
-            assert all(best == 1.0 and is_forged == (5 in places) for places, is_forged, best in of_cheat)
-            assert sum(is_forged for _, is_forged, _ in of_cheat) > len(of_cheat) / 2
-            assert {len(places) for _, places, *_ in audited if places} == {4}
+            assert all(best == 1.0 and is_forged for maker, _, is_forged, best in audited if maker == me)
+            assert {size for _, size, *_ in audited} == {4}
             assert not any(shuts_out(siege, siege.life(number)) for number in (1, 2))
 
     run(attack)

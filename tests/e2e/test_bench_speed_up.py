@@ -39,7 +39,7 @@ def test_times_from_another_cpu_are_not_compared():
 
 
 @pytest.mark.slow
-def test_workers_runs_use_pools_and_audits_and_are_saved(recipe, tmp_path):
+def test_workers_runs_use_audits_and_are_saved(recipe, tmp_path):
     raw = tmp_path / "runs.jsonl"
     words = [
         recipe,
@@ -58,7 +58,7 @@ def test_workers_runs_use_pools_and_audits_and_are_saved(recipe, tmp_path):
     assert [arm["name"] for arm in shown["arms"]] == ["alone", '16 workers, draws="dictated"']
     alone, swarm = read_lines(raw, Run)
     assert set(alone.metrics["age_mean"]) == {0} and "pool_size" not in alone.metrics
-    assert max(swarm.metrics["pool_size"]) > 8 and "audit" in swarm.cpu_s
+    assert max(swarm.metrics["pool_size"]) == 8 and "audit" in swarm.cpu_s
     assert (tmp_path / "plot.png").stat().st_size
     assert run(speed_up, *words) == shown and len(read_lines(raw, Run)) == 2
 

@@ -42,7 +42,6 @@ from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
-from tests.sim import scripted_engine
 from tests.sim.scenarios import BadJudge, OwnFaultKind, Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
@@ -237,9 +236,6 @@ class LearnerScript:
         return self._step_s(request.step) if isinstance(request, learning.Train) else self._pace.follow_s
 
     def _step_s(self, step: StepInput) -> float:
-        if step.kept:  # half of a step's time follows its completions
-            num_plain = len(step.groups) * self._recipe.sampling.group_size
-            return self._pace.step_s * (1 + sum(len(group.trajectories) for group in step.groups) / num_plain) / 2
         if not self._pace.publish_s:
             return self._pace.step_s
         return self._pace.publish_s + self._pace.step_s * len(step.groups) / self._recipe.learner.groups_per_step
@@ -300,21 +296,18 @@ class LearnerScript:
                 return learning.Added(id, norm)
             case learning.Compute(id, unit, path):
                 self._check_parent(unit)
-                part = _WRONG if self._lies or self.is_faulty else _digest(unit.group_ids, unit)
+                part = _WRONG if self._lies or self.is_faulty else _digest(unit.group_ids)
                 head = PartHead(unit.parent, (), log_ratios(unit, self._lies), (0.0, 1.0, 1.0, 1), {})
                 Path(path).write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
                 return learning.Computed(id)
             case learning.Check(id, unit, path):
-                if self.is_faulty or _read_part(path) != _digest(unit.group_ids, unit):
+                if self.is_faulty or _read_part(path) != _digest(unit.group_ids):
                     return learning.BadPartials(id, {0: "its gradient is another one"})
                 return learning.Checked(id, log_ratios(unit))
             case learning.Audit(id, step, states):
                 here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
                 missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}
-                evidence = (
-                    self._evidence(group, step.kept.get(group_id), missing.keys().isdisjoint(group.versions))
-                    for group_id, group in zip(step.group_ids, step.groups, strict=True)
-                )
+                evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
                 return learning.Audited(id, tuple(evidence), tuple(missing))
             case learning.Checkpoint():
                 return self._save(request, self._held, self._num_steps)
@@ -354,12 +347,12 @@ class LearnerScript:
             path.write_bytes(msgspec.json.encode(manifest))
         return learning.Checkpointed(request.id, version, protocol.CheckpointFile(manifest, str(data)))
 
-    def _evidence(self, group: Group, places: Sequence[int] | None, has_weights: bool) -> tuple[float, ...]:
+    def _evidence(self, group: Group, has_weights: bool) -> tuple[float, ...]:
         """Compare with what the scripted engine would have sampled. Under other weights, honest completions look odd too."""
         if not has_weights:
             return (0.5,) * len(group.trajectories)
         evidence, swarm = [], self._recipe.swarm_id
-        for place, trajectory in zip(places or range(len(group.trajectories)), group.trajectories, strict=True):
+        for place, trajectory in enumerate(group.trajectories):
             numbers = place_of(numbers_of(swarm, group, place))
             drawn = complete(group.prompt_ids, group.sampling, group.versions[0].step, (*numbers, place))
             first_turn = trajectory.completion.token_ids[: turn_lengths(trajectory.completion.segments)[0]]
@@ -409,29 +402,12 @@ def base_weights(pace: Pace) -> bytes:
 
 
 def log_ratios(step: StepInput, lies: bool = False) -> tuple[tuple[float, ...], ...]:
-    """Return the log ratios of honest workers. A liar's would frame them. Only pools get the true ones of a stale sampler."""
-    return tuple(
-        _true_ratios(group, step.parent.step)
-        if group_id in step.kept and not lies
-        else (30.0 * lies,) * len(group.trajectories)
-        for group_id, group in zip(step.group_ids, step.groups, strict=True)
-    )
+    """Return the log ratios of honest workers. A liar's would frame them."""
+    return tuple((30.0 * lies,) * len(group.trajectories) for group in step.groups)
 
 
-def _true_ratios(group: Group, step: int) -> tuple[float, ...]:
-    now, then = scripted_engine.quality(step), scripted_engine.quality(group.versions[0].step)
-    right = scripted_engine.addition_answer(group.prompt_ids)
-    is_right = (each.completion.token_ids[: len(right)] == right for each in group.trajectories)
-    return tuple(math.log(now / then if each else (1 - now) / (1 - then)) for each in is_right)
-
-
-def _digest(group_ids: Sequence[Hash], step: StepInput) -> bytes:
-    """Name some groups of a step, and the completions that it has of those which are pools."""
-    groups = dict(zip(step.group_ids, step.groups, strict=True))
-    kept = [groups[group_id].trajectories for group_id in group_ids if group_id in step.kept]
-    completions = b"".join(bytes(each.completion.token_ids) for trajectories in kept for each in trajectories)
-    weights = "".join(str(step.pools.get(group_id, "")) for group_id in group_ids)
-    return blake3(b"".join(group_ids) + completions + weights.encode()).digest()
+def _digest(group_ids: Sequence[Hash]) -> bytes:
+    return blake3(b"".join(group_ids)).digest()
 
 
 def _read_part(path: str) -> bytes:
@@ -442,7 +418,7 @@ def _check_parts(step: StepInput) -> None:
     """As in the real trainer, a wrong gradient passes: only a recomputation finds it."""
     ids = iter(step.group_ids)
     for part in step.parts:
-        if _read_part(part.path) not in (_WRONG, _digest([*itertools.islice(ids, part.num_groups)], step)):
+        if _read_part(part.path) not in (_WRONG, _digest([*itertools.islice(ids, part.num_groups)])):
             raise P2prlError("the parts are of other groups")
 
 

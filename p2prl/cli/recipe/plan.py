@@ -185,11 +185,6 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
         shared = f"{speed_up.num_learners} machines share each step of {speed_up.num_groups} groups"
         outcome = shared if speed_up.num_learners > 1 else "sharing the steps would not pay"
         lines.append(f"with connections of {UP_MBIT} Mbit/s up and {DOWN_MBIT} down, {outcome}")
-    if speed_up.pool_size > recipe.sampling.group_size:
-        lines.append(
-            f"it trains on {recipe.sampling.num_kept} of {speed_up.pool_size} completions of a prompt; such a step may "
-            "teach less than a plain one, so the run can gain much less than this"
-        )
     return "\n".join(lines)
 
 

@@ -15,7 +15,6 @@ import msgspec
 from p2prl.allocation.seats import Seats
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, LearnerError
-from p2prl.groups import pools
 from p2prl.leadership.rank import rank
 from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.checks import GradientChecks, Standing
@@ -265,7 +264,7 @@ def unit_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
 
 
 def lot_of(step: StepInput, unit: GroupIds) -> Lot:
-    return Lot(unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range, pools.packed(unit, step.kept))
+    return Lot(unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range)
 
 
 def unit_number(unit: GroupIds) -> int:

@@ -12,7 +12,6 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, PeerError, Unreachable
-from p2prl.groups import pools
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.rewards import nonzero_range
 from p2prl.groups.store import Groups
@@ -20,6 +19,7 @@ from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import folder_for, serve_partial
 from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
+from p2prl.runtime.releases import UPDATE
 from p2prl.step_records import StepInput
 from p2prl.trainer.parallel import messages as wire
 from p2prl.trainer.parallel.messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
@@ -78,6 +78,9 @@ class CommitteeMember:
         await self._call(wire.PARTIAL, offer)
 
     async def _compute(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> PartOffer:
+        if any(unit.kept):  # Only a leader before 0.7 trains on a sample of a group's completions.
+            self._context.log.warning("this node can't share an older leader's steps", fix=f"ask its owner to {UPDATE}")
+            return PartOffer(parent_id, unit.number)
         groups = await self.fetch(self._leadership.leader, unit.group_ids)
         if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
             raise BadRecord("sent ages that don't fit the groups of a work unit")
@@ -90,7 +93,6 @@ class CommitteeMember:
             rho_on=1.0,
             reward_range=nonzero_range(unit.reward_range),
         )
-        step = pools.with_kept(step, pools.unpacked(unit.group_ids, unit.kept), self._context.recipe)
         async with self._gpu_lock.learn():  # pauses sampling if it shares the GPU
             path = await self.gradient_file(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)

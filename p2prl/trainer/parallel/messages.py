@@ -55,7 +55,7 @@ class Lot(Wire, frozen=True):
         tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_UNIT_GROUPS)
     ] = ()
     reward_range: tuple[Reward, Reward] = UNIT_RANGE
-    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # of each group; see `groups.pools`
+    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # as `Manifest.kept`
 
 
 class PartOffer(Wire, frozen=True):

@@ -90,7 +90,6 @@ class TrainedGroup(msgspec.Struct, frozen=True):
     reward_mean: float
     num_answers: int  # completions
     maker: str  # the worker that generated the rollouts
-    kept: tuple[int, ...] = ()  # the completions of a pool that were trained on
 
 
 class Parent(msgspec.Struct, frozen=True):
@@ -113,7 +112,6 @@ def make_manifest(
     difficulty: bytes = b"",
     strikes: tuple[str, ...] = (),  # learners whose partial gradients failed a check
     screened_out: Sequence[Hash] = (),  # surplus groups that were discarded in screening
-    pool_size: int = 0,
     alone_ms: int = 0,
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
@@ -143,7 +141,5 @@ def make_manifest(
         difficulty=difficulty,
         strikes=strikes,
         screened_out=tuple(group_id[:PREFIX_BYTES] for group_id in screened_out),
-        pool_size=pool_size,
         alone_ms=alone_ms,
-        kept=tuple(bytes(group.kept) for group in groups) if receipts and any(group.kept for group in groups) else (),
     )

@@ -97,8 +97,8 @@ def test_members_of_a_shared_step_generate_a_surplus_only_to_replace_groups_with
     waiting = [Candidate(name, "a", priority) for name, priority in zip(SIZES, itertools.cycle(priorities))]
     quota = Quota(20.0, 1.0)
     for now in range(3):
-        controller.supply.observe(Queue({bytes([now]): (8, 0)}, len(waiting), True), now)
-        selection = controller.screen([*SIZES][:12], waiting, 8, len(waiting))
+        controller.supply.observe(Queue({bytes([now]): 8}, len(waiting), True), now)
+        selection = controller.screen([*SIZES][:12], waiting, len(waiting))
         controller.plan_step(SIZES, dict.fromkeys(members, Claim()), 0.0)
         controller.supply.end_cycle(0.0, now + 1)
         quota = controller.after_step(quota, selection, [1], 2, now + 1)
@@ -119,7 +119,7 @@ def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, 
     supply = Supply(with_surplus(surplus, groups_per_step=10))
     now = 0
     for step, lacked_s in enumerate([10] * 3 + [0] * 20):
-        arrived = {bytes([step, number]): (8, 0) for number in range(num_arriving)}
+        arrived = {bytes([step, number]): 8 for number in range(num_arriving)}
         supply.observe(Queue({}, 0, False), now)
         supply.observe(Queue(arrived, 10, True), now + lacked_s)
         now += lacked_s + 30

@@ -156,8 +156,8 @@ def test_a_batch_that_the_founder_sets_later_stops_growing():
 
 
 @pytest.mark.slow
-def test_only_revision_1_is_warned_of_pools_in_one_call():
-    recipe = found(*REWARD, "--set", "learner.surplus=32")
+def test_only_revision_1_is_warned_of_large_groups_in_one_call():
+    recipe = found(*REWARD, "--set", "sampling.by_difficulty=true", "--set", "sampling.hard_group_size=16")
     assert not rule_warnings(Home.locate("home"), recipe)
     assert "revision=2" in rule_warnings(Home.locate("home"), recipe.model_copy(update={"revision": 1}))[0]
 

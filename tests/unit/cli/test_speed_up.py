@@ -20,7 +20,7 @@ from p2prl.telemetry.status import GivenStatus, Status, TrainingStatus
 from tests.unit.cli.test_recipe_command import made_from
 
 
-def test_workers_keep_helping_only_in_a_recipe_with_a_surplus(tmp_path):
+def test_workers_help_until_the_learner_is_the_limit_whatever_the_surplus(tmp_path):
     factors = {}
     for surplus in (1, 32):
         recipe = recipes.load(made_from(tmp_path, "qwen-five-tasks", f"learner.surplus={surplus}"))
@@ -28,7 +28,7 @@ def test_workers_keep_helping_only_in_a_recipe_with_a_surplus(tmp_path):
         factors[surplus] = [predict(recipe, plan, num).factor for num in (1, 8, 64, 10**6)]
         assert factors[surplus] == sorted(factors[surplus]) and factors[surplus][0] > 1
     assert factors[1][-1] == pytest.approx(plan.alone_s / max(plan.learn_s, plan.publish_s))
-    assert factors[32][-1] == factors[32][-2] > 1.5 * factors[1][-1]
+    assert factors[32] == factors[1]
 
 
 def test_plan_shows_the_speed_up(tmp_path):
@@ -36,11 +36,11 @@ def test_plan_shows_the_speed_up(tmp_path):
     words = ["--home", str(tmp_path), "plan", str(path), "--workers", "40"]
     assert "with 40 such workers, the swarm trains on about" in CliRunner().invoke(group, words).output
     shown = json.loads(CliRunner().invoke(group, [*words, "--json"]).stdout)["speed_up"]
-    assert shown["factor"] > 1 and shown["pool_size"] in range(16, 65, 8)
+    assert shown["factor"] > 1 and shown["pool_size"] == 8
 
 
 @pytest.mark.parametrize("setting", ["learner.screening=2", "learner.fill_step=true", "learner.surplus=1"])
-def test_a_founder_who_says_what_a_surplus_is_for_gets_no_pools(tmp_path, setting):
+def test_a_founder_who_says_what_a_surplus_is_for_gets_no_other(tmp_path, setting):
     path = made_from(tmp_path, "smollm2-chain-sum", setting)
     assert "surplus" not in path.read_text() and len(recipes.load(path).pool_sizes) == 1
 

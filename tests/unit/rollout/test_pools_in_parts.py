@@ -7,7 +7,6 @@ import pytest
 
 from benchmarks.harness.sampler import Sampler as Maker
 from p2prl.environments.messages import ScoringResult
-from p2prl.groups import pools
 from p2prl.records import Version
 from p2prl.rollout import messages
 from p2prl.rollout.group_sampler import Origin, Sampler, make_group, next_batch
@@ -71,14 +70,12 @@ async def test_a_cache_for_8_completions_makes_a_pool_of_32(tmp_path, loads_ever
     trainer = Trainer(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path)
     states = tuple(DeltaBase(version, str(tmp_path / "weights")) for group in groups for version in group.versions)
 
-    def audit(group, indices):
+    def audit(group):
         ages = ((0,) * len(group.versions),)
-        step = StepInput((pools.only(group, indices),), (bytes(32),), ages, policy.version, 1, 1.0)
-        step = msgspec.structs.replace(step, kept={bytes(32): indices})
+        step = StepInput((group,), (bytes(32),), ages, policy.version, 1, 1.0)
         return log_likelihood_ratio(reply_to(trainer, protocol.Audit(1, step, states)).evidence[0])
 
     for group in groups:
-        assert audit(group, tuple(range(32))) < 0
-        assert audit(group, pools.Selector(recipe, b"").to_audit({bytes(32): group})[bytes(32)]) < 0
+        assert audit(group) < 0
     reordered = msgspec.structs.replace(groups[0], trajectories=groups[0].trajectories[::-1])
-    assert audit(reordered, tuple(range(32))) > LOG_LIMIT
+    assert audit(reordered) > LOG_LIMIT

@@ -1,6 +1,7 @@
-"""A surplus in simulated swarms: pools follow the supply, the leader rests, and selection biases and blames nothing."""
+"""A surplus in simulated swarms: the leader rests, and screening biases and blames nothing."""
 
 import asyncio
+from functools import partial
 from itertools import pairwise
 from statistics import fmean, median
 
@@ -9,11 +10,13 @@ from msgspec.structs import replace
 
 from p2prl.allocation import bottleneck
 from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.learner.committee import shared_step
 from p2prl.rollout.messages import Load
+from p2prl.versions.chain import manifest
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine
 from tests.sim.memory_transport import Link
-from tests.sim.scenarios import Learning, Pace, Rest, Scenario
+from tests.sim.scenarios import Crash, Learning, Pace, Rest, Scenario
 from tests.sim.swarm import Swarm, play
 from tests.unit.sim.test_screened_swarm import last_versions
 
@@ -29,7 +32,7 @@ def mean_of(versions, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scorers", [(), (0,)], ids=["grader", "reward code"])
-def test_friends_surplus_becomes_pools_and_the_reported_reward_is_the_pools(monkeypatch, scorers):
+def test_friends_surplus_is_screened_and_the_reported_reward_stays_unbiased(monkeypatch, scorers):
     monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
 
     async def program(swarm: Swarm) -> None:
@@ -38,13 +41,11 @@ def test_friends_surplus_becomes_pools_and_the_reported_reward_is_the_pools(monk
         loads_s = leader.engine.busy_s[Load]
         began_at = swarm.now
         versions = await last_versions(swarm, 16, after=12)
-        assert 8 <= median(each.pool_size for each in versions) <= 16
-        assert median(each.metrics["wall_s"] for each in versions) == 3.0 and mean_of(versions, "wait_s") < 0.75
-        # The kept half of these pools would show about 0.65.
+        assert any(each.screened_out for each in versions)
+        assert median(each.metrics["wall_s"] for each in versions) == 4.0 and mean_of(versions, "wait_s") < 0.75
         rewards = [step_row(each).reward_mean for each in versions]
         assert rewards == pytest.approx([each.metrics["reward_mean"] for each in versions])
         assert (fmean(rewards) + 5) / 20 > 0.85 if scorers else fmean(rewards) > 0.85
-        assert median(size for each in versions for size in each.group_answers) >= 8  # which credits whole pools
         assert mean_of(versions, "age_mean") < 4
         assert not any(made.node == 0 and made.at > began_at for made in swarm.recorder.made.values())
         assert leader.engine.busy_s[Load] == loads_s
@@ -102,15 +103,15 @@ def test_a_worker_who_barely_fills_the_batches_never_makes_the_leader_wait():
 @pytest.mark.parametrize("has_gpu", [False, True], ids=["cpu", "shared gpu"])
 def test_the_leader_generates_again_when_its_workers_leave(has_gpu):
     async def program(swarm: Swarm) -> None:
-        versions = await last_versions(swarm, 14, after=0)
-        assert versions[-1].pool_size > 4 and swarm.lives[0].stores.leadership.quota().leader_rests
+        await last_versions(swarm, 14, after=0)
+        assert swarm.lives[0].stores.leadership.quota().leader_rests
         for number in (1, 2, 3):
             await swarm.kill(number)
         left_at = swarm.now
         versions = await last_versions(swarm, 20, after=swarm.best().head.step)
         times = [left_at, *(version.at for version in swarm.chain() if version.at > left_at)]
         assert max(later - earlier for earlier, later in pairwise(times)) < 30
-        assert versions[-1].pool_size == 4 and versions[-1].group_answers == (4, 4)
+        assert versions[-1].group_answers == (4, 4)
         assert mean_of(versions[-4:], "age_mean") < 4
 
     play(replace(SWARM, paces={0: replace(PACE, has_gpu=has_gpu)}), program)
@@ -153,7 +154,6 @@ def test_a_leader_generates_soon_after_a_long_pause_in_which_its_workers_left():
 def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest():
     async def program(swarm: Swarm) -> None:
         versions = await last_versions(swarm, 8, after=20)
-        assert {each.pool_size for each in versions} == {32}
         assert 2 < fmean(len(each.screened_out) for each in versions) <= 6
         assert mean_of(versions, "age_mean") < 4
         assert median(each.metrics[bottleneck.METRIC] for each in versions) == bottleneck.TRAINING
@@ -163,8 +163,8 @@ def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["scoring", "network"])
-def test_pools_stop_growing_where_the_judge_or_the_leaders_link_does_not_keep_up(monkeypatch, stage):
-    monkeypatch.setattr("p2prl.groups.exchange.SMALL_BYTES", 0)  # pools of real completions are pulled, too
+def test_the_surplus_stops_growing_where_the_judge_or_the_leaders_link_does_not_keep_up(monkeypatch, stage):
+    monkeypatch.setattr("p2prl.groups.exchange.SMALL_BYTES", 0)  # groups of real completions are pulled, too
 
     async def program(swarm: Swarm) -> None:
         if stage == "scoring":
@@ -172,47 +172,49 @@ def test_pools_stop_growing_where_the_judge_or_the_leaders_link_does_not_keep_up
             score = environment.run_reward_code
 
             async def slowly(item):
-                await asyncio.sleep(0.15 * len(item.completions))
+                await asyncio.sleep(0.3 * len(item.completions))
                 return await score(item)
 
             monkeypatch.setattr(environment, "run_reward_code", slowly)
             monkeypatch.setattr(environment, "num_reward_slots", 1)
         versions = await last_versions(swarm, 12, after=20)
-        assert max(each.pool_size for each in versions) <= 16
         assert mean_of(versions, "wait_s") < 1.0 and mean_of(versions, "age_mean") < 8
         assert swarm.lives[2].status().training.bottleneck == stage
 
     scenario = replace(SWARM, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, scorers=(0,)))
-    play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=700)}), program)
+    play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=400)}), program)
 
 
 @pytest.mark.slow
-def test_honest_workers_are_not_convicted_for_stale_successes_that_were_selected(monkeypatch):
-    """Each selected success of such a pool is 25 times as likely under the learner's policy as under its sampler."""
-    monkeypatch.setattr(scripted_engine, "quality", lambda step: (0.02, 0.5)[step // 2 % 2])
-
+def test_workers_sample_pools_for_an_older_leader_which_trains_on_those_it_stored_after_its_update(monkeypatch):
     async def program(swarm: Swarm) -> None:
-        versions = await last_versions(swarm, 22, after=10)
-        assert versions[-1].pool_size == 32
-        assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT}
+        assert (await last_versions(swarm, 12, after=0))[-1].group_answers == (12, 12)
+        stored = {row.id for row in swarm.lives[0].stores.groups.to_train() if row.num_answers == 12}
+        monkeypatch.undo()
+        updated_at = swarm.now
+        await swarm.suffer(Crash(0, 0, 5.0))
+        assert (await last_versions(swarm, 14, after=swarm.best().head.step))[-1].group_answers == (4, 4)
+        assert stored & {group.id for each in swarm.chain() if each.at > updated_at for group in each.groups}
+        assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT} and not swarm.recorder.faults
 
-    play(replace(SWARM, num_nodes=2, pace=replace(PACE, group_s=0.02)), program)
+    monkeypatch.setattr(manifest, "Manifest", partial(manifest.Manifest, pool_size=12))
+    play(replace(SWARM, pace=replace(PACE, group_s=0.2), learning=replace(LEARNING, is_dictated=True)), program)
 
 
 @pytest.mark.slow
-def test_a_committee_uses_the_completions_that_the_leader_kept():
-    async def program(swarm: Swarm) -> None:
-        versions = await last_versions(swarm, 10, after=25)
-        shared = [each for each in versions if each.parts]
-        assert len(shared) >= 8 and all({*map(len, each.kept)} == {2} for each in shared)
-        assert len({part.member for each in versions for part in each.parts}) > 1
-        assert not any(each.strikes for each in versions) and not swarm.recorder.faults
-        await swarm.kill(swarm.leader())
-        last = (await last_versions(swarm, 3, after=swarm.best().head.step))[-1]
-        first = next(each.manifest for each in swarm.chain() if each.manifest.version.term == last.version.term)
-        assert first.metrics["optimiser_steps"] >= first.version.step - 7, "a recent copy, as of a single learner"
-        assert last.pool_size > 4
+def test_a_member_declines_an_older_leaders_sample_of_a_pool_and_gets_no_strike(monkeypatch):
+    def with_sample(step, unit):
+        assigned.append(unit)
+        return replace(lot_of(step, unit), kept=(bytes([0, 1]),) * len(unit))
 
-    learning = replace(LEARNING, committee=3, groups_per_step=4, is_dictated=True, revision=2)
-    pace = replace(PACE, group_s=0.1, step_s=0.5, lot_group_s=1.0)
-    play(replace(SWARM, num_nodes=6, num_learners=3, learning=learning, pace=pace), program)
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 8, after=0)
+        assert assigned and all(part.member == each.learner for each in versions for part in each.parts)
+        assert not versions[-1].strikes and not swarm.recorder.faults
+
+    assigned = []
+    lot_of = shared_step.lot_of
+    monkeypatch.setattr(shared_step, "lot_of", with_sample)
+    learning = replace(LEARNING, committee=2, groups_per_step=4)
+    pace = replace(PACE, group_s=0.1, step_s=0.5, lot_group_s=2.0)
+    play(replace(SWARM, num_nodes=2, num_learners=2, learning=learning, pace=pace), program)

@@ -1,6 +1,5 @@
 """The brake lowers a rate that moves the policy too far, by the trainer's own measurements."""
 
-import dataclasses
 import math
 
 import numpy
@@ -112,12 +111,11 @@ def test_a_batch_with_few_groups_or_little_entropy_takes_a_short_step(num_groups
 
 
 @pytest.mark.parametrize("limit", [LIMIT, 0.0], ids=["chosen rate", "founder's rate"])
-def test_a_chosen_rate_follows_the_trainers_entropy_and_a_pool_counts_as_one_group(policy, limit):
+def test_a_chosen_rate_follows_the_trainers_entropy(policy, limit):
     recipe = braked(max_step_kl=limit)
     gradient = compute_gradient(policy, collate(make_step(policy, 4, 0), 16), recipe)
-    gradient = dataclasses.replace(gradient, unkept_tokens=gradient.num_tokens)
-    metrics = apply_gradient(policy, gradient, recipe, 1.0, pool_multiple=4.0).metrics
-    factor = math.sqrt(2 * metrics["tokens"] * metrics["entropy"] / 1024) if limit else 1.0
+    metrics = apply_gradient(policy, gradient, recipe, 1.0).metrics
+    factor = math.sqrt(metrics["tokens"] * metrics["entropy"] / 1024) if limit else 1.0
     assert metrics["lr"] == pytest.approx(RATE * factor * metrics["lr_multiplier"] * metrics["unsolved_multiplier"])
 
 
