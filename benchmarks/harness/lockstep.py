@@ -161,9 +161,7 @@ class Lockstep:
         """
         parent = self.head
         if self.recipe.has_reward_code:
-            self._scale = rewards.range_metrics(
-                self._scale, groups, is_steady=self._trained.learner.steady, revision=self._trained.revision
-            )
+            self._scale = rewards.range_metrics(self._scale, groups, is_steady=self._trained.learner.steady)
         reward_range = rewards.range_in(self._scale)
         step = replace(self._step_of(groups), reward_range=rewards.nonzero_range(reward_range))
         self.unit_costs = {}

@@ -48,11 +48,9 @@ def reward_variance(rewards: Sequence[float]) -> float:
 def priority(variance: float, recipe: Recipe) -> float:
     """Return what a group with this variance of rewards competes with.
 
-    Preferring a high variance changes what is learned, since it favours the prompts with the noisiest rewards. So from
-    revision 2 on, only a group without a gradient loses. With a penalty, every group has one.
+    Preferring a high variance changes what is learned, since it favours the prompts with the noisiest rewards. So
+    only a group without a gradient loses. With a penalty, every group has one.
     """
-    if recipe.revision == 1:
-        return variance
     has_penalty = recipe.objective.kl_base or recipe.objective.entropy_floor or recipe.objective.options.get("kl")
     return 1.0 if variance or has_penalty else 0.0
 

@@ -73,7 +73,7 @@ def rules_of(recipe: Recipe) -> SelectionRules:
         longest_wait_s=learner.longest_wait_s,
         max_age=learner.max_age,
         max_zero_advantage=max_zero_advantage,
-        num_awaited=min(learner.groups_per_step, learner.max_in_flight) if recipe.revision > 1 else 0,
+        num_awaited=min(learner.groups_per_step, learner.max_in_flight),
     )
 
 

@@ -6,8 +6,8 @@ recent steps. Training is then invariant to scaling or shifting all rewards.
 
 A reward far outside the range is an outlier. It is clipped and leaves the range alone, which would otherwise shrink all
 advantages for hundreds of steps. Where several groups have such rewards, the range follows them by a few widths a step.
-On a hard task, small terms set the range, and a rare right answer lies far outside it too. So from revision 2 of a recipe on,
-a reward of an ordinary size is never an outlier.
+On a hard task, small terms set the range, and a rare right answer lies far outside it too. So a reward of an
+ordinary size is never an outlier.
 
 Once a task is solved, rewards differ only by small terms such as a length penalty, and the range would close on those. With
 `learner.steady` it stops at a minimum width, which is half of the widest range that the run has kept up.
@@ -69,17 +69,14 @@ def range_to_continue(metrics: Mapping[str, float]) -> Range | None:
     return None if metrics.get(PROVISIONAL) else range_in(metrics)
 
 
-def range_metrics(
-    before: Mapping[str, float], groups: Sequence[Group], *, is_steady: bool, revision: int = 1
-) -> dict[str, float]:
+def range_metrics(before: Mapping[str, float], groups: Sequence[Group], *, is_steady: bool) -> dict[str, float]:
     """Return the metrics that state the range of a step with these groups, from the metrics of its parent."""
     range_before = range_to_continue(before)
     min_width = _next_min_width(before.get(MIN_WIDTH, 0.0), groups) if is_steady else 0.0
     low, high = next_range(range_before, groups, min_width)
-    if revision > 1:
-        believed = [low, high, *_ordinary_rewards(groups)]
-        low = min(believed)
-        high = max(believed)
+    believed = [low, high, *_ordinary_rewards(groups)]
+    low = min(believed)
+    high = max(believed)
     metrics = {REWARD_LOW: low, REWARD_HIGH: high, PROVISIONAL: float(is_provisional(range_before, groups))}
     return metrics | ({MIN_WIDTH: min_width} if is_steady else {})
 

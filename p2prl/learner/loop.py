@@ -337,7 +337,7 @@ class LearnerLoop:
         if recipe.has_reward_code:
             is_new_judge = pending is None and self._context.trust.judges.differs(versions.head_learner)
             before = parent.metrics if parent and not is_new_judge else {}
-            scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady, revision=recipe.revision)
+            scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
         step = StepInput(
             groups=groups,
             group_ids=ids,

@@ -336,15 +336,15 @@ class LearnerSection(Section):
     """Experimental. Groups with equal rewards have no gradient. With true they don't count in `groups_per_step`, so that a
     step waits for others."""
     screening: Annotated[int, Field(ge=1, le=16)] = 1
-    """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient (with
-    `revision` 1, those whose rewards vary less). 1: only a `surplus` screens. `p2prl recipe new` writes 4 for the
+    """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient.
+    1: only a `surplus` screens. `p2prl recipe new` writes 4 for the
     built-in model."""
     surplus: Annotated[int, Field(ge=1, le=256)] = 1
     """Workers with time to spare generate up to this many times a batch, and these replace groups without a gradient. A
     value above 4 counts as 4, and `screening` overrides it. All
     completions are scored, so lower it for a judge that costs money. `p2prl recipe new` writes 4 for a real model."""
     longest_wait_s: Annotated[float, Field(gt=0, le=3600)] = 30.0
-    """After this time a step is made with fewer groups, at least one. From `revision` 2 on, a batch that proven workers
+    """After this time a step is made with fewer groups, at least one. A batch that proven workers
     are still filling may take this long for each of its groups."""
     max_age: Annotated[int, Field(ge=1, le=100000)] = 64
     """The highest staleness, in versions. Older tokens are masked. A group with only such tokens is refused; with

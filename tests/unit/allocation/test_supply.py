@@ -55,7 +55,7 @@ def test_a_worker_samples_more_groups_at_once_only_while_they_are_quick(on_gpu, 
 @pytest.mark.parametrize(("num_groups", "least"), [(16, [16, 8, 4]), (2, [2, 2, 2])])
 def test_a_cpu_samples_its_share_of_a_shared_step_unless_that_is_too_small_to_be_efficient(num_groups, least):
     recipe = with_surplus(groups_per_step=num_groups, max_in_flight=16, committee=16)
-    window = SamplingWindow(recipe.model_copy(update={"revision": 2}))
+    window = SamplingWindow(recipe)
     assert [window.max_groups(8, num_nodes, on_gpu=False) for num_nodes in (1, 2, 16)] == least
 
 

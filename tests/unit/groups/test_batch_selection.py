@@ -142,7 +142,7 @@ def test_what_is_too_old_or_unknown_is_dropped() -> None:
 def test_rules_come_from_the_recipe() -> None:
     addition, _ = recipe.find("addition")
     assert rules_of(addition) == SelectionRules(
-        addition.learner.groups_per_step, addition.learner.longest_wait_s, addition.learner.max_age
+        addition.learner.groups_per_step, addition.learner.longest_wait_s, addition.learner.max_age, num_awaited=32
     )
 
 

@@ -93,18 +93,18 @@ def test_the_floor_rises_with_a_task_whose_first_rewards_were_noise():
 
 
 @pytest.mark.parametrize(
-    ("usual", "rare", "revision", "is_clipped"),
-    [(0, 1, 2, False), (0, 100, 2, False), (2, 0, 2, False), (0, 1e6, 2, True), (0.5, 85, 2, True), (0, 1, 1, True)],
+    ("usual", "rare", "is_clipped"),
+    [(0, 1, False), (0, 100, False), (2, 0, False), (0, 1e6, True), (0.5, 85, True)],
 )
-def test_a_rare_right_answer_is_no_outlier_beside_a_small_reward_for_style(usual, rare, revision, is_clipped):
+def test_a_rare_right_answer_is_no_outlier_beside_a_small_reward_for_style(usual, rare, is_clipped):
     def group(first):
         values = ((first, 0.0), (usual, 0.01), (usual, 0.02))
         record = Rewards(group_id=bytes(32), totals=tuple(map(sum, values)), values=values, errors=("",) * 3)
         return rewards.with_rewards(factories.group(rewards=(0.0,) * 3), record, ("correct", "style"))
 
-    before = rewards.range_metrics({}, [group(usual)] * 3, is_steady=True, revision=revision)
+    before = rewards.range_metrics({}, [group(usual)] * 3, is_steady=True)
     groups = [group(rare), group(usual), group(usual)]
-    found = rewards.range_in(rewards.range_metrics(before, groups, is_steady=True, revision=revision))
+    found = rewards.range_in(rewards.range_metrics(before, groups, is_steady=True))
     assert rewards.step_metrics(groups, found)["reward_outliers"] == is_clipped
 
 
