@@ -113,7 +113,7 @@ class VirtualSwarm:
         allowed = controller.after_step(self._quota, selection, ages, len(self._machines), self.now)
         self._quota = quota.with_floor(allowed, node.recipe.learner, len(self._machines))
         self._publish()
-        return metrics | {"supply": controller.supply.batches}
+        return metrics | {"supply": controller.supply.batches_per_step}
 
     async def _train(self, groups: dict[bytes, Group], waited_s: float) -> dict[str, Any]:
         """Make a step, alone or with members, and move the clock to its end."""
@@ -124,7 +124,7 @@ class VirtualSwarm:
         sizes = {group_id: work_of(group, node.recipe) for group_id, group in groups.items()}
         claim = Claim(1.0, members_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1))
         plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s)
-        units = gradients.deal(sizes, plan.learners).units if plan else {}
+        units = gradients.assign_groups(sizes, plan.learners).units if plan else {}
         places = {peer: [*map([*groups].index, unit)] for peer, unit in units.items()}
         before_s = node.cpu_s["train and publish"]
         metrics = await node.train([*groups.values()], units=places, leader=LEADER)
@@ -135,21 +135,21 @@ class VirtualSwarm:
         for peer in members:
             send_s = self._upload_s(costs[peer].num_bytes, len(members))
             self.now = max(self.now, members_at + costs[peer].compute_s + send_s) + costs[peer].add_s
-            timings.sent(peer, send_s)
-            timings.added(costs[peer].add_s)
+            timings.record_upload_time(peer, send_s)
+            timings.record_add_time(costs[peer].add_s)
         self.now += finish_s
         self._occupy(LEADER, began_at, self.now - began_at)
         if members:
             await self._generate_until(members_at)
         for peer, cost in costs.items():
-            timings.computed(peer, sum(map(sizes.__getitem__, units[peer])), cost.compute_s)
+            timings.record_compute_time(peer, sum(map(sizes.__getitem__, units[peer])), cost.compute_s)
             if peer != LEADER:
                 self._occupy(peer, members_at, cost.compute_s)
         if plan:
-            timings.applied(sum(sizes.values()), finish_s)
-            timings.exceeded_plan(self.now - began_at - plan.summed_s)
+            timings.record_optimiser_time(sum(sizes.values()), finish_s)
+            timings.record_overrun(self.now - began_at - plan.summed_s)
         else:
-            timings.stepped_alone(sum(sizes.values()), self.now - began_at)
+            timings.record_lone_step(sum(sizes.values()), self.now - began_at)
         timings.after_step(units)
         self._controller.resize_batch([*sizes.values()], dict.fromkeys(self._members, claim))
         return metrics | {"learners": 1 + len(members)}

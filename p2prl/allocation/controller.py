@@ -47,7 +47,7 @@ class Controller:
         planner = gradients.forced_plan if is_forced else gradients.plan
         plan = estimate and planner(sizes, estimate)
         self._is_sharing = plan is not None
-        self._awaits_workers = bool(supply_s) or not self.supply.batches
+        self._awaits_workers = bool(supply_s) or not self.supply.batches_per_step
         return plan
 
     def resize_batch(self, sizes: Sequence[float], members: Mapping[str, Claim]) -> None:
@@ -99,7 +99,7 @@ class Controller:
                 self._is_held_back = False
                 quota = quota._replace(proven=quota.proven * self._learner.max_screening)
             quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
-        if self._awaits_workers and not self.supply.batches:
+        if self._awaits_workers and not self.supply.batches_per_step:
             # A lone leader always waits for groups. The quota that follows from that would let its first friends flood it.
             quota = quota._replace(proven=min(quota.proven, self._learner.max_in_flight))
         return quota._replace(leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now))

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from p2prl.records import MAX_UNIT_GROUPS, Hash
 
-MIN_GAIN = 1.1  # over a lone step, since members also lose time for generation
-MEMBER_GAIN = 1.02  # that a larger team must have over a smaller one
-CHECK_COST = 2.0  # of recomputing a group, in gradients: a check has two more forward passes
+MIN_GAIN = 1.1  # A shared step must be this much faster than a lone one, since members also lose time for generation.
+MEMBER_GAIN = 1.02  # A larger team must be this much faster than a smaller one.
+CHECK_COST = 2.0  # A check costs as much as two gradients, since it has two more forward passes.
 # The demo sets this environment variable for its nodes, since the built-in model's steps are too short to be worth sharing.
 FORCE_SHARING = "P2PRL_FORCE_SHARING"
 FORCED_PATIENCE_S = 4.0
@@ -34,13 +34,13 @@ class Estimate(NamedTuple):
 
     leader: str
     learners: Mapping[str, Learner]  # the leader too
-    alone_token_s: float  # of a lone step, with the optimiser
-    add_s: float = 0.0  # for the leader to add one member's gradient
-    finish_s: float = 0.0  # that shared steps take beyond their plan, with the optimiser
-    supply_s: float = 0.0  # between two batches, while generation sets the pace
+    alone_token_s: float  # The time per token of a lone step, including the optimiser.
+    add_s: float = 0.0  # The leader's time to add one member's gradient.
+    finish_s: float = 0.0  # Shared steps overrun their plan by this much, including the optimiser.
+    supply_s: float = 0.0  # The time between two batches, while generation is the bottleneck.
 
 
-class Deal(NamedTuple):
+class Assignment(NamedTuple):
     units: dict[str, tuple[Hash, ...]]
     end_s: float  # until the last gradient has arrived
 
@@ -54,8 +54,8 @@ class Plan(NamedTuple):
     patience_s: float = 0.0  # For this long, nobody takes work from stragglers.
 
 
-def deal(sizes: Mapping[Hash, float], learners: Mapping[str, Learner]) -> Deal:
-    """Give each group, the largest first, to the learner that would then deliver first. Ties go to the first learner."""
+def assign_groups(sizes: Mapping[Hash, float], learners: Mapping[str, Learner]) -> Assignment:
+    """Schedule by longest processing time: each group, the largest first, goes to whoever would then deliver first."""
     loads = dict.fromkeys(learners, 0.0)
     units: dict[str, list[Hash]] = {}
     for group in sorted(sizes, key=sizes.__getitem__, reverse=True):
@@ -69,7 +69,7 @@ def deal(sizes: Mapping[Hash, float], learners: Mapping[str, Learner]) -> Deal:
         units.setdefault(peer, []).append(group)
     end_s = max((learners[peer].delivery_s(loads[peer]) for peer in units), default=0.0)
     places = {group: place for place, group in enumerate(sizes)}
-    return Deal({peer: tuple(sorted(unit, key=places.__getitem__)) for peer, unit in units.items()}, end_s)
+    return Assignment({peer: tuple(sorted(unit, key=places.__getitem__)) for peer, unit in units.items()}, end_s)
 
 
 def plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
@@ -82,7 +82,7 @@ def plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
         sorted(learners.keys() - team), key=lambda peer: learners[peer].delivery_s(total / len(learners))
     ):
         team = team | {peer: learners[peer]}
-        units, end_s = deal(sizes, team)
+        units, end_s = assign_groups(sizes, team)
         if members := units.keys() - {estimate.leader}:
             plans.append(Plan(team, end_s + estimate.add_s * len(members)))
     best_s = min((each.summed_s for each in plans), default=math.inf)
@@ -96,7 +96,7 @@ def forced_plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
     """Return a plan with equal shares for all learners, whether or not that pays."""
     learner = Learner(token_s=max(estimate.alone_token_s, FORCED_PATIENCE_S / sum(sizes.values())))
     team = dict.fromkeys(estimate.learners, learner) | {estimate.leader: learner._replace(max_groups=math.inf)}
-    return Plan(team, deal(sizes, team).end_s, patience_s=FORCED_PATIENCE_S) if len(team) > 1 else None
+    return Plan(team, assign_groups(sizes, team).end_s, patience_s=FORCED_PATIENCE_S) if len(team) > 1 else None
 
 
 def best_batch(sizes: Sequence[float], estimate: Estimate, smallest: int, largest: int, current: int = 0) -> int:
@@ -126,4 +126,4 @@ def with_sample(chosen: Plan, sizes: Mapping[Hash, float], leader: str, member: 
         leader: own._replace(send_s=CHECK_COST * own.token_s * max(sizes.values())),
         member: chosen.learners[member]._replace(max_groups=1),
     }
-    return Plan(learners, deal(sizes, learners).end_s, member, chosen.patience_s)
+    return Plan(learners, assign_groups(sizes, learners).end_s, member, chosen.patience_s)

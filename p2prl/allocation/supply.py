@@ -97,20 +97,24 @@ class Supply:
     def _remaining_shortage_s(self) -> float:
         """A learner that only uses up groups that have piled up does not wait, but workers still have no time to spare."""
         # Beside a leader that always generates, the quota lets workers supply only a part of each batch.
-        is_short = self._keeps_reserve and 0 < self.batches < 1 and not self.has_reserve
-        return min(self.shortage_s, self._step_s / self.batches) if is_short else 0.0
+        is_short = self._keeps_reserve and 0 < self.batches_per_step < 1 and not self.has_reserve
+        return min(self.shortage_s, self._step_s / self.batches_per_step) if is_short else 0.0
 
     @property
-    def batches(self) -> float:
+    def batches_per_step(self) -> float:
         """The batches that workers deliver in the time of a step."""
         rate = sum(cycle.num_completions for cycle in self.cycles) / self._total_s
         return rate * self._step_s / self._batch_size
 
     @property
     def affordable(self) -> float:
-        """The `batches` whose scoring would take MAX_SCORING_LOAD."""
+        """The `batches_per_step` whose scoring would take MAX_SCORING_LOAD."""
         scoring_s = sum(cycle.scoring_s for cycle in self.cycles)
-        return self.batches * MAX_SCORING_LOAD * self._total_s / scoring_s if scoring_s and self.batches else math.inf
+        return (
+            self.batches_per_step * MAX_SCORING_LOAD * self._total_s / scoring_s
+            if scoring_s and self.batches_per_step
+            else math.inf
+        )
 
     @property
     def has_reserve(self) -> bool:
@@ -136,7 +140,7 @@ class Supply:
         has_stalled = len(self.cycles) > 1 and self.cycles[-1].idle_s >= max(
             MIN_PATIENCE_S, (PATIENCE - 1) * self._step_s
         )
-        is_supplied = self.has_reserve or (self.batches >= 1 and not has_stalled)
+        is_supplied = self.has_reserve or (self.batches_per_step >= 1 and not has_stalled)
         return is_supplied and waited_s < max(MIN_PATIENCE_S, PATIENCE * self._step_s)
 
     def num_spare(self, num_waiting: int, num_slots: int) -> int:
@@ -147,8 +151,8 @@ class Supply:
         if not self._keeps_reserve:
             surpluses = [cycle.num_proven - num_slots for cycle in self.cycles][1 - REMEMBERED :]
             return FLUCTUATION * max(0, min(surpluses, default=0))
-        num_arriving = round(self.batches * self._num_slots)
-        num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches >= 1 else 0
+        num_arriving = round(self.batches_per_step * self._num_slots)
+        num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches_per_step >= 1 else 0
         return max(0, num_arriving - num_slots, num_excess)
 
     @property

@@ -1,4 +1,4 @@
-"""The leader's measurements of learners and steps, and the estimate that follows from them. No I/O, no clock.
+"""The leader's measurements of each learner's throughput and latency, from which it plans steps. No I/O, no clock.
 
 What a peer announces counts only until it has been measured. A member that gets no work can't be measured, so its times
 are forgotten after some steps, which earns it a trial. That wait doubles with each trial that does not last.
@@ -15,8 +15,8 @@ from p2prl.allocation.gradients import Estimate, Learner
 from p2prl.allocation.supply import MIN_S
 from p2prl.runtime.bounded import BoundedDict
 
-REMEMBERED = 3  # measurements
-FIRST_RETRY = 4  # steps
+REMEMBERED = 3  # An estimate is the median of so many measurements.
+FIRST_RETRY = 4  # An unused member gets its first new trial after so many steps.
 LAST_RETRY = 64
 MAX_LEARNERS = 256
 
@@ -57,37 +57,37 @@ class Timings:
             self._times[peer] = _Times()
         return self._times[peer]
 
-    def loaded(self, peer: str, took_s: float) -> None:
-        """Note the time from the end of a step until a member could compute with its version."""
+    def record_load_time(self, peer: str, took_s: float) -> None:
+        """Record the time from the end of a step until a member could compute with its version."""
         self._of(peer).load_s.append(took_s)
 
-    def computed(self, peer: str, num_tokens: float, took_s: float) -> None:
-        """Note the time from the assignment of a work unit until its gradient was ready."""
+    def record_compute_time(self, peer: str, num_tokens: float, took_s: float) -> None:
+        """Record the time from the assignment of a work unit until its gradient was ready."""
         self._of(peer).token_s.append(max(took_s, MIN_S) / num_tokens)
 
-    def sent(self, peer: str, took_s: float) -> None:
+    def record_upload_time(self, peer: str, took_s: float) -> None:
         self._of(peer).send_s.append(took_s)
 
-    def failed(self, peer: str) -> None:
+    def record_failure(self, peer: str) -> None:
         """Leave a member out until its next trial."""
         self._of(peer).token_s.append(math.inf)
 
-    def added(self, took_s: float) -> None:
+    def record_add_time(self, took_s: float) -> None:
         self._add_s.append(took_s)
 
-    def applied(self, num_tokens: float, took_s: float) -> None:
-        """Note the time in which the optimiser has made a version from the summed gradients of a step."""
+    def record_optimiser_time(self, num_tokens: float, took_s: float) -> None:
+        """Record the time in which the optimiser has made a version from the summed gradients of a step."""
         self._apply_token_s = took_s / num_tokens
 
-    def stepped_alone(self, num_tokens: float, took_s: float) -> None:
+    def record_lone_step(self, num_tokens: float, took_s: float) -> None:
         self._alone_token_s.append(max(took_s, MIN_S) / num_tokens)
         self._of(self._leader).token_s.clear()
 
-    def exceeded_plan(self, by_s: float) -> None:
+    def record_overrun(self, by_s: float) -> None:
         self._finish_s.append(max(0.0, by_s))
 
     def after_step(self, delivered: Collection[str]) -> None:
-        """Note any step, with the learners whose gradients it used."""
+        """Record any step, with the learners whose gradients it used."""
         for peer, times in self._times.items():
             is_left_out = peer not in delivered and bool(times.token_s)
             times.num_unused = times.num_unused + 1 if is_left_out else 0
@@ -134,5 +134,5 @@ class Timings:
 
 
 def _expected(times: deque[float], claimed: float) -> float:
-    """Return a time that rises at once and falls slowly, since all wait for a member that is late."""
+    """Return a time that rises at once and falls slowly, since all wait for a straggler."""
     return max(times[-1], median_low(times)) if times else claimed

@@ -1,6 +1,6 @@
 """Carry out the plan of one shared step, and time its learners. No I/O, no clock.
 
-A learner's work unit is settled only when it asks, by dealing the free groups again, since members get a version in no
+A learner's work unit is settled only when it asks, by assigning the free groups again, since members get a version in no
 fixed order. So a member that comes late, or never, leaves its groups to the others. A leader with nothing left to do takes
 over any unit that it can compute sooner than its member is expected to deliver it.
 
@@ -10,12 +10,12 @@ Each group is free, in one learner's unit, or done.
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2prl.allocation.gradients import Learner, Plan, deal
+from p2prl.allocation.gradients import Learner, Plan, assign_groups
 from p2prl.allocation.timings import Timings
 from p2prl.records import Hash
 from p2prl.trainer.parallel.messages import GroupIds
 
-DELAY_FACTOR = 2.0  # an overdue learner is assumed to need this multiple of its delay to finish
+DELAY_FACTOR = 2.0  # A straggler is assumed to need this multiple of its delay so far to finish.
 
 
 @dataclass
@@ -57,7 +57,7 @@ class Round:
             return ()
         if peer == self._leader and not self._free:
             self._take_over(now)
-        if group_ids := deal(self._free, self._available(peer, now)).units.get(peer, ()):
+        if group_ids := assign_groups(self._free, self._available(peer, now)).units.get(peer, ()):
             self.units[peer] = Unit(group_ids, sum(map(self._free.pop, group_ids)), now)
         return group_ids
 
@@ -67,18 +67,18 @@ class Round:
         unit.offered_at = now
         if peer not in self._timed:
             self._timed.add(peer)
-            self._timings.computed(peer, unit.num_tokens, now - unit.begun_at)
+            self._timings.record_compute_time(peer, unit.num_tokens, now - unit.begun_at)
 
     def arrive(self, peer: str, now: float) -> None:
         offered_at = self.units.pop(peer).offered_at
         assert offered_at is not None
-        self._timings.sent(peer, now - offered_at)
+        self._timings.record_upload_time(peer, now - offered_at)
 
     def drop(self, member: str, refused: GroupIds = ()) -> None:
         """Go on without a member. Its unit is free again, and so are the groups of a gradient that was `refused`."""
         self._free |= {group: self._sizes[group] for group in refused}
         self._release(member)
-        self._timings.failed(member)
+        self._timings.record_failure(member)
         self.dropped.add(member)
 
     def _release(self, member: str) -> None:
@@ -111,9 +111,9 @@ class Round:
         member = max(gains, key=gains.__getitem__)
         unit = self.taken_over[member] = self.units[member]
         if unit.offered_at is None:
-            self._timings.computed(member, unit.num_tokens, DELAY_FACTOR * (now - unit.begun_at))
+            self._timings.record_compute_time(member, unit.num_tokens, DELAY_FACTOR * (now - unit.begun_at))
         else:
-            self._timings.sent(member, DELAY_FACTOR * (now - unit.offered_at))
+            self._timings.record_upload_time(member, DELAY_FACTOR * (now - unit.offered_at))
         self._release(member)
 
 

@@ -72,7 +72,7 @@ class _Gathering:
 
 @dataclass
 class _Contact:
-    parent_id: Hash  # that a member's trainer held at its last request
+    parent_id: Hash  # The member's trainer held this version at its last request.
     asked_at: float
     heard_at: float
 
@@ -104,7 +104,7 @@ class SharedSteps:
         self._controller = controller
         self._timings = controller.timings
         self._is_forced = gradients.FORCE_SHARING in os.environ
-        self.alone_s = 0.0  # that the last step took, or would have taken, without members
+        self.alone_s = 0.0  # The last step's time without members, measured or estimated.
         self._contacts = BoundedDict[str, _Contact](MAX_LEARNERS)
         self._made_at = BoundedDict[Version, float](LOAD_TIME_HISTORY)
         self._last_began_at = -math.inf
@@ -147,11 +147,11 @@ class SharedSteps:
         )
         took_s = now() - began_at
         if plan is None:
-            self._timings.stepped_alone(sum(sizes.values()), took_s)
+            self._timings.record_lone_step(sum(sizes.values()), took_s)
         else:
-            self._timings.applied(sum(sizes.values()), now() - summed_at)
+            self._timings.record_optimiser_time(sum(sizes.values()), now() - summed_at)
         if plan is not None and not any(receipt.checked for receipt in receipts):
-            self._timings.exceeded_plan(took_s - plan.summed_s)
+            self._timings.record_overrun(took_s - plan.summed_s)
         self._timings.after_step({receipt.member for receipt in receipts})
         self._controller.resize_batch([*sizes.values()], self._claims())
         self.alone_s = self._timings.alone_token_s * sum(sizes.values())
@@ -242,7 +242,7 @@ class SharedSteps:
         async def add(max_norm: float) -> protocol.Reply:
             began_at = self._context.now()
             reply = await request(lambda number: protocol.Add(number, unit, not gathering.added, max_norm))
-            self._timings.added(self._context.now() - began_at)
+            self._timings.record_add_time(self._context.now() - began_at)
             return reply
 
         max_norm = MAX_NORM_RATIO * max(self._norms, default=0.0) * math.sqrt(size)
@@ -261,7 +261,7 @@ class SharedSteps:
                 self._committee.record_failure(peer, found[0])
                 gathering.round.drop(peer, group_ids)
             case _:  # the sum may be half changed
-                self._timings.failed(peer)
+                self._timings.record_failure(peer)
                 raise LearnerError(f"a member's gradient can't be added: {reply}")
 
     def _vouch_for(self, norm: float, num_groups: int) -> None:
@@ -310,14 +310,14 @@ class SharedSteps:
         if peer in self._contacts and self._contacts[peer].parent_id != parent_id:
             manifest = self._versions.manifest(parent_id)
             if manifest is not None and manifest.version in self._made_at:
-                self._timings.loaded(peer, now - self._made_at[manifest.version])
+                self._timings.record_load_time(peer, now - self._made_at[manifest.version])
         self._contacts[peer] = _Contact(parent_id, now, now)
 
     async def _on_partial(self, peer: str, body: bytes) -> bytes:
         offer = codec.decode(body, PartOffer)
         await self._on_busy(peer)
         if (late := self._taken_over.pop(peer, None)) and unit_number(late.group_ids) == offer.number:
-            self._timings.computed(peer, late.num_tokens, self._context.now() - late.begun_at)
+            self._timings.record_compute_time(peer, late.num_tokens, self._context.now() - late.begun_at)
         gathering = self._open_on(offer.parent_id)
         unit = gathering.round.units.get(peer) if gathering else None
         if not gathering or not unit or unit.offered_at is not None or unit_number(unit.group_ids) != offer.number:

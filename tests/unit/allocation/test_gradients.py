@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.delays import Delays
-from p2prl.allocation.gradients import Estimate, Learner, best_batch, deal, plan, with_sample
+from p2prl.allocation.gradients import Estimate, Learner, assign_groups, best_batch, plan, with_sample
 from p2prl.allocation.quota import Quota
 from p2prl.allocation.screening import Candidate
 from p2prl.allocation.supply import Queue, Supply
@@ -25,7 +25,7 @@ def estimate(*members, **more):
 
 
 def shares(chosen):
-    return {peer: len(unit) for peer, unit in deal(SIZES, chosen.learners).units.items()}
+    return {peer: len(unit) for peer, unit in assign_groups(SIZES, chosen.learners).units.items()}
 
 
 def test_shares_follow_speeds_and_links_and_a_useless_member_gets_none():
@@ -57,32 +57,32 @@ def test_a_check_is_planned_beside_the_others_work():
 def test_a_member_that_keeps_failing_is_tried_ever_more_rarely():
     timings = Timings("me")
     assert timings.estimate({"a": Claim()}, 0.0) is None
-    timings.stepped_alone(24, 24.0)
+    timings.record_lone_step(24, 24.0)
     trials = []
     for step in range(200):
         if plan(SIZES, timings.estimate({"a": Claim()}, 0.0)):
             trials.append(step)
-            timings.failed("a")
+            timings.record_failure("a")
         timings.after_step(())
     assert trials == [0, 4, 12, 28, 60, 124, 188]
 
 
 def test_a_measurement_replaces_a_claim():
     timings = Timings("me")
-    timings.stepped_alone(24, 24.0)
+    timings.record_lone_step(24, 24.0)
     claims = {"a": Claim(0.01, 2.0, 3.0)}
     assert timings.estimate(claims, 0.0).learners["a"] == Learner(1.0, 2.0, 3.0)
-    timings.computed("a", 2, 8.0)
-    timings.loaded("a", 6.0)
-    timings.sent("a", 1.0)
+    timings.record_compute_time("a", 2, 8.0)
+    timings.record_load_time("a", 6.0)
+    timings.record_upload_time("a", 1.0)
     assert timings.estimate(claims, 1.0).learners["a"] == Learner(4.0, 5.0, 1.0)
 
 
 def test_a_lone_step_is_estimated_with_its_optimiser_after_a_shared_one():
     timings = Timings("me")
-    timings.stepped_alone(10, 40.0)  # a process's first step
-    timings.computed("me", 5, 5.0)
-    timings.applied(10, 5.0)
+    timings.record_lone_step(10, 40.0)  # a process's first step
+    timings.record_compute_time("me", 5, 5.0)
+    timings.record_optimiser_time(10, 5.0)
     assert timings.alone_token_s == 1.5
 
 
@@ -93,7 +93,7 @@ def test_members_of_a_shared_step_generate_a_surplus_only_to_replace_groups_with
     members, priorities, rises
 ):
     controller = Controller(with_surplus(4, committee=2, groups_per_step=12), "me", Delays())
-    controller.timings.stepped_alone(24, 24.0)
+    controller.timings.record_lone_step(24, 24.0)
     waiting = [Candidate(name, "a", priority) for name, priority in zip(SIZES, itertools.cycle(priorities))]
     quota = Quota(20.0, 1.0)
     for now in range(3):

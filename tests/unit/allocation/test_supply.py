@@ -30,14 +30,14 @@ def controller_after_steps(completions_per_s, scoring_s=0.0):
 @pytest.mark.parametrize("capacity", [0.5, 1.5, 4, 1000])
 def test_workers_supply_what_they_can_up_to_four_batches_a_step(capacity):
     supply = controller_after_steps(16 * capacity).supply
-    assert supply.batches == pytest.approx(min(capacity, 4))
+    assert supply.batches_per_step == pytest.approx(min(capacity, 4))
     assert supply.is_enough(1e9) == (capacity > 1)
 
 
 def test_scoring_takes_at_most_a_third_of_the_leaders_cores():
     controller = controller_after_steps(16_000, scoring_s=0.01)
     assert 16 * controller.screening() == pytest.approx(33, abs=1)
-    assert controller.supply.batches >= NEARLY * controller.supply.affordable
+    assert controller.supply.batches_per_step >= NEARLY * controller.supply.affordable
 
 
 @pytest.mark.parametrize(("on_gpu", "least"), [(False, [2, 1, 1]), (True, [8, 4, 1])])
