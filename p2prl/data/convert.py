@@ -160,7 +160,7 @@ class _Conversion:
             options.encoding,
             options.sheet,
             guesses,
-            images=options.images or ("refuse" if options.recipe_revision > 1 else "text"),
+            images=options.images or ("" if options.recipe_revision > 1 else "text"),
         )
         self._num_words = Counter[str]()  # by column, of the text that no prompt already has
         self._files = files

@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection
 from typing import Any
 
-from p2prl.data.tables import folded
+from p2prl.data.tables import Reading, folded
 from p2prl.errors import ConfigError
 
 MODES = ("refuse", "drop", "text")  # the values of the parameter `images`
@@ -25,14 +25,26 @@ def is_binary(value: object) -> bool:
     return isinstance(value, bytes | bytearray) or type(value).__module__.startswith("PIL.")
 
 
-def without_images(columns: dict[str, Any], where: str, mode: str, known: Collection[str]) -> dict[str, Any]:
-    """Apply one of the `MODES` to a row. In the `known` columns, of prompts and answers, a file's name is just text."""
+def without_images(columns: dict[str, Any], where: str, reading: Reading) -> dict[str, Any]:
+    """Apply one of the `MODES` to a row. In the known columns, of prompts and answers, a file's name is just text.
+
+    Without a mode, only an image in those columns is refused. Any other may be mere metadata, and stays with a notice.
+    """
+    mode = reading.images
     if mode == "text":
         return columns
     kept = {}
     for name, cell in columns.items():
-        rest = _stripped(cell, (str(name),), known, is_text=False)
-        if mode == "refuse" and rest is not cell and rest != cell:
+        rest = _stripped(cell, (str(name),), reading.known, is_text=False)
+        has_image = rest is not cell and rest != cell
+        if has_image and not mode and folded(str(name)) not in reading.known:
+            notice = (
+                f"Column {name!r} of {where} seems to name an image, and is kept as text. {REASON}: check that the "
+                "tasks can be solved without it. --param images=drop leaves it out."
+            )
+            reading.guesses.add("images", notice, str(name))
+            rest = cell
+        elif has_image and mode != "drop":
             raise ConfigError(
                 f"column {name!r} of {where} holds an image or other binary data. {REASON}. {REMEDY}. To keep the "
                 "names of files as text, add --param images=text"

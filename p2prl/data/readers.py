@@ -65,7 +65,7 @@ def read_rows(path: Path, reading: Reading) -> Iterator[Row]:
             where = f"{location} of {path.name}"
             if not isinstance(value, dict):
                 raise ConfigError(f'{where} is not an object with columns; write it like {{"question": "..."}}')
-            cells = without_images(value, where, reading.images, reading.known)
+            cells = without_images(value, where, reading)
             if sum(len(cell) for cell in cells.values() if isinstance(cell, str)) > MAX_ROW_CHARACTERS:
                 raise ConfigError(f"{where} is longer than {MAX_ROW_CHARACTERS:,} characters; shorten or remove it")
             columns = {column_name(name): _plain(cell, where) for name, cell in cells.items()}

@@ -41,7 +41,7 @@ class Reading:
     encoding: str = ""
     sheet: str = ""
     guesses: Guesses = field(default_factory=Guesses)
-    images: str = "text"  # one of `images.MODES`
+    images: str = "text"  # one of `images.MODES`, or "" to decide by the column
 
     @contextmanager
     def open(self, path: Path) -> Iterator[TextIO]:

@@ -55,13 +55,18 @@ def test_a_continued_run_is_told_of_a_tiny_test_set(tmp_path):
     assert "too few" in converted(tmp_path / "first", rows, earlier=tmp_path / "lost")[1]
 
 
+NAMED_IMAGES = [
+    {"file_name": "scans/cat.PNG"},
+    {"images": ["my cat.jpg"]},
+    {"image_url": "https://example.org/cat"},
+    {"info": {"id": 1, "scan": "data:image/png;base64,cat"}},
+]
+
+
 @pytest.mark.parametrize(
     "columns",
     [
-        {"file_name": "scans/cat.PNG"},
-        {"images": ["my cat.jpg"]},
-        {"image_url": "https://example.org/cat"},
-        {"info": {"id": 1, "scan": "data:image/png;base64,cat"}},
+        *NAMED_IMAGES,
         {"image": {"bytes": b"cat", "path": "cat.png"}},
         {"prompt": [{"role": "user", "content": "How many?", "images": ["cat.png"]}]},
         {
@@ -73,9 +78,15 @@ def test_a_continued_run_is_told_of_a_tiny_test_set(tmp_path):
 )
 def test_images_are_refused_with_a_way_to_leave_them_out(tmp_path, columns):
     with pytest.raises(ConfigError, match=r"row 1.*image.*--param images=drop"):
-        converted(tmp_path / "rows", [ROW | columns])
+        converted(tmp_path / "rows", [ROW | columns], images="refuse" if columns in NAMED_IMAGES else "")
     (row,), _ = converted(tmp_path / "rows", [ROW | columns], images="drop")
     assert "cat" not in json.dumps(row) and row["_reference"] == ["3"]
+
+
+@pytest.mark.parametrize("columns", NAMED_IMAGES)
+def test_a_column_that_names_an_image_is_kept_with_a_notice(tmp_path, columns):
+    (row,), notices = converted(tmp_path / "rows", [ROW | columns])
+    assert row.items() >= columns.items() and repr(*columns) in notices and "images=drop" in notices
 
 
 @pytest.mark.parametrize(
