@@ -108,7 +108,7 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
     with tempfile.TemporaryDirectory(dir=home.scratch) as folder, open_log(home) as log:
         for model in [_find_model(home, request, choice, Path(folder)) for choice in choices]:
             rollouts = standalone_rollouts(local, home, settings, reporter.note, log)
-            groups, warnings = asyncio.run(_score(rollouts, model, request, reporter))
+            groups, warnings = asyncio.run(_score(rollouts, recipe, model, request, reporter))
             if request.out is not None:
                 _write(request.out, model, list(map(_without_copies, groups)) if request.is_greedy else groups)
             require_rewards(groups)
@@ -176,7 +176,7 @@ def _find_model(home: Home, request: EvaluationRequest, choice: ModelChoice, scr
 
 
 async def _score(
-    rollouts: StandaloneRollouts, model: Model, request: EvaluationRequest, reporter: Reporter
+    rollouts: StandaloneRollouts, recipe: Recipe, model: Model, request: EvaluationRequest, reporter: Reporter
 ) -> tuple[list[DecodedGroup], list[str]]:
     """Return a group for each prompt, and warnings."""
     try:
@@ -184,20 +184,28 @@ async def _score(
         await rollouts.start(model.folder)
         if model.version is not None and model.state is not None:
             await rollouts.engine.load(model.state, model.version)
-        groups = await _complete(rollouts, request, reporter)
+        groups = await _complete(rollouts, recipe, request, reporter)
         if (share := _share_failed(groups)) > MANY_LOST:
             reporter.note(f"scoring failed for {share:.0%} of the completions, so the evaluation is repeated")
-            groups = min(groups, await _complete(rollouts, request, reporter), key=share_unscored)
-        return groups, [*rollouts.warnings, *await rollouts.greedy_warnings()]
+            groups = min(groups, await _complete(rollouts, recipe, request, reporter), key=share_unscored)
+        warnings = [*rollouts.warnings, *await rollouts.greedy_warnings()]
+        size = recipe.sampling.group_size
+        if recipe.revision == 1 and recipe.reward.functions and not rollouts.may_probe and request.samples != size:
+            warnings.append(
+                f"reward functions got groups of {request.samples}; if they compare completions, use --samples {size}"
+            )
+        return groups, warnings
     finally:
         await rollouts.stop()
 
 
-async def _complete(rollouts: StandaloneRollouts, request: EvaluationRequest, reporter: Reporter) -> list[DecodedGroup]:
+async def _complete(
+    rollouts: StandaloneRollouts, recipe: Recipe, request: EvaluationRequest, reporter: Reporter
+) -> list[DecodedGroup]:
     groups: list[DecodedGroup] = []
     size = rollouts.num_held_out or request.limit or GENERATED_PROMPTS
     count = min(size, request.limit or size)
-    async for batch in rollouts.held_out(count, request.samples, request.seed):
+    async for batch in rollouts.held_out(count, request.samples, request.seed, is_revised=recipe.revision > 1):
         groups += batch
         reporter.count_prompts(len(groups), count)
     return sorted(groups, key=lambda group: group.index)

@@ -1,7 +1,7 @@
 """Scores the weights that the engine has loaded, on prompts that are never trained on.
 
 A swarm of revision 1 keeps the conditions of its older members: the first rows, groups of any size, and each version's own
-step. Otherwise those of `evaluation/conditions.py` hold, as they do in `p2prl eval`.
+step. Otherwise those of `evaluation/conditions.py` hold.
 """
 
 from collections.abc import Sequence
@@ -125,9 +125,7 @@ class HeldOutScorer:
             for name in await probes.comparing_functions(environment, recipe, items):
                 flaws.append(f"{name} compares completions, and gets groups of another size than in training")
         if flaws:
-            fix = (
-                "`p2prl eval` is not affected. The founder can correct it with `p2prl recipe continue --set revision=2`"
-            )
+            fix = "The founder can correct it with `p2prl recipe continue --set revision=2`"
             self._context.log.notice("eval_misleads", f"the held-out reward may mislead: {'; '.join(flaws)}", fix)
 
     async def mean_reward(self, set_index: int | None = None) -> float:

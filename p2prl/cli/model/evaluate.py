@@ -28,10 +28,15 @@ from p2prl.runtime.text import escape
     "--samples",
     default=1,
     type=click.IntRange(1, 256),
-    help="Completions for each prompt, rounded up to whole groups for reward functions. More than 1 also gives pass@k.",
+    help="Completions for each prompt; reward functions may get whole groups. More than 1 also gives pass@k.",
 )
 @click.option("--pass-at", "threshold", default=1.0, show_default=True, help="The reward that counts as a pass.")
-@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Only a fixed random sample of N test prompts.")
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Only a fixed random sample of N test prompts; with revision 1, the first N.",
+)
 @click.option(
     "--max-new-tokens", type=click.IntRange(1, 65536), help="The longest completion. Default: the recipe's limit."
 )
