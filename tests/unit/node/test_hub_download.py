@@ -88,6 +88,19 @@ async def test_peers_go_on_when_the_hub_fails(join, hub, monkeypatch, cause):
     assert len(hub.downloads(WEIGHTS)) == (cause == "hash")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["commit", "tokenizer"])
+async def test_peers_deliver_a_model_whose_repository_has_changed(join, hub, change):
+    if change == "commit":
+        hub.state = "RevisionNotFound"
+    else:
+        settings = hub.folder / "tokenizer_config.json"
+        settings.write_text(settings.read_text().replace('"end"', '"unk"'))
+    said, uploaded = await join()
+    assert "does not come from the Hub" in said
+    assert uploaded >= 1
+
+
 @pytest.mark.parametrize("cause", ["quick peers", "limits", "memory"])
 async def test_the_hub_is_not_asked_without_need_or_means(join, hub, monkeypatch, cause):
     if cause == "quick peers":
