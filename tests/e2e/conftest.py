@@ -39,11 +39,13 @@ class Running:
         command = [*launcher, "--home", str(self.home), "run", recipe]
         for value in LOCAL:
             command += ["--set", value]
-        command += args
+        return self.launch([*command, *args])
+
+    def launch(self, command: Sequence[str], environ: dict[str, str] | None = None) -> "Running":
         self.home.mkdir(exist_ok=True)
         with self._log_file.open("ab") as log:
             self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environ, start_new_session=True
             )
         return self
 

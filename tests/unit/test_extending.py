@@ -5,7 +5,6 @@ import os
 import re
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -24,14 +23,8 @@ PAGE = (ROOT / "docs" / "extending.md").read_text()
 @pytest.fixture
 def site(tmp_path, monkeypatch):
     """The page's files, laid out as pip installs them."""
-    files = dict(re.findall(r"^```\w+\n# (\w+)\.\w+\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
-    pyproject = tomllib.loads(files.pop("pyproject"))
-    assert pyproject["tool"]["setuptools"]["py-modules"] == list(files)
-    site = plugins.install(tmp_path / "site", pyproject["project"]["name"], files)
-    lines = []
-    for group, entries in pyproject["project"]["entry-points"].items():
-        lines += [f"[{group}]", *(f"{name} = {target}" for name, target in entries.items())]
-    next(site.glob("*/entry_points.txt")).write_text("\n".join(lines))
+    listings = re.findall(r"^```\w+\n(# \w+\.\w+\n.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    site = plugins.install_listings(tmp_path / "site", listings)
     monkeypatch.syspath_prepend(site)
     return site
 

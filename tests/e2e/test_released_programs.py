@@ -1,0 +1,472 @@
+"""The commands and scripts of every release's README and manual run against today's code.
+
+tests/releases/programs.py freezes them. A new `recipe new` or `plan`, a section of settings and a script of the Python API
+then run by themselves. For anything else, the first test fails until it stands word for word in a test here, or has a reason
+in `NOT_RUN`. Commands that a sentence only mentions are parsed.
+"""
+
+import ast
+import json
+import operator
+import re
+import shlex
+import shutil
+import tomllib
+from itertools import pairwise
+from pathlib import Path
+
+import peft
+import pyarrow.parquet
+import pytest
+import tomlkit
+import transformers
+
+import p2prl
+from p2prl import config
+from p2prl import recipe as recipes
+from p2prl.api.client import Daemon
+from p2prl.operations.successor import find_run
+from p2prl.runtime import fork_server
+from p2prl.runtime.paths import Home
+from tests import hub_server, plugins
+from tests.architecture.test_readme import check, check_settings
+from tests.releases.programs import FOLDER, frozen
+from tests.releases.shell import FILES, OTHER_REWARD, SETTINGS, VERSION, Shell, write_inputs, write_model
+from tests.unit.environments.test_openenv import server as server
+from tests.unit.models.test_hub import hub as hub
+
+NOT_RUN = {
+    r"^(git|uv|python3 -m venv|\.venv/bin/pip|--install|rm) ": "It installs or removes software.",
+    r"^(service|docker) ": "It needs the machine's service manager.",
+    r"--ipfs|swarm card --list": "It contacts the public IPFS network; test_meeting.py has a closed one.",
+    r"--push-to-hub": "It uploads; tests/unit/cli/test_export.py has a stand-in.",
+    r"^ollama |Modelfile": "It needs Ollama; see test_served_export.py.",
+    r"torchrun": "It needs two machines with GPUs; see test_torchrun.py.",
+    r"^bin/(test|check|lock)|pytest": "It is a contributor's tool.",
+    r"^bin/bench|trl_run|xquad_trl\.py": "It is a study of up to several hours, and no part of the package.",
+    r"reviews\.py >|xquad\.en\.json": "It needs a download, and calls nothing of p2prl.",
+    r"^recipe new$": "It asks questions in a terminal; see tests/unit/cli/test_new_recipe.py.",
+}
+COMMANDS = [re.sub(r"^(bin/)?p2prl ", "", command) for command in frozen("commands")]
+
+
+def matching(pattern):
+    return [each for each in COMMANDS if re.search(pattern, each) and not re.search("|".join(NOT_RUN), each)]
+
+
+NEW_RECIPES = matching(r"^recipe new (?!.*(my-rl:|http:))")
+WITH_OPENENV = matching(r"^recipe new .*http:")
+DATA_WRITERS = matching(r"\.py .*> ")
+PLANS = matching(r"^plan \w")
+STUDY_SCORES = matching(r"^eval (?!sums)")
+SECTIONS = [name for name, text in FILES.items() if text.startswith("[")]
+SCRIPTS = [name for name, text in FILES.items() if "p2prl.start(" in text]
+
+
+@pytest.fixture
+def sh(hub, make_node, prepare_in_process, tmp_path, monkeypatch):
+    shutil.rmtree(hub.folder)
+    write_model(hub.folder)
+    monkeypatch.chdir(tmp_path)
+    write_inputs()
+    environ = {"HOME": tmp_path, "HF_HOME": tmp_path, "HF_HUB_CACHE": tmp_path / "hf", "HF_ENDPOINT": hub.url}
+    environ |= {"HF_HUB_OFFLINE": 0} | {f"P2PRL_{key}": value for key, value in SETTINGS.items()}
+    for name, value in environ.items():
+        monkeypatch.setenv(name, str(value))
+    return Shell("home", make_node, {})
+
+
+def exported_step(folder):
+    """Load an export with transformers, and return the number of its version."""
+    _, report = transformers.AutoModelForCausalLM.from_pretrained(folder, output_loading_info=True)
+    assert not any(report.values())
+    return json.loads(Path(folder, "p2prl.json").read_text())["training"]["step"]
+
+
+def join(founder, friend, command):
+    """Run a node until the founder's is its peer, and it has a trained version."""
+    node = friend.train(command, step=1)
+    peer = founder.json("id")["peer_id"]
+    node.wait(lambda: peer in friend("peers --json"), "the founder as a peer")
+    return node
+
+
+def learners(sh):
+    return [learner["peer_id"] for learner in sh.json("swarm roster")["learners"] if learner["expires_at"]]
+
+
+def version_ids(sh):
+    return [version["id"] for version in sh.json("swarm roster")["versions"]]
+
+
+def wait_for_return(sh, node, before):
+    """Wait until the node has replaced what followed `VERSION` among the earlier versions."""
+    node.wait(lambda: set(version_ids(sh)) - set(before) and before[VERSION] not in version_ids(sh), "a new branch")
+    assert version_ids(sh)[:VERSION] == before[:VERSION]
+
+
+def current_recipe(sh):
+    return find_run(Home.locate(sh.home), "")[0]
+
+
+def test_every_program_is_run_or_has_a_reason():
+    releases = {wheel.name.split("-")[1] for wheel in FOLDER.glob("*.whl")}
+    assert releases == {path.stem.split("-")[1] for path in FOLDER.glob("programs-*.toml")}
+    trees = [ast.parse(path.read_text()) for path in (Path(__file__), FOLDER / "shell.py")]
+    run = {node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)}
+    run.update(NEW_RECIPES, WITH_OPENENV, DATA_WRITERS, PLANS, STUDY_SCORES, SECTIONS, SCRIPTS)
+    assert [each for each in [*matching(""), *FILES] if each not in run] == []
+
+
+def test_what_is_not_run_is_still_parsed():
+    skipped = [
+        command for command, short in zip(frozen("commands"), COMMANDS, strict=True) if short not in matching("")
+    ]
+    lines = [re.sub(r"^(.*-m |docker exec p2prl )?p2prl ", "bin/p2prl ", line) for line in skipped + frozen("mentions")]
+    ours = [line for line in lines if line.startswith("bin/")]
+    assert len(ours) > 100
+    for line in ours:
+        whole = re.sub(r" --(model|engine)$", r"\g<0> auto", line)  # a sentence may name an option without a value
+        check(shlex.split(whole.replace("bin/p2prl bench", "bin/bench")))
+        check_settings(line)
+
+
+@pytest.mark.parametrize("name", SECTIONS)
+def test_a_section_of_settings_is_taken(name, tmp_path):
+    ((title, values),) = tomllib.loads(FILES[name]).items()
+    if title == "reward":  # of a node's settings
+        (tmp_path / "config.toml").write_text(FILES[name])
+        loaded, _ = config.load(tmp_path / "config.toml", {})
+    else:
+        loaded = recipes.parse(tomlkit.dumps(tomllib.loads(recipes.find("smollm2-sums")[1]) | {title: values}), name)
+    assert loaded.model_dump(mode="json")[title].items() >= values.items()
+
+
+@pytest.mark.slow
+def test_the_tutorial_with_a_friend(sh):
+    sh.bash(".venv/bin/python configs/examples/sums.py > sums.csv")
+    sh(matching(r"^recipe new sums .*last_version=16")[0])
+    node = sh.train("run sums.toml --trust-code")
+    assert "sums" in sh("status")
+    assert "What is" in sh("answers --count 1")
+    sh.values["INVITE"] = sh("invite").strip()
+    assert join(sh, sh.other("friend"), "run 'INVITE'").end() == 0
+    sh("stop")
+    assert node.process.wait() == 0
+    score = sh.json("eval sums.toml --against base --greedy")
+    assert set(score["functions"]) == {"correct", "brief"}
+    assert score["difference"]["reward"] == pytest.approx(score["reward"] - score["against"]["reward"])
+    sh("export sums-model")
+    assert exported_step("sums-model") == VERSION
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_a_script_trains_and_exports(sh, name):
+    script = sh.filled(FILES[name])
+    if "train=dataset" in script:  # it continues a script for TRL
+        dataset = "import datasets\ndataset = datasets.Dataset.from_json('train.jsonl')\n"
+        script = dataset + Path("rewards.py").read_text() + OTHER_REWARD.replace("length", "tidy") + script
+    Path("script.py").write_text(script)
+    printed = sh.bash(".venv/bin/python script.py")
+    assert ("p2prl://" in printed) == ("node.invite()" in script)
+    assert ("difference=" in printed) == ("node.evaluate(" in script)
+    newest = p2prl.Node(sh.home).metrics()[-1]["step"]
+    assert newest >= VERSION
+    assert exported_step("sums-model") in (range(newest + 1) if "best=True" in script else [newest])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", NEW_RECIPES, ids=lambda command: command.split()[2])
+def test_a_new_recipe_has_what_was_asked_for(sh, command):
+    words = shlex.split(sh.filled(command).replace("--set=", "--set "))
+    options = list(pairwise(words))
+    scripts = {writer.split()[1] for writer in DATA_WRITERS if writer.split()[-1] in set(words) - {"test.jsonl"}}
+    for writer in DATA_WRITERS:
+        if writer.split()[1] in scripts:
+            sh.bash(writer)
+    if "--tools" in words:
+        Path("rewards.py").write_text(FILES["0.4.0/tools-2.py"])
+    if "folder:sft-adapter" in words:
+        base = transformers.AutoModelForCausalLM.from_pretrained(Path("origin").absolute())
+        peft.get_peft_model(base, peft.LoraConfig(init_lora_weights=False)).save_pretrained("sft-adapter")
+    if "--model" not in words and "--from" in words:  # it would download the model of that recipe
+        command += f" --model hf:{hub_server.NAME}"
+    sh(command)
+    recipe = recipes.load(Path(f"{words[2]}.toml"))
+    assert recipe.name == words[2]
+    assert (hub_server.NAME in recipe.model.source) == (" hf:" in command or "'hf:" in command)
+    assert recipe.has_tools == bool(re.search("--tools|--environment", command))
+    assert recipe.has_reward_code == (recipe.has_tools or "--reward" in words)
+    for option, value in options:
+        key, _, wanted = value.partition("=")
+        if option == "--set":
+            assert json.dumps(operator.attrgetter(key)(recipe)).strip('"') == wanted
+        elif option == "--param":
+            assert recipe.environment.params[key] == wanted
+        elif option in ("--env", "--data"):
+            assert recipe.environment.name.startswith(value if ":" in value else "dataset:")
+
+
+@pytest.mark.long
+def test_planning_and_trying_a_recipe(sh):
+    for command in PLANS:
+        assert "0.1M parameters" in sh(command)
+    sh(f"recipe new my-task --from smollm2-chain-sum --model hf:{hub_server.NAME}")
+    assert recipes.load(Path("my-task.toml")).swarm_id.hex()[:8] in sh("recipe check my-task.toml")
+    assert 0 < sh.json("recipe try my-task.toml --write")["reward"] < 1
+    assert len(sh.json("generate my-task.toml --count 4")["groups"]) == 4
+    assert "reasoning_gym" in sh("env list")
+    Path("capitals.jsonl").write_text('{"question": "The capital of Egypt?", "answer": "Cairo"}\n' * 20)
+    assert sh.json("env score dataset:capitals.jsonl 0 Cairo")["reward"] == 1
+
+
+@pytest.mark.long
+def test_scoring_and_steering_an_own_task(sh):
+    sh(
+        matching(r"^recipe new sums .*--test test")[0]
+        + f" --set learner.last_version={VERSION} --set learner.training=lora"
+    )
+    assert "End with the number." in sh("env show sums.toml --trust-code")
+    base = sh.json("eval sums.toml --greedy --trust-code")
+    sh.values["NAME"] = "sums"
+    node = sh.train("run NAME.toml")
+    assert "The last digit" in sh("answers")
+    assert node.end() == 0
+    assert sh("plan --workers 4") != sh("plan")
+    newest = json.loads(sh("eval sums.toml --greedy --json"))
+    both = sh.json("eval sums.toml --version 40 --against base --greedy")
+    assert (both["reward"], both["against"]["reward"], both["num_prompts"]) == (newest["reward"], base["reward"], 6)
+    other = sh.json("eval sums.toml --version 40 --test other.jsonl --reward other.py --trust-code")
+    assert (list(other["functions"]), other["num_prompts"]) == (["length"], 5)
+
+    sh("export DIR --adapter")
+    assert peft.PeftConfig.from_pretrained("DIR").base_model_name_or_path == hub_server.NAME
+    shutil.rmtree("DIR")
+    sh("export DIR --version 20")
+    assert exported_step("DIR") == VERSION
+    assert "8" in sh.json("eval sums.toml --weights DIR --samples 8 --out all.jsonl")["pass_at"]
+    assert len(Path("all.jsonl").read_text().splitlines()) == 6 * 8
+    sh.values |= dict.fromkeys(("instructions.toml", "reviews.toml", "xquad.toml", "mine.toml"), "sums.toml")
+    sh.values["xquad-trl"] = "DIR"
+    for command in dict.fromkeys(map(sh.filled, STUDY_SCORES)):
+        assert sh.json(command)["num_prompts"] == (5 if "--test" in command else 6)
+
+    sh("recipe continue --set learner.last_version=500")
+    assert current_recipe(sh).learner.last_version == 500
+    for last, command in enumerate(("recipe continue sums.toml", "recipe continue mine.toml"), 600):
+        Path("sums.toml").write_text(
+            re.sub(r"last_version = \d+", f"last_version = {last}", Path("sums.toml").read_text())
+        )
+        assert str(last) in sh("recipe continue mine.toml --dry-run")
+        assert current_recipe(sh).learner.last_version != last
+        sh(command)
+        assert current_recipe(sh).learner.last_version == last
+    for command in ("recipe continue --env more.jsonl", "recipe continue --data more.jsonl"):
+        before = current_recipe(sh).environment
+        Path("more.jsonl").write_text(Path("more.jsonl").read_text().partition("\n")[2])
+        sh(command)
+        assert current_recipe(sh).environment != before
+    assert sh.train("run", VERSION + 1).end() == 0
+    sh("recipe continue --version 120")
+    assert current_recipe(sh).start.step == VERSION
+
+
+@pytest.mark.long
+def test_the_demo_learns(sh):
+    shortened = shlex.join(["demo", "--nodes", "2", "--target-reward", "0.85", "--json"])
+    report = json.loads(sh.bash(f".venv/bin/python -m p2prl {shortened}").splitlines()[-1])
+    assert report["versions"] > 0 and report["reward_last"] > 0.8
+
+
+@pytest.mark.long
+def test_looking_after_a_node(sh):
+    assert len(sh.json("generate addition --count 4")["groups"]) == 4
+    node = sh.train("run addition --set learner.keep=all --set storage.archive=50GB")
+    url = Daemon.find(Home.locate(sh.home)).url
+    assert sh("web").startswith(f"{url}/login#")
+    sh.values |= {"~/.local/state/p2prl": "home/state", "http://127.0.0.1:8420": url}
+    curve = 'curl -H "Authorization: Bearer $(cat ~/.local/state/p2prl/api.token)" http://127.0.0.1:8420/api/v1/curve'
+    assert "eval_reward" in sh.bash(curve)
+    sh("pause 2h")
+    node.wait(lambda: node.now() == "paused", "the pause")
+    assert "100" in sh("credit")
+    assert "addition" in sh("weights")
+    assert re.search(r"host.*127\.0\.0\.1.*P2PRL_", sh("config show --origin"))
+    assert "torch" in sh("doctor", exit_codes=(0, 1))  # 1 reports a problem of this machine
+    step = node.step()
+    sh("resume")
+    node.wait(lambda: node.step() > step + 1, "more versions")
+    assert node.end() == 0
+    assert sh.train("run --set swarm.up=2MB/s --set storage.cache=5GB", node.step_at_rest() + 1).end() == 0
+
+    for command in ("data export --parquet answers.parquet", "data export --parquet rollouts.parquet"):
+        sh(command)
+        assert set(pyarrow.parquet.read_table(command.split()[-1])["reward"].to_pylist()) == {0, 1}
+    sh("export DIR --best")
+    assert exported_step("DIR") <= node.step_at_rest()
+    assert json.loads(sh("generate addition --weights DIR --json"))["reward_mean"] > 0
+    assert re.search(r"\d", sh("chat", typed="12+13=\n"))
+    tracker = sh.start("track --to trackio")
+    tracker.wait(lambda: list(Path("trackio").glob("*.db")), "trackio's database")
+    tracker.end()
+    sh("limits --hours 22:00-7:00")
+    assert "22:00" in sh("limits")
+    sh("limits --hours 'mon-fri 22:00-07:00, sat-sun' --idle 10m")
+    assert "sat-sun" in sh("limits") and "10m" in sh("limits")
+    sh("limits --idle off")
+    assert "10m" not in sh("limits")
+
+
+@pytest.mark.long
+def test_each_way_to_join_a_friend(sh):
+    sh.train("run addition")
+    sh.values["p2prl://..."] = sh("invite").strip()
+    second = sh.other("second")
+    node = join(sh, second, "--home ~/second run 'p2prl://...' --set swarm.port=0 --set web.port=0")
+    assert second.json("id")["name"] in sh("--home ~/second status")
+    assert node.end() == 0
+    for command in (
+        "run 'p2prl://...'",
+        "--home ~/second run addition --set swarm.port=0 --set web.port=0",
+        "run addition --role rollout --set swarm.up=2MB/s --set swarm.port=24421",
+    ):
+        assert join(sh, second, command).end() == 0
+    relay = sh.other("server").start("relay")
+    relay.wait(lambda: "--join" in relay.log, "the relay's address")
+    sh.values["ADDRESS"] = re.findall(r"--join (\S+)", relay.log)[0]
+    assert join(sh, second, "run --join ADDRESS").end() == 0
+
+
+@pytest.mark.long
+def test_joining_by_the_file_of_a_new_recipe(sh):
+    sh(
+        f"recipe new chain-sum --from smollm2-chain-sum --model hf:{hub_server.NAME} --set learner.last_version={VERSION}"
+    )
+    founder = sh.other("H1")
+    node = founder.train("--home H1 run smollm2-chain-sum --set limits.threads=1 --set swarm.port=0 --set web.port=0")
+    sh.values |= {"ADDRESS_OF_H1": node.status()["swarm"]["addresses"][0], "...the same": ""}
+    assert join(founder, sh.other("H2"), "--home H2 run smollm2-chain-sum --join ADDRESS_OF_H1 ...the same").end() == 0
+
+
+@pytest.mark.long
+def test_removing_friends(sh):
+    sh(f"recipe new sums --set learner.last_version={VERSION + 1}")
+    node = sh.train("run sums.toml", VERSION + 1)
+    before = version_ids(sh)
+    commands = {
+        "cem": "swarm revoke --keep ann --keep bob",
+        "bob": "swarm revoke NAME",
+        "ann": "swarm revoke NAME --go-on-from 120",
+    }
+    friends = {name: sh.other(name) for name in commands}
+    for name, friend in friends.items():
+        friend.start(f"run {sh('invite').strip()} --role relay --set node.name={name}")
+    node.wait(lambda: set(sh.json("swarm roster")["members"].values()) == set(friends), "all friends")
+    for name, command in commands.items():
+        sh.values["NAME"] = name
+        sh(f"{command} --yes")  # in place of the answer in a terminal
+        del friends[name]
+        assert set(sh.json("swarm roster")["members"].values()) == set(friends)
+    sh("swarm roster --go-on-from 120")
+    wait_for_return(sh, node, before)
+
+
+@pytest.mark.long
+def test_a_public_swarm(sh, hub):
+    sh.values["example.org"] = hub.url.removeprefix("http://")
+    sh("swarm create addition --name sums")
+    node = sh.train("run sums", VERSION + 1)
+    sh("pause 2h")
+    sh("swarm card --task 'Adds numbers.'")
+    sh.values["CARD"] = sh("swarm card --page https://example.org/sums/").strip()
+    sh("swarm page site/")
+    page = Path("site/index.html")
+    assert "Adds numbers." in page.read_text()
+    page.unlink()
+    keeper = sh.start("swarm page site/ --keep")
+    keeper.wait(page.exists, "the page")
+    keeper.end()
+    sh("resume")
+
+    guest = sh.other("guest")
+    guest("swarms add CARD")
+    sh.values["NAME@FOUNDER"] = re.findall(r"sums@[\w-]+", guest("swarms"))[0]
+    assert join(sh, guest, "run NAME@FOUNDER").end() == 0
+    sh("pause 2h")
+    before = version_ids(sh)
+    for add, revoke in (
+        ("swarm roster --add 12D3KooW...", "swarm revoke calm-otter"),
+        ("swarm roster --add PEER", "swarm revoke calm-otter --go-on-from 117"),
+    ):
+        peer = guest.json("id")["peer_id"]
+        sh.values |= dict.fromkeys(("12D3KooW...", "PEER", "calm-otter"), peer)
+        sh(add)
+        sh("swarm roster --renew")
+        assert peer in learners(sh)
+        sh(revoke)
+        assert peer not in learners(sh)
+    sh("swarm roster --go-on-from 117")
+    sh("resume")
+    wait_for_return(sh, node, before)
+
+
+@pytest.mark.long
+def test_a_founders_key_at_home_and_offline(sh):
+    sh.values["addition-calm-otter"] = re.findall(r"run (\S+)", sh("swarm create addition"))[0]
+    assert sh.train("run addition-calm-otter").end() == 0
+    peer = sh.json("id addition")["peer_id"]
+    sh.values |= dict.fromkeys(("12D3KooW...", "PEER"), peer)
+    offline = sh.other("offline")
+    offline("swarm create addition --learner 12D3KooW... --key /media/stick/founder.key --out roster.txt")
+    Path("roster.txt").unlink()
+    offline("swarm create addition --name sums --learner PEER --key /media/stick/founder.key --out roster.txt")
+    shutil.copy(Home.locate(offline.home).recipes / "sums.toml", ".")
+    sh("swarm roster roster.txt --recipe sums.toml")
+    assert sh.train("run sums.toml").end() == 0
+
+
+@pytest.mark.long
+def test_a_model_with_tools_trains(sh):
+    Path("rewards.py").write_text(FILES["0.4.0/tools-2.py"])
+    sh(matching(r"^recipe new lookup")[0])
+    assert "correct" in sh("generate lookup.toml --trust-code")
+    assert sh.train("run lookup.toml --trust-code", step=1).end() == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [("0.4.0/tools-4.py", "Find my number"), ("0.6.0/tools-4.py", "Find my number"), ("0.5.0/tools-6.py", "Try again")],
+)
+def test_a_game_is_played(sh, name, said):
+    Path("game.py").write_text(FILES[name])
+    sh(f"recipe new game --model hf:{hub_server.NAME} --environment game.py --no-try")
+    assert said in sh("generate game.toml --count 1 --trust-code --json")
+
+
+@pytest.mark.long
+@pytest.mark.needs("openenv")
+@pytest.mark.parametrize("command", WITH_OPENENV)
+def test_a_recipe_for_an_openenv_server(sh, server, monkeypatch, command):
+    monkeypatch.setenv("P2PRL_REWARD__NETWORK", "true")
+    url = f"{server[0]}/game"
+    sh.values["http://127.0.0.1:8000"] = url
+    sh(command)
+    assert "Which number?" in sh.screen and recipes.load(Path("wordle.toml")).has_tools
+
+
+@pytest.mark.long
+def test_a_package_adds_an_environment_an_objective_and_an_engine(sh, tmp_path, monkeypatch):
+    names = ("0.3.0/extending-1.toml", "0.3.0/extending-2.py", "0.3.0/extending-4.py", "0.3.0/extending-5.py")
+    site = plugins.install_listings(tmp_path / "site", [FILES[name] for name in names])
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=":")
+    monkeypatch.delenv(fork_server.SOCKET, raising=False)  # that server has another PYTHONPATH
+    for command in (
+        "recipe new doubles --from addition --env my-rl:doubles --set objective.name=capped "
+        "--set 'objective.options={cap=3.0}'",
+        "generate doubles.toml --engine plain --count 2 --json",
+    ):
+        printed = sh.bash(f".venv/bin/python -m p2prl {command}")
+    report = json.loads(printed)
+    assert report["engine"] == "plain 1.0 float32" and report["reward_mean"] > 0

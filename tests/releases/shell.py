@@ -1,0 +1,130 @@
+"""A reader's shell, in which the commands of a manual run as they stand, apart from `SUBSTITUTIONS`."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import torch
+import transformers
+from click.testing import CliRunner
+
+from p2prl.cli.main import group
+from p2prl.runtime.paths import Home
+from tests import families, hub_server
+from tests.e2e.conftest import Running
+from tests.releases.programs import frozen
+
+ROOT = Path(__file__).parents[2]
+FILES = dict(frozen("files"))
+VERSION = 2
+SUBSTITUTIONS = {
+    # A tiny model on a local stand-in for the Hub, and short runs.
+    r"HuggingFaceTB/SmolLM2-135M-Instruct|Qwen/Qwen3-[\d.]+B|distilbert/distilgpt2": hub_server.NAME,
+    r"run smollm2-chain-sum": "run chain-sum.toml",
+    r"(--version |--go-on-from |wait_for_version\(|last_version\": )\d\d+": rf"\g<1>{VERSION}",
+    r"last_version=16": f"last_version={VERSION}",
+    # Rewards that need a large model, or packages that p2prl does not install.
+    r"--reward \S*(reviews|ifeval)\.py": "--reward other.py",
+    # Places on the reader's machine.
+    r"\.venv/bin/python": sys.executable,
+    r"/media/stick/": "",
+    r"port=24421": "port=0",
+}
+SETTINGS = {"SWARM__HOST": "127.0.0.1", "SWARM__IPFS": "false", "SWARM__PORT": 0, "WEB__PORT": 0, "LIMITS__THREADS": 1}
+CHAT = families.CHAT + "{% if enable_thinking is false %}Briefly: {% endif %}"
+OTHER_REWARD = "def length(completions, **columns):\n    return [len(str(each)) / 100 for each in completions]\n"
+
+
+@torch.no_grad()
+def write_model(folder):
+    """Write a model that answers with a few random digits, so that it is quick and sometimes right."""
+    family = families.Family("", "", "llama", {"max_position_embeddings": 4096})
+    model = families.load(family, families.write(family, folder, CHAT))
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    digits = tokenizer.convert_tokens_to_ids(list("0123456789"))
+    model.model.embed_tokens.weight[:, 0] = 100
+    model.model.embed_tokens.weight[digits, 1] = 100
+    model.lm_head.weight[digits, :2] = torch.tensor([2.0, 0.0])  # likely after any token
+    model.lm_head.weight[tokenizer.eos_token_id, :2] = torch.tensor([1.9, 0.5])  # the likeliest after a digit
+    model.bfloat16().save_pretrained(folder)
+    return folder
+
+
+def write_inputs():
+    """Write the files that the manuals assume into the current folder."""
+    for name, count in {"train": 60, "more": 80, "test": 6, "other": 5, "ifeval": 5}.items():
+        rows = [
+            {"prompt": f"The last digit of {name} {number}?", "answer": str(number % 10)} for number in range(count)
+        ]
+        Path(f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    Path("schemas").mkdir()
+    texts = {
+        "rewards.py": FILES["0.3.0/own-task-3.py"],
+        "tools.py": FILES["0.4.0/tools-1.py"],
+        "game.py": FILES["0.4.0/tools-4.py"],
+        "other.py": OTHER_REWARD,
+        "reviews.jsonl": Path("train.jsonl").read_text(),
+        "schemas/shop.sql": "CREATE TABLE products (name);",
+        "shop.sqlite": "",
+    }
+    for name, text in texts.items():
+        Path(name).write_text(text)
+    for name in ("configs", "benchmarks"):
+        Path(name).symlink_to(ROOT / name)
+
+
+class Shell:
+    """One user's commands, written without `bin/p2prl`. `values` fills in placeholders, for all users of a test."""
+
+    def __init__(self, name, make_node, values):
+        self.home = Path(name).absolute()
+        self.values = values
+        self.screen = ""  # both outputs of the last command
+        self._make_node = make_node
+
+    def other(self, name):
+        """Return another user's shell, who has prepared the same models already."""
+        if (models := Home.locate(self.home).models).is_dir():
+            shutil.copytree(models, Home.locate(name).models)
+        return Shell(name, self._make_node, self.values)
+
+    def filled(self, text):
+        for pattern, replacement in SUBSTITUTIONS.items():
+            text = re.sub(pattern, replacement, text)
+        for placeholder, value in self.values.items():
+            text = text.replace(placeholder, value)
+        return text
+
+    def __call__(self, command, typed=None, exit_codes=(0,)):
+        """Run a command in this process, which has imported torch already, and return its standard output."""
+        runner = CliRunner(env={"P2PRL_HOME": str(self.home)})
+        result = runner.invoke(group, shlex.split(self.filled(command)), input=typed, catch_exceptions=False)
+        self.screen = result.output
+        assert result.exit_code in exit_codes, f"{command}\n{self.screen}"
+        return result.stdout
+
+    def json(self, command):
+        return json.loads(self(f"--json {command}"))
+
+    def bash(self, line):
+        return subprocess.check_output(self.filled(line), shell=True, text=True, env=self._environ())
+
+    def start(self, command) -> Running:
+        """Start a command that goes on running."""
+        node = self._make_node(self.home.name, self.home)
+        node.launch([sys.executable, "-m", "p2prl", *shlex.split(self.filled(command))], self._environ())
+        return node
+
+    def train(self, command, step=VERSION) -> Running:
+        """Start a node, and wait until it has this version."""
+        node = self.start(command)
+        node.wait(lambda: node.step() >= step, f"version {step}")
+        return node
+
+    def _environ(self):
+        return os.environ | {"P2PRL_HOME": str(self.home)}
