@@ -83,7 +83,7 @@ def gradient(policy: Policy, unit: StepInput, recipe: Recipe) -> PartialGradient
 
 
 def _shared_gradient(policy: Policy, step: StepInput, recipe: Recipe, path: Path) -> PartialGradient:
-    """The first work unit is the leader's, which is exact. The others pass through a member's file."""
+    """The first work unit is the leader's. The others pass through a member's file."""
     size = len(step.groups) // NUM_LOTS
     own, *others = (unit_of(step, step.group_ids[first : first + size]) for first in range(0, len(step.groups), size))
     total = GradientSum(policy, recipe)

@@ -1,4 +1,4 @@
-"""The leader's running sum of one step's partial gradients. Its own are exact, and a member's is added once it has arrived.
+"""The leader's running sum of one step's partial gradients. A member's is added once it has arrived.
 
 A file that is refused leaves the sum as it was. The tensors lie where the policy rests, so a shared GPU stays free.
 """
@@ -35,8 +35,16 @@ class GradientSum:
         self._group_ids = ()
 
     def add_own(self, unit: StepInput, own: PartialGradient) -> float:
-        """Add a partial gradient that was computed here, and return its norm."""
+        """Add a partial gradient that was computed here, and return its norm.
+
+        If members send sparse gradients, it is sparsified too. Otherwise most weights would get a gradient from the leader's
+        few groups alone, whose noise Adam would scale up to a full step.
+        """
+        learner = self._recipe.learner
         norm = math.hypot(*map(_norm, chain.from_iterable(map(slices_of, own.gradient))))
+        if learner.part_share < 1 and 0 < norm < math.inf:
+            own = replace(own, gradient=[value.contiguous() for value in own.gradient])
+            compression.sparsify(own.gradient, learner.part_share, learner.part_bits)
         for total, value in zip(self._gradient, own.gradient, strict=False):  # either may be empty
             total.add_(value.to(total.device))
         self._gradient = self._gradient or [value.to(self._policy.device).contiguous() for value in own.gradient]

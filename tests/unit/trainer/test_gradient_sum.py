@@ -124,7 +124,17 @@ def test_refused_gradients_and_abandoned_steps_leave_no_trace(tmp_path, share):
     computed(member, step, step.group_ids, path)
     assert "other weights" in reply_to(leader, protocol.Add(0, unit, False)).found[0]
     summed = leader.handle(protocol.Train(0, step, is_summed=True))
-    assert summed.report.version == lone.handle(protocol.Train(0, step)).report.version
+    lone.handle(protocol.Add(0, step, True))
+    assert summed.report.version == lone.handle(protocol.Train(0, step, is_summed=share < 1)).report.version
+
+
+def test_the_leaders_unit_is_as_sparse_as_a_members(tmp_path):
+    one, other = (trainer_of(tmp_path, "addition", part_share=0.01) for _ in range(2))
+    step = make_step(one._policy, 4, 1)
+    other.handle(protocol.Add(0, computed(one, step, step.group_ids, tmp_path / "a"), True))
+    one.handle(protocol.Add(0, step, True))
+    own, sent = (applied(trainer, protocol.Train(0, step, is_summed=True))[1] for trainer in (one, other))
+    assert relative_error(own, sent) < 1e-6
 
 
 @pytest.mark.parametrize("bits", range(3, 9))
