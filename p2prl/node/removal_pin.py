@@ -37,7 +37,7 @@ class RemovalPin:
         self._in_company_at = stores.context.unix()
         self._waits_since = stores.context.now()
         self._refused: tuple[Hash, int] | None = None  # the id and step of the last head that was not followed
-        stores.versions.may_follow = self._may_follow
+        stores.versions.follow_only(self._may_follow)
 
     async def run(self) -> None:
         while True:

@@ -206,7 +206,7 @@ class Versions:
         self._has_weights = asyncio.Event()  # set when the head's weights have become available
         self.lost: Loss | None = None  # the last time that damaged files took the head back
         self.dropped = DroppedBranches(context.home, self.base, context.config.storage.cache)
-        self.may_follow: Callable[[Hash], bool] = lambda manifest_id: True  # see `node/removal_pin.py`
+        self.may_follow: Callable[[Hash], bool] = lambda manifest_id: True
         self._subscribers: list[Callable[[HeadMove], None]] = []
         self._pins: Callable[[], Pins] = Pins
         self._metrics: Callable[[], Mapping[str, float]] = dict
@@ -379,6 +379,10 @@ class Versions:
         """Ask `pins` before anything is deleted, and add `metrics` to each manifest that this node publishes."""
         self._pins = pins
         self._metrics = metrics
+
+    def follow_only(self, may_follow: Callable[[Hash], bool]) -> None:
+        """Ask `may_follow` before a better head is downloaded."""
+        self.may_follow = may_follow
 
     def pins(self) -> Pins:
         return self._pins()

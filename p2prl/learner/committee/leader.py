@@ -147,20 +147,21 @@ class Committee:
     def _show_notices(self) -> None:
         log = self._context.log
         me = self._context.me
+        is_public = bool(self._context.rosters.founder)
         barred = self._checks.barred
-        if me in barred or (self._checks.is_outvoted and (self._roster or self._leadership.leads)):
-            fix = f"{OWN_REMEDY}. Any new roster of the founder lifts all bars" if self._roster else OWN_REMEDY
+        if me in barred or (self._checks.is_outvoted and (is_public or self._leadership.leads)):
+            fix = f"{OWN_REMEDY}. Any new roster of the founder lifts all bars" if is_public else OWN_REMEDY
             log.notice(OWN_NOTICE, "this machine's gradients differ from another learner's, so it may be faulty", fix)
         else:
             log.clear(OWN_NOTICE)
         others = barred - {me}
-        if others and not self._roster:  # no roster ever clears the strikes of a friend who has stopped training
+        if others and not is_public:  # no roster ever clears the strikes of a friend who has stopped training
             others &= {peer for peer, info in self._peers.infos().items() if info.can_help} & self._peers.live()
         if not others:
             log.clear(NOTICE)
             return
         names = " and ".join(map(friendly_name, sorted(others)[:3]))
-        if self._roster:
+        if is_public:
             fix = "the founder should revoke it, or pardon it with any new roster"
         else:
             fix = "check that machine's GPU and driver; if no third learner shares the steps, check the leader's too"
