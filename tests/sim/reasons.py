@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.records import Hash, Version
 from p2prl.versions.chain.manifest import short_id
-from tests.sim.scenarios import BadJudge, Scenario
+from tests.sim.scenarios import BadJudge, Remove, Scenario
 from tests.sim.trace import GivenUp, Recorder
 
 
@@ -33,6 +33,9 @@ def _is_true(end: GivenUp, recorder: Recorder, scenario: Scenario) -> bool:
     if end.reason == "unscored":  # an outage of the whole judge must cost no group
         faults = (each for each in scenario.events if isinstance(each, BadJudge) and each.fails_one_in > 1)
         return any(each.at <= end.at and each.fails(made.prompt_index) for each in faults)
+    if end.reason == "unknown_host":
+        removals = (each for each in scenario.events if isinstance(each, Remove) and each.at <= end.at)
+        return any(each.node in scenario.learning.scorers for each in removals)
     if end.reason == SCREENED_OUT:
         listed = (name for version in recorder.published.values() for name in version.manifest.screened_out)
         return short_id(end.group) in map(short_id, listed)
