@@ -1,7 +1,11 @@
 """A node whose answers are not needed says what it does instead."""
 
+from msgspec.structs import replace
+
 from p2prl.config import NodeConfig, NodeSection
 from p2prl.node.status import Rates, make_status, why_waiting
+from p2prl.records import PartReceipt
+from tests.factories import manifest
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import play
 from tests.unit.conftest import MakeStores
@@ -15,6 +19,9 @@ def test_a_sampler_rests_evaluates_or_helps(open_node_stores: MakeStores) -> Non
     assert why_waiting(stores, ENOUGH) == "enough rollouts are queued for the learner"
     assert why_waiting(stores, "evaluating").endswith("so this node evaluates a version")
     stores.leadership.appoint_committee([stores.context.me])
+    assert "helps" not in why_waiting(stores, ENOUGH)  # a seat alone is no work
+    shared = replace(manifest(learner=1), parts=(PartReceipt(stores.context.me, bytes(32), 1),))
+    stores.versions.history = lambda: iter([(b"", shared)])
     assert why_waiting(stores, ENOUGH).endswith("so this node helps to train the model")
     stores.context.pause.drain()
     assert why_waiting(stores, "draining") == "it finishes its work before it stops"
