@@ -3,9 +3,9 @@
 import asyncio
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from shlex import quote
 
-from p2prl.core.lineage import VerifiedSuccessor
 from p2prl.errors import PeerError
 from p2prl.node.stores import Stores
 from p2prl.records import Hash, Manifest
@@ -76,7 +76,7 @@ class BranchNotices:
             who = "founder or learners" if rosters.founder else "owner"
             return f"the swarm's {who} chose another version to go on from"
         name = self._stores.peers.name_of(branch.rival)
-        cause = f"{name} trained further while the two were apart, and the longer branch wins"
+        cause = f"{name} trained on at least as many groups while the two were apart, and only one branch can stay"
         return cause if rosters.founder else f"{cause}; {STAY_ONLINE}"
 
     def _show_friends_away(self) -> None:
@@ -105,28 +105,37 @@ class BranchNotices:
     def _show_left_behind(self) -> None:
         """After the move to a successor, report the versions of the last recipe here that it does not build on."""
         context = self._context
-        links = reversed(context.lineage.path_to(context.swarm))
-        link = next((link for link in links if any(self._own_versions(link))), None)
-        if link is None or link.signer == context.me:
+        lineage = context.lineage
+        others = {swarm for link in lineage.links.values() for swarm in (link.parent.swarm_id, link.swarm)}
+        heads = {swarm: head for swarm in others for head in islice(self._own_chain(swarm), 1)}
+        path = lineage.path_to(context.swarm)
+        if not heads or not path or path[-1].signer == context.me:
             return
-        start_step = link.recipe.start.step
-        num_versions = num_left_behind(self._own_versions(link), start_step, link.record.ancestors)
+        last = max(heads, key=lambda swarm: heads[swarm].record.published_at)
+        if link := next((link for link in path if link.parent.swarm_id == last), None):
+            own = ((signed.record.version.step, signed.id) for signed in self._own_chain(last))
+            num_versions = num_left_behind(own, link.recipe.start.step, link.record.ancestors)
+        elif last != context.swarm and last in lineage.links:  # the run has passed that successor by
+            num_versions = heads[last].record.version.step - lineage.links[last].recipe.start.step
+        else:
+            return
         if num_versions >= MIN_REPORTED:
-            file = context.home.of(link.parent.swarm_id).recipe_file
+            name = self._stores.peers.name_of((link or path[-1]).signer)
+            file = quote(str(context.home.of(last).recipe_file))
             context.log.notice(
                 LEFT_BEHIND,
-                f"this node lost {num_versions} versions, because {self._stores.peers.name_of(link.signer)} continued "
-                f"the run in a new recipe from a version {start_step} that lacks them",
-                f"the last one stays until you delete it: {context.home.command} export DIR --recipe {quote(str(file))}",
+                f"this node lost {num_versions} versions, because {name} continued the run in a new recipe without them",
+                f"the last one stays until you delete it: {context.home.command} export DIR --recipe {file}",
             )
 
-    def _own_versions(self, link: VerifiedSuccessor) -> Iterator[tuple[int, Hash]]:
+    def _own_chain(self, swarm: bytes) -> Iterator[codec.SignedRecord[Manifest]]:
+        """Yield this node's versions of a recipe, the newest first."""
         table = self._stores.versions.table
-        manifest_id = table.head(link.parent.swarm_id)
-        while (signed := table.get(manifest_id)) is not None:
+        manifest_id = table.head(swarm)
+        while (data := table.get(manifest_id)) is not None:
             try:
-                manifest = codec.verify_record(signed, Manifest, link.parent.swarm_id).record
+                signed = codec.verify_record(data, Manifest, swarm)
             except PeerError:  # another release or recipe made it
                 return
-            yield manifest.version.step, manifest_id
-            manifest_id = manifest.parent_id
+            yield signed
+            manifest_id = signed.record.parent_id

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import secrets
+from collections.abc import Callable
 from pathlib import Path
 
 from blake3 import blake3
@@ -12,6 +13,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members, Ticket, file_secret
 from p2prl.errors import ConfigError, StoreError
+from p2prl.node.stored_versions import versions_of
 from p2prl.operations.reporter import Reporter
 from p2prl.peers.file_admission import Applicant, ask_for_ticket
 from p2prl.peers.ownership import settle_owner, take_ticket
@@ -49,11 +51,13 @@ def _seed(home: Home) -> bytes:
     return seed
 
 
-def join_or_found(home: Home, recipe: Recipe, key: bytes, config: NodeConfig, reporter: Reporter) -> None:
+def join_or_found(
+    home: Home, recipe: Recipe, key: bytes, config: NodeConfig, reporter: Reporter, confirm: Callable[[str], object]
+) -> None:
     """Settle the membership of a home that runs a private recipe by its file, whose admission key is `key`.
 
     With addresses in swarm.join, it joins the swarm there. It founds one if there are none, or only those of relays behind
-    which the recipe does not run yet. Raises ConfigError if it is refused.
+    which the recipe does not run yet. Raises ConfigError if it is refused. `confirm` raises if the user declines.
     """
     identity = Identity.load(home.identity)
     members = Members(home, recipe.root_id)
@@ -63,6 +67,12 @@ def join_or_found(home: Home, recipe: Recipe, key: bytes, config: NodeConfig, re
     if config.swarm.join and (is_new or (ran_alone and key)):
         applicant = Applicant(peer_id=identity.peer_id, recipe=recipe, secret=secret, waits=is_new)
         if ticket := asyncio.run(_ask(applicant, config, reporter)):
+            if ran_alone and (step := versions_of(home, recipe, "").head.step):
+                reporter.warn(
+                    f"This home has trained {recipe.name} by itself, up to version {step}. Of that run and the swarm's, the "
+                    "one with more groups replaces the other, for all members. To keep both, join with another --home."
+                )
+                confirm("Join with this home?")
             take_ticket(home, recipe, ticket)
             replace_file(home.of(recipe.root_id).joined, b"")
     settle_owner(home, recipe, identity, secret)

@@ -120,6 +120,12 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
             f"The other learners have stopped {friendly_name(peer)}, so it is not a learner of the successor."
         )
     members = Members(home, parent.root_id)
+    takes_newest = request.step is None and not request.best and not parent.learner.is_finished(step)
+    if takes_newest and members.owner == signer.peer_id and members.known() and not home.node_file.exists():
+        reporter.warn(
+            f"Your node is stopped at version {step}, and members may have trained on. They follow this recipe by "
+            "themselves, so later versions stay only on their disks. A node that runs and has caught up avoids that."
+        )
     planned = Successor(
         swarm="",
         step=step,

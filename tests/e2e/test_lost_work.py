@@ -20,10 +20,7 @@ def test_the_last_version_of_a_lost_branch_is_exported_bit_for_bit(make_node, tm
         return json.loads(p2prl(friend.home, "export", folder, "--json", *options))
 
     file = write_recipe(tmp_path)
-    founder = make_node("founder").start(*IDLE, recipe=file)
-    friend = make_node("friend").start(*IDLE, "--join", address(founder), recipe=file)
-    address(friend)
-    assert founder.end() == friend.end() == 0
+    founder, friend = map(make_node, ("founder", "friend"))
     friend.start(recipe=file).wait(lambda: friend.step() >= 4, "versions of its own")
     friend.kill()  # so that its last version exists only as deltas
     own = export("own")
@@ -32,6 +29,7 @@ def test_the_last_version_of_a_lost_branch_is_exported_bit_for_bit(make_node, tm
     friend.wait(lambda: "branch_dropped" in friend.health(), "a word on the loss")
     notice = friend.health()["branch_dropped"]
     assert founder.end() == friend.end() == 0
+    assert "replaces the other" in friend.log
     p2prl(friend.home, "weights", "gc")
     assert f"lost {own['step']} versions" in notice["message"] and own["version"] in p2prl(friend.home, "weights")
     saved = export("saved", *notice["fix"].split()[-2:])

@@ -169,7 +169,7 @@ def _describe_other(home: Home, folders: dict[Path, int]) -> str:
         return f"trained weights of another recipe or an older release, {where}; to save them: p2prl export DIR --recipe FILE"
     return (
         f"trained weights of {other.recipe.name} (swarm {home.swarm[:8]}) up to version {other.head.step}, {where}; "
-        f"to save them: p2prl export DIR --recipe {shlex.quote(str(home.recipe_file))}"
+        f"to save them: {home.command} export DIR --recipe {shlex.quote(str(home.recipe_file))}"
     )
 
 

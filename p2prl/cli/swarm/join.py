@@ -121,7 +121,10 @@ def set_up(
     create_home(home, Terminal())  # not before: a mistyped recipe must leave no home behind
     if recipe.invite_only and not target:
         key = recipes.find_key(name, (home.recipes,)) if name else b""
-        join_or_found(home, recipe, key, settings, Terminal())
+        confirm = (
+            partial(click.confirm, abort=True, err=True) if may_ask and is_interactive() else lambda question: None
+        )
+        join_or_found(home, recipe, key, settings, Terminal(), confirm)
     if (chosen or recipe.is_successor) and (chosen is None or chosen[0].swarm_id != recipe.swarm_id):
         lineage.choose(recipe.swarm_id, by_owner=True)
     before = last_run(home)

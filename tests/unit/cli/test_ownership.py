@@ -164,3 +164,12 @@ def test_the_invite_of_a_new_owner_is_accepted_and_that_of_the_old_one_then_chan
     for ticket in (Ticket(BOB, 5, bytes(16)), TICKET):
         take_ticket(home, RECIPE, ticket, has_versions=True, heirs={BOB})
         assert Members(home, RECIPE.root_id).owner == BOB
+
+
+@pytest.mark.parametrize("friends", [[], [BOB]])
+def test_an_owner_whose_node_is_stopped_is_warned_that_members_may_be_ahead(home, friends):
+    Members(home, RECIPE.root_id).found(identity(0), 1.0, b"", keep=friends)
+    replace_file(home.last_recipe, TEXT.encode())
+    words = ["recipe", "continue", "--set", "learner.max_age=9", "--dry-run"]
+    result = CliRunner().invoke(group, ["--home", str(home.state.parent), *words])
+    assert result.exit_code == 0 and ("may have trained on" in result.output) == bool(friends)

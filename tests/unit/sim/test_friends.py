@@ -6,6 +6,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from p2prl.core.lineage import read_successor
 from p2prl.evaluation.best import find_best
 from p2prl.operations.removal import go_back, plan_removal, readmit, remove_members
 from p2prl.recipe import REVISION
@@ -13,6 +14,7 @@ from p2prl.versions.dropped import DAY_S, read_dropped
 from tests.sim import swarm as simulator
 from tests.sim.programs import PACE, health, scenario
 from tests.sim.scenarios import Continue, Cut, Join
+from tests.successors import sign, successor_of
 
 pytestmark = pytest.mark.slow
 FAST = replace(PACE, step_s=2.5)
@@ -230,3 +232,24 @@ def test_a_founders_new_home_gets_the_finished_model_from_a_worker():
         assert len(finished) == 6 and await alone(swarm, [2, 1], 100) == finished
 
     play(3, program, scorers=(0, 2), last_version=6, events=(Join(1e4, 2),))
+
+
+def test_a_friend_is_told_when_the_owners_recipes_pass_its_own_successor_by():
+    async def continue_at(swarm, number, max_age):
+        context = swarm.lives[number].context
+        recipe = successor_of(context.recipe, learner={"max_age": max_age})
+        context.lineage.add(read_successor(sign(context.recipe, recipe, context.identity), context.recipe))
+        context.lineage.choose(recipe.swarm_id, by_owner=True)
+        await asyncio.sleep(40)
+
+    async def program(swarm):
+        await asyncio.sleep(10)
+        await continue_at(swarm, 1, 50)
+        await continue_at(swarm, 0, 60)
+        own = chain(swarm, 1)
+        sibling = swarm.lives[1].context.home.swarm
+        await continue_at(swarm, 0, 70)
+        said = health(swarm, 1)["versions_left_behind"]
+        assert int(re.search(r"lost (\d+)", said)[1]) >= len(own) > 3 and sibling in said
+
+    play(2, program)
