@@ -552,6 +552,8 @@ class _Search:
         facts[branch_notices.LEFT_BEHIND] = lost_versions.was_left_behind(swarm, number)
         # A bar lasts until a shared step checks that member again.
         facts |= dict.fromkeys(GRADIENT_NOTICES, bool(swarm.chain()[-1].manifest.strikes))
+        scorers = self._scenario.learning.scorers
+        facts["successor_code"] = recipe.is_successor and bool(scorers) and number not in scorers
         facts["weights_gone"] = any(
             (each.node, each.reason) == (number, "weights_gone") for each in swarm.recorder.given_up
         )

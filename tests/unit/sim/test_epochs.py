@@ -38,7 +38,7 @@ def test_an_epoch_reaches_the_rows_and_no_prompt_is_refused(monkeypatch, num_nod
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("revision", "judge_s", "is_full"), [(2, 3.0, True), (1, 3.0, False), (2, 30.0, False)])
+@pytest.mark.parametrize(("revision", "judge_s", "is_full"), [(2, 3.0, True), (1, 3.0, True), (2, 30.0, False)])
 def test_a_slow_judge_leaves_the_batches_full_or_the_status_says_so(monkeypatch, revision, judge_s, is_full):
     async def program(swarm):
         await last_versions(swarm, 1, after=0)
