@@ -38,8 +38,8 @@ from p2prl.learner import publisher
 from p2prl.versions.store import Versions
 
 def crashing(function, stage):
-    def call(*args):
-        result = function(*args)
+    def call(*args, **options):
+        result = function(*args, **options)
         if (folder / f"crash after {stage}").exists():
             os.kill(os.getpid(), 9)
         return result

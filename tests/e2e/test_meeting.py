@@ -151,7 +151,9 @@ def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
     assert with_consent and without_consent == []
     founder.wait_for_paths("direct", "direct")
     assert "#" not in declined.invite()
-    assert len(invite.servers) == 3 and invite.secret.hex() not in json.dumps(founder.node.status())
+    status = founder.node.status()
+    assert parse_invite(status["swarm"].pop("invite")).secret == invite.secret  # as in 0.5.0, for a recipe of its time
+    assert len(invite.servers) == 3 and invite.secret.hex() not in json.dumps(status)
     assert friend.node.health() == {} and "Traceback" not in founder.node.log + friend.node.log
 
 

@@ -32,7 +32,7 @@ def test_the_ported_trl_script_trains_evaluates_and_exports(tmp_path):
     head = read_versions(node.home).head
     assert head.step >= 2 and state_hash(tmp_path / "sums-model" / "model.safetensors") == head.hash
     last = node.metrics()[-1]
-    assert last["step"] == head.step and last["lr"] > 0
+    assert last["step"] == head.step and (last["lr"] > 0) == (last["grad_norm"] > 0)  # all rewards may be equal
     with pytest.raises(p2prl.NoDaemon):
         node.status()
 

@@ -165,7 +165,9 @@ MUTANTS = {
     "a branch is dropped in silence": Mutant(
         "adopted versions stay, or their loss is reported", "turns", Versions, "_keep_dropped", lambda *_: None
     ),
-    "a removal pins nothing": Mutant("a removed node replaces nothing", "removal", Members, "unpinned", lambda *_: ()),
+    "a removal pins nothing": Mutant(
+        "a removed node replaces nothing", "removal", Members, "unpinned", lambda *_: frozenset()
+    ),
     "lost peers are not searched for": Mutant(
         "one head", "split", PeersLoop, "search", lambda *_: asyncio.sleep(LIMIT_S)
     ),

@@ -14,6 +14,7 @@ from p2prl.evaluation.results import scores_by_step
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.node.stores import Stores
 from p2prl.recipe.sections import EvalSection, MixMember
+from p2prl.records import Roster
 from p2prl.runtime import codec
 from tests import factories
 from tests.sim.life import Life, Place
@@ -108,7 +109,8 @@ def test_a_version_that_the_founder_took_back_is_not_the_best(
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         context, versions = lives[0].context, lives[0].stores.versions
         assert find_best(context.home.states) is not None
-        monkeypatch.setattr(versions.tree, "is_valid", lambda manifest_id: False)
+        monkeypatch.setattr(context.rosters, "newest", Roster(1, (), since=1))
+        versions.apply_roster()
         BestKeeper(context, versions, EvaluationStore(context, versions)).moved(versions.head)
         assert find_best(context.home.states) is None and versions.state_path(versions.head).exists()
 

@@ -76,7 +76,6 @@ def test_the_lead_of_a_standby_shrinks_with_the_steps_that_it_misses(free, tools
     leader.handle(protocol.Checkpoint(2))
     lead = policy.optimiser.moments[0]["exp_avg"].clone()
     made += [leader.handle(protocol.Train(3, tools.make_step(policy, 2, seed))).report for seed in (2, 3, 4)]
-    standby.handle(protocol.Follow(4, made[1].path, made[1].version, (), made[0].version))
     standby.handle(protocol.Follow(5, made[3].path, made[3].version))
     assert torch.equal(other.optimiser.moments[0]["exp_avg"], lead / 4)
 
