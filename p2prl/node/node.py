@@ -61,7 +61,7 @@ from p2prl.node.storage.keeper import StorageKeeper
 from p2prl.node.stores import Stores, open_stores
 from p2prl.node.throttle import Throttle
 from p2prl.peers.invites import is_guest
-from p2prl.peers.loop import HELLO
+from p2prl.peers.loop import greet_as_visitor
 from p2prl.peers.meeting import known_secret, meeting_for
 from p2prl.peers.ownership import settle_owner
 from p2prl.peers.store import saved_addresses
@@ -70,9 +70,8 @@ from p2prl.planning.hardware import free_memory
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node, spare_ram, total_memory
 from p2prl.planning.resources import child_threads, torchrun_world_size
 from p2prl.recipe import Recipe
-from p2prl.records import WIRE_SCHEMAS, Hello
+from p2prl.records import Hello
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
-from p2prl.runtime import codec
 from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, why_gpu_unused
 from p2prl.runtime.children import Child, open_log
 from p2prl.runtime.clock import SystemClock
@@ -235,17 +234,7 @@ class Node:
                 (report,) = await transport.join([address])
                 if not report.peer:
                     return None
-                hello = Hello(
-                    peer_id=guest.peer_id,
-                    boot_id=bytes(8),
-                    swarm=context.swarm,
-                    recipe="",
-                    wire_schemas=WIRE_SCHEMAS,
-                    software="",
-                    clock=context.unix(),
-                )
-                reply = await transport.call(report.peer, HELLO, codec.encode(hello), timeout_s=3.0)
-                return codec.decode(reply, Hello)
+                return await greet_as_visitor(transport, report.peer, context.swarm, context.unix())
             except PeerError:
                 return None
             finally:

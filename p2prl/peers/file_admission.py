@@ -12,10 +12,10 @@ from p2prl.core.members import Ticket
 from p2prl.errors import ConfigError, NotMember, PeerError, PreflightFailed, Unreachable
 from p2prl.network.meeting import proof
 from p2prl.network.transport import JoinReport, Transport
-from p2prl.peers.loop import CHECK, HELLO, NO_SWARM, BootstrapReply, wrong_network
+from p2prl.peers.loop import CHECK, NO_SWARM, BootstrapReply, greet_as_visitor, wrong_network
 from p2prl.peers.record_exchange import DIRECTORY
 from p2prl.recipe import Recipe
-from p2prl.records import WIRE_SCHEMAS, Hello, MemberList
+from p2prl.records import MemberList
 from p2prl.runtime import codec
 
 RETRY_S = 2.0
@@ -72,7 +72,7 @@ async def _ask_each(transport: Transport, applicant: Applicant, addresses: Seque
                 raise Unreachable(f"{report.address}: {report.error}")
             if ticket := await _redeem(transport, applicant, report.peer):
                 return ticket
-            hello = await _greet(transport, applicant.recipe, report.peer)
+            hello = await greet_as_visitor(transport, report.peer, applicant.recipe.swarm_id, time.time())
             if hello.swarm != NO_SWARM:
                 replies.append(BootstrapReply(report.address, hello.swarm, hello.recipe))
             elif ticket := await _ask_behind_relay(transport, applicant, report):
@@ -116,16 +116,3 @@ async def _redeem(transport: Transport, applicant: Applicant, peer: str) -> Tick
         raise NotMember(gate.REFUSAL, peer=peer)
     signed = codec.verify_record(reply.members, MemberList, applicant.recipe.root_id)
     return Ticket(signed.signer, signed.record.number, signed.record.secret)
-
-
-async def _greet(transport: Transport, recipe: Recipe, peer: str) -> Hello:
-    hello = Hello(
-        peer_id=transport.peer_id,
-        boot_id=bytes(8),
-        swarm=recipe.swarm_id,
-        recipe="",
-        wire_schemas=WIRE_SCHEMAS,
-        software="",
-        clock=time.time(),
-    )
-    return codec.decode(await transport.call(peer, HELLO, codec.encode(hello)), Hello)

@@ -34,7 +34,7 @@ from p2prl.errors import (
     StoreError,
     Unreachable,
 )
-from p2prl.network.transport import JoinReport
+from p2prl.network.transport import JoinReport, Transport
 from p2prl.peers import neighbours, skew
 from p2prl.peers.cards import swarm_card
 from p2prl.peers.invites import is_guest
@@ -43,7 +43,7 @@ from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.peers.record_exchange import RecordExchange
 from p2prl.peers.roster_exchange import RosterExchange
 from p2prl.peers.store import Peers
-from p2prl.records import Count, Hello, Version, Wire
+from p2prl.records import WIRE_SCHEMAS, Count, Hello, Version, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.releases import NOTICES
 
@@ -109,6 +109,20 @@ class Pong(Wire, frozen=True):
     sequence: Count = 0
     twins: Annotated[bytes, Meta(max_length=32)] = b""  # identifies conflicting rosters with the same number
     tokens_per_s: Count | None = None  # generated in the last minute; only for display
+
+
+async def greet_as_visitor(transport: Transport, peer: str, swarm: bytes, now: float) -> Hello:
+    """Return a peer's hello, for a caller with a throwaway key that runs no node. Raises PeerError."""
+    hello = Hello(
+        peer_id=transport.peer_id,
+        boot_id=bytes(8),
+        swarm=swarm,
+        recipe="",
+        wire_schemas=WIRE_SCHEMAS,
+        software="",
+        clock=now,
+    )
+    return codec.decode(await transport.call(peer, HELLO, codec.encode(hello), timeout_s=3.0), Hello)
 
 
 class PeersLoop:
