@@ -82,7 +82,13 @@ class Arm(NamedTuple):
 @click.option(
     "--target", "targets", multiple=True, type=float, help="Rewards to time instead. Runs end at the highest."
 )
-@click.option("--every", default=8, show_default=True, type=click.IntRange(1), help="Steps between evaluations.")
+@click.option(
+    "--every",
+    default=8,
+    show_default=True,
+    type=click.IntRange(0),
+    help="Steps between evaluations. With 0, targets are timed by the training rewards, and only the end is evaluated.",
+)
 @click.option("--prompts", default=96, show_default=True, type=click.IntRange(1), help="Held-out prompts to evaluate.")
 @click.option("--samples", default=1, show_default=True, type=click.IntRange(0), help="For each of them; 0: greedy.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="Runs to reuse; new ones are added.")
@@ -115,6 +121,8 @@ def speed_up(
     variants = {
         arm: with_changes(tomlkit.parse(text), arm.changes, str(arm)) for arm in map(Arm.parse, arms.split(","))
     }
+    if not every and (not targets or any(arm.machines == TRL for arm in variants)):
+        raise ConfigError("--every 0 needs a --target, and does not work with trl")
     saved = {(Arm.of(run), run.seed): run for run in read_lines(raw, Run) if run.task == chosen.name}
     wanted = [(arm, seed) for seed in seeds for arm in variants]
     schedule = Schedule(steps, every, prompts, samples, max(targets, default=math.inf))
@@ -225,7 +233,7 @@ def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[
     """Compare the median times over the seeds. A run that ends below a target counts as infinitely slow."""
     rows = []
     for target in targets:
-        times = {arm: [time_to(run.held_out, target) for run in of_arm] for arm, of_arm in runs.items()}
+        times = {arm: [time_to(run.curve, target) for run in of_arm] for arm, of_arm in runs.items()}
         medians = {arm: median(time_s or math.inf for time_s in by_seed) for arm, by_seed in times.items()}
         for arm, by_seed in times.items():
             factor = next(iter(medians.values())) / medians[arm]
@@ -268,8 +276,8 @@ def draw(runs: dict[Arm, list[Run]], targets: Sequence[float], task: str, path: 
     for number, (arm, of_arm) in enumerate(runs.items()):
         style = f"C{number}" + ("--" if arm.machines in (ALONE, TRL) else "-")
         for run in of_arm:
-            times = [each.time_s for each in run.held_out]
-            rewards = [each.reward for each in run.held_out]
+            times = [each.time_s for each in run.curve]
+            rewards = [each.reward for each in run.curve]
             axes.plot(times, rewards, style, marker=".", linewidth=1, label=arm.label if run is of_arm[0] else None)
     for target in targets:
         axes.axhline(target, color="grey", linestyle=":", linewidth=1)

@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 import msgspec
+import numpy
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
@@ -15,7 +16,8 @@ from benchmarks.learning.virtual_swarm import VirtualSwarm
 from p2prl.recipe import Recipe
 
 NUM_SAMPLES = 8  # completions that a run keeps for reading
-METRICS = ("reward_mean", "entropy", "completion_length", "age_mean", "lr")
+METRICS = ("reward_mean", "entropy", "completion_length", "age_mean", "lr", "groups", "supply", "batch", "learners")
+SMOOTHED_GROUPS = 96  # The mean reward of so many groups has a standard error of about 0.025.
 ALONE = "alone"
 TRL = "trl"
 
@@ -38,19 +40,37 @@ class Run(msgspec.Struct):
     cpu_s: dict[str, float] = {}  # by stage, of all machines
     cpu: str = ""  # the model of the processor, if it was recorded
     up_mbit: float = 0.0  # of each machine; 0: transfers take no time
+    version_s: list[float] = []  # when each version was made, in a run that is timed by its training rewards
+
+    @property
+    def curve(self) -> list[Point]:
+        return smoothed_rewards(self) if self.version_s else self.held_out
+
+
+def smoothed_rewards(run: Run) -> list[Point]:
+    """Return moving means of the reward before screening, at the times of the versions that sampled the groups.
+
+    While prompts are new, that estimates the held-out reward without any evaluation.
+    """
+    sizes = numpy.array(run.metrics["batch"], int)
+    versions = numpy.arange(len(sizes)) - numpy.array(run.metrics["age_mean"])
+    times = numpy.interp(versions, range(len(sizes) + 1), [0.0, *run.version_s])
+    by_group = numpy.repeat(numpy.stack([versions, times, run.metrics["reward_mean"]], axis=1), sizes, axis=0)
+    means = [
+        by_group[end - SMOOTHED_GROUPS : end].mean(axis=0).tolist() for end in sizes.cumsum() if end >= SMOOTHED_GROUPS
+    ]
+    return [run.held_out[0], *(Point(round(version), time_s, reward) for version, time_s, reward in means)]
 
 
 class Schedule(NamedTuple):
     num_steps: int
-    every: int
+    every: int  # steps between evaluations; with 0, only the last version is evaluated
     num_prompts: int
     num_samples: int  # for each held-out prompt; 0 means one greedy completion
     last_target: float = math.inf  # a run of p2prl ends once it has this reward
 
     def is_done(self, run: Run) -> bool:
-        return run.held_out[-1].step >= self.num_steps or any(
-            point.reward >= self.last_target for point in run.held_out
-        )
+        return run.held_out[-1].step >= self.num_steps or any(point.reward >= self.last_target for point in run.curve)
 
 
 async def evaluate(node: Lockstep, run: Run, schedule: Schedule, step: int, time_s: float, say: Say) -> None:
@@ -77,14 +97,24 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
     for step in range(1, schedule.num_steps + 1):
         if swarm is None:
             metrics = await node.train(await node.generate(range(step * size, (step + 1) * size), run.seed))
+            metrics["batch"] = size
             await node.load()
         else:
             metrics = await swarm.step()
         for name, value in metrics.items():
-            if name in (*METRICS, "pool_size", "groups", "supply", "batch", "learners"):
+            if name in METRICS:
                 run.metrics.setdefault(name, []).append(float(f"{value:.3g}"))
-        if step % schedule.every == 0 or step == schedule.num_steps:
-            await evaluate(node, run, schedule, step, swarm.now if swarm else node.cpu_s.total(), say)
+        time_s = swarm.now if swarm else node.cpu_s.total()
+        if schedule.every:
+            is_due = step % schedule.every == 0
+        else:
+            run.version_s.append(round(time_s, 1))
+            say(
+                f"step {step}: a reward of {metrics['reward_mean']:.2f} in {metrics['batch']} groups after {time_s:.0f} s"
+            )
+            is_due = schedule.is_done(run)
+        if is_due or step == schedule.num_steps:
+            await evaluate(node, run, schedule, step, time_s, say)
             if schedule.is_done(run):
                 break
     run.cpu_s = {stage: round(seconds, 3) for stage, seconds in node.cpu_s.items()}
