@@ -6,6 +6,7 @@ import click
 
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.long_run import long_run
+from benchmarks.learning.merging import merging
 from benchmarks.learning.race import race
 from benchmarks.learning.rates import rates
 from benchmarks.learning.real_model import real_model
@@ -62,6 +63,7 @@ class Benchmarks(click.Group):
         learners,
         long_answers,
         long_run,
+        merging,
         node,
         off_policy,
         race,

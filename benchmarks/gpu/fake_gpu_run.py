@@ -75,7 +75,7 @@ def run(cell: Cell, process: str, until: str = "") -> list[Stage]:
 
 def engine_stages(cell: Cell, base: Path) -> Iterator[str]:
     plan = cell.plan.engine
-    lora = lora_of(cell.recipe.learner)
+    lora = lora_of(cell.recipe)
     setup = Setup(source="", models_cache="", threads=1, stop_ids=(), pad_id=0, lora=lora)
     engine = open_engine(setup, plan)
     engine.load(base, factories.BASE)
@@ -129,7 +129,7 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
 
 
 def version_file(cell: Cell, base: Path) -> Path:
-    lora = lora_of(cell.recipe.learner)
+    lora = lora_of(cell.recipe)
     if lora is None:
         return base
     shapes = {}

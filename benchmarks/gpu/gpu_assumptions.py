@@ -9,6 +9,7 @@ from transformers import AutoModelForCausalLM, Qwen3Config
 
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.lora import merge
+from p2prl.models.lora_rule import Lora
 from p2prl.models.quantised import NF4, QuantisedWeight, round_matrices
 from p2prl.models.tensors import write_state
 from p2prl.records import Sampling, Version
@@ -97,7 +98,8 @@ def packing_keeps_rounded_matrices(device: str) -> bool:
 def merged_adapters_have_the_cpus_bits(device: str) -> bool:
     base = torch.randn(256, 256).bfloat16()
     pair = torch.randn(16, 256).bfloat16(), torch.randn(256, 16).bfloat16()
-    return torch.equal(merge(base.to(device), pair, 2.0).cpu(), merge(base, pair, 2.0))
+    rules = (Lora(16, 32.0, ()), Lora(16, 32.0, (), random_residuals=True))
+    return all(torch.equal(merge(base.to(device), pair, lora).cpu(), merge(base, pair, lora)) for lora in rules)
 
 
 def lack_of_memory_is_recognised(device: str) -> bool:

@@ -103,7 +103,7 @@ class Turn:
         case, found, recipe = self._case, self._found, self._recipe
         setup = messages.Setup(
             recipe.model.source, str(self._cache), (), 0, self._threads, engine=case.engine, sleeps=True,
-            lora=lora_of(recipe.learner), group_size=GROUP_SIZE, max_new_tokens=recipe.max_completion_tokens,
+            lora=lora_of(recipe), group_size=GROUP_SIZE, max_new_tokens=recipe.max_completion_tokens,
             dtype="int8" if case.special == SMALL else "auto", splits=case.special == SPLIT,
             dictated=case.special == OPTIONS, adapters="name" if case.special == OPTIONS else "merged",
         )  # fmt: skip

@@ -44,7 +44,7 @@ class Sampler:
         self.tokenizer = load_tokenizer(recipe.model.source, cache)
         module = load_module(recipe.model.source, cache, torch.float32 if precision == "float32" else torch.bfloat16)
         base = prepare(recipe.model.source, cache, lambda _: None).weights
-        weights = ModuleWeights(module, lora_of(recipe.learner), base, precision=precision, device=device)
+        weights = ModuleWeights(module, lora_of(recipe), base, precision=precision, device=device)
         stops = StopStrings(recipe.sampling.stop, self.tokenizer.decode, self.tokenizer.stop_ids)
         self.engine = TransformersEngine(weights, self.tokenizer.stop_ids, self.tokenizer.pad_id, stops=stops)
         environment = open_environment(spec_of(recipe.environment, data_folders((TASKS,))))

@@ -187,7 +187,7 @@ def _merged(request: Request, skeleton: Any, base: Sequence[Payload], adapters: 
     pairs = read_pairs(adapters, targets, lora.rank)
 
     def read(matrix: Payload) -> memoryview:
-        merged = merge(tensor_of(matrix), pairs[matrix.name], lora.scale, targets[matrix.name].transposed)
+        merged = merge(tensor_of(matrix), pairs[matrix.name], lora, targets[matrix.name].transposed)
         return payload_of(matrix.name, merged).read()
 
     return [

@@ -5,6 +5,10 @@ The file has the tensors `<weight>.lora_a` and `<weight>.lora_b`.
 A file must hold exactly the two factors of each adapted weight: finite, in bf16 and of the recipe's rank. A merged weight
 is W + s B A, computed in float64 from bf16 inputs and rounded to bf16. float64 is exact or nearly so here, so trainer,
 engine and export get identical bits on any device and thread count.
+
+Early updates are far smaller than the distance between two bf16 numbers, so rounding to the nearest one loses most of them.
+From revision 3 on, each weight instead gets a fixed random residual below that distance, and the sum is truncated.
+That is stochastic rounding with the same draws every time: it is unbiased, and leaves W unchanged at B = 0.
 """
 
 from collections import Counter
@@ -18,7 +22,7 @@ from torch import Tensor, nn
 
 from p2prl.errors import BadRecord, ConfigError
 from p2prl.models.architecture import text_layers
-from p2prl.models.lora_rule import all_linear, target_names
+from p2prl.models.lora_rule import Lora, all_linear, target_names
 from p2prl.models.state import open_state, require_tensors
 from p2prl.models.tensors import read_state
 from p2prl.recipe.sections import ALL_LINEAR
@@ -26,6 +30,7 @@ from p2prl.recipe.sections import ALL_LINEAR
 HALVES = (".lora_a", ".lora_b")
 _BLOCK = 2**22  # elements of a float64 temporary
 _CPU_BLOCK = 2**16  # for each thread, so that the temporaries stay in its cache
+_LOW_BITS = 0xFFFF  # of a float32, which a bf16 lacks
 
 Pair = tuple[Tensor, Tensor]  # A [rank, d_in], B [d_out, rank]
 
@@ -128,8 +133,8 @@ def read_pairs(path: Path, targets: Mapping[str, Target], rank: int) -> dict[str
 
 
 @torch.no_grad()
-def merge(base: Tensor, pair: Pair, scale: float, transposed: bool = False) -> Tensor:
-    """Return the bf16 rounding of base + scale B A; all three are rounded to bf16 first.
+def merge(base: Tensor, pair: Pair, lora: Lora, transposed: bool = False) -> Tensor:
+    """Return the bf16 rounding of base + s B A; all three are rounded to bf16 first.
 
     It is on base's device, but for Apple's GPUs, which have no float64: there it is on the CPU.
     """
@@ -139,6 +144,24 @@ def merge(base: Tensor, pair: Pair, scale: float, transposed: bool = False) -> T
     block = min(_BLOCK, _CPU_BLOCK * torch.get_num_threads()) if result.is_cpu else _BLOCK
     height = max(1, block // max(1, result.shape[1]))
     right = right.contiguous()
-    for part, rows in zip(result.split(height), left.split(height), strict=True):
-        part.copy_((rows @ right).mul_(scale).add_(part.double()).float())
+    row_keys, column_keys = _residual_keys(result)
+    for part, rows, keys in zip(result.split(height), left.split(height), row_keys.split(height), strict=True):
+        merged = (rows @ right).mul_(lora.scale).add_(part.double()).float()
+        if lora.random_residuals:
+            residuals = (keys * column_keys).bitwise_and_(_LOW_BITS)
+            merged.view(torch.int32).add_(residuals).bitwise_and_(~_LOW_BITS)
+        part.copy_(merged)
     return result
+
+
+def _residual_keys(matrix: Tensor) -> tuple[Tensor, Tensor]:
+    """Return an odd hash of each row [rows, 1] and column [columns]. The low bits of their product are a weight's residual.
+
+    No integer overflows, so all devices agree. Stored versions depend on these values, which must never change.
+    """
+    hashes = torch.arange(1, sum(matrix.shape) + 1, device=matrix.device)
+    for _ in range(3):
+        hashes = (hashes * 0x45D9F3B) & 0xFFFFFFFF
+        hashes ^= hashes >> 16
+    rows, columns = ((hashes & _LOW_BITS) | 1).int().split(list(matrix.shape))
+    return rows[:, None], columns & (_LOW_BITS >> 1)

@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
+from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS, LearnerSection
 
 FEED_FORWARD = frozenset(("gate_proj", "up_proj", "down_proj", "w1", "w2", "w3"))
@@ -15,6 +16,7 @@ class Lora(msgspec.Struct, frozen=True):
     rank: int
     alpha: float
     targets: tuple[str, ...]
+    random_residuals: bool = False  # how merged weights are rounded; see `models/lora.py`
 
     @property
     def scale(self) -> float:
@@ -59,8 +61,9 @@ def targets_warning(learner: LearnerSection) -> str:
     )
 
 
-def lora_of(learner: LearnerSection) -> Lora | None:
+def lora_of(recipe: Recipe) -> Lora | None:
     """Return None where all weights are trained."""
-    if learner.training != "lora":
+    if recipe.learner.training != "lora":
         return None
-    return Lora(learner.lora.rank, learner.lora.alpha, learner.lora.targets)
+    lora = recipe.learner.lora
+    return Lora(lora.rank, lora.alpha, lora.targets, random_residuals=recipe.merges_with_residuals)

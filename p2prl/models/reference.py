@@ -56,7 +56,7 @@ class PlainModel:
         if weights and lora:
             targets = find_targets(self._module, lora.targets)
             for name, pair in read_pairs(weights, targets, lora.rank).items():
-                arguments = (state[name], pair, lora.scale, targets[name].transposed)
+                arguments = (state[name], pair, lora, targets[name].transposed)
                 reads[name] = lambda arguments=arguments: merge(*arguments)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
         for layer in list(self._module.modules()):

@@ -225,7 +225,7 @@ def build_export_request(
         "state": state,
         "target": str(target),
         "adapter": adapter,
-        "lora": lora_of(recipe.learner),
+        "lora": lora_of(recipe),
         "training": training,
         "earlier": earlier,
         "tokenizer_options": recipe.model.tokenizer_options,

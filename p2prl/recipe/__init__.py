@@ -77,7 +77,7 @@ __all__ = [
 ]
 
 UNSAID = 4  # the schema of a recipe that names none; raising it would move such recipes to another swarm
-REVISION = 2  # the newest value of `Recipe.revision`
+REVISION = 3  # the newest value of `Recipe.revision`
 MAX_RECIPE_BYTES = 32 * 2**10
 NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
 MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
@@ -91,7 +91,7 @@ class Recipe(Section):
     needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
     """The oldest release of p2prl that can run the recipe, like 0.2.0; empty: any that knows its keys."""
     revision: Annotated[int, Field(ge=1, le=REVISION, strict=True)] = 1
-    """The rules for prompts, rewards and evaluation, on which all members must agree. `p2prl recipe new` writes 2."""
+    """The rules for prompts, rewards, evaluation and merging, on which all members agree. `p2prl recipe new` writes 3."""
     invite_only: bool = False
     """Every connection needs the invite's secret, and the node that began the run can remove members. `p2prl recipe new`
     writes true, and an `admission_key` by which the file admits too, unless you set this yourself."""
@@ -209,6 +209,11 @@ class Recipe(Section):
     def has_reward_code(self) -> bool:
         """Whether rewards come from the recipe's own Python functions, which only learners run."""
         return bool(self.reward.hash)
+
+    @property
+    def merges_with_residuals(self) -> bool:
+        """Whether adapters are merged with random residuals, which is part of what a stored version means."""
+        return self.learner.training == "lora" and self.revision >= 3
 
     @property
     def has_tools(self) -> bool:

@@ -118,7 +118,7 @@ class EngineClient:
             pad_id=pad_id,
             threads=self._threads,
             engine=self._engine,
-            lora=lora_of(recipe.learner),
+            lora=lora_of(recipe),
             adapters=config.adapters,
             device="cuda" if self.plan.device == "cuda" else "auto",
             dtype=config.dtype,

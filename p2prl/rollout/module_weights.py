@@ -100,5 +100,5 @@ class ModuleWeights:
                     weight.copy_(self._bases[name])
         for name, target in self._targets.items():
             base = self._bases[name].to(self.device)
-            merged = merge(base, pairs[name], self._lora.scale, target.transposed)
+            merged = merge(base, pairs[name], self._lora, target.transposed)
             (converted.get(name) or target.weight).copy_(merged)

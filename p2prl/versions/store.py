@@ -190,7 +190,7 @@ class Versions:
         self.following: set[bytes] = set()  # heads being followed: their branches are not dropped
         self.max_bytes = publish_plan.MAX_VERSION_BYTES
         if base_path.exists():
-            self.max_bytes = max_content_bytes(base_path, None if self.base.step else lora_of(recipe.learner))
+            self.max_bytes = max_content_bytes(base_path, None if self.base.step else lora_of(recipe))
         self.files = WeightStore(context.home.states, context.home.blobs, memory)
         self.in_use: Counter[Hash] = Counter()  # states that are being read
         self.unread: frozenset[Hash] = frozenset()  # files of versions that another release made

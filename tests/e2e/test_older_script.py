@@ -43,5 +43,5 @@ def test_a_script_of_the_last_release_goes_on_with_its_swarm(tmp_path):
     in_home = Home.locate(tmp_path / "home").of(founded.swarm_id).recipe_file  # as a node keeps it
     in_home.parent.mkdir(exist_ok=True)
     (tmp_path / "mine.toml").rename(in_home)
-    assert run(sys.executable, num_rows=70)[0].revision == 2
+    assert run(sys.executable, num_rows=70)[0].revision == 3
     assert run(sys.executable)[0].swarm_id == founded.swarm_id

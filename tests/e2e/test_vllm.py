@@ -30,7 +30,7 @@ LONGEST = 900  # two loads come before its end, whatever else the machine does
 PROMPTS = tuple(tuple(range(5, 5 + length)) for length in (3, 40, 17))
 MANY_PROMPTS = tuple(tuple(5 + (7 * row + place) % 240 for place in range(250)) for row in range(16))
 SHORT, LONG = Sampling(1.0, 1.0, 0, 8), Sampling(0.8, 1.0, 0, LONGEST)
-LORA = Lora(2, 4.0, ("q_proj", "up_proj"))
+LORA = Lora(2, 4.0, ("q_proj", "up_proj"), random_residuals=True)
 
 
 @pytest.fixture(scope="module")
@@ -157,7 +157,7 @@ def adapted(engine: Engine, path: Path, step: int) -> torch.nn.Module:
             b = (0.3 * torch.randn(target.num_outputs, LORA.rank, generator=source)).bfloat16()
             pairs |= {f"{name}.lora_a": a, f"{name}.lora_b": b}
             if engine.setup.adapters == "merged":
-                target.weight.copy_(merge(target.weight, (a, b), LORA.scale))
+                target.weight.copy_(merge(target.weight, (a, b), LORA))
             else:
                 target.weight.add_(LORA.scale * (b.float() @ a.float()))
     write_tensors(pairs, path)

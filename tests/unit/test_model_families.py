@@ -110,7 +110,7 @@ def train(case, recipe, policy, step):
     learner = Trainer(recipe, policy, Folders(folder / "states", folder / "blobs"), folder / "checkpoints")
     report = learner.handle(protocol.Train(1, step)).report
     assert (trainer_logprobs(policy, step) - sampled_logprobs(step)).abs().max() > 0.01, "the step changed the policy"
-    assert (folder / report.path).stat().st_size <= max_content_bytes(case.files.weights, lora_of(recipe.learner))
+    assert (folder / report.path).stat().st_size <= max_content_bytes(case.files.weights, lora_of(recipe))
     return report
 
 
@@ -154,7 +154,8 @@ def check_full_step(case, step):
 
 def check_lora_step(case, step, shape):
     recipe = recipe_of(case, training="lora", lora={"rank": 2, "targets": ["all-linear"]}, gradient_checkpointing=True)
-    lora = lora_of(recipe.learner)
+    recipe = recipe.model_copy(update={"revision": 3})
+    lora = lora_of(recipe)
     policy = Policy.load(recipe, case.cache)
     assert num_trained(shape, recipe.learner) == sum(map(torch.numel, policy.trained))
     report = train(case, recipe, policy, step)

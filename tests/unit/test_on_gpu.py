@@ -171,7 +171,7 @@ def test_answers_survive_a_sleep_of_the_engine(gpu: ProcessPoolExecutor) -> None
 
 def wake_with_adapters(precision: str, folder: Path) -> None:
     module = load_module("builtin:addition", folder, torch.bfloat16)
-    lora = lora_of(find("addition-lora")[0].learner)
+    lora = lora_of(find("addition-lora")[0].model_copy(update={"revision": 3}))
     adapters = {}
     for name, target in find_targets(module, lora.targets).items():
         adapters[f"{name}.lora_a"] = torch.randn(lora.rank, target.num_inputs)

@@ -72,7 +72,7 @@ class Merge(msgspec.Struct, frozen=True):
     """Tells vLLM's worker which adapters to merge into the folder's weights."""
 
     adapters: str
-    scale: float
+    lora: Lora
     transposed: dict[str, bool]  # by the name of each adapted weight
 
 
@@ -88,7 +88,7 @@ def version_tensors(
     for name, tensor in stored:
         if spec and name in spec.transposed:
             pair = factors[name + HALVES[0]], factors[name + HALVES[1]]  # LoRA's A and B
-            tensor = merge(tensor.to(device), pair, spec.scale, spec.transposed[name]).cpu()
+            tensor = merge(tensor.to(device), pair, spec.lora, spec.transposed[name]).cpu()
         if name in repeated.values():
             shared[name] = tensor
         yield name, tensor
@@ -162,7 +162,7 @@ class Folders:
             targets = find_targets(self._module, lora.targets)
             read_pairs(weights, targets, lora.rank)  # refuses a wrong file here, not halfway through vLLM's reload
             transposed = {name: target.transposed for name, target in targets.items()}
-            spec = Merge(adapters=str(weights.absolute()), scale=lora.scale, transposed=transposed)
+            spec = Merge(adapters=str(weights.absolute()), lora=lora, transposed=transposed)
             spec_file.write_bytes(msgspec.msgpack.encode(spec))
         link.unlink(missing_ok=True)
         link.symlink_to((weights if lora is None else self._base).absolute())

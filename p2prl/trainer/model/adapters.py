@@ -30,7 +30,7 @@ class Adapter:
     target: Target
     a: nn.Parameter  # [rank, d_in]
     b: nn.Parameter  # [d_out, rank]
-    scale: float
+    lora: Lora
     base: Tensor | QuantisedWeight  # bf16, of the weight's shape; never changes, and may lie on another device
 
     @property
@@ -40,7 +40,7 @@ class Adapter:
     def merged(self) -> Tensor:
         # `wide` dequantises.
         base = self.base.wide() if isinstance(self.base, QuantisedWeight) else self.base.to(self.a.device)
-        return merge(base, (self.a, self.b), self.scale, self.target.transposed)
+        return merge(base, (self.a, self.b), self.lora, self.target.transposed)
 
     @torch.no_grad()
     def update(self) -> None:
@@ -70,7 +70,7 @@ class AdaptedLayer(nn.Module):
         return weight.t() if self.adapter.target.transposed else weight
 
     def forward(self, input: Tensor) -> Tensor:
-        return _Merged.apply(input, self, self.bias, self.adapter.a, self.adapter.b, self.adapter.scale)
+        return _Merged.apply(input, self, self.bias, self.adapter.a, self.adapter.b, self.adapter.lora.scale)
 
 
 class _Merged(torch.autograd.Function):
@@ -124,7 +124,7 @@ def adapt(
             target.layer.quantised = base  # moves with the module
         else:
             base = bases[name] if name in bases else weight.detach().bfloat16().clone()
-        adapters[name] = Adapter(target, a, b, lora.scale, base)
+        adapters[name] = Adapter(target, a, b, lora, base)
         vars(target.layer).pop("forward", None)  # the override that `layers.narrow` installed for bf16 storage
         target.layer.__class__ = AdaptedLayer
         vars(target.layer)["adapter"] = adapters[name]  # not a submodule, so not in the module's state

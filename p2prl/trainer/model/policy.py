@@ -24,7 +24,7 @@ from torch import Tensor
 
 from p2prl.errors import BadRecord
 from p2prl.models.load import ROUNDED, prepare
-from p2prl.models.lora_rule import lora_of
+from p2prl.models.lora_rule import Lora, lora_of
 from p2prl.models.packed_attention import may_pack
 from p2prl.models.state import Payload, write_payloads
 from p2prl.models.tensor_cores import has_tensor_cores
@@ -65,6 +65,7 @@ class Policy:
         learner: LearnerSection,
         version: Version,
         *,
+        lora: Lora | None = None,
         bases: Mapping[str, Tensor] | None = None,
         device: str = "",
         home: str | None = None,
@@ -75,6 +76,7 @@ class Policy:
     ) -> None:
         """Wrap a module for training.
 
+        * `lora`: the adapters to train; without it, all weights are trained.
         * `bases`: an existing copy of the base model's weights.
         * `device`: where the policy computes; see `on_compute_device`.
         * `home`: the device to which the module moves once it is quantised, or this rank's shard with several `ranks`.
@@ -82,6 +84,7 @@ class Policy:
         * `fixed`: tensors in each version's file that are not trained, such as stored buffers or an image tower.
         * `random_residuals`: master weights start off the bf16 grid; see `Optimiser`.
         """
+        assert (lora is not None) == (learner.training == "lora")
         self.module = module
         self.version = version
         self._learner = learner
@@ -97,7 +100,6 @@ class Policy:
             checkpoint_layers(module)
         self.adapters: dict[str, Adapter] = {}
         self._is_merge_due = False
-        lora = lora_of(learner)
         with torch.no_grad():
             for value in module.parameters():
                 value.copy_(value.bfloat16())
@@ -149,9 +151,9 @@ class Policy:
         base = map_state(prepare(source, cache, lambda _: None).weights)
         bases = base if recipe.needs_base else None
         untrained = base.keys() - dict(module.named_parameters()).keys()
-        fixed = {} if lora_of(recipe.learner) else {name: base[name] for name in untrained}
+        fixed = {} if lora_of(recipe) else {name: base[name] for name in untrained}
         count = ranks.count if ranks else 1
-        if device == "cuda" and not lora_of(recipe.learner):
+        if device == "cuda" and not lora_of(recipe):
             num_values = sum(value.numel() for value in module.parameters())
             offloads |= torch.cuda.mem_get_info()[0] < (BYTES_PER_PARAMETER + OPTIMISER_BYTES) * num_values / count
         home = "cpu" if offloads else device
@@ -159,6 +161,7 @@ class Policy:
             module,
             recipe.learner,
             version,
+            lora=lora_of(recipe),
             bases=bases,
             device=device,
             home=home,

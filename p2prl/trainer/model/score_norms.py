@@ -233,8 +233,8 @@ def _adapted(layer: nn.Module, uses: Uses, value: Tensor, grad_output: Tensor) -
     down = _use(uses, adapter.a)
     up = _use(uses, adapter.b)
     down.inputs.append(value)
-    down.grad_outputs.append(adapter.scale * (grad_output @ adapter.b.to(grad_output.dtype)))
-    up.inputs.append(adapter.scale * (value @ adapter.a.to(value.dtype).t()))
+    down.grad_outputs.append(adapter.lora.scale * (grad_output @ adapter.b.to(grad_output.dtype)))
+    up.inputs.append(adapter.lora.scale * (value @ adapter.a.to(value.dtype).t()))
     up.grad_outputs.append(grad_output)
 
 

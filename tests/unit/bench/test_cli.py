@@ -18,6 +18,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "learners",
         "long-answers",
         "long-run",
+        "merging",
         "node",
         "off-policy",
         "version",

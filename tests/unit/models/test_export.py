@@ -126,7 +126,9 @@ def test_a_whole_version_loads_and_hashes_back(tmp_path: Path, family: str) -> N
 
 
 @pytest.mark.parametrize(("family", "lora"), [("llama", LLAMA), ("gpt2", GPT2)])
-def test_adapters_are_merged_or_a_peft_folder(tmp_path: Path, family: str, lora: Lora) -> None:
+@pytest.mark.parametrize("residuals", [False, True])
+def test_adapters_are_merged_or_a_peft_folder(tmp_path: Path, family: str, lora: Lora, residuals: bool) -> None:
+    lora = msgspec.structs.replace(lora, random_residuals=residuals)
     source = tiny_folder(tmp_path / "tiny", family)
     module = load_module(source, tmp_path / "models", torch.float32)
     base = export(request(tmp_path, source, "", prepare(source, tmp_path / "models", silent).hash), silent)
@@ -137,7 +139,7 @@ def test_adapters_are_merged_or_a_peft_folder(tmp_path: Path, family: str, lora:
     with torch.no_grad():
         for name, pair in read_pairs(tmp_path / "state", targets, lora.rank).items():
             target = targets[name]
-            target.weight.copy_(merge(target.weight, pair, lora.scale, target.transposed))
+            target.weight.copy_(merge(target.weight, pair, lora, target.transposed))
     written = export(asked, silent)
     assert (
         written.kind == "merged" and state_hash(tmp_path / "merged" / "model.safetensors").hex() == written.weights_hash

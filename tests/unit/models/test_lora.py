@@ -8,11 +8,15 @@ import torch
 import transformers
 from torch import nn
 
+from p2prl.core.lineage import incompatibility
 from p2prl.errors import BadRecord, ConfigError
 from p2prl.models.lora import Target, find_targets, is_adapter_file, merge, read_pairs
+from p2prl.models.lora_rule import Lora, lora_of
 from p2prl.models.tensors import write_state, write_tensors
 from p2prl.recipe import find
 
+PLAIN = Lora(4, 8.0, ())
+WITH_RESIDUALS = Lora(4, 8.0, (), random_residuals=True)
 NAMES = ("up", "down")
 GPT2: dict[str, Any] = {"n_embd": 12, "n_layer": 2, "n_head": 2, "vocab_size": 17, "n_positions": 16}
 LLAMA: dict[str, Any] = {
@@ -101,20 +105,60 @@ def test_the_sum_has_the_same_bits_whatever_the_order_of_its_terms(transposed: b
     a, b = a.bfloat16(), b.bfloat16()
     order = torch.randperm(rank, generator=source)
     given = base.t().contiguous() if transposed else base
-    merged = [merge(given, pair, 2.0 / 3.0, transposed) for pair in ((a, b), (a[order], b[:, order]))]
+    merged = [merge(given, pair, Lora(3, 2.0, ()), transposed) for pair in ((a, b), (a[order], b[:, order]))]
     assert merged[0].shape == given.shape and merged[0].dtype == torch.bfloat16
     assert torch.equal(*merged)
     exact = (base.double() + 2.0 / 3.0 * (b.double() @ a.double())).float().bfloat16()
     assert torch.equal(merged[0].t() if transposed else merged[0], exact)
-    assert torch.equal(merge(given, (a, torch.zeros_like(b)), 2.0, transposed), given)
+    assert torch.equal(merge(given, (a, torch.zeros_like(b)), PLAIN, transposed), given)
 
 
 def test_blocks_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     base, (a, b) = torch.randn(50, 7), (torch.randn(2, 7), torch.randn(50, 2))
-    whole = merge(base, (a, b), 2.0)
+    whole = merge(base, (a, b), PLAIN)
     monkeypatch.setattr("p2prl.models.lora._BLOCK", 20)
-    assert torch.equal(merge(base, (a, b), 2.0), whole)
-    assert torch.equal(merge(base.t().contiguous(), (a, b), 2.0, transposed=True), whole.t())
+    assert torch.equal(merge(base, (a, b), PLAIN), whole)
+    assert torch.equal(merge(base.t().contiguous(), (a, b), PLAIN, transposed=True), whole.t())
+
+
+@pytest.mark.parametrize("size", [1e-5, 1e-4, 1e-3])
+def test_residuals_keep_an_update_that_plain_rounding_loses(size: float) -> None:
+    """Adam's first step moves each entry of B by the learning rate."""
+    source = torch.Generator().manual_seed(0)
+    base = (0.03 * torch.randn(1024, 2048, generator=source)).bfloat16()
+    a = (0.013 * torch.randn(4, 2048, generator=source)).bfloat16()
+    b = (size * torch.randn(1024, 4, generator=source).sign()).bfloat16()
+    update = PLAIN.scale * b.float() @ a.float()
+
+    def kept(lora: Lora) -> float:
+        return float(((merge(base, (a, b), lora).float() - base) * update).sum() / update.square().sum())
+
+    assert kept(WITH_RESIDUALS) == pytest.approx(1, abs=0.05)
+    assert kept(PLAIN) < 1000 * size + 0.05
+
+
+def test_residuals_alone_change_no_finite_weight() -> None:
+    every = torch.arange(-(2**15), 2**15).short().view(torch.bfloat16).nan_to_num().view(256, 256)
+    assert torch.equal(merge(every, (torch.ones(4, 256), torch.zeros(256, 4)), WITH_RESIDUALS), every)
+
+
+@pytest.mark.parametrize("block", [20, 1000, 2**22])
+@pytest.mark.parametrize(
+    ("revision", "digest"), [(1, "0001ecad6363536d"), (2, "0001ecad6363536d"), (3, "a34b2875924e6d6f")]
+)
+def test_stored_adapters_keep_their_merged_weights(monkeypatch, tmp_path, block, revision, digest) -> None:
+    monkeypatch.setattr("p2prl.models.lora._BLOCK", block)
+    base = (torch.arange(50 * 70).view(50, 70) * 37 % 255 - 127) / 256
+    lora = lora_of(find("addition-lora")[0].model_copy(update={"revision": revision}))
+    merged = merge(base, (base[:4], base[:, :4] / 256), lora)
+    assert write_tensors({"merged": merged}, tmp_path / "state").hex()[:16] == digest
+
+
+@pytest.mark.parametrize("name", ["addition", "addition-lora"])
+@pytest.mark.parametrize("revisions", [(1, 2), (2, 3), (3, 2)])
+def test_a_successor_keeps_the_rounding_of_its_adapters(name, revisions) -> None:
+    parent, successor = (find(name)[0].model_copy(update={"revision": revision}) for revision in revisions)
+    assert bool(incompatibility(parent, successor)) == ("lora" in name and 3 in revisions)
 
 
 def test_layers_of_both_families_are_found() -> None:

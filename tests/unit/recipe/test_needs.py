@@ -56,6 +56,7 @@ def test_a_new_key_counts_only_where_it_is_used(schema, key):
         ("learner.checkpoint_every = 0", "0.5.0"),
         ("learner.steady = true", "0.5.0"),
         ("revision = 2", "0.6.0"),
+        ("revision = 3", "0.7.0"),
         ('needs = "0.4.0"\nlearner.screening = 2', "0.4.0"),
     ],
 )

@@ -15,7 +15,7 @@ from p2prl.models.tensors import write_state, write_tensors
 from p2prl.rollout.vllm.weights import LOCK, Folders, scratch_folder, version_tensors
 from tests import factories
 
-LORA = Lora(2, 4.0, ("q_proj",))
+LORA = Lora(2, 4.0, ("q_proj",), random_residuals=True)
 
 
 @pytest.fixture(params=[True, False], ids=["tied", "untied"])
@@ -64,7 +64,7 @@ def test_adapters_become_whole_weights_by_the_learners_rule(files: ModelFiles, t
     write_tensors({f"{name}.lora_a": pair[0], f"{name}.lora_b": pair[1]}, tmp_path / "adapters")
     held = tensors(folders(tmp_path / "adapters", factories.version(1)))
     base = load_file(files.weights)
-    assert torch.equal(held[name], merge(base[name], pair, LORA.scale))
+    assert torch.equal(held[name], merge(base[name], pair, LORA))
     assert not torch.equal(held[name], base[name])
     others = base.keys() - {name}
     assert all(torch.equal(held[other], base[other]) for other in others)

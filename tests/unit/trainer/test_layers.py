@@ -126,11 +126,15 @@ def test_steps_change_only_the_targets_and_write_only_the_adapters(adapted, reci
         assert torch.equal(value, before[name]) == (name not in adapted.adapters)
 
 
-def test_an_engine_that_loads_a_version_has_the_learners_weights(adapted, recipe, tools, tmp_path) -> None:
+@pytest.mark.parametrize("revision", [1, 3])
+def test_an_engine_that_loads_a_version_has_the_learners_weights(revision, recipe, tools, tmp_path) -> None:
     """The weights are equal bit for bit, whatever version the engine had before."""
+    adapted = Policy.load(lora(recipe).model_copy(update={"revision": revision}), tmp_path / "models")
+    disturb(adapted, 1)
+    rule = Lora(4, 8.0, TARGETS, random_residuals=revision == 3)
     module = load_module(recipe.model.source, tmp_path / "models", torch.float32)
     write_state(module, tmp_path / "base")
-    engine = TransformersEngine(ModuleWeights(module, Lora(4, 8.0, TARGETS), tmp_path / "base"), (1,), 0)
+    engine = TransformersEngine(ModuleWeights(module, rule, tmp_path / "base"), (1,), 0)
     adapted.write_weights(tmp_path / "one")
     first = {name: value.detach().clone() for name, value in adapted.module.named_parameters()}
     advance(adapted, recipe, tools, 1)

@@ -11,6 +11,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCau
 
 from benchmarks.speed import step_run
 from benchmarks.speed.step import Plan
+from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import BUILTIN, Shape
 from p2prl.objectives.registry import BUILT_IN
 from p2prl.planning.trainer import learner_memory_use, needs_norms
@@ -55,7 +56,7 @@ def counted(shape: Shape, recipe: Recipe, plan: Plan, path: Path, ranks: Ranks |
         torch.manual_seed(0)
         module = random_model(shape)
         narrow(module)
-        policy = Policy(module, recipe.learner, Version(0, 0, bytes(32)), ranks=ranks)
+        policy = Policy(module, recipe.learner, Version(0, 0, bytes(32)), lora=lora_of(recipe), ranks=ranks)
         policy.shares_prompts = False  # otherwise a pass has fewer tokens than it was planned for
         step = step_run.draw(policy, plan)
         for _ in range(2):

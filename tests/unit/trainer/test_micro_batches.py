@@ -5,6 +5,7 @@ import random
 import pytest
 import torch
 
+from p2prl.models.lora_rule import lora_of
 from p2prl.recipe.presets import HUB_OBJECTIVE, TINY_OBJECTIVE
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 from p2prl.records import Completion, Segment, Trajectory
@@ -40,7 +41,7 @@ def test_each_prompt_runs_once(recipe, objective, window, learner):
     recipe = recipe.model_copy(update={"objective": ObjectiveSection(**objective), "learner": learner})
     module = model(window)
     narrow(module)
-    policy = Policy(module, learner, factories.BASE)
+    policy = Policy(module, learner, factories.BASE, lora=lora_of(recipe))
     groups = (group(0, 30, (0, 1, 1, 0)), group(1, 90, (1, 0, 0, 1)), group(2, 3, (0, 0, 1, 0)), group(3, 30, (1,) * 4))
     rows = collate(StepInput(groups, tuple(bytes([n]) for n in range(4)), ((0,),) * 4, factories.BASE, 1, 1.0), 8)
     starts = []

@@ -8,6 +8,7 @@ import torch
 from benchmarks.speed import step_run
 from benchmarks.speed.step import Plan
 from p2prl.models.load import prepare
+from p2prl.models.lora_rule import lora_of
 from p2prl.models.quantised import NF4, QuantisedWeight
 from p2prl.models.tensors import read_state
 from p2prl.recipe import Recipe
@@ -63,7 +64,7 @@ def test_steps_are_those_of_a_base_in_bf16(
     chosen = recipe_on(recipe, source, files.hash, gradient_checkpointing=checkpointing)
     chosen = chosen.model_copy(update={"objective": chosen.objective.model_copy(update={"name": objective})})
     wide = Policy.load(chosen, tmp_path)
-    packed = Policy(load_bf16(source, tmp_path), chosen.learner, wide.version, quantises=True)
+    packed = Policy(load_bf16(source, tmp_path), chosen.learner, wide.version, lora=lora_of(chosen), quantises=True)
     assert sum(value.nbytes for value in packed.module.buffers()) > 0
     step = step_run.draw(wide, PLAN)
     for _ in range(2):
