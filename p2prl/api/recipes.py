@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2prl.api.loaded_model import store_model
 from p2prl.api.process import call, toml_value
 from p2prl.api.reward_source import reward_module
 from p2prl.data import images
@@ -29,7 +30,8 @@ RewardFunction = Callable[..., Any]
 def make_recipe(
     name: str,
     *,
-    model: PathLike,
+    model: PathLike | Any,
+    tokenizer: Any = None,
     train: Data | None = None,
     test: Data | None = None,
     rewards: RewardFunction | Sequence[RewardFunction | str] | PathLike = (),
@@ -54,7 +56,9 @@ def make_recipe(
 
     Args:
         model: a name on the Hub, a local folder, or a source such as `builtin:addition`. It may be a PEFT adapter.
-        base_model: the model of that adapter. By default the one that the adapter names.
+            A loaded model of transformers or peft is saved in `folder` first.
+        tokenizer: that of a loaded model. By default the one beside its checkpoint.
+        base_model: the model of an adapter. By default the one that the adapter names.
         chat_template: a Jinja template or its file, in place of the model's own.
         train: rows with a prompt, such as a `datasets.Dataset` or a list of dicts; or what `recipe new --data` takes.
         test: rows that are never trained on. By default the data's own test split, or a tenth.
@@ -81,6 +85,10 @@ def make_recipe(
         code = _code_options(rewards, tools, environment_factory, Path(reward_file))
         source = code.reward_source
         files = [reward_files] if isinstance(reward_files, str | os.PathLike) else reward_files
+        if not isinstance(model, str | os.PathLike):
+            model = store_model(model, tokenizer, Path(folder).expanduser())
+        elif tokenizer is not None:
+            raise ConfigError("tokenizer belongs to a loaded model. Pass the model itself, or only a chat_template")
         request = RecipeRequest(
             name=name,
             path=staged / path.name,

@@ -16,7 +16,7 @@ from typing import Any
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models import architecture, hub
 from p2prl.models.hub import ADAPTER_WEIGHTS
-from p2prl.models.load import any_room, parse_source
+from p2prl.models.load import any_room, parse_source, write_generation_config
 from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
@@ -35,12 +35,23 @@ def merge_adapter(adapter: Path, base: str, target: Path) -> None:
         with architecture.as_config_error(f"the adapter {adapter.name} into {where}"):
             tokenizer = _tokenizer(adapter, folder)
             model = _merged(adapter, folder, architecture.read_config(folder, name))
-            model.save_pretrained(staged)
+            save_model(model, staged)
             tokenizer.save_pretrained(staged)
         for path in folder.iterdir():
             if path.name.startswith(("LICENSE", "NOTICE", "README")) or path.name in hub.PROCESSOR_FILES:
                 shutil.copyfile(path, staged / path.name)
         staged.rename(target)
+
+
+def save_model(model: Any, folder: Path) -> None:
+    """Like `save_pretrained`, whatever the model's generation settings are."""
+    generation = model.generation_config
+    model.generation_config = type(generation)()
+    try:
+        model.save_pretrained(folder)
+    finally:
+        model.generation_config = generation
+    write_generation_config(generation, folder)
 
 
 def _tokenizer(adapter: Path, base: Path) -> Any:
@@ -58,7 +69,6 @@ def _tokenizer(adapter: Path, base: Path) -> Any:
 
 def _merged(adapter: Path, base: Path, config: Any) -> Any:
     import peft
-    import torch
     import transformers
     from safetensors import safe_open
 
@@ -73,23 +83,36 @@ def _merged(adapter: Path, base: Path, config: Any) -> Any:
     settings = peft.PeftConfig.from_pretrained(str(adapter))
     if settings.is_prompt_learning:
         raise ConfigError(f"{adapter.name} is a learned prompt, which can't be merged into weights; use a LoRA adapter")
-    head: Any = model.get_output_embeddings()
-    was_tied = head.weight is model.get_input_embeddings().weight
+    if getattr(settings, "lora_alpha", None) == 0:
+        raise ConfigError(
+            f"{adapter / hub.ADAPTER_CONFIG} has a lora_alpha of 0. Write the one that it was trained with"
+        )
     adapted = peft.PeftModel(model, settings)
     report = adapted.load_adapter(str(adapter), "default", torch_device="cpu")
     # peft saves resized embeddings once more, under names that it doesn't read.
-    unused = [name for name in report.unexpected_keys if not name.endswith(".modules_to_save.weight")]
+    copies = (".modules_to_save.weight", ".token_adapter.trainable_tokens_delta", *hub.twins(shapes).values())
+    unused = [name for name in report.unexpected_keys if not name.replace(".default.", ".").endswith(copies)]
     if unmatched := [*report.missing_keys, *unused]:  # peft itself would go on
         raise ConfigError(
             f"the adapter {adapter.name} does not fit this base model: {len(unmatched)} tensors have no counterpart, like "
             f"{unmatched[0]}. Name the model that it was trained on with --base-model"
         )
-    if was_tied:  # merging an adapter into one of two tied layers must not change the other
+    return merge_layers(adapted)
+
+
+def merge_layers(adapted: Any) -> Any:
+    """Turn a peft model into a plain one that computes the same."""
+    import torch
+
+    embeddings = {id(each) for each in adapted.get_input_embeddings().parameters()}
+    layers = (layer for layer in adapted.get_output_embeddings().modules() if isinstance(layer, torch.nn.Linear))
+    tied = [layer for layer in layers if id(layer.weight) in embeddings]
+    for head in tied:  # merging an adapter into one of two tied layers must not change the other
         head.weight = torch.nn.Parameter(head.weight.detach().clone())
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*no longer tied")  # that is settled below
-        model = adapted.merge_and_unload(safe_merge=True)  # pyright: ignore[reportCallIssue]
-    stays_tied = was_tied and torch.equal(model.get_output_embeddings().weight, model.get_input_embeddings().weight)
+        model = adapted.merge_and_unload(safe_merge=True)
+    stays_tied = bool(tied) and torch.equal(model.get_output_embeddings().weight, model.get_input_embeddings().weight)
     model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = stays_tied
     if stays_tied:
         model.tie_weights()

@@ -147,7 +147,7 @@ def _write_model(
     request: Request, files: ModelFiles, state: Path, staged: Path, progress: Callable[[str], None]
 ) -> tuple[str, str]:
     """Write config, tokenizer and weights. Returns the kind of the export, and the state hash of its weights."""
-    from p2prl.models.published_layout import in_published_layout, left_towers_out, with_towers
+    from p2prl.models.published_layout import in_published_layout, with_towers
 
     skeleton = _skeleton_of(files)
     origin = original_files(request.source)
@@ -159,10 +159,9 @@ def _write_model(
             require_same_layout(entries, base, f"the weights {state.name[:16]} are of another model than the recipe's")
             payloads = [copy_of(entry, data) for entry in entries]
         multimodal = None
-        config_folder = origin["config.json"].parent if origin else files.folder
         # Only the text part of a multimodal model was trained: put its image and audio towers back.
-        if config_folder is not None and left_towers_out(skeleton, config_folder):
-            multimodal = with_towers(skeleton, payloads, origin) if origin else None
+        if (whole := _whole_model(skeleton, files, origin)) is not None:
+            multimodal = with_towers(skeleton, whole, payloads, origin) if origin else None
             if multimodal is None:
                 progress("the base model's original files are not on this machine: exporting its text model alone")
         skeleton, written = multimodal or (skeleton, in_published_layout(skeleton, payloads))
@@ -213,7 +212,13 @@ def _write_adapter(request: Request, files: ModelFiles, staged: Path, progress: 
     base = _adapter_base(request)
     if not base.revision:
         progress(f"this adapter's base model is not on the Hub. Write it with: p2prl export {base.name} --version 0")
-    write_peft(staged, request.lora, targets, read_pairs(Path(request.state), targets, request.lora.rank), base)
+    pairs = read_pairs(Path(request.state), targets, request.lora.rank)
+    if (whole := _whole_model(skeleton, files, original_files(request.source))) is not None:
+        # peft skips the names that a model lacks. With both, the adapter fits the checkpoint's class and its text model.
+        prefixes = architecture.text_prefixes(skeleton, whole)
+        pairs |= {architecture.renamed(name, prefixes) or name: pair for name, pair in pairs.items()}
+        targets |= find_targets(whole, request.lora.targets)
+    write_peft(staged, request.lora, targets, pairs, base)
     return "adapter"
 
 
@@ -243,6 +248,19 @@ def _skeleton_of(files: ModelFiles) -> Any:
         return builtin.make_builtin()
 
 
+def _whole_model(skeleton: Any, files: ModelFiles, origin: Mapping[str, Path]) -> Any:
+    """Return the skeleton of the multimodal checkpoint of which `skeleton` is only the text part; otherwise None."""
+    import torch
+    from transformers import AutoModelForImageTextToText
+
+    folder = origin["config.json"].parent if origin else files.folder
+    if folder is None or architecture.is_multimodal(skeleton.config):
+        return None
+    config = architecture.read_config(folder, "the base model")
+    with torch.device("meta"):
+        return AutoModelForImageTextToText.from_config(config) if architecture.is_multimodal(config) else None
+
+
 def _write_config(files: ModelFiles, staged: Path, skeleton: Any, origin: Mapping[str, Path]) -> None:
     import torch
 
@@ -259,16 +277,17 @@ def _write_config(files: ModelFiles, staged: Path, skeleton: Any, origin: Mappin
 
 
 def _write_tokenizer(request: Request, files: ModelFiles, staged: Path, config: Any) -> None:
-    """Write the tokenizer, and the end tokens and stop strings at which the swarm's completions ended."""
+    """Write the tokenizer, and the settings with which the swarm sampled and ended its completions."""
     from transformers import GenerationConfig
 
     tokenizer = load_tokenizer(request.source, Path(request.models_cache), request.tokenizer_options)
     if files.folder is None:
         write_char_tokenizer(staged)
     has_generation = (staged / "generation_config.json").is_file()
-    generation = (
-        GenerationConfig.from_pretrained(staged) if has_generation else GenerationConfig.from_model_config(config)
-    )
+    base = GenerationConfig.from_pretrained(staged) if has_generation else GenerationConfig.from_model_config(config)
+    kept = {key: getattr(base, key) for key in ("bos_token_id", "max_length", "max_new_tokens")}
+    sampling = {"do_sample": True, "temperature": request.usage.temperature, "top_k": 0, "top_p": 1.0}
+    generation = GenerationConfig(**kept, **sampling) if files.folder else base
     special = tokenizer.special_ids(request.stop) if isinstance(tokenizer, FolderTokenizer) else {}
     generation.eos_token_id = sorted({*tokenizer.stop_ids, *special.values()})
     generation.stop_strings = [text for text in request.stop if text not in special] or None

@@ -114,6 +114,12 @@ def is_adapter(names: Collection[str]) -> bool:
     return ADAPTER_CONFIG in names and SINGLE not in names and INDEX not in names
 
 
+def twins(names: Collection[str]) -> dict[str, str]:
+    """Map an adapter's tensors for a multimodal model to their copies for its text model, where it has both."""
+    pairs = ((name, name.replace(".language_model.", ".")) for name in names)
+    return {name: twin for name, twin in pairs if twin != name and twin in names}
+
+
 def fetch_adapter(target: str) -> Path | None:
     """Download a pinned repository if it is a PEFT adapter, and return its folder in the cache of huggingface_hub."""
     repository = parse_repository(target)

@@ -340,9 +340,14 @@ def _convert_folder(origin: Path, staged: Path, progress: Callable[[str], None])
     with as_config_error(name):
         tokenizer = AutoTokenizer.from_pretrained(origin, local_files_only=True, trust_remote_code=False)
     model.config.save_pretrained(staged)
-    model.generation_config.save_pretrained(staged)
+    write_generation_config(model.generation_config, staged)
     tokenizer.save_pretrained(staged)
     return model
+
+
+def write_generation_config(config: Any, folder: Path) -> None:
+    """Like its `save_pretrained`, which refuses some settings that load, such as a temperature without do_sample."""
+    config.to_json_file(folder / "generation_config.json", use_diff=True, keys_to_pop=["compile_config"])
 
 
 def _read_folder(folder: Path, name: str) -> "torch.nn.Module":

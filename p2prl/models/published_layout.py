@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2prl.models.architecture import is_multimodal, read_config, renamed, stored_buffers, text_layers, text_prefixes
+from p2prl.models.architecture import renamed, stored_buffers, text_layers, text_prefixes
 from p2prl.models.state import Payload
 from p2prl.models.tensors import DTYPES, exact_payload, map_state, tensor_of
 
@@ -49,17 +49,13 @@ def in_published_layout(skeleton: Any, payloads: Sequence[Payload]) -> list[Payl
     return result
 
 
-def with_towers(text: Any, payloads: Sequence[Payload], origin: Mapping[str, Path]) -> tuple[Any, list[Payload]] | None:
+def with_towers(
+    text: Any, multimodal: Any, payloads: Sequence[Payload], origin: Mapping[str, Path]
+) -> tuple[Any, list[Payload]] | None:
     """Put a text model back into the multimodal checkpoint that it came from, whose files are `origin`.
 
     Returns that model's skeleton and all tensors as published; None if the checkpoint lacks a tensor of its towers.
     """
-    from transformers import AutoModelForImageTextToText
-
-    with torch.device("meta"):
-        multimodal = AutoModelForImageTextToText.from_config(
-            read_config(origin["config.json"].parent, "the base model")
-        )
     prefixes = text_prefixes(text, multimodal)
     moved = [
         Payload(renamed(tensor.name, prefixes) or tensor.name, tensor.shape, tensor.read, tensor.dtype)
@@ -80,11 +76,6 @@ def with_towers(text: Any, payloads: Sequence[Payload], origin: Mapping[str, Pat
         *in_published_layout(multimodal, moved),
         *(exact_payload(name, stored[name]) for name in tower_names),
     ]
-
-
-def left_towers_out(skeleton: Any, folder: Path) -> bool:
-    """Tell whether the checkpoint whose config is in `folder` is multimodal, and `skeleton` only its text model."""
-    return not is_multimodal(skeleton.config) and is_multimodal(read_config(folder, "the base model"))
 
 
 def _reverted(skeleton: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:

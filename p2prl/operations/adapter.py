@@ -15,6 +15,7 @@ from p2prl.models.load import ROUNDED, listing_hash, parse_source
 from p2prl.node.base_model import ask_child
 from p2prl.operations.model_checks import cached_model
 from p2prl.operations.reporter import Reporter
+from p2prl.recipe import REVISION
 from p2prl.runtime.paths import Home
 
 _QUANTISED_COPY = re.compile(r"(unsloth/.+?)(-unsloth)?-bnb-4bit", re.IGNORECASE)
@@ -26,13 +27,17 @@ class Adapter(NamedTuple):
     base: str  # a model source
 
 
-def find_adapter(home: Home, source: str, base: str | None, reporter: Reporter) -> Adapter | None:
+def find_adapter(
+    home: Home, source: str, base: str | None, reporter: Reporter, revision: int = REVISION
+) -> Adapter | None:
     """Return the adapter that a model source names; None for a whole model. `base` replaces the adapter's own base."""
     kind, _, target = source.removesuffix(ROUNDED).partition(":")
     folder = None
     if kind == "folder":
         target = os.path.abspath(os.path.expanduser(target))
         folder = Path(target) if os.path.isdir(target) and hub.is_adapter(os.listdir(target)) else None
+        if folder is None and (folder := _adapter_within(Path(target), revision, reporter)):
+            base = base or f"folder:{target}"
     elif kind == "hf" and cached_model(home, source) is None:
         folder = hub.fetch_adapter(hub.pin(target))
     if folder is None:
@@ -48,6 +53,16 @@ def find_adapter(home: Home, source: str, base: str | None, reporter: Reporter) 
         raise ConfigError(f"{base} can't be an adapter's base model. Write hf:OWNER/NAME or folder:PATH")
     pinned = f"hf:{hub.pin(base.removeprefix('hf:'))}" if base.startswith("hf:") else base
     return Adapter(name=Path(target).name.partition("@")[0], folder=folder, base=pinned)
+
+
+def _adapter_within(model: Path, revision: int, reporter: Reporter) -> Path | None:
+    """Return the adapter that verl writes beside the unchanged base weights. Any other may be merged already."""
+    found = sorted(config.parent for config in model.glob(f"*/{hub.ADAPTER_CONFIG}"))
+    if model / "lora_adapter" in found and revision not in (1, 2):
+        return model / "lora_adapter"
+    if found:
+        reporter.warn(f"The adapter {found[-1]} is not used. To start from it, name its folder as the model.")
+    return None
 
 
 def _named_base(folder: Path, reporter: Reporter) -> str:

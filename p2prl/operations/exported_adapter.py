@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 from p2prl.errors import ConfigError
-from p2prl.models.hub import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from p2prl.models.hub import ADAPTER_CONFIG, ADAPTER_WEIGHTS, twins
 from p2prl.models.state import Payload, copy_of, open_state, write_payloads
 from p2prl.recipe import Recipe
 from p2prl.records import Version
@@ -33,7 +33,8 @@ def read_adapter(folder: Path, recipe: Recipe, state: Path) -> Version:
             f"{folder} is an adapter for another base model than that of {recipe.name}. Name its own recipe"
         )
     with open_state(folder / ADAPTER_WEIGHTS) as (entries, data):
-        copies = [copy_of(entry, data) for entry in entries]
+        repeated = twins({entry.name for entry in entries})
+        copies = [copy_of(entry, data) for entry in entries if entry.name not in repeated]
         payloads = [Payload(_own_name(each.name), each.shape, each.read) for each in copies]
         return Version(term=1, step=1, hash=write_payloads(state, payloads))
 

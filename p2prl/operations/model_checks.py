@@ -139,7 +139,9 @@ def suit_model(
         _check_options(None, recipe.model.template_options)
         return [*notes, "The model has no chat template, so it gets prompts as plain text and continues them."]
     if recipe.model.chat_template:
-        notes += _check_own_template(tokenizer, template, recipe)
+        _check_own_template(template)
+    if not tokenizer.stops_at_end_of_turn and "model.end_tokens" not in user_keys:
+        notes += _stop_at_end_of_turn(document, tokenizer)
     _check_options(template, recipe.model.template_options)
     if strings:
         notes += set_format(document, recipe, template, strings)
@@ -169,13 +171,23 @@ def read_chat_template(file_or_text: str) -> str:
     return template
 
 
-def _check_own_template(tokenizer: FolderTokenizer, template: ChatTemplate, recipe: Recipe) -> list[str]:
+def _check_own_template(template: ChatTemplate) -> None:
     if template.render(as_messages("a")) == template.render(as_messages("b")):
         raise ConfigError(
             "model.chat_template leaves the prompt out. It must be Jinja that writes `messages`; to read it from a file, "
             "use --chat-template FILE"
         )
-    if tokenizer.stops_at_end_of_turn or recipe.sampling.stop:
+
+
+def _stop_at_end_of_turn(document: TOMLDocument, tokenizer: FolderTokenizer) -> list[str]:
+    """A fine-tuned base model ends its turn as the template does, but often keeps the end token of its pretraining."""
+    recipe = recipe_of(document, "the new recipe")
+    texts = (tokenizer.decode_verbatim([token]).strip() for token in tokenizer.encode_turn("?", -1))
+    mark = next(filter(None, texts), "")
+    if recipe.revision > 2 and tokenizer.special_ids([mark]):
+        set_values(document, {"model.end_tokens": sorted({*recipe.model.end_tokens, mark})})
+        return [f"The chat template ends a reply with {mark}, so completions end there too (model.end_tokens)."]
+    if recipe.sampling.stop:
         return []
     return [
         "The chat template does not end a reply with the model's end token. To stop at its own mark, set sampling.stop."

@@ -85,7 +85,8 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         request = replace(request, environment=empty.NAME)
     _check_request(request)
     label = str(request.path)
-    adapter = find_adapter(home, request.model, request.base_model, reporter) if request.model else None
+    revision = request.settings.get("revision", recipes.REVISION)
+    adapter = find_adapter(home, request.model, request.base_model, reporter, revision) if request.model else None
     if adapter is not None:  # its base model decides on all settings
         request = replace(request, model=_with_rounding(adapter.base, request.model))
     if request.chat_template is not None:

@@ -5,14 +5,17 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import torch
+import transformers
 from peft import PeftModel
 from safetensors.torch import load_file
 
+from p2prl.models.adapter_start import merge_adapter
 from p2prl.models.card import Training
 from p2prl.models.export import Request, export
 from p2prl.models.load import _from_folder, load_tokenizer, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import find_shape
+from p2prl.operations.exported_adapter import read_adapter
 from p2prl.planning.engine import Plan
 from p2prl.planning.hardware import describe
 from p2prl.planning.trainer import num_trained
@@ -164,10 +167,18 @@ def check_lora_step(case, step, shape):
     after = generate(case, probed_engine(case, case.work / report.path, report.version, lora))
     assert_agrees(model, after, sampled_logprobs(after))
     adapters = exported(case, "adapters", report, lora, adapter=True)[0]
-    with torch.no_grad():  # peft does not round the merged weights
-        with_peft = PeftModel.from_pretrained(_from_folder(case.folder, torch.float32), adapters)
-        gaps = plain_logprobs(with_peft, step) - trainer_logprobs(policy, step)
-    assert gaps.abs().median() < 0.02
+    assert read_adapter(adapters, recipe, case.work / "back").hash == report.version.hash
+    named = getattr(transformers, case.plain.config.architectures[0])
+    assert model.config.architectures == [named.__name__]
+    bases = _from_folder(case.folder, torch.float32), named.from_pretrained(case.folder, dtype=torch.float32)
+    adapted = [PeftModel.from_pretrained(base, adapters) for base in bases]
+    if case.family.outer:
+        merge_adapter(adapters, case.source, case.work / "next")
+        adapted.append(families.load(case.family, case.work / "next"))
+    for each in adapted:
+        with torch.no_grad():  # peft does not round the merged weights
+            gaps = plain_logprobs(each, step) - trainer_logprobs(policy, step)
+        assert gaps.abs().median() < 0.02
 
 
 def with_marks(family):

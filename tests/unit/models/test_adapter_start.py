@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 
+from p2prl.api.loaded_model import store_model
 from p2prl.errors import ConfigError
 from p2prl.models.adapter_start import merge_adapter
 from p2prl.models.load import load_module, load_tokenizer
@@ -21,8 +22,12 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # peft's, about 
 IDS = torch.tensor([[3, 9, 13, 5, 14]])
 
 
-def fine_tune(folder, num_tokens=None, **options):
+def fine_tune(folder, **options):
     """Write `base` and its adapter `tuned`, and return the adapted model's logits."""
+    return adapted_model(folder, **options)(IDS).logits
+
+
+def adapted_model(folder, num_tokens=None, **options):
     model = transformers.AutoModelForCausalLM.from_pretrained(make(folder / "base"), dtype=torch.float32)
     model.save_pretrained(folder / "base")
     model.resize_token_embeddings(num_tokens, mean_resizing=False)
@@ -30,7 +35,7 @@ def fine_tune(folder, num_tokens=None, **options):
     for parameter in adapted.parameters():
         parameter.data += parameter.requires_grad * torch.randn_like(parameter) / 8
     adapted.save_pretrained(folder / "tuned")
-    return adapted.eval()(IDS).logits
+    return adapted.eval()
 
 
 @pytest.mark.parametrize(
@@ -43,6 +48,7 @@ def fine_tune(folder, num_tokens=None, **options):
         {"num_tokens": 20},
         {"num_tokens": 20, "modules_to_save": ["embed_tokens", "lm_head"]},
         {"trainable_token_indices": [3, 5]},
+        {"num_tokens": 20, "trainable_token_indices": [3, 18, 19]},
     ],
     ids=str,
 )
@@ -106,3 +112,53 @@ def test_a_recipe_starts_from_the_adapter_and_its_chat_template(tmp_path):
     logits = load_module(recipe.model.source, home.models, torch.float32)(IDS).logits
     torch.testing.assert_close(logits, wanted, atol=0.1, rtol=0)  # version 0 is rounded to bf16
     assert load_tokenizer(recipe.model.source, home.models).encode_prompt("1") == [4, 14]
+
+
+def assert_logits(folder, wanted):
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    torch.testing.assert_close(model(IDS).logits, wanted, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"init_lora_weights": "pissa"},
+        {"target_modules": ["lm_head"]},
+        {"num_tokens": 20, "trainable_token_indices": [3]},
+    ],
+    ids=str,
+)
+def test_a_loaded_model_is_stored_as_it_is_and_left_unchanged(tmp_path, options):
+    model = adapted_model(tmp_path, **options)
+    model.get_decoder().norm.weight.data *= 2
+    model.generation_config.temperature = 0.5
+    wanted = model(IDS).logits
+    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "base")
+    tokenizer.chat_template = "{{ messages[0].content }}="
+    folder = store_model(model, tokenizer, tmp_path)
+    assert_logits(folder, wanted)
+    assert torch.equal(model(IDS).logits, wanted) and model.generation_config.temperature == 0.5
+    assert load_tokenizer(f"folder:{folder}", tmp_path / "cache").encode_prompt("1") == [4, 14]
+    tokenizer(["1+1"], padding=True, truncation=True, max_length=2)
+    assert store_model(model, tokenizer, tmp_path) == folder
+    plain = model.unload()
+    assert_logits(store_model(plain, None, tmp_path), plain(IDS).logits)
+
+
+def test_of_a_quantised_model_only_the_adapter_is_stored(tmp_path):
+    model = adapted_model(tmp_path)
+    model.config.quantization_config = {"load_in_4bit": True}
+    adapter = find_adapter(Home.locate(tmp_path), f"folder:{store_model(model, None, tmp_path)}", None, Reporter())
+    assert adapter.base == f"folder:{tmp_path / 'base'}"
+    with pytest.raises(ConfigError, match="#nf4"):
+        store_model(model.unload(), None, tmp_path)
+
+
+def test_the_adapter_inside_a_checkpoint_of_verl_is_merged(tmp_path):
+    wanted = fine_tune(tmp_path)
+    (tmp_path / "tuned").rename(tmp_path / "base" / "lora_adapter")
+    arguments = Home.locate(tmp_path), f"folder:{tmp_path / 'base'}", None, Reporter()
+    assert find_adapter(*arguments, revision=2) is None
+    adapter = find_adapter(*arguments, revision=3)
+    merge_adapter(adapter.folder, adapter.base, tmp_path / "merged")
+    assert_logits(tmp_path / "merged", wanted)
