@@ -64,7 +64,7 @@ def _write_weights(model: Any, folder: Path) -> None:
 
     is_quantised = getattr(model.config, "quantization_config", None) is not None
     if not hasattr(model, "merge_and_unload"):
-        if is_quantised and not hasattr(model, "peft_config"):
+        if is_quantised and not model._hf_peft_config_loaded:
             raise ConfigError(
                 "the model is quantised, which can't be trained. Pass its original's name, ending in #nf4"
             )

@@ -22,6 +22,7 @@ from p2prl.errors import P2prlError
 from p2prl.pipes import AsyncPipe, BlockingPipe, PipeClosed
 from p2prl.runtime import fork_server
 from p2prl.runtime.fork_server import Forked
+from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
 from p2prl.runtime.waiting import wait_for
 
@@ -139,6 +140,10 @@ class Child:
 
     async def _spawn(self, pipe: int) -> Process | Forked:
         environ = {**os.environ, **self._environ}
+        if (
+            not has_compiler()
+        ):  # on a GPU, torch would compile a product in the rotary embeddings of transformers < 5.19
+            environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
         has_own_python_path = "PYTHONPATH" in self._environ
         if fork_server.SOCKET in environ and self.module in fork_server.MODULES and not has_own_python_path:
             output = self._stderr if isinstance(self._stderr, int) else (self._stderr or sys.stderr).fileno()

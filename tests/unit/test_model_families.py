@@ -172,7 +172,7 @@ def check_lora_step(case, step, shape):
     assert model.config.architectures == [named.__name__]
     bases = _from_folder(case.folder, torch.float32), named.from_pretrained(case.folder, dtype=torch.float32)
     adapted = [PeftModel.from_pretrained(base, adapters) for base in bases]
-    if case.family.outer:
+    if type(bases[0]) is not named:  # the adapter has each tensor under two names, and can start another run
         merge_adapter(adapters, case.source, case.work / "next")
         adapted.append(families.load(case.family, case.work / "next"))
     for each in adapted:

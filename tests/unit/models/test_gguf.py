@@ -35,7 +35,7 @@ def write_gguf(path: Path) -> dict[str, np.ndarray]:
     writer.add_tokenizer_model("gpt2")
     writer.add_token_list(["<|endoftext|>", "<|im_end|>", "a", "b", "ab", "c"])
     writer.add_token_types([3, 3, 1, 1, 1, 1])
-    writer.add_token_merges(["a b"])
+    writer.add_token_merges(["a b", "a b"])  # older releases of transformers take a list of one for a string
     writer.add_bos_token_id(0)
     writer.add_eos_token_id(1)
     writer.add_chat_template("{% for message in messages %}{{ message['content'] }}<|im_end|>{% endfor %}")

@@ -231,3 +231,12 @@ def test_a_busy_child_ends_when_its_daemon_is_gone(module):
             assert child.wait(60) == 1
         finally:
             child.kill()
+
+
+@pytest.mark.parametrize(("has_compiler", "value"), [(False, "1"), (True, "None")])
+async def test_torch_compiles_no_kernels_without_a_compiler(tmp_path, monkeypatch, has_compiler, value) -> None:
+    monkeypatch.setattr("p2prl.runtime.children.has_compiler", lambda: has_compiler)
+    (tmp_path / "shows.py").write_text("import os, sys\nsys.exit(str(os.getenv('TORCH_DISABLE_NATIVE_JIT')))")
+    with (tmp_path / "log").open("wb") as log, pytest.raises(ChildDied):
+        await Child("shows", (), Reply, environ={"PYTHONPATH": str(tmp_path)}, stderr=log).start(None)
+    assert (tmp_path / "log").read_text().strip() == value
