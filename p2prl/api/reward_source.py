@@ -2,10 +2,12 @@
 
 Learners run that file, and members check it by its hash. So it is source text that a person can read before agreeing to it,
 never a pickle, and the same functions always give the same text.
+
+Plain data is written as it is now. For a client or a tokenizer, the script's statements that made it are repeated.
+Up to revision 2 of a recipe, statements came first wherever there was no literal; `is_legacy` gives that text.
 """
 
 import ast
-import contextlib
 import dataclasses
 import functools
 import inspect
@@ -14,22 +16,36 @@ import os
 import re
 import symtable
 import sys
-import sysconfig
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from enum import Enum
+from logging import Logger
 from pathlib import Path
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from p2prl.api import script_text
+from p2prl.api.code_use import CodeUse
 from p2prl.api.script_text import Scope
+from p2prl.api.script_values import (
+    cells_of,
+    form_of,
+    installed_name,
+    is_installed,
+    is_only_attributes,
+    is_own,
+    is_plain,
+    literal_of,
+)
 from p2prl.errors import ConfigError
 from p2prl.founder_code import reward_model
 from p2prl.founder_code.secret_check import secret_variables
+from p2prl.founder_code.source import MAX_BYTES
 
 REMEDY = 'Put the functions into a file, and pass rewards="rewards.py"'
 _ASKS_FOR_SECRET = re.compile(r"\b(?:getpass|userdata\.get|get_secret|get_password)\(")  # also in Colab and Kaggle
+_SECRET_ATTRIBUTE = re.compile(r"(.*_)?(api_?key|password|(hf|hub|api|auth|access|wandb)_(token|key))|token", re.I)
+_REFLECTION = ("vars", "getattr", "__dict__")
 Reward = Callable[..., Any] | str  # a string names a reward model
 
 
@@ -38,36 +54,71 @@ class RewardModule(NamedTuple):
     functions: tuple[str, ...]
     tools: tuple[str, ...] = ()
     environment: str = ""
+    warnings: tuple[str, ...] = ()
 
 
-def reward_module(rewards: Sequence[Reward], tools: Sequence[Any] = (), factory: Any = None) -> RewardModule:
+def reward_module(
+    rewards: Sequence[Reward], tools: Sequence[Any] = (), factory: Any = None, *, is_legacy: bool = False
+) -> RewardModule:
     """Return a module with each reward under the name that TRL logs it by, numbered if it repeats.
 
     It also holds the tools and the environment factory, which may share globals with the rewards. Raises ConfigError.
     """
-    module = _Module()
-    try:
-        names = tuple(module.add_reward(reward) for reward in rewards)
-        tool_names = tuple(map(module.add_tool, tools))
-        environment = "" if factory is None else module.add_factory(factory)
-    except RecursionError:
-        raise ConfigError(f"the reward functions use objects that contain themselves. {REMEDY}") from None
-    return RewardModule(module.text(), names, tool_names, environment)
+    code = CodeUse()
+    shared: dict[int, object] = {}
+    while True:  # how a value is written depends on all code that uses it, and each pass may find more
+        num_known = len(code.statements) + len(shared)
+        try:
+            outcome = _Module(code, shared, is_legacy).write(rewards, tools, factory)
+        except ConfigError as error:
+            outcome = error
+        except RecursionError:
+            raise ConfigError(f"the reward functions use objects that contain themselves. {REMEDY}") from None
+        if len(code.statements) + len(shared) == num_known:
+            break
+    if isinstance(outcome, ConfigError):
+        raise outcome
+    return outcome
 
 
 class _Module:
-    def __init__(self) -> None:
+    def __init__(self, code: CodeUse, shared: dict[int, object], is_legacy: bool) -> None:
+        self._code = code
+        self._shared = shared  # containers that the code changes, by id: all their users must get the same one
+        self._is_legacy = is_legacy
+        self._warnings: list[str] = []
         self._bound: dict[str, object] = {}
         self._imports: set[str] = set()
         self._statements: list[str] = []  # each after those that it needs
         self._secrets = secret_variables(os.environ)
 
-    def text(self) -> str:
-        return "\n\n\n".join(filter(None, ("\n".join(sorted(self._imports)), *self._statements))) + "\n"
+    def write(self, rewards: Sequence[Reward], tools: Sequence[Any], factory: Any) -> RewardModule:
+        names = tuple(map(self.add_reward, rewards))
+        tool_names = tuple(map(self.add_tool, tools))
+        environment = "" if factory is None else self.add_factory(factory)
+        if not self._is_legacy:
+            self._refuse_shared_variables()
+        text = "\n\n\n".join(filter(None, ("\n".join(sorted(self._imports)), *self._statements))) + "\n"
+        return RewardModule(text, names, tool_names, environment, tuple(dict.fromkeys(self._warnings)))
+
+    def _refuse_shared_variables(self) -> None:
+        """Each closure is written with its own variables, so one would not see what another assigns."""
+        owners: dict[int, FunctionType] = {}
+        for function in (each for each in self._bound.values() if isinstance(each, FunctionType)):
+            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+                is_shared = owners.setdefault(id(cell), function) is not function
+                if is_shared and name in self._code.nonlocals and not self._code.is_counter(name):
+                    raise ConfigError(
+                        f"several functions share the nonlocal variable {name}. Keep it in a dict instead"
+                    )
 
     def add_reward(self, reward: Any) -> str:
         model = reward if isinstance(reward, str) else getattr(reward, "name_or_path", None)
         if isinstance(model, str):
+            if model is not reward:
+                self._warnings.append(
+                    f"Learners load the reward model from {model}, without any change made to it here."
+                )
             name = self._reserve(reward_model.function_name(model), reward)
             self._statements += [] if reward_model.SOURCE in self._statements else [reward_model.SOURCE]
             self._statements.append(f"{name} = RewardModel({model.removeprefix('hf:')!r})")
@@ -106,6 +157,7 @@ class _Module:
     def _name_of(self, value: object, wanted: str, scope: Scope) -> str:
         """Bind a value that may have any name."""
         name = self._free(wanted) if self._is_taken(wanted, value) else wanted
+        self._code.add(name)
         self.bind(name, value, scope)
         return name
 
@@ -118,17 +170,42 @@ class _Module:
         self._bound[name] = value
         if isinstance(value, ModuleType):
             self._import_module(name, value)
-        elif origin := _installed_name(value):
+        elif origin := installed_name(value):
             self._imports.add(f"from {origin[0]} import {origin[1]}" + (f" as {name}" if name != origin[1] else ""))
         elif isinstance(value, str) and _ASKS_FOR_SECRET.search(script_text.assignment(name, scope) or ""):
-            raise ConfigError(
-                f"the reward functions use the secret {name}, which every member could then read. Take it from os.environ, "
-                "and list the variable in each learner's setting reward.secrets"
-            )
+            raise _secret_error(name)
+        elif not self._is_legacy and (start := self._start_of(name, value, scope)) is not value:
+            self._statements.append(f"{name} = {self._expression(start, 'start', scope)}")
         else:
-            self._first_that_works(
-                (self._by_literal, self._by_definition, self._by_assignment, self._by_parts), name, scope
+            self._first_that_works(self._ways(name, value, scope), name, scope)
+
+    def _ways(self, name: str, value: Any, scope: Scope) -> list[Callable[[str, Any, Scope], bool]]:
+        if self._is_legacy:
+            is_assigned = scope.get(name) is value and script_text.assignment(name, scope)
+            last = [self._by_use, self._by_parts] if is_assigned else [self._by_parts, self._by_use]
+            return [self._by_literal, self._by_definition, self._by_assignment, *last]
+        first = [self._by_alias, self._by_literal, self._by_definition, self._by_use]
+        if is_plain(value, set(map(id, scope.values())) - {id(value)}) and not isinstance(value, Path):
+            return [*first, self._by_parts, self._by_assignment]
+        return [*first, self._by_assignment, self._by_parts]
+
+    def _start_of(self, name: str, value: Any, scope: Scope) -> Any:
+        """Return the value, but a counter for printing as it began, so that trying a reward by hand keeps the swarm."""
+        if self._is_legacy or name not in self._code.state or callable(value) or not is_plain(value):
+            return value
+        start = script_text.first_value(name, value, scope)
+        if type(value) in (dict, list, set):
+            self._shared[id(value)] = value
+        has_alias = id(value) in self._shared and any(
+            each is value and key != name and key in self._code.words for key, each in scope.items()
+        )
+        if self._code.is_counter(name) and not has_alias:
+            return start
+        if literal_of(start) != literal_of(value):
+            self._warnings.append(
+                f"The rewards change {name}. Each learner starts from its present value, and another value makes another run."
             )
+        return value
 
     def _first_that_works(self, ways: Sequence[Callable[[str, Any, Scope], bool]], name: str, scope: Scope) -> None:
         value = self._bound[name]
@@ -137,10 +214,11 @@ class _Module:
             before = dict(self._bound), set(self._imports), list(self._statements)
             try:
                 if way(name, value, scope):
+                    _require_small(name, self._statements[len(before[2]) :])
                     return
             except ConfigError as error:
-                failure = error
-            self._bound, self._imports, self._statements = before
+                failure = failure or error
+            self._bound, self._imports, self._statements[:] = before
         if isinstance(value, FunctionType | type):
             raise failure or ConfigError(f"the source of {name} can't be read, as in the plain Python prompt. {REMEDY}")
         raise failure or ConfigError(
@@ -149,23 +227,63 @@ class _Module:
         )
 
     def _import_module(self, name: str, module: ModuleType) -> None:
-        if _is_installed(module):
+        if is_installed(module):
             self._imports.add(f"import {module.__name__}" + (f" as {name}" if name != module.__name__ else ""))
         else:  # learners don't have it; `_add` fills in what is used of it
             self._imports.add("import types")
             self._statements.append(f"{name} = types.SimpleNamespace()")
 
+    def _by_alias(self, name: str, value: Any, scope: Scope) -> bool:
+        if id(value) not in self._shared and (callable(value) or literal_of(value) or isinstance(value, re.Pattern)):
+            return False
+        for other in [key for key, each in self._bound.items() if each is value]:
+            if any(statement.startswith(f"{other} = ") for statement in self._statements):
+                self._add(f"{name} = {other}", {})
+                return True
+        return False
+
+    def _by_use(self, name: str, value: Any, scope: Scope) -> bool:
+        """Write only the attributes that the code reads, since parsed arguments may also hold a token."""
+        if isinstance(value, Path) or (text := self._used_part(name, value, scope)) is None:
+            return False
+        self._imports.add("import types")
+        self._statements.append(f"{name} = {text}")
+        return True
+
+    def _used_part(self, path: str, value: Any, scope: Scope) -> str | None:
+        parts = {key: getattr(value, key, None) for key in self._code.attributes(path)}
+        for key, part in parts.items():
+            is_computed = is_own(type(value)) and isinstance(getattr(type(value), key, None), property)
+            if is_computed or callable(part) or key.startswith("__") or not hasattr(value, key):
+                return None
+        arguments = []
+        for key, part in parts.items():
+            text = self._used_part(f"{path}.{key}", part, scope)
+            if text is None and not is_plain(part):
+                return None
+            arguments.append(f"{key}={text or self._member(key, part, scope)}")
+        return f"types.SimpleNamespace({', '.join(arguments)})" if arguments else None
+
+    def _member(self, key: str, value: Any, scope: Scope) -> str:
+        """Return source text for an attribute, an argument or a variable of a closure."""
+        self._refuse_secret(key, value)
+        return self._expression(self._start_of(key, value, scope), key, scope)
+
+    def _refuse_secret(self, key: str, value: object) -> None:
+        if _is_secret(key, value) and value not in self._secrets.values() and not self._is_legacy:
+            raise _secret_error(key)
+
     def _by_literal(self, name: str, value: Any, scope: Scope) -> bool:
         if isinstance(value, re.Pattern):
             self._imports.add("import re")
             text = f"re.compile({value.pattern!r}, {value.flags})"
-        elif (text := _literal(value)) is None:
+        elif (text := literal_of(value)) is None:
             return False
         elif any(secret in text for secret in self._secrets.values()):
             # By the script's own statement where there is one, such as a header that is built from the variable.
             if self._by_assignment(name, value, scope):
                 return True
-            text = self._expression(value, name, scope)
+            text = self._spelled_out(value, name, scope)
         self._statements.append(f"{name} = {text}")
         return True
 
@@ -179,14 +297,17 @@ class _Module:
         if (source := script_text.definition(inner)) is None:
             return False
         if isinstance(inner, FunctionType):
-            scope = inner.__globals__ | _cells(inner)
+            scope = inner.__globals__ | cells_of(inner)
             if not _stands_alone(source, inner, value):
                 return False
+            if value is inner and not self._is_legacy:  # a decorator that registers it would do so twice
+                source = source.split("\n", ast.parse(source).body[0].lineno - 1)[-1]
         else:
-            cells = (_cells(method) for method in vars(inner).values() if isinstance(method, FunctionType))
+            cells = (cells_of(method) for method in vars(inner).values() if isinstance(method, FunctionType))
             scope = functools.reduce(dict.__or__, cells, vars(sys.modules[inner.__module__]))
         if name == inner.__name__:
             self._add(source, scope)
+            self._add_members(name, value, source, scope)
         elif isinstance(inner, type) and self._is_taken(inner.__name__, value):
             raise ConfigError(
                 f"the reward functions use the name {inner.__name__!r} for two different things. Rename one"
@@ -196,12 +317,47 @@ class _Module:
             self._statements.append(f"{name} = {inner.__name__}")
         return True
 
+    def _add_members(self, name: str, value: Any, source: str, scope: Scope) -> None:
+        """Set the data of a function or class that its text does not show."""
+        if self._is_legacy or isinstance(value, type(Enum)):
+            return
+        members = {
+            key: each for key, each in vars(value).items() if key in self._code.words and not key.startswith("__")
+        }
+        node = ast.parse(source).body[0]
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and _has_named_defaults(node):
+            members |= {key: each for key in ("__defaults__", "__kwdefaults__") if (each := getattr(value, key, None))}
+        for key, each in members.items():
+            is_method = isinstance(value, type) and (hasattr(each, "__get__") or isinstance(each, type))
+            if not is_method and is_plain(each):
+                text = self._member(key, each, scope)
+                if text != script_text.stated_value(key, node):
+                    self._statements.append(f"{name}.{key} = {text}")
+
     def _by_assignment(self, name: str, value: Any, scope: Scope) -> bool:
-        """Repeat the script's statement that made a global, such as a tokenizer or an API's client."""
+        """Repeat the script's statements that made a global, such as a tokenizer or an API's client."""
         statement = script_text.assignment(name, scope) if scope.get(name) is value else None
         if statement is None or name in _names_in(statement):
             return False
-        self._add(statement, scope)
+        if re.search(r"\.parse_(known_)?args", statement) or (isinstance(value, Namespace) and not self._is_legacy):
+            return False  # a learner has other arguments
+        later, obstacle = ([], "") if isinstance(value, Logger) else script_text.history(name, scope, self._code)
+        if self._is_legacy:
+            if (later or obstacle) and is_plain(value):
+                return False
+            if later or obstacle:
+                self._warnings.append(
+                    f"To keep its swarm, this recipe makes {name} without `{obstacle or later[0]}`. If the rewards depend "
+                    'on that, begin a new run with settings={"revision": 3}.'
+                )
+            later = []
+        elif obstacle:
+            raise ConfigError(
+                f"the reward functions use {name}, a {type(value).__name__} that learners can't rebuild because of "
+                f"`{obstacle}`. Build it completely in one function, and write {name} = build()"
+            )
+        for each in (statement, *later):
+            self._add(each, scope)
         return True
 
     def _by_parts(self, name: str, value: Any, scope: Scope) -> bool:
@@ -210,7 +366,7 @@ class _Module:
         if isinstance(value, functools.partial):
             self._imports.add("import functools")
             arguments = [self._expression(each, name, scope) for each in (value.func, *value.args)]
-            arguments += [f"{key}={self._expression(each, key, scope)}" for key, each in value.keywords.items()]
+            arguments += [f"{key}={self._member(key, each, scope)}" for key, each in value.keywords.items()]
             text = f"functools.partial({', '.join(arguments)})"
         elif inspect.ismethod(value):
             text = f"{self._expression(value.__self__, type(value.__self__).__name__.lower(), scope)}.{value.__name__}"
@@ -220,9 +376,14 @@ class _Module:
             self._imports.add("import pathlib")
             text = f"pathlib.Path({os.path.relpath(value)!r})"
         elif type(value) in (dict, list, tuple):
-            text = self._expression(value, name, scope)
+            text = self._spelled_out(value, name, scope)
         else:
-            self._first_that_works((self._by_attributes, self._by_other_name, self._by_construction), name, scope)
+            ways = [self._by_other_name, self._by_attributes, self._by_form, self._by_construction]
+            if self._is_legacy:
+                ways = [self._by_attributes, self._by_other_name, self._by_construction, self._by_form]
+            elif is_plain(value):
+                ways = [self._by_attributes, self._by_form, self._by_other_name]
+            self._first_that_works(ways, name, scope)
             return True
         self._statements.append(f"{name} = {text}")
         return True
@@ -232,7 +393,7 @@ class _Module:
         if (node := script_text.function_node(function.__code__)) is None:
             return False
         scope = function.__globals__
-        given = _cells(function)
+        given = cells_of(function)
         defaults = [self._expression(each, "default", scope) for each in function.__defaults__ or ()]
         by_keyword = {key: self._expression(each, key, scope) for key, each in (function.__kwdefaults__ or {}).items()}
         _strip_signature(node, defaults, by_keyword)
@@ -245,9 +406,10 @@ class _Module:
         used = sorted(_names_in(ast.unparse(factory)) & scope.keys())
         given |= {key: scope[key] for key in used if self._is_taken(key, scope[key])}
         factory.args.args = [ast.arg(key) for key in given]
-        arguments = ", ".join(f"{key}={self._expression(each, key, scope)}" for key, each in given.items())
+        arguments = ", ".join(f"{key}={self._member(key, each, scope)}" for key, each in given.items())
         self._add(ast.unparse(factory), scope)
         self._statements.append(f"{name} = {factory.name}({arguments})")
+        self._add_members(name, function, "pass", scope)
         if wrapped := vars(function).get("__wrapped__"):  # its signature says which arguments to pass
             self._statements.append(f"{name}.__wrapped__ = {self._expression(wrapped, name, scope)}")
         return True
@@ -256,25 +418,44 @@ class _Module:
         """Rebuild an object from its attributes, as it is now."""
         kind = type(value)
         is_record = dataclasses.is_dataclass(value) or isinstance(value, Namespace | SimpleNamespace)
-        if not (is_record or callable(value) or _installed_name(kind) is None) or not _is_only_attributes(value):
+        if not (is_record or callable(value) or installed_name(kind) is None) or not is_only_attributes(value):
             return False
         made = self._expression(kind, name, scope)
-        attributes = self._expression(vars(value), name, scope)
-        self._statements.append(f"{name} = {made}.__new__({made})\nvars({name}).update({attributes})")
+        members = dict(vars(value))
+        is_read_by_name = kind in (Namespace, SimpleNamespace) and self._code.words.isdisjoint(_REFLECTION)
+        for key in () if self._is_legacy else members.keys() - self._code.words:
+            if is_read_by_name or _is_secret(key, members[key]):
+                del members[key]
+        attributes = ", ".join(f"{key!r}: {self._member(key, each, scope)}" for key, each in members.items())
+        self._statements.append(f"{name} = {made}.__new__({made})\nvars({name}).update({{{attributes}}})")
+        return True
+
+    def _by_form(self, name: str, value: Any, scope: Scope) -> bool:
+        if (form := form_of(value)) is None:
+            return False
+        for key, each in getattr(value, "__dict__", {}).items():
+            self._refuse_secret(key, each)
+        if form.package:
+            self.bind(form.package, sys.modules[form.package], scope)
+        parts = [self._expression(part, name, scope) for part in form.parts]
+        self._statements.append(f"{name} = {form.text.format(*parts, name=name)}")
         return True
 
     def _by_other_name(self, name: str, value: Any, scope: Scope) -> bool:
         for place in _scopes(value, scope):
             for other in [key for key, each in place.items() if each is value and key != name]:
-                if script_text.assignment(other, place):
-                    self.bind(other, value, place)
-                    self._statements.append(f"{name} = {other}")
+                statement = script_text.assignment(other, place)
+                if statement and all(place.get(used) is not value for used in _names_in(statement)):
+                    self._add(f"{name} = {other}", place)
                     return True
         return False
 
     def _by_construction(self, name: str, value: Any, scope: Scope) -> bool:
         """Repeat the script's only call of the object's class, if all its arguments are globals."""
         for place in _scopes(value, scope):
+            is_changed = script_text.is_changed_after_construction(type(value).__name__, place, self._code)
+            if is_changed and (is_plain(value) or not self._is_legacy):
+                return False
             call = script_text.construction(type(value).__name__, place)
             if call and _names_in(call) <= place.keys():
                 self._add(f"{name} = {call}", place)
@@ -283,6 +464,9 @@ class _Module:
 
     def _expression(self, value: Any, hint: str, scope: Scope) -> str:
         """Return source text for a value. What needs statements gets a private name after `hint`."""
+        return self._named(value, hint, scope) if id(value) in self._shared else self._spelled_out(value, hint, scope)
+
+    def _spelled_out(self, value: Any, hint: str, scope: Scope) -> str:
         if type(value) is str and (variables := [key for key, secret in self._secrets.items() if secret == value]):
             self._imports.add("import os")
             return f"os.environ[{variables[0]!r}]"
@@ -295,15 +479,26 @@ class _Module:
         if type(value) in (list, tuple):
             listed = f"[{', '.join(self._expression(each, hint, scope) for each in value)}]"
             return listed if type(value) is list else f"tuple({listed})"
-        if (literal := _literal(value)) is not None:
+        if (literal := literal_of(value)) is not None:
             return literal
+        if not self._is_legacy and (form := form_of(value)) and form.package and isinstance(value, Hashable):
+            self.bind(form.package, sys.modules[form.package], scope)  # a table may have thousands of numpy's numbers
+            return form.text.format(*(self._expression(part, hint, scope) for part in form.parts))
+        return self._named(value, hint, scope)
+
+    def _named(self, value: Any, hint: str, scope: Scope) -> str:
         if known := [name for name, each in self._bound.items() if each is value]:
+            self._code.add(known[0])
             return known[0]
         private = f"_{hint.lstrip('_')}" if hint.isidentifier() else "_value"
         return self._name_of(value, value.__name__ if isinstance(value, type) else private, scope)
 
     def _add(self, statement: str, scope: Scope) -> None:
-        for name in sorted(_names_in(statement) & scope.keys() - {"__file__", "__class__"}):
+        self._code.add(statement)
+        names = _names_in(statement)
+        if "globals" in names and not self._is_legacy:
+            names.update(re.findall(r"""globals\(\)(?:\[|\.get\()["'](\w+)""", statement))
+        for name in sorted(names & scope.keys() - {"__file__", "__class__"}):
             self.bind(name, scope[name], scope)
         for node in reversed(list(ast.walk(ast.parse(statement)))):
             if isinstance(node, ast.Attribute):
@@ -318,12 +513,32 @@ class _Module:
             owner = vars(owner).get(part) if isinstance(owner, ModuleType) else None
         if not isinstance(owner, ModuleType) or path in self._bound:
             return
-        if not _is_installed(owner) and last in vars(owner):
+        if not is_installed(owner) and last in vars(owner):
             name = self._name_of(vars(owner)[last], last, vars(owner))
             self._bound[path] = None
             self._statements.append(f"{path} = {name}")
         elif path in sys.modules and sys.modules[path].__name__ == path:
             self._imports.add(f"import {path}")
+
+
+def _is_secret(key: str, value: object) -> bool:
+    is_like_key = isinstance(value, str) and re.fullmatch(r"\w\S{7,}", value)
+    return bool(is_like_key and _SECRET_ATTRIBUTE.fullmatch(key))
+
+
+def _secret_error(name: str) -> ConfigError:
+    return ConfigError(
+        f"the reward functions use the secret {name}, which every member could then read. Take it from os.environ, "
+        "and list the variable in each learner's setting reward.secrets"
+    )
+
+
+def _require_small(name: str, statements: Sequence[str]) -> None:
+    if sum(map(len, statements)) > MAX_BYTES:
+        raise ConfigError(
+            f"the reward functions use {name.lstrip('_')}, which is over {MAX_BYTES // 2**20} MB as text. Make it a "
+            "column of the data, or let the function read it from a file of reward_files"
+        )
 
 
 def _display_name(reward: Any) -> str:
@@ -336,18 +551,10 @@ def _display_name(reward: Any) -> str:
     return name if name.isidentifier() and name != type(reward).__name__ else f"reward_{name}"
 
 
-def _cells(function: FunctionType) -> dict[str, Any]:
-    cells = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with contextlib.suppress(ValueError):  # it was never assigned
-            cells[name] = cell.cell_contents
-    return cells
-
-
 def _scopes(value: object, scope: Scope) -> list[Scope]:
     """Return the founder's modules in which an object may have been made."""
     home = sys.modules.get(type(value).__module__)
-    return [scope, vars(sys.modules["__main__"]), *([vars(home)] if home and not _is_installed(home) else [])]
+    return [scope, vars(sys.modules["__main__"]), *([vars(home)] if home and not is_installed(home) else [])]
 
 
 def _stands_alone(source: str, function: FunctionType, value: object) -> bool:
@@ -361,8 +568,11 @@ def _stands_alone(source: str, function: FunctionType, value: object) -> bool:
         return False
     if function.__qualname__ == function.__name__:
         return not node.decorator_list or function.__globals__.get(node.name) is value
-    defaults = filter(None, (*node.args.defaults, *node.args.kw_defaults))
-    return (is_wrapped or not node.decorator_list) and not any(_names_in(ast.unparse(each)) for each in defaults)
+    return (is_wrapped or not node.decorator_list) and not _has_named_defaults(node)
+
+
+def _has_named_defaults(node: script_text.Function) -> bool:
+    return any(_names_in(ast.unparse(each)) for each in filter(None, (*node.args.defaults, *node.args.kw_defaults)))
 
 
 def _strip_signature(node: script_text.Function, defaults: Sequence[str], by_keyword: dict[str, str]) -> None:
@@ -378,62 +588,13 @@ def _strip_signature(node: script_text.Function, defaults: Sequence[str], by_key
     node.args.kw_defaults = [ast.parse(text, mode="eval").body if text else None for text in texts]
 
 
-def _is_only_attributes(value: Any) -> bool:
-    """Whether `vars(value)` is all its state, as pickle's protocol tells."""
-    try:
-        _, arguments, state, *items = value.__reduce_ex__(2)
-        return arguments in ((), (type(value),)) and (state or {}).keys() == vars(value).keys() and not any(items)
-    except (TypeError, ValueError, AttributeError, RuntimeError):
-        return False
-
-
 def _names_in(statement: str) -> set[str]:
-    return set(_global_names(symtable.symtable(statement, "rewards", "exec")))
+    added_to = {ast.unparse(node.target) for node in ast.walk(ast.parse(statement)) if isinstance(node, ast.AugAssign)}
+    symbols = _globals(symtable.symtable(statement, "rewards", "exec"))
+    return {each.get_name() for each in symbols if each.is_referenced() or each.get_name() in added_to}
 
 
-def _global_names(table: symtable.SymbolTable) -> Iterator[str]:
-    yield from (symbol.get_name() for symbol in table.get_symbols() if symbol.is_global() and symbol.is_referenced())
+def _globals(table: symtable.SymbolTable) -> Iterator[symtable.Symbol]:
+    yield from (symbol for symbol in table.get_symbols() if symbol.is_global())
     for child in table.get_children():
-        yield from _global_names(child)
-
-
-def _installed_name(value: Any) -> tuple[str, str] | None:
-    """Return the module and name under which an installed package or the standard library offers this object."""
-    module = sys.modules.get(getattr(value, "__module__", None) or "")
-    name = str(getattr(value, "__name__", ""))
-    if module is None or module.__name__ == "__main__" or getattr(module, name, None) is not value:
-        return None
-    return (module.__name__, name) if _is_installed(module) else None
-
-
-def _is_installed(module: ModuleType) -> bool:
-    """Whether a module is Python's or a package's, which learners can install, and not the founder's own."""
-    file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
-    if module.__name__ == "__main__":
-        return False
-    if file is None or "site-packages" in file or file.startswith(sysconfig.get_path("stdlib")):
-        return True
-    package = module.__name__.partition(".")[0]
-    return (
-        "dist-packages" in file
-        or package in ("p2prl", "trl")
-        or any(next(folder.glob(f"{package}-*.dist-info"), None) for folder in Path(file).parents)
-    )
-
-
-def _literal(value: object) -> str | None:
-    """Return source text for plain data. Sets are sorted, since their order differs between processes."""
-    if type(value) in (bool, int, str, bytes, type(None)):
-        return repr(value)
-    if type(value) is float:
-        return repr(value) if value - value == 0 else f'float("{value}")'  # inf and nan have no literal
-    if type(value) is dict:
-        pairs = [(_literal(key), _literal(inner)) for key, inner in value.items()]
-        return None if any(None in pair for pair in pairs) else "{" + ", ".join(f"{a}: {b}" for a, b in pairs) + "}"
-    if type(value) in (list, tuple, set, frozenset) and isinstance(value, list | tuple | set | frozenset):
-        items = [text for text in map(_literal, value) if text is not None]
-        if len(items) < len(value):
-            return None
-        listed = f"[{', '.join(items if isinstance(value, list | tuple) else sorted(items))}]"
-        return listed if isinstance(value, list) else f"{type(value).__name__}({listed})"
-    return None
+        yield from _globals(child)

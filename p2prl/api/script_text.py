@@ -2,14 +2,19 @@
 
 import ast
 import contextlib
+import copy
 import inspect
 import linecache
+import re
 import sys
 import textwrap
+import traceback
 import warnings
 from collections.abc import Iterator, Mapping
 from types import CodeType
 from typing import Any
+
+from p2prl.api.code_use import FUNCTIONS, CodeUse, changes, lasting_changes, root, word
 
 Scope = Mapping[str, Any]
 Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
@@ -59,6 +64,126 @@ def construction(class_name: str, scope: Scope) -> str | None:
         nodes = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
         calls = [node for node in nodes if ast.unparse(node.func).rpartition(".")[2] == class_name] or calls
     return ast.unparse(calls[0]) if len(calls) == 1 else None
+
+
+def history(name: str, scope: Scope, code: CodeUse) -> tuple[list[str], str]:
+    """Return the statements that changed a global after its `assignment`, and a line that keeps them from being repeated."""
+    body = _statements_so_far(scope)
+    start = max((index for index, node in enumerate(body) if _assigns(node, name)), default=None)
+    if start is None:
+        return [], assignment(name, scope) or name
+    changed = _changed_by(body, code)
+    steps = [start]
+    aliases: set[str] = set()  # of it or of its parts
+    for index, node in enumerate(body[start + 1 :], start + 1):
+        if name in changed[index] or any(not _assigns(node, each) for each in aliases & changed[index]):
+            steps.append(index)
+        elif isinstance(node, ast.Assign) and root(node.value) == name:
+            aliases |= {each for each in changed[index] if _assigns(node, each)}
+    obstacles = [body[index] for index in steps[1:] if not _is_repeatable(body[index], name)]
+    for step in steps:  # its inputs are written as they are now
+        for used in sorted({node.id for node in ast.walk(body[step]) if isinstance(node, ast.Name)} - {name}):
+            if isinstance(scope.get(used), str | int | float | tuple | list | dict | set):
+                before = [ast.dump(body[index]) for index in range(step + 1) if used in changed[index]]
+                after = [body[index] for index in range(step + 1, len(body)) if used in changed[index]]
+                obstacles += [node for node in after[-1:] if [ast.dump(node)] != before[-1:]]
+    later = [ast.unparse(body[index]) for index in steps[1:]]
+    return later, ast.unparse(obstacles[0]).partition("\n")[0][:100] if obstacles else ""
+
+
+def is_changed_after_construction(class_name: str, scope: Scope, code: CodeUse) -> bool:
+    """Whether the script, also inside a function, changes a variable to which it assigns a new object of this class."""
+    body = _statements_so_far(scope)
+    simple = [
+        node for each in body for node in ast.walk(each) if isinstance(node, ast.Assign | ast.AugAssign | ast.Expr)
+    ]
+    made = [node for node in simple if isinstance(node.value, ast.Call) and word(node.value.func) == class_name]
+    names = {word(target) for node in made for target in changes(node)}
+    if any(history(name, scope, code)[1] for name in names if assignment(name, scope)):
+        return True
+    others = [node for node in simple if node not in made]
+    return any(names & each for each in _changed_by([*body, *others], code)[len(body) :])
+
+
+def _is_repeatable(node: ast.stmt, name: str) -> bool:
+    """Whether a statement is like `name.a = 1` or `name.add(1)`, also under a condition."""
+    if isinstance(node, ast.If):
+        return all(
+            _is_repeatable(each, name) or ast.unparse(each).startswith("print(") for each in (*node.body, *node.orelse)
+        )
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+        return root(node.value.func) == name and word(node.value.func) != "train"
+    return isinstance(node, ast.Assign) and all(root(target) == name for target in node.targets)
+
+
+def _changed_by(body: list[ast.stmt], code: CodeUse) -> list[set[str]]:
+    """Return the variables that each statement changes, itself or through the script's functions."""
+    functions = {node.name: node for each in body for node in ast.walk(each) if isinstance(node, FUNCTIONS)}
+    copied = {node.name for node in code.functions if isinstance(node, FUNCTIONS)}
+    effects: dict[str, set[str]] = {}
+
+    def effect(name: str) -> set[str]:
+        if name not in effects:
+            effects[name] = set()  # it may call itself
+            targets = [each for each in lasting_changes(functions[name]) if not code.is_counter(word(each))]
+            # A reward that loads its model at the first call does so on a learner too.
+            effects[name] = {root(each) for each in targets if name not in copied or not isinstance(each, ast.Name)}
+            effects[name] |= through_calls(functions[name])
+        return effects[name]
+
+    def through_calls(tree: ast.AST) -> set[str]:
+        found = set()
+        for call in ast.walk(tree):
+            if isinstance(call, ast.Call) and (name := word(call.func)) in functions:
+                parameters = {each.arg for each in ast.walk(functions[name].args) if isinstance(each, ast.arg)}
+                given = [call.func.value] if isinstance(call.func, ast.Attribute) else []
+                bound = dict(zip((each.arg for each in functions[name].args.args), given + call.args, strict=False))
+                bound |= {str(each.arg): each.value for each in call.keywords}
+                found |= (effect(name) - parameters) | {root(bound[each]) for each in effect(name) & bound.keys()}
+        return found
+
+    return [
+        set() if isinstance(node, FUNCTIONS | ast.ClassDef) else {*map(root, changes(node)), *through_calls(node)}
+        for node in body
+    ]
+
+
+def first_value(name: str, value: Any, scope: Scope) -> Any:
+    """Return the constant or empty container with which the script begins a variable or attribute; otherwise `value`."""
+    stated = [text for tree in _trees(scope) if (text := stated_value(name, tree))]
+    for text in reversed(stated):
+        if re.fullmatch(r"(collections\.)?(Counter\(\)|defaultdict\(\w+\)|deque\((maxlen=\w+)?\))", text) and hasattr(
+            value, "clear"
+        ):
+            empty = copy.copy(value)
+            empty.clear()
+            return empty
+        with contextlib.suppress(ValueError, TypeError):
+            start = ast.literal_eval(text)
+            if start is None or type(start) is type(value) or {type(start), type(value)} == {int, float}:
+                return start
+    return value
+
+
+def stated_value(name: str, tree: ast.AST) -> str | None:
+    """Return the right side of the outermost assignment to a variable or attribute."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(targets=[target], value=value) | ast.AnnAssign(target=target, value=ast.expr() as value):
+                if not isinstance(target, ast.Subscript) and word(target) == name:
+                    return ast.unparse(value)
+    return None
+
+
+def _statements_so_far(scope: Scope) -> list[ast.stmt]:
+    """Return the top-level statements, without those below the line that is running."""
+    bodies = [tree.body for tree in _trees(scope)]
+    for frame, line in traceback.walk_stack(None):
+        if bodies and frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == scope.get("__name__"):
+            if frame.f_globals.get("__file__") == scope.get("__file__"):
+                bodies[-1] = [node for node in bodies[-1] if node.lineno <= line]
+            break
+    return [node for body in bodies for node in body]
 
 
 def _trees(scope: Scope) -> Iterator[ast.Module]:
