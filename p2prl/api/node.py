@@ -19,8 +19,10 @@ import psutil
 from p2prl.api.client import Daemon
 from p2prl.api.failure import read_failure
 from p2prl.api.process import call, environment, toml_value
+from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, HomeLocked, NoDaemon, P2prlError
 from p2prl.operations.results import Evaluation, Export, Successor
+from p2prl.operations.settings import dotted, without_none
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
 from p2prl.telemetry.progress import best_text, held_out_text, progress_text
@@ -160,7 +162,7 @@ class Node:
 
         request = ContinueRequest(
             edited=fspath(recipe) if recipe else None,
-            settings=toml_value(settings or {}),
+            settings=toml_value(without_none(settings or {})),
             step=_step(version),
             best=best,
             trust_code=trust_code,
@@ -289,6 +291,7 @@ def _step(version: int | None) -> int | None:
 
 
 def _run_options(trust_code: bool | None, config: Mapping[str, object]) -> list[str]:
+    config = dotted(without_none(config, NodeConfig), NodeConfig)
     trust = [] if trust_code is None else ["--trust-code" if trust_code else "--no-trust-code"]
     return [
         *trust,

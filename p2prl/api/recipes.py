@@ -1,5 +1,6 @@
 """Builds a recipe from a model's name, rows and reward functions."""
 
+import contextlib
 import json
 import os
 import re
@@ -10,15 +11,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2prl import recipe as recipes
 from p2prl.api.loaded_model import store_model
-from p2prl.api.process import call, toml_value
-from p2prl.api.reward_source import reward_module
+from p2prl.api.process import StderrReporter, call, toml_value
+from p2prl.api.reward_source import RewardModule, reward_module
 from p2prl.data import images
 from p2prl.errors import ConfigError
+from p2prl.founder_code import consent
 from p2prl.operations.new_recipe import RecipeRequest, check_name
 from p2prl.operations.reward_file import split_choice
 from p2prl.operations.script_recipe import script_recipe
+from p2prl.operations.settings import without_none
 from p2prl.operations.tool_files import CodeRequest
+from p2prl.operations.trl_config import read_config
 from p2prl.runtime.paths import Home
 
 PathLike = str | os.PathLike[str]
@@ -44,6 +49,8 @@ def make_recipe(
     chat_template: PathLike | None = None,
     params: Mapping[str, object] | None = None,
     settings: Mapping[str, object] | None = None,
+    trl_config: Any = None,
+    peft_config: Any = None,
     epochs: float | None = None,
     trust_code: bool | None = None,
     folder: PathLike = ".",
@@ -68,13 +75,20 @@ def make_recipe(
         tools: functions that the model may call, as in TRL; or their file, as `tools.py:f,g`.
         environment_factory: as in TRL; or `game.py:Game`; or an OpenEnv server's URL. It makes `train` optional.
         params: parameters of the data or environment, like {"grader": "number"}.
-        settings: other keys of the recipe, like {"learner.learning_rate": 1e-6}.
+        settings: other keys of the recipe, like {"learner.learning_rate": 1e-6}, dotted or nested.
+        trl_config: TRL's `GRPOConfig`, a dict or a YAML file. All other arguments override it.
+        peft_config: peft's `LoraConfig`. With `trl_config`, by default that of a loaded model.
         epochs: how many passes over the training rows the run makes. By default it never ends.
         trust_code: by default the rewards are tried once here. False skips that, and True also lets this node run them.
     """
     check_name(name)
     if train is None and environment_factory is None:
         raise ConfigError("there are no prompts. Pass train, or an environment_factory whose reset writes them")
+    own_settings = toml_value(without_none(settings or {}))
+    if trl_config is not None and peft_config is None:
+        peft_config = getattr(model, "active_peft_config", None)
+    lora = {} if peft_config is None else read_config(peft_config) | {"use_peft": True}
+    trl_values = toml_value(read_config(trl_config or {}) | lora)
     drops_images = (params or {}).get("images") == "drop"
     target = Path(folder).expanduser().absolute()
     target.mkdir(parents=True, exist_ok=True)
@@ -82,7 +96,8 @@ def make_recipe(
     with tempfile.TemporaryDirectory(dir=target, prefix=f".{name}.") as scratch:
         staged = Path(scratch)
         reward_file = f"{name.replace('-', '_')}_rewards.py"
-        code = _code_options(rewards, tools, environment_factory, Path(reward_file))
+        write = partial(_reward_module, Home.locate(home), path, own_settings.get("revision"))
+        code = _code_options(rewards, tools, environment_factory, Path(reward_file), write)
         source = code.reward_source
         files = [reward_files] if isinstance(reward_files, str | os.PathLike) else reward_files
         if not isinstance(model, str | os.PathLike):
@@ -97,7 +112,7 @@ def make_recipe(
             base_model=None if base_model is None else _model_source(base_model),
             chat_template=None if chat_template is None else os.fspath(chat_template),
             environment=None if train is None else _data_file(train, staged / f"{name}.jsonl", drops_images),
-            params=toml_value(params or {}),
+            params=toml_value({key: value for key, value in (params or {}).items() if value is not None}),
             test="" if test is None else _data_file(test, staged / "test.jsonl", drops_images),
             system=system,
             reward=code.reward,
@@ -107,7 +122,8 @@ def make_recipe(
             reward_files=tuple(os.fspath(file) for file in files),
             reward_weights="" if reward_weights is None else ",".join(map(str, reward_weights)),
             trust_code=trust_code,
-            settings=toml_value(settings or {}),
+            settings=own_settings,
+            trl_config=trl_values,
             epochs=None if epochs is None else toml_value(epochs),
         )
         if look := call(script_recipe, Home.locate(home), request).look:
@@ -128,14 +144,32 @@ def _model_source(model: PathLike) -> str:
     return f"folder:{text}" if is_folder else f"hf:{text}"
 
 
-def _code_options(rewards: Any, tools: Any, factory: Any, file: Path) -> CodeRequest:
+def _reward_module(home: Home, path: Path, revision: object, *code: Any) -> RewardModule:
+    """Write the code as earlier releases did, if the script asks for their revision or has founded a swarm with that text."""
+    for file in (path, home.last_recipe, *home.recipe_files()) if revision is None else ():
+        with contextlib.suppress(ConfigError, OSError):
+            known = recipes.load(file)
+            if known.name == path.stem and known.revision <= 2 and known.has_reward_code:
+                module = reward_module(*code, is_legacy=True)
+                bundle = consent.stored_bundle(known, home)
+                texts = bundle.files.values() if bundle else [(path.parent / known.reward.file).read_bytes()]
+                if module.source.encode() in texts:
+                    return module
+    return reward_module(*code, is_legacy=revision in (1, 2))
+
+
+def _code_options(
+    rewards: Any, tools: Any, factory: Any, file: Path, write: Callable[..., RewardModule]
+) -> CodeRequest:
     """Return the options that name this code. Whatever is given as objects becomes the text of `file`."""
     reward_path, tools_path, factory_path = (
         os.fspath(each) if isinstance(each, str | os.PathLike) else None for each in (rewards, tools, factory)
     )
-    module = reward_module(
+    module = write(
         [] if reward_path else _listed(rewards), [] if tools_path else _listed(tools), None if factory_path else factory
     )
+    for warning in module.warnings:
+        StderrReporter().warn(warning)
     is_entry = bool(module.functions or (module.environment and not reward_path))
     if not is_entry and (module.tools or module.environment):  # they must lie beside the file whose bundle they join
         entry = split_choice(reward_path or factory_path or "")

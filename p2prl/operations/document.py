@@ -57,6 +57,10 @@ def set_values(document: TOMLDocument, settings: Settings) -> None:
             if not isinstance(table, dict):
                 name = ".".join(sections[:depth])
                 raise ConfigError(f"{name} is not a section of a recipe. Write --set {name}=VALUE")
+        if path == "environment.mix" and value:  # it replaces the single environment
+            for other in ("name", "version", "params"):
+                if f"environment.{other}" not in settings:
+                    table.pop(other, None)
         # Merge, since the clip range is tuned for the existing options.
         if path == "objective.options" and isinstance(value, dict) and value:
             table.setdefault(key, value).update(value)

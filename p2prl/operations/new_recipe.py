@@ -36,9 +36,11 @@ from p2prl.operations.prompt_format import strings_of
 from p2prl.operations.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
+from p2prl.operations.settings import dotted
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
 from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine
+from p2prl.operations.trl_config import Translation, translate
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
 from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
@@ -65,6 +67,7 @@ class RecipeRequest(CodeRequest):
     trust_code: bool | None = None
     gpus: str | None = None
     settings: Settings = field(default_factory=dict)
+    trl_config: Settings = field(default_factory=dict)  # by the names of TRL; all other options override it
     epochs: float | None = None
     is_draft: bool = False  # only return the recipe
     replaces: Path | None = None  # the file that `make_recipe` overwrites with the new one
@@ -83,6 +86,8 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     """Write the recipe to `request.path`, which must not exist. Raises ConfigError."""
     if request.environment is None and request.environment_factory:
         request = replace(request, environment=empty.NAME)
+    own = _own_settings(request, reporter)
+    request = _with_trl_config(replace(request, settings=own))
     _check_request(request)
     label = str(request.path)
     revision = request.settings.get("revision", recipes.REVISION)
@@ -113,6 +118,9 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         set_epochs(home, document, request.epochs, reporter)
     else:
         warn_if_epochs_change(origin, recipe_of(document, label), reporter)
+    if request.trl_config:
+        _finish_trl_config(document, replace(request, settings=own), reporter)
+    _warn_of_replaced(document, own, reporter)
     set_needs(document, label)
     recipe = recipe_of(document, label)
     if request.is_draft:
@@ -142,6 +150,59 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         except P2prlError as error:
             reporter.warn(str(error))
     return NewRecipe(recipe=recipe, fit=fitting, look=look)
+
+
+def _own_settings(request: RecipeRequest, reporter: Reporter) -> Settings:
+    settings = dotted(request.settings)
+    tables = sorted(request.settings.keys() - settings.keys() - {"objective.options"})
+    if tables and settings.get("revision") in (1, 2):  # the swarms of earlier releases were founded this way
+        reporter.warn(
+            f"In this revision, a table replaces all of {', '.join(tables)}, and may be overruled. Use dotted keys."
+        )
+        return request.settings
+    if request.system is not None and settings.get("environment.system", request.system) != request.system:
+        reporter.warn("The setting environment.system replaces the system prompt that you gave beside it.")
+    return settings
+
+
+def _trl_settings(request: RecipeRequest, translation: Translation) -> Settings:
+    """Return the translated settings that no other option overrides."""
+    options = {
+        "environment.system": request.system,
+        "reward.weights": request.reward_weights or None,
+        "learner.last_version": request.epochs,
+        "objective.clip": request.settings.get("objective.name"),
+        "objective.options.": request.settings.get("objective.name"),
+    }
+    overridden = (*request.settings, *(key for key, value in options.items() if value is not None))
+    return {key: value for key, value in translation.settings.items() if not key.startswith(overridden)}
+
+
+def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
+    translation = translate(request.trl_config)
+    has_end = request.epochs is not None or "learner.last_version" in request.settings
+    settings = {**_trl_settings(request, translation), **request.settings}
+    return replace(request, settings=settings, epochs=request.epochs if has_end else translation.epochs)
+
+
+def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter: Reporter) -> None:
+    """Add what depends on the length of the run, and say what became of the config."""
+    recipe = recipe_of(document, str(request.path))
+    translation = translate(request.trl_config, recipe.learner.last_version)
+    settings = _trl_settings(request, translation)
+    early = translate(request.trl_config).settings
+    set_values(document, {key: value for key, value in settings.items() if key not in early})
+    listed = ", ".join(f"{key}={value!s:.80}" for key, value in settings.items())
+    reporter.note(f"TRL's config gives {listed}. The objective is {recipe.objective.name} (objective.name).")
+    if translation.left_out:
+        reporter.warn(translation.report)
+
+
+def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Reporter) -> None:
+    written = dotted(document.unwrap())
+    for key, value in dotted(settings).items():
+        if written.get(key, value) != value and not isinstance(written[key], list):  # lists are only completed
+            reporter.warn(f"{key} is {written[key]!r} instead of {value!r}, since another of your options decides it.")
 
 
 def _admission_key(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> bytes:

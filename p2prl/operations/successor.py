@@ -38,6 +38,7 @@ from p2prl.operations.removal import Removal
 from p2prl.operations.renewal import renew_data, renew_reward_code
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
+from p2prl.operations.settings import dotted
 from p2prl.operations.signing import find_signer, sign_successor, stopped_learners
 from p2prl.operations.stored_rows import num_trained_test_rows
 from p2prl.peers.meeting import keep_secret, known_secret
@@ -68,6 +69,9 @@ class ContinueRequest:
     is_dry: bool = False
     epochs: float | None = None
     removal: Removal | None = None  # makes this node the owner of a swarm among friends
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "settings", dotted(self.settings))
 
 
 @dataclass(frozen=True)

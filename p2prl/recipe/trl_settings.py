@@ -1,6 +1,7 @@
 """The counterparts of the usual settings of TRL's `GRPOConfig` and peft's `LoraConfig`.
 
 The table in docs/from-trl.md is written from this list, and so is the advice for a recipe that uses one of these names.
+`operations/trl_config.py` applies it to a whole config.
 """
 
 from typing import NamedTuple
@@ -15,6 +16,9 @@ class Counterpart(NamedTuple):
 
 
 COUNTERPARTS = (
+    Counterpart(
+        "model_name_or_path dataset_name reward_funcs", "", "Give the model, the data and the rewards as arguments."
+    ),
     Counterpart(
         "learning_rate",
         "learner.learning_rate=5e-6",
@@ -70,6 +74,7 @@ COUNTERPARTS = (
         "The trainer's log-probs don't include such filters, so importance ratios would be wrong. Use "
         "`sampling.temperature`, and `sampling.stop` for stop strings.",
     ),
+    Counterpart("system_prompt", 'environment.system="Be brief."'),
     Counterpart("chat_template_kwargs", "model.template_options.enable_thinking=false"),
     Counterpart(
         "loss_type importance_sampling_level",
@@ -82,7 +87,11 @@ COUNTERPARTS = (
         "objective.clip=0.1",
         "Also set `objective.name`. Alone, this replaces the default with `gepo_vcpo`.",
     ),
-    Counterpart("epsilon_high", "objective.options.clip_high=0.28", "It is an option of `dapo`, `cispo` and `gspo`."),
+    Counterpart(
+        "epsilon_high",
+        "objective.options.clip_high=0.28",
+        "It is an option of `dapo`, `gspo` and `cispo`. For `cispo`, subtract 1.",
+    ),
     Counterpart(
         "scale_rewards", "", "The objective decides it: `grpo` and `dapo` scale by group, and `dr_grpo` does not."
     ),
@@ -120,7 +129,7 @@ COUNTERPARTS = (
         "",
         "Every step is logged. `p2prl answers` shows completions, and `p2prl track` sends the curves to a tracker.",
     ),
-    Counterpart("peft_config task_type", "learner.training=lora", "The keys of `learner.lora` need it."),
+    Counterpart("peft_config use_peft task_type", "learner.training=lora", "The keys of `learner.lora` need it."),
     Counterpart("r", "learner.lora.rank=8"),
     Counterpart(
         "lora_alpha use_rslora", "learner.lora.alpha=16", "For rsLoRA, multiply it by the square root of the rank."

@@ -14,10 +14,13 @@ SCRIPT = """
 import sys
 
 import p2prl
+from collections import Counter
+
+COSTS = Counter("aab")
 
 
 def brief(completions, **columns):
-    return [-len(text) for text in completions]
+    return [-len(text) * COSTS["a"] for text in completions]
 
 
 rows = [{"prompt": f"Task {number}."} for number in range(int(sys.argv[1]))]

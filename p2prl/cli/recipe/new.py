@@ -19,6 +19,7 @@ from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB
 from p2prl.operations.script_recipe import script_recipe
 from p2prl.operations.task import Task
 from p2prl.operations.trial import NUM_TASKS, TrialRequest, try_recipe
+from p2prl.operations.trl_config import read_config
 from p2prl.recipe import Recipe
 
 
@@ -97,8 +98,9 @@ from p2prl.recipe import Recipe
     "overrides",
     multiple=True,
     metavar="SECTION.KEY=VALUE",
-    help="Set any other value. Values for objective.options are merged, and objective.options={} clears them.",
+    help="Set any other value. Tables are merged, and objective.options={} clears them.",
 )
+@click.option("--trl-config", metavar="FILE", help="Take the settings of TRL's YAML file. Other options override them.")
 @click.option(
     "--try/--no-try", "tries", default=None, help=f"Try the model on {NUM_TASKS} prompts, and tune the recipe to it."
 )
@@ -116,7 +118,7 @@ def new(
     template_options: tuple[str, ...], test: str, reward: str | None, reward_weights: str,
     reward_models: tuple[str, ...], reward_files: tuple[str, ...], system: str | None, shots: int,
     base_model: str | None, chat_template: str | None, trust_code: bool | None, tools: str | None, factory: str | None,
-    epochs: float | None,
+    epochs: float | None, trl_config: str | None,
 ) -> None:  # fmt: skip
     """Write a new recipe. In a terminal, without options, it asks for all that it needs.
 
@@ -127,7 +129,7 @@ def new(
       p2prl recipe new letters --from smollm2-sums --env letter_counting
     """
     arguments = (name, origin, model, environment, gpus, test, reward, system, *params, *overrides, *template_options)
-    arguments += (base_model, chat_template, tools, factory)
+    arguments += (base_model, chat_template, tools, factory, trl_config)
     if any("\ud800" <= char <= "\udfff" for word in arguments for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task: Task | None = None
@@ -161,6 +163,7 @@ def new(
         trust_code=trust_code,
         gpus=gpus,
         settings=parse_params(overrides),
+        trl_config=read_config(trl_config or {}),
         epochs=epochs,
     )
     write = script_recipe if task is None else new_recipe  # the wizard has converted its data for the newest revision

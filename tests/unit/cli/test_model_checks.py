@@ -159,3 +159,9 @@ def test_the_command_takes_template_options_and_computers(tmp_path):
 def test_a_special_token_among_the_stop_strings_becomes_an_end_token(suited):
     recipe, _ = suited(sampling={"stop": ["<pad>", "<end>", "done"]})
     assert (recipe.model.end_tokens, recipe.needs) == (("<end>", "<pad>"), "0.5.0")
+
+
+@pytest.mark.parametrize(("revision", "ends", "said"), [(3, ("<pad>",), "end_tokens"), (2, (), "sampling.stop")])
+def test_completions_end_where_the_models_own_template_ends_a_turn(suited, revision, ends, said):
+    recipe, notes = suited(CHAT.replace("<end>", " <pad>"), revision=revision)
+    assert recipe.model.end_tokens == ends and said in notes

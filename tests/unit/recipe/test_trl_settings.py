@@ -11,7 +11,11 @@ from p2prl.api.process import toml_value
 from p2prl.cli.recipe.env import parse_params
 from p2prl.errors import ConfigError
 from p2prl.operations.document import editable_copy, recipe_of, set_values
+from p2prl.operations.new_recipe import RecipeRequest, new_recipe
+from p2prl.operations.reporter import Reporter
+from p2prl.operations.trl_config import read_config, translate
 from p2prl.recipe.trl_settings import COUNTERPARTS
+from p2prl.runtime.paths import Home
 
 
 def edited(settings, origin="addition"):
@@ -48,3 +52,69 @@ def test_the_values_of_a_script_are_taken_as_they_are(targets, wanted):
 def test_a_name_of_trl_gets_its_counterpart_or_the_reason(key, advice):
     with pytest.raises(ConfigError, match=advice):
         edited({key: 0.5})
+
+
+YAML = """
+learning_rate: 5e-6
+num_train_epochs: 2
+warmup_ratio: 0.25
+lr_scheduler_type: linear
+per_device_train_batch_size: 4
+gradient_accumulation_steps: 5
+num_generations: 4
+temperature: 0.7
+loss_type: cispo
+epsilon_high: 5
+eval_strategy: no
+use_peft: true
+lora_r: 4
+use_rslora: true
+beta:
+top_p: 0.9
+seed: 1
+lora_dropout: 0.1
+hub_token: private
+"""
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_yaml_file_is_translated_with_one_list_of_the_rest(tmp_path, encoding):
+    (tmp_path / "grpo.yaml").write_text(YAML, encoding)
+    for name, numbers in (("train", range(20)), ("test", range(20, 24))):
+        (tmp_path / f"{name}.csv").write_text("prompt,answer\n" + "".join(f"{n}+1=,{n + 1}\n" for n in numbers))
+    request = RecipeRequest(
+        name="mine",
+        path=tmp_path / "mine.toml",
+        environment=str(tmp_path / "train.csv"),
+        test=str(tmp_path / "test.csv"),
+        trl_config=read_config(tmp_path / "grpo.yaml"),
+        settings={"sampling": {"temperature": 0.9}},
+        is_draft=True,
+    )
+    said = []
+    reporter = Reporter()
+    reporter.note = said.append
+    recipe = new_recipe(Home.locate(tmp_path / "home"), request, reporter).recipe
+    learner = recipe.learner
+    assert (learner.learning_rate, learner.groups_per_step, recipe.sampling.temperature) == (5e-6, 5, 0.9)
+    assert (learner.last_version, learner.versions, learner.warmup_steps, recipe.eval.prompts) == (8, 8, 2, 0)
+    assert (learner.training, learner.lora.rank, learner.lora.alpha) == ("lora", 4, 64)
+    assert (recipe.objective.name, recipe.objective.options) == ("cispo", {"clip_high": 4})
+    assert all(name in said[-1] for name in ("top_p", "seed", "lora_dropout", "hub_token"))
+    assert "private" not in said[-1] and "warmup" not in said[-1]
+
+
+@pytest.mark.slow
+def test_the_objects_of_trl_and_peft_are_translated():
+    from peft import LoraConfig
+    from trl import GRPOConfig
+
+    config = read_config(GRPOConfig(learning_rate=1e-6, max_steps=30, lr_scheduler_type="cosine", use_cpu=True))
+    assert translate(config).settings["learner.training"] == "full"
+    config |= read_config(LoraConfig(target_modules=["v_proj", "q_proj"], use_dora=True)) | {"use_peft": True}
+    found = translate(toml_value(config))
+    learner = edited(found.settings).learner
+    assert (learner.learning_rate, learner.last_version, found.epochs) == (1e-6, 30, None)
+    assert (learner.lora.rank, learner.lora.alpha, learner.lora.targets) == (8, 8, ("q_proj", "v_proj"))
+    assert {"lr_scheduler_type", "use_dora"} <= set(found.left_out) and "top_p" not in found.left_out
+    assert "objective.name" not in found.settings

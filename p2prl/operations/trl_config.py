@@ -1,0 +1,188 @@
+"""Translate a config of TRL or peft into a recipe's settings, by the table in `recipe/trl_settings.py`."""
+
+import dataclasses
+import math
+import os
+from collections.abc import Mapping
+from enum import Enum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel, NonNegativeFloat, PositiveInt, ValidationError
+
+from p2prl.errors import ConfigError
+from p2prl.recipe.sections import ALL_LINEAR
+from p2prl.recipe.trl_settings import COUNTERPARTS
+from p2prl.runtime.toml_model import decode_toml, explain
+
+_ROWS = {name: row for row in COUNTERPARTS for name in row.names.split()}
+_AS_THEY_ARE = (
+    "learning_rate weight_decay max_grad_norm gradient_checkpointing num_generations max_completion_length temperature "
+    "beta mask_truncated_completions reward_weights system_prompt"
+).split()
+_OF_MODEL_CONFIG = {"lora_r": "r", "lora_target_modules": "target_modules", "lora_modules_to_save": "modules_to_save"}
+_OBJECTIVES = ("grpo", "dr_grpo", "dapo", "cispo", "vespo")
+_OURS_BY_DEFAULT = ("loss_type", "importance_sampling_level", "epsilon", "eval_strategy", "bf16")
+_DERIVED = ("generation_batch_size", "steps_per_generation", "peft_type", "peft_version", "base_model_name_or_path")
+
+
+class _Inputs(BaseModel, allow_inf_nan=False):
+    """The values that go through a formula, with the defaults of TRL."""
+
+    max_steps: int = -1
+    num_train_epochs: float | None = None
+    warmup_steps: NonNegativeFloat = 0
+    warmup_ratio: NonNegativeFloat = 0
+    lr_scheduler_type: str = ""
+    eval_steps: NonNegativeFloat = 0
+    eval_strategy: bool | str = ""  # YAML reads a bare `no` as false
+    per_device_train_batch_size: PositiveInt = 8
+    gradient_accumulation_steps: PositiveInt = 1
+    num_generations: PositiveInt = 8
+    optim: str = ""
+    adam_beta1: float = 0.9
+    adam_beta2: float = 0.999
+    bf16: bool = False
+    max_tool_calling_iterations: int = 0
+    chat_template_kwargs: dict[str, Any] = {}
+    loss_type: str = "dapo"
+    importance_sampling_level: str = "token"
+    epsilon: float = 0.2
+    epsilon_high: float | None = None
+    use_peft: bool = False
+    r: PositiveInt = 16
+    lora_alpha: float = 32
+    use_rslora: bool = False
+    target_modules: list[str] | str = ""
+
+
+class Translation(NamedTuple):
+    settings: dict[str, Any]
+    epochs: float | None
+    left_out: list[str]
+
+    @property
+    def report(self) -> str:
+        """The names without a counterpart, by their reason. Their values are not shown, since one may be a token."""
+        names: dict[str, list[str]] = {}
+        for name in self.left_out:
+            names.setdefault(_ROWS[name].note if name in _ROWS else "", []).append(name)
+        lines = (f"  {', '.join(each)}: {note or 'p2prl has no such setting.'}" for note, each in names.items())
+        return "\n".join(["These settings of TRL are not applied:", *lines])
+
+
+def read_config(config: Any) -> dict[str, Any]:
+    """Return the values of a YAML or JSON file, a dict, or an object like a `GRPOConfig` or a `LoraConfig`."""
+    if isinstance(config, str | os.PathLike):
+        config = _read_file(Path(config).expanduser())
+    elif dataclasses.is_dataclass(config):
+        config = _read_object(config)
+    if not isinstance(config, Mapping):
+        raise ConfigError(f"a {type(config).__name__} is not a config of TRL. Pass a GRPOConfig, a dict or a YAML file")
+    return {_OF_MODEL_CONFIG.get(name, str(name)): value for name, value in config.items() if value is not None}
+
+
+def _read_file(path: Path) -> dict[str, Any]:
+    import yaml
+
+    try:
+        values = yaml.safe_load(decode_toml(path.read_bytes()))
+    except (OSError, ValueError, yaml.YAMLError) as error:
+        raise ConfigError(f"can't read {path}: {error}. Name a YAML file in UTF-8") from None
+    if not isinstance(values, dict) or _ROWS.keys().isdisjoint(values):
+        raise ConfigError(f"{path} has no setting of TRL at its top level. Write lines like `learning_rate: 5.0e-6`")
+    return values
+
+
+def _read_object(config: Any) -> dict[str, Any]:
+    """An object doesn't tell what its user wrote, so its defaults count too wherever they have a counterpart."""
+    values = {}
+    for field in dataclasses.fields(config):
+        name = field.name
+        value = getattr(config, name, None)
+        value = value.value if isinstance(value, Enum) else value
+        is_default = value == field.default or (not value and field.default in (None, "none", dataclasses.MISSING))
+        is_wanted = name in (*_AS_THEY_ARE, *_Inputs.model_fields) and name not in _OURS_BY_DEFAULT
+        if (is_wanted or not is_default) and name not in _DERIVED and not dataclasses.is_dataclass(value):
+            values[name] = value
+    return values
+
+
+def translate(config: Mapping[str, Any], last_version: int = 0) -> Translation:
+    """`last_version`: the end of the run, of which warm-up and decay are shares; 0 while it is unknown. Pure."""
+    try:
+        given = _Inputs.model_validate(config)
+    except ValidationError as error:
+        raise ConfigError(f"TRL's config: {explain(error, _Inputs)}. Correct that value") from None
+    settings: dict[str, Any] = {}
+    used = {"max_steps", "num_train_epochs", "use_peft", "task_type", "bf16", "use_rslora"}
+
+    def put(names: str, value: object, key: str = "") -> None:
+        """Set the counterpart, if the config has one of these names."""
+        if not config.keys().isdisjoint(names.split()):
+            settings[key or _ROWS[names.split()[0]].setting.partition("=")[0]] = value
+            used.update(names.split())
+
+    def put_steps(names: str, number: float) -> None:
+        is_share = 0 < number < 1
+        if last_version or not is_share:
+            put(names, math.ceil(number * last_version if is_share else number))
+
+    for name in _AS_THEY_ARE:
+        put(name, config.get(name))
+    num_completions = given.per_device_train_batch_size * given.gradient_accumulation_steps
+    put("per_device_train_batch_size gradient_accumulation_steps", math.ceil(num_completions / given.num_generations))
+    put("adam_beta1 adam_beta2", [given.adam_beta1, given.adam_beta2])
+    put("max_tool_calling_iterations", given.max_tool_calling_iterations + 1)
+    for name, value in given.chat_template_kwargs.items():
+        put("chat_template_kwargs", value, f"model.template_options.{name}")
+    if "adamw" in given.optim:
+        put("optim", "schedule_free" if "schedule_free" in given.optim else "adamw")
+    if given.bf16:
+        put("bf16", "bfloat16")
+
+    if given.max_steps > 0:
+        put("max_steps", given.max_steps)
+    put_steps("warmup_steps warmup_ratio", given.warmup_steps or given.warmup_ratio)
+    put_steps("eval_steps", given.eval_steps)
+    if given.lr_scheduler_type.startswith("constant"):
+        put("lr_scheduler_type", 0)
+    elif given.lr_scheduler_type == "linear" and last_version:
+        put("lr_scheduler_type", last_version)
+    if given.eval_strategy in ("no", False):
+        put("eval_strategy", 0, "eval.prompts")
+    elif given.eval_strategy == "steps":
+        used.add("eval_strategy")
+
+    for names, key, value in _objective(given):
+        put(names, value, f"objective.{key}")
+    if "objective.options.clip_high" not in settings:
+        used.discard("epsilon_high")
+
+    put("use_peft learning_rate", "lora" if given.use_peft else "full")  # a rate suits only one of them
+    if given.use_peft:
+        put("r use_peft", given.r)
+        put("lora_alpha use_peft", given.lora_alpha * (math.sqrt(given.r) if given.use_rslora else 1))
+        targets = given.target_modules
+        if isinstance(targets, list) or targets == ALL_LINEAR or targets.isidentifier():
+            names = [targets] if isinstance(targets, str) else targets
+            put("target_modules", sorted({name.rpartition(".")[2] for name in names}))
+    epochs = None if given.max_steps > 0 else given.num_train_epochs
+    return Translation(settings, epochs, [name for name in config if name not in used])
+
+
+def _objective(given: _Inputs) -> list[tuple[str, str, object]]:
+    """Return the names of TRL, the key of [objective] and the value for each setting of the loss."""
+    name = "gspo" if given.importance_sampling_level == "sequence" else given.loss_type
+    if name not in (*_OBJECTIVES, "gspo"):
+        return []
+    found: list[tuple[str, str, object]] = [("loss_type importance_sampling_level epsilon epsilon_high", "name", name)]
+    high = given.epsilon_high or given.epsilon
+    if name == "gspo":
+        found.append(("epsilon", "options.clip_low", given.epsilon))
+        found.append(("epsilon epsilon_high", "options.clip_high", high))
+    else:
+        found.append(("epsilon", "clip", given.epsilon))
+    if name in ("dapo", "cispo"):  # for cispo, TRL's value is the highest ratio itself
+        found.append(("epsilon_high", "options.clip_high", high - (name == "cispo")))
+    return found
