@@ -52,20 +52,20 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from p2prl.api.node import Node, attach, start
+    from p2prl.api.node import Node, attach, runs, start
     from p2prl.api.recipes import make_recipe
     from p2prl.errors import ConfigError, NoDaemon, P2prlError
     from p2prl.operations.results import Difference, Evaluation, Export, Successor
-    from p2prl.telemetry.status import Status
+    from p2prl.telemetry.status import RunRow, Status
 
 __version__ = "0.7.0"
 
 _EXPORTED = {  # imported at their first use, so that child processes and quick commands don't pay for them
-    "p2prl.api.node": ("Node", "attach", "start"),
+    "p2prl.api.node": ("Node", "attach", "runs", "start"),
     "p2prl.api.recipes": ("make_recipe",),
     "p2prl.errors": ("ConfigError", "NoDaemon", "P2prlError"),
     "p2prl.operations.results": ("Difference", "Evaluation", "Export", "Successor"),
-    "p2prl.telemetry.status": ("Status",),
+    "p2prl.telemetry.status": ("RunRow", "Status"),
 }
 __all__ = [
     "ConfigError",
@@ -75,11 +75,13 @@ __all__ = [
     "NoDaemon",
     "Node",
     "P2prlError",
+    "RunRow",
     "Status",
     "Successor",
     "__version__",
     "attach",
     "make_recipe",
+    "runs",
     "start",
 ]
 

@@ -121,7 +121,7 @@ def _train(report: Report, text: str, seed: int, versions: int, kept: Path) -> t
                 report.say(f"seed {seed}, version {version}: training reward {first.status.training.reward_mean}")
                 if step // EVERY > before // EVERY or step >= versions:
                     pattern = f"states/*/??/{version.rpartition('.')[2]}*"
-                    shutil.copy(next(first.home.cache.glob(pattern)), kept / str(step))
+                    shutil.copy(next(first.home.weights.glob(pattern)), kept / str(step))
             elif time.monotonic() - moved_at > STALLED_S:
                 raise P2prlError(f"the swarm makes no version after {step}:\n{first.log_tail}")
         cpu_s = sum(sum(child.cpu_times()[:4]) for child in psutil.Process().children(recursive=True))

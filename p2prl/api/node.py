@@ -19,30 +19,34 @@ import psutil
 from p2prl.api.client import Daemon
 from p2prl.api.failure import read_failure
 from p2prl.api.process import call, environment, toml_value
-from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, HomeLocked, NoDaemon, P2prlError
 from p2prl.operations.results import Evaluation, Export, Successor
-from p2prl.operations.settings import dotted, without_none
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
 from p2prl.telemetry.progress import best_text, held_out_text, progress_text
-from p2prl.telemetry.status import PeerRow, Status
+from p2prl.telemetry.status import PeerRow, RunRow, Status
 
 POLL_S = 0.25
 GRACE_S = 10.0  # for a node to end its child processes after its work
+BROKEN_REWARD_S = 30.0  # for which a wait bears failing reward code before the recipe's first step
+REWARD_OUTAGE_S = 300.0  # and after it, when the cause may be a judge that comes back
 
 
 class Node:
-    """The node of one home (data directory). `start` and `attach` return one that runs.
+    """A run in a home (data directory), and its node. `start` and `attach` return one that runs.
+
+    It stays with its run when the home starts another. `run` is a name, an id or a recipe file; without it, `Node(home)`
+    always means the run that the home ran last.
 
     `evaluate`, `export` and `continue_with` read the home's files, so they also work after `stop`, and on `Node(home)`.
     Leaving a `with` block stops a node that `start` began; otherwise it outlives the script.
     """
 
-    def __init__(self, home: str | PathLike[str] | Home | None = None) -> None:
+    def __init__(self, home: str | PathLike[str] | Home | None = None, run: str | PathLike[str] | None = None) -> None:
         self.home = home if isinstance(home, Home) else Home.locate(home)
         self._process: subprocess.Popen[bytes] | None = None  # where this object started it
         self._pid = 0  # as last seen
+        self._run = _id_of(self.home, fspath(run)) if run else ""
 
     def __enter__(self) -> Self:
         return self
@@ -52,7 +56,8 @@ class Node:
             self.stop()
 
     def __repr__(self) -> str:
-        return f"Node({str(self.home.state.parent)!r})"
+        run = f", run={self._run[:8]!r}" if self._run else ""
+        return f"Node({str(self.home.state.parent)!r}{run})"
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -75,18 +80,21 @@ class Node:
         """Return the training curves of the whole run: a dict for each step that this home knows, ready for a DataFrame."""
         from p2prl.node.stored_versions import read_versions
 
-        return [{"step": step, **values} for step, values in read_versions(self.home).curves().items()]
+        return [{"step": step, **values} for step, values in read_versions(self.home, self._run).curves().items()]
 
     def wait_for_version(self, version: int, *, timeout_s: float | None = None, progress: bool = True) -> Status:
         """Wait until the swarm has trained so many steps. Raises TimeoutError, or the error that ended the node.
 
         If that version is due for evaluation, this also waits for its score, as long as one can be expected and the time
         lasts. With `progress`, new versions, scores, the time left and problems are printed to stderr.
+        It raises P2prlError if the reward code keeps failing; the node itself goes on trying.
         """
         shown = set[str]()
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        rewarded_at = time.monotonic()
 
         def has_arrived(status: Status) -> bool:
+            nonlocal rewarded_at
             training = status.training
             lines = _progress_lines(status, version)
             lines += [f"! {item.message}; {item.fix}" for item in status.health if item.code not in shown]
@@ -100,6 +108,14 @@ class Node:
                     f"the run has ended at version {training.step}. To reach version {version}, continue it with a higher "
                     "learner.last_version"
                 )
+            failure = next(
+                (item for item in status.health if (item.code, item.level) == ("reward_failed", "error")), None
+            )
+            patience_s = REWARD_OUTAGE_S if training.step > status.swarm.start_step else BROKEN_REWARD_S
+            if failure is None:
+                rewarded_at = time.monotonic()
+            elif training.step < version and time.monotonic() - rewarded_at >= patience_s:
+                raise P2prlError(f"{failure.message}. {failure.fix}")
             return training.step >= version
 
         def is_scored(status: Status) -> bool:
@@ -117,18 +133,25 @@ class Node:
         self,
         version: int | None = None,
         *,
-        against: int | None = None,
+        against: "int | str | PathLike[str] | Node | None" = None,
         greedy: bool = False,
         samples: int = 1,
         limit: int | None = None,
     ) -> Evaluation:
-        """Score a version, by default the newest, on the test set. `against` is one to compare with; 0: the base model."""
+        """Score a version, by default the newest, on the test set.
+
+        `against` is a version to compare with, where 0 is the base model, or another run of this home, as in `p2prl eval`.
+        """
         from p2prl.node.stored_versions import read_versions
         from p2prl.operations.evaluate import EvaluationRequest, evaluate, parse_model
 
+        if isinstance(against, Node):
+            if against.home.state.resolve() != self.home.state.resolve():
+                raise ConfigError("that run is in another home. Export it, and pass its folder as `against`")
+            against = _id_of(self.home, against._run)
         request = EvaluationRequest(
-            recipe=str(self.home.last_recipe),
-            model=read_versions(self.home).last_good_step() if version is None else _step(version),
+            recipe=self._run or str(self.home.last_recipe),
+            model=read_versions(self.home, self._run).last_good_step() if version is None else _step(version),
             against=None if against is None else parse_model(str(against)),
             is_greedy=greedy,
             samples=int(samples),
@@ -142,9 +165,8 @@ class Node:
         """Write a version, by default the newest, into a new or empty folder. `adapter`: only LoRA's, for peft."""
         from p2prl.operations.export import ExportRequest, export
 
-        return call(
-            export, self.home, ExportRequest(folder=Path(folder), step=_step(version), best=best, adapter=adapter)
-        )
+        request = ExportRequest(folder=Path(folder), recipe=self._run, step=_step(version), best=best, adapter=adapter)
+        return call(export, self.home, request)
 
     def continue_with(
         self,
@@ -157,14 +179,17 @@ class Node:
         epochs: float | None = None,
     ) -> Successor:
         """Go on with another recipe or other `settings`, as `p2prl recipe continue` does. Waits for a running node."""
+        from p2prl.core.runs import find_run
         from p2prl.node.succession import NOTICE
-        from p2prl.operations.successor import ContinueRequest, continue_run, find_run
+        from p2prl.operations.settings import without_none
+        from p2prl.operations.successor import ContinueRequest, continue_run
 
         request = ContinueRequest(
             edited=fspath(recipe) if recipe else None,
             settings=toml_value(without_none(settings or {})),
             step=_step(version),
             best=best,
+            origin=self._run,
             trust_code=trust_code,
             epochs=None if epochs is None else toml_value(epochs),
         )
@@ -178,7 +203,7 @@ class Node:
                 raise P2prlError(reasons[0])
             return status.swarm.id == successor.swarm and _has_started(status)
 
-        if is_running:
+        if is_running and (self._run or _id_of(self.home, successor.swarm) == _id_of(self.home)):
             self._wait(has_switched, "the successor", None)
         return successor
 
@@ -211,6 +236,8 @@ class Node:
 
     def _daemon(self) -> Daemon:
         daemon = Daemon.find(self.home)
+        if self._run and _id_of(self.home) not in ("", self._run):
+            raise NoDaemon("this run has stopped, and the node is in another one now. Reach that with p2prl.attach()")
         self._pid = daemon.pid
         return daemon
 
@@ -268,6 +295,14 @@ class Node:
         return self.home.run_log.with_suffix(".failure")
 
 
+def _id_of(home: Home, name: str = "") -> str:
+    """Return the whole id of a run, by default of the last one; "" if there is none."""
+    from p2prl.core.runs import find_run, last_run
+
+    run = find_run(home, name) if name else last_run(home)
+    return run.recipe.root_id.hex() if run else ""
+
+
 def _progress_lines(status: Status, goal: int) -> list[str]:
     training = status.training
     lines = []
@@ -275,7 +310,7 @@ def _progress_lines(status: Status, goal: int) -> list[str]:
         rewards = {"reward": training.reward_mean, **training.reward_functions}
         listed = ", ".join(f"{name} {value:.4g}" for name, value in rewards.items() if value is not None)
         lines.append(f"{progress_text(training.step, goal, training.step_s)}: {listed}")
-    if held_out := held_out_text(training):
+    if held_out := held_out_text(training, status.swarm.start_step):
         lines.append(f"held-out reward: {held_out}")
     if best := best_text(training):
         lines.append(f"best: {best}")
@@ -291,6 +326,9 @@ def _step(version: int | None) -> int | None:
 
 
 def _run_options(trust_code: bool | None, config: Mapping[str, object]) -> list[str]:
+    from p2prl.config import NodeConfig
+    from p2prl.operations.settings import dotted, without_none
+
     config = dotted(without_none(config, NodeConfig), NodeConfig)
     trust = [] if trust_code is None else ["--trust-code" if trust_code else "--no-trust-code"]
     return [
@@ -299,15 +337,20 @@ def _run_options(trust_code: bool | None, config: Mapping[str, object]) -> list[
     ]
 
 
-def _restart_warning(home: Home, name: str) -> str:
-    from p2prl import recipe as recipes
-    from p2prl.operations.restart import restart_warning, same_successor
+def _announce(home: Home, name: str) -> None:
+    """Say beforehand if the recipe starts from the base model again, or is a run that the home has already."""
+    from p2prl.core.runs import find_recipe, same_successor
+    from p2prl.operations.restart import repeat_notice, restart_warning
 
     try:
-        recipe, _ = recipes.find(name, (home.recipes,))
+        recipe = find_recipe(home, name).recipe
     except ConfigError:  # an invite, or a mistake that the node reports
-        return ""
-    return "" if same_successor(home, recipe) else restart_warning(home, name, recipe)
+        return
+    recipe, _ = same_successor(home, recipe) or (recipe, "")
+    if warning := restart_warning(home, name, recipe):
+        warnings.warn(warning.replace("\n ", ""), stacklevel=3)
+    if notice := repeat_notice(home, recipe):
+        print(f"! {notice}", file=sys.stderr, flush=True)
 
 
 def _has_started(status: Status) -> bool:
@@ -326,7 +369,7 @@ def start(
     """Start a node as `p2prl run` does, and return when it has its address and its loops run.
 
     Args:
-        recipe: a recipe's file or name, an invite, or NAME@FOUNDER. By default the one that ran last in this home.
+        recipe: a recipe's file or name, a run, an invite, or NAME@FOUNDER. By default the one that ran last in this home.
         trust_code: whether the recipe's reward functions may run here. One node of a swarm must allow that.
         config: settings of this node, like {"node.role": "rollout"}.
     """
@@ -336,7 +379,7 @@ def start(
             f"a node (pid {node.pid}) runs in {node.home.state} already. Use p2prl.attach(), or another home"
         )
     positional = ["--", fspath(recipe)] if recipe else []
-    warning = _restart_warning(node.home, fspath(recipe)) if recipe else ""
+    _announce(node.home, fspath(recipe or ""))
     node._launch(*_run_options(trust_code, config or {}), *positional)
     try:
         node._wait(_has_started, "start", timeout_s)
@@ -344,8 +387,7 @@ def start(
         if node._is_alive():
             node.stop(0.0)
         raise
-    if warning:
-        warnings.warn(warning.replace("\n ", ""), stacklevel=2)
+    node._run = _id_of(node.home)
     return node
 
 
@@ -353,4 +395,12 @@ def attach(home: str | PathLike[str] | Home | None = None) -> Node:
     """Return the node that runs in a home. Raises NoDaemon."""
     node = Node(home)
     node._daemon()
+    node._run = _id_of(node.home)
     return node
+
+
+def runs(home: str | PathLike[str] | None = None) -> list[RunRow]:
+    """Return what `p2prl runs` lists, the latest run first. `Node(home, run=row.id)` opens one."""
+    from p2prl.node.run_rows import run_rows
+
+    return run_rows(Home.locate(home))

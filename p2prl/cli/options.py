@@ -16,6 +16,13 @@ if TYPE_CHECKING:
     from p2prl.recipe import Recipe
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+run_option = click.option(
+    "--recipe",
+    "run",
+    default="",
+    metavar="RUN",
+    help="A run's name, id or recipe file. Default: the one that ran last.",
+)
 
 
 def json_command(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -32,13 +39,12 @@ def home_of(ctx: click.Context) -> Home:
 
 
 def choose_recipe(home: Home, name: str) -> "tuple[Recipe, str]":
-    """Return the recipe `name`, or the last one, with its text."""
+    """Return the recipe `name`, else that of the run `name`, or the last one, with its text."""
     from p2prl import recipe as recipes
+    from p2prl.core.runs import find_recipe
 
-    if name:
-        return recipes.find(name, (home.recipes,))
-    if home.last_recipe.is_file():
-        return recipes.find(str(home.last_recipe))
+    if name or home.last_recipe.is_file():
+        return find_recipe(home, name)
     names = ", ".join(sorted(recipes.available((home.recipes,))))
     raise ConfigError(f"which recipe? There are: {names}. To start: {home.command} run addition")
 

@@ -122,12 +122,8 @@ def status_text(status: Status, now: datetime) -> str:
     refused = ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(work.refused.items()))
     start = f"at step {swarm.start_step}" if swarm.start_step else "at the start"
     since = f" since step {swarm.start_step}" if swarm.start_step else ""
-    unscored = f" (without {training.eval_unscored:.0%} that could not be scored)" if training.eval_unscored else ""
-    rewards = ((training.reward_first, start),
-               (training.reward_last, "in recent steps"), (training.eval_base, f"held-out {start}"),
-               (training.eval_reward, f"held-out now{unscored}"),
-               (training.eval_average, "held-out with averaged weights"),
-               *((now, f"on {name}") for name, (now, _) in training.eval_sets.items()))  # fmt: skip
+    first = None if training.reward_first == training.reward_last else training.reward_first
+    rewards = ((first, start), (training.reward_last, "in recent steps"))
     rewards += tuple((value, f"from {name} in the last step") for name, value in training.reward_functions.items())
     # Groups that the learner left out in screening.
     screened_out = f"{work.screened_out} compared but not kept, " if work.screened_out else ""
@@ -149,7 +145,7 @@ def status_text(status: Status, now: datetime) -> str:
                     f"{_count(training.buffered, 'more group')} waiting" + next_step,
         "run": progress_text(training.step, training.last_version, training.step_s) if training.last_version else "",
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
-        "held-out": held_out_text(training),
+        "held-out": held_out_text(training, swarm.start_step),
         "best": best_text(training),
         "staleness": staleness_text(training.last),
         "pace": training.speed_up and f"about {training.speed_up:.1f} times that of the leader alone"

@@ -13,7 +13,7 @@ first swarm, and a recipe's generation is the number of recipes before it.
 
 import contextlib
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -94,6 +94,17 @@ def changes(parent: Recipe, recipe: Recipe) -> list[str]:
     return [f"{key}: {_brief(before.get(key))} → {_brief(after.get(key))}" for key in keys]
 
 
+def differing_settings(compared: Sequence[Recipe]) -> list[dict[str, str]]:
+    """Return each recipe's values, as text, of the settings in which any two of them differ."""
+    tables = [dict(_settings(recipe)) for recipe in compared]
+    for table in tables:  # a script's files are named after its recipe, and their hashes tell whether they differ
+        table.pop("reward.file", None)
+        if "environment.params.hash" in table:
+            table["environment.name"] = table["environment.name"].partition(":")[0]
+    keys = [key for table in tables for key in table if any(other.get(key) != table[key] for other in tables)]
+    return [{key: _brief(table.get(key), max_length=400) for key in keys} for table in tables]
+
+
 def _settings(recipe: Recipe) -> Iterator[tuple[str, Any]]:
     def flatten(prefix: str, table: dict[str, Any]) -> Iterator[tuple[str, Any]]:
         for key, value in table.items():
@@ -106,12 +117,12 @@ def _settings(recipe: Recipe) -> Iterator[tuple[str, Any]]:
     return flatten("", {key: value for key, value in values.items() if key not in NOT_SETTINGS})
 
 
-def _brief(value: Any) -> str:
+def _brief(value: Any, max_length: int = 48) -> str:
     if value in (None, "", []):
         return "none"
     text = json.dumps(value, ensure_ascii=False)
     is_hash = isinstance(value, str) and len(value) == 64 and value.isalnum()
-    return value[:8] if is_hash else text if len(text) <= 48 else f"{text[:47]}…"
+    return value[:8] if is_hash else text if len(text) <= max_length else f"{text[: max_length - 1]}…"
 
 
 def read_successor(data: bytes, member: Recipe) -> VerifiedSuccessor:

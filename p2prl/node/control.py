@@ -17,6 +17,7 @@ from p2prl.node.achievement import most_improved
 from p2prl.node.credit import Credits
 from p2prl.node.curve import Curve
 from p2prl.node.peer_rows import peer_rows
+from p2prl.node.run_rows import run_rows
 from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.node.stores import Stores
 from p2prl.node.usage import UsageMeter
@@ -82,6 +83,9 @@ class Control:
 
     def changes(self) -> tuple[status.Change, ...]:
         return recipe_changes(self._context.lineage)
+
+    async def runs(self) -> list[status.RunRow]:
+        return await asyncio.to_thread(run_rows, self._context.home)
 
     async def usage(self) -> status.Usage:
         return await asyncio.to_thread(self._usage.read, self.child_pids())

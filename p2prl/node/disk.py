@@ -37,7 +37,7 @@ def assess(free_bytes: int, version_bytes: int, was_full: bool = False) -> DiskS
 
 def free_bytes(home: Home) -> int:
     """Return the free space on the fullest disk that holds the node's folders."""
-    return min(shutil.disk_usage(_existing(folder)).free for folder in (home.state, home.cache))
+    return min(shutil.disk_usage(_existing(folder)).free for folder in (home.state, home.weights, home.cache))
 
 
 def check_room(home: Home, version_bytes: int = 0) -> None:
@@ -66,9 +66,9 @@ def require_disk_space(needs: Sequence[tuple[Path, int]]) -> None:
             )
 
 
-def space_for_versions(home_cache: Path, version_bytes: int) -> tuple[Path, int]:
+def space_for_versions(folder: Path, version_bytes: int) -> tuple[Path, int]:
     """Return the space for the versions of a running node, as `require_disk_space` takes it."""
-    return home_cache, int(RESUME_FACTOR * min_free_bytes(version_bytes))
+    return folder, int(RESUME_FACTOR * min_free_bytes(version_bytes))
 
 
 def _existing(folder: Path) -> Path:

@@ -74,6 +74,7 @@ def link_weights(versions: StoredVersions, step: int, target: Path) -> None:
     source = versions.recipe.model.source
 
     def base() -> Path:
+        versions.home.create()
         is_builtin = source.startswith("builtin:")
         return builtin.WEIGHTS if is_builtin else model_folder(source, versions.home.models) / WEIGHTS_NAME
 

@@ -58,6 +58,7 @@ from p2prl.node.public_page import keep_page_updated
 from p2prl.node.sensors import Sensors
 from p2prl.node.status_loop import StatusLoop
 from p2prl.node.storage.keeper import StorageKeeper
+from p2prl.node.storage.relocation import relocate
 from p2prl.node.stores import Stores, open_stores
 from p2prl.node.throttle import Throttle
 from p2prl.peers.invites import is_guest
@@ -341,6 +342,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         if recipe.has_reward_code and may_score(recipe, home) and config.node.role in ("full", "learner"):
             await try_reward_code(recipe, home, config)
         model = await prepare_base(recipe, home, learns=config.node.role in ("full", "learner"), runs=True)
+        not_moved = await asyncio.to_thread(relocate, home)
         disk.check_room(home, model.weights.stat().st_size)
         await asyncio.to_thread(hide_unusable_gpus)  # the probe is slow, and its result is kept
         plan = await asyncio.to_thread(_plan, config, recipe, home)
@@ -367,6 +369,8 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         )
         if unused := why_gpu_unused(probe(), hinted_vendor()):
             context.log.defer_notice("gpu_unused", *unused)
+        if not_moved:
+            context.log.defer_notice("weights_in_cache", not_moved, "keep the cache, or free some space and restart")
         # A successor may start from trained weights.
         start = context.home.start if recipe.start.step else model.weights
         memory = MemoryFiles(_memory_for_versions(config, plan), free_memory)

@@ -225,7 +225,7 @@ async def _download_model(
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
-        require_disk_space([(home.models, size), space_for_versions(home.cache, size)])
+        require_disk_space([(home.models, size), space_for_versions(home.weights, size)])
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
         downloads = DownloadContext(blame=blame, progress=_progress(say))
         from_peers = partial(fetch_files, transport, files, peers, parts, downloads)
@@ -260,7 +260,7 @@ async def _download_initial_weights(
     parts = target.parent / ".peers"
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.parent.files), lambda error: None)
-        require_disk_space([(home.cache, files.num_bytes)])
+        require_disk_space([(home.weights, files.num_bytes)])
         say(f"downloading version {recipe.start.step}, where this recipe starts: {files.num_bytes / 1e6:,.0f} MB")
         paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:

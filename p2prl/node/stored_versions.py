@@ -20,6 +20,7 @@ import msgspec
 
 from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
+from p2prl.core.runs import find_run
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
 from p2prl.evaluation import curves, ranking
 from p2prl.evaluation.best import Best, find_best
@@ -30,7 +31,7 @@ from p2prl.evaluation.history import History, read_history
 from p2prl.evaluation.results import Evaluations, published_scores
 from p2prl.evaluation.scores import Measurement
 from p2prl.founder_code.consent import stored_bundle
-from p2prl.recipe import Recipe, find, parse
+from p2prl.recipe import Recipe
 from p2prl.records import Hash, Manifest, Roster, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
@@ -286,9 +287,15 @@ class StoredVersions:
 
     def curves(self) -> Rows:
         """Return the training curves from the base model to the head, across all recipes of the lineage."""
-        earlier = curves.inherited(Lineage(self.recipe, self.home))
-        scores = curves.score_rows(self.score_history().scores)
-        return curves.merged([earlier, *map(curves.rows_of, self.history()), scores])
+        parts = [curves.inherited(Lineage(self.recipe, self.home)), self._own_curves()]
+        last_step = self.base.step
+        for origin in self._origins()[1:]:  # a successor's record has only a sample of their steps
+            parts.insert(0, {step: values for step, values in origin._own_curves().items() if step <= last_step})
+            last_step = min(last_step, origin.base.step)
+        return curves.merged(parts)
+
+    def _own_curves(self) -> Rows:
+        return curves.merged([*map(curves.rows_of, self.history()), curves.score_rows(self.score_history().scores)])
 
     def start_score(self) -> float | None:
         """Return the held-out reward of the version that the recipe starts from."""
@@ -301,7 +308,7 @@ class StoredVersions:
             swarms.append(origin)
         return swarms
 
-    def _ranked(self) -> tuple[list[Measurement], set[int]]:
+    def ranked(self) -> tuple[list[Measurement], set[int]]:
         """Return the run's comparable scores, and the steps of the head's ancestors whose weights are here."""
         swarms = self._origins()
         here = {0, self.base.step}
@@ -318,7 +325,7 @@ class StoredVersions:
 
         The versions of earlier recipes count too, as far as their scores are comparable.
         """
-        scores, here = self._ranked()
+        scores, here = self.ranked()
         scores = [score for score in scores if score.step in here]
         if (best := ranking.best_trained(scores) or ranking.highest(scores)) is None:
             raise StoreError(
@@ -330,7 +337,7 @@ class StoredVersions:
     def best_warnings(self) -> list[str]:
         """Return the reasons why another version than that of `best` may be better."""
         best_step, best = self.best()
-        scores, here = self._ranked()
+        scores, here = self.ranked()
         first = scores[0]
         warnings = []
         if first.step in {0, self.base.step} and first.reward >= best:
@@ -365,7 +372,7 @@ class StoredVersions:
 
     def worse_than_best(self, step: int) -> str:
         """Return a warning if the last score up to `step` is clearly below that of a version that is here, or ""."""
-        scores, here = self._ranked()
+        scores, here = self.ranked()
         last = next((score for score in reversed(scores) if score.step <= step), None)
         better = [score for score in scores if last and score.step in here and ranking.is_clearly_worse(last, score)]
         best = ranking.best_trained(better) or ranking.highest(better)
@@ -404,18 +411,11 @@ class StoredVersions:
 
 
 def read_versions(home: Home, name: str = "") -> StoredVersions:
-    """Read a home, for the recipe `name` or the one that ran last.
+    """Read a home, for the run `name` or the recipe that ran last.
 
     Raises ConfigError if no node ever ran there, StoreError for files that can't be read.
     """
-    last = home.last_recipe
-    try:
-        text = find(name, (home.recipes,))[1] if name else last.read_text("utf-8")
-    except FileNotFoundError:
-        raise ConfigError(f"no node ever ran in {home.state}: there are no versions. Begin with: p2prl run") from None
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"can't read the recipe {last}: {error}") from None
-    return versions_of(home, parse(text, str(last)), text)
+    return versions_of(home, *find_run(home, name, as_written=not name))
 
 
 def versions_of(home: Home, recipe: Recipe, text: str) -> StoredVersions:

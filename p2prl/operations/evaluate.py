@@ -13,8 +13,7 @@ from typing import NamedTuple, TextIO
 import msgspec
 
 from p2prl import config as configs
-from p2prl import recipe as recipes
-from p2prl.core.lineage import current_recipe
+from p2prl.core.runs import find_run
 from p2prl.environments.display import DecodedGroup, Turn
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import ConfigError
@@ -25,7 +24,7 @@ from p2prl.evaluation.results import MANY_LOST, Score
 from p2prl.evaluation.summary import flat_function_warnings, rewards_by_prompt, score_of, share_unscored
 from p2prl.founder_code.totals import ABSTAINED
 from p2prl.models.hub import ADAPTER_CONFIG
-from p2prl.node.stored_versions import StoredVersions, read_versions, versions_of
+from p2prl.node.stored_versions import StoredVersions, read_versions
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import Settings
 from p2prl.operations.export import prepare_base_weights
@@ -38,6 +37,7 @@ from p2prl.operations.standalone_rollouts import (
     standalone_rollouts,
     with_sampling,
 )
+from p2prl.operations.stored_rows import num_trained_test_rows
 from p2prl.operations.task import checked_params
 from p2prl.recipe import Recipe
 from p2prl.records import Version
@@ -48,18 +48,19 @@ GENERATED_PROMPTS = 256  # test prompts for an environment that generates unlimi
 MAX_SAMPLES = 256
 FEW_PROMPTS = 5  # below this, even the standard error is a guess
 ModelChoice = int | Path  # a version of the swarm, where 0 is the base model, or an exported folder
+ID_LENGTH = 8  # a run's id may consist of digits
 
 
 @dataclass(frozen=True, kw_only=True)
 class EvaluationRequest:
     """The options of `p2prl eval`. `out` gets each completion as a line of JSON.
 
-    Without `model`, the base model is scored, unless it is compared with the base model: then the newest version is.
+    Without `model`, the base model is scored, but the newest version in a comparison with it or with another run.
     """
 
     recipe: str
     model: ModelChoice | None = None
-    against: ModelChoice | None = None
+    against: ModelChoice | str | None = None  # text names another run: RUN, RUN:best or RUN:VERSION
     test: str | None = None
     reward: str | None = None
     params: Settings = field(default_factory=dict)
@@ -81,12 +82,13 @@ class Model(NamedTuple):
     folder: Path | None = None
     version: Version | None = None
     state: Path | None = None
+    other: Recipe | None = None  # of another run, whose base model and adapters may differ
 
 
 def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Evaluation:
     """Raises ConfigError for a wrong request, and P2prlError if no completion gets a reward."""
     _check_request(request)
-    recipe, text = recipes.find(request.recipe, (home.recipes,))
+    recipe, text = find_run(home, request.recipe, as_written=True)
     choices = choose_models(home, request)
     if request.test:
         params = checked_params(dict(request.params))
@@ -107,8 +109,15 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
     completed = []
     with tempfile.TemporaryDirectory(dir=home.scratch) as folder, open_log(home) as log:
         for model in [_find_model(home, request, choice, Path(folder)) for choice in choices]:
-            rollouts = standalone_rollouts(local, home, settings, reporter.note, log)
+            task = _for_model(local, model)
+            # The revision says how adapters are merged.
+            sampled = task.model_copy(update={"revision": (model.other or task).revision})
+            rollouts = standalone_rollouts(sampled, home, settings, reporter.note, log, scored_as=task)
             groups, warnings = asyncio.run(_score(rollouts, recipe, model, request, reporter))
+            if model.other and (num_trained := num_trained_test_rows(home, model.other, recipe)):
+                warnings.append(
+                    f"{num_trained:,} test prompts were training rows of that run, which flatters its score"
+                )
             if request.out is not None:
                 _write(request.out, model, list(map(_without_copies, groups)) if request.is_greedy else groups)
             require_rewards(groups)
@@ -120,11 +129,17 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
     return msgspec.structs.replace(results[0], against=results[1], difference=difference)
 
 
-def parse_model(name: str) -> ModelChoice:
-    """Read "base", a version's number or a folder."""
+def parse_model(name: str) -> ModelChoice | str:
+    """Read "base", a version's number, a model's folder or a run."""
     if name == "base":
         return 0
-    return int(name) if name.isdecimal() else Path(name)
+    if name.isdecimal() and len(name) < ID_LENGTH:
+        return int(name)
+    return Path(name) if _is_model_folder(Path(name)) else name
+
+
+def _is_model_folder(folder: Path) -> bool:
+    return any(os.path.isfile(folder / name) for name in ("config.json", ADAPTER_CONFIG))
 
 
 def _check_request(request: EvaluationRequest) -> None:
@@ -138,41 +153,72 @@ def _check_request(request: EvaluationRequest) -> None:
         raise ConfigError("--reward and --param belong to --test DATA. Write both")
 
 
-def choose_models(home: Home, request: EvaluationRequest) -> list[ModelChoice]:
+def choose_models(home: Home, request: EvaluationRequest) -> list[ModelChoice | str]:
     """Return the model to score, and then the one to compare it with, if any."""
     if request.against is None:
         return [request.model or 0]
-    if request.model is not None or request.against != 0:
+    takes_newest = request.against == 0 or isinstance(request.against, str)
+    if request.model is not None or not takes_newest:
         return [request.model or 0, request.against]
-    if newest := _versions(home, request.recipe).last_good_step():
-        return [newest, 0]
+    if isinstance(request.against, str):
+        _other_run(home, request.against)  # a wrong name is the likelier mistake
+    if newest := read_versions(home, request.recipe).last_good_step():
+        return [newest, request.against]
     raise ConfigError(
-        f"this home has no trained version of {request.recipe} to compare with the base model. Train it first, or name a "
+        f"this home has no trained version of {request.recipe} to compare. Train it first, or name a "
         "model with --version N or --weights DIR"
     )
 
 
-def _versions(home: Home, recipe: str) -> StoredVersions:
-    """Return the versions of the recipe's run, which may have gone on in a successor."""
-    return versions_of(home, *current_recipe(home, *recipes.find(recipe, (home.recipes,))))
+def _other_run(home: Home, choice: str) -> tuple[StoredVersions, int]:
+    name, _, which = choice.rpartition(":")
+    if not name or not (which == "best" or which.isdecimal()):
+        name = choice
+        which = ""
+    try:
+        versions = read_versions(home, name)
+    except ConfigError as error:
+        raise ConfigError(f"{choice} is not a model folder, a version's number, base or a run: {error}") from None
+    if not versions.head.step:
+        raise ConfigError(f"{name} has no trained version in this home. See: {home.command} runs")
+    if which:
+        return versions, versions.best()[0] if which == "best" else int(which)
+    return versions, versions.last_good_step()
 
 
-def _find_model(home: Home, request: EvaluationRequest, choice: ModelChoice, scratch: Path) -> Model:
+def _for_model(recipe: Recipe, model: Model) -> Recipe:
+    """Return the recipe with the base model and the adapters that the weights belong to. The task stays."""
+    if (other := model.other) is None:
+        return recipe
+    learner = recipe.learner.model_copy(update={"training": other.learner.training, "lora": other.learner.lora})
+    section = other.model.model_copy(update={"text_prompts": recipe.model.text_prompts})
+    changed = recipe.model_copy(update={"model": section, "learner": learner})
+    vars(changed)["swarm_id"] = recipe.swarm_id  # data files from peers are kept by swarm
+    return changed
+
+
+def _find_model(home: Home, request: EvaluationRequest, choice: ModelChoice | str, scratch: Path) -> Model:
+    if isinstance(choice, str):
+        versions, step = _other_run(home, choice)
+        model = _stored_model(versions, step, scratch)
+        return model._replace(name=f"{model.name} of {versions.recipe.name}", other=versions.recipe)
     if isinstance(choice, Path):
-        if not any((choice / name).is_file() for name in ("config.json", ADAPTER_CONFIG)):
+        if not _is_model_folder(choice):
             raise ConfigError(
                 f"{choice} is not a model folder; name one that `p2prl export` wrote, a version's number, or base"
             )
         return Model(str(choice), folder=choice)
     if choice == 0:
         return Model("base")
-    versions = read_versions(home, request.recipe)
-    is_newest = choice not in (request.model, request.against)
-    if is_newest or choice > versions.head.step:
-        versions = _versions(home, request.recipe)
-    version = versions.version(choice)
+    return _stored_model(read_versions(home, request.recipe), choice, scratch)
+
+
+def _stored_model(versions: StoredVersions, step: int, scratch: Path) -> Model:
+    if not step:
+        return Model("base")
+    version = versions.version(step)
     state = versions.weights_file(version, Path(tempfile.mkdtemp(dir=scratch)), lambda: prepare_base_weights(versions))
-    return Model(f"version {choice}", version=version, state=state)
+    return Model(f"version {step}", version=version, state=state)
 
 
 async def _score(

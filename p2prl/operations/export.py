@@ -73,6 +73,7 @@ def export(home: Home, request: ExportRequest, reporter: Reporter) -> Export:
         versions = versions.swarm_containing(step)  # a run that changed its recipe has a swarm for each recipe
         version = versions.version(step)
         files = versions
+    home.create()
     target = request.folder.absolute()
     with _scratch(target) as scratch:
         state = files.weights_file(version, scratch, lambda: prepare_base_weights(versions)) if version.step else ""
@@ -123,6 +124,8 @@ def _choose_step(versions: StoredVersions, request: ExportRequest, reporter: Rep
             reporter.warn(warning)
     elif step is None:
         step = versions.last_good_step()
+        if not step and request.recipe:
+            reporter.warn(f"{request.recipe} has not trained here, so this is its base model. See: p2prl runs")
         if step < versions.head.step:
             reporter.note(f"learners report a regression after version {step}; export a later one with --version N")
         if warning := versions.worse_than_best(step):

@@ -5,6 +5,7 @@ Child processes find the model's hash and the environment's version, and try the
 
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -14,10 +15,11 @@ from tomlkit import TOMLDocument
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
 from p2prl.core.members import Members
+from p2prl.core.runs import find_recipe, stored_recipes
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
-from p2prl.models.load import ROUNDED
+from p2prl.models.load import ROUNDED, is_pinned_folder
 from p2prl.models.shape import find_shape
 from p2prl.models.tokenizer import FolderTokenizer
 from p2prl.models.tool_format import ToolFormat
@@ -98,7 +100,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         template = read_chat_template(request.chat_template)
         request = replace(request, settings={"model.chat_template": template, **request.settings})
     starter = FOR_HUB if (request.model or "").startswith("hf:") else FOR_BUILTIN
-    origin, document = editable_copy(recipes.find(request.origin or starter, (home.recipes,)))
+    origin, document = editable_copy(find_recipe(home, request.origin or starter))
     _set_revision(document, origin, request)
     task = _task(home, document, origin, request, reporter)
     document["name"] = request.name
@@ -114,6 +116,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     for note in set_model(document, model, home, request.template_options, request.settings, strings):
         reporter.note(note)
     _set_training(home, document, origin, request, reporter)
+    _keep_model_path(home, document, request)
     if request.epochs is not None:
         set_epochs(home, document, request.epochs, reporter)
     else:
@@ -203,6 +206,22 @@ def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Repo
     for key, value in dotted(settings).items():
         if written.get(key, value) != value and not isinstance(written[key], list):  # lists are only completed
             reporter.warn(f"{key} is {written[key]!r} instead of {value!r}, since another of your options decides it.")
+
+
+def _keep_model_path(home: Home, document: TOMLDocument, request: RecipeRequest) -> None:
+    """Name a model's folder as an earlier recipe of this name did, so that a move makes no other swarm.
+
+    The path is part of the swarm's id, though nodes find the model by the hash that follows it.
+    """
+    model = recipe_of(document, str(request.path)).model
+    if not is_pinned_folder(model.source):
+        return
+    known = [recipe for recipe, _ in stored_recipes(home)]
+    with suppress(ConfigError):
+        known += [recipes.load(request.replaces)] if request.replaces else []
+    same = [each.model.source for each in known if each.name == request.name and each.model.files == model.files]
+    if same and model.source not in same and is_pinned_folder(same[0]):
+        set_values(document, {"model.source": same[0]})
 
 
 def _admission_key(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> bytes:

@@ -1,35 +1,17 @@
-"""Tell whether running a recipe goes on with a home's training, or starts again from the base model."""
+"""Tell a founder, before a recipe starts, if it will not train what they may expect."""
 
 import shlex
 
-from p2prl import recipe as recipes
-from p2prl.core.lineage import Lineage, changes, current_recipe, incompatibility
+from p2prl.core.lineage import Lineage, changes, incompatibility
+from p2prl.core.runs import all_runs, runs_called
 from p2prl.errors import ConfigError, StoreError
 from p2prl.node.stored_versions import versions_of
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 
 
-def last_run(home: Home) -> tuple[Recipe, str] | None:
-    """Return the recipe that ran last in this home, and its text."""
-    try:
-        return recipes.find(str(home.last_recipe))
-    except ConfigError:
-        return None
-
-
-def same_successor(home: Home, recipe: Recipe) -> tuple[Recipe, str] | None:
-    """Return this home's current successor if `recipe` equals it apart from [parent], as when a script rewrites the file."""
-    before = last_run(home)
-    current = before and current_recipe(home, *before)
-    if current:  # a successor inherits this, whatever its file says
-        recipe = recipe.model_copy(update={"invite_only": current[0].invite_only})
-    is_same = current and current[0].is_successor and current[0].name == recipe.name and not changes(current[0], recipe)
-    return current if is_same and not recipe.is_successor else None
-
-
 def restart_warning(home: Home, name: str, recipe: Recipe) -> str:
-    """Return a warning if the recipe looks like an edit of the last one and would start from the base model, else ""."""
+    """Return a warning if the recipe looks like an edit of a run here and would start from the base model, else ""."""
     lineage = Lineage(recipe, home)
     command = f"{home.command} recipe continue {shlex.quote(name)}"
     is_signed = lineage.recipe_of(recipe.swarm_id) is not None
@@ -38,25 +20,51 @@ def restart_warning(home: Home, name: str, recipe: Recipe) -> str:
             f"{name} was edited after it continued a run. As it is, it would start again from version {recipe.start.step}, "
             f"without the members. To go on from the newest version with your edit: {command}"
         )
-    before = last_run(home)
-    if before is None or is_signed or before[0].swarm_id == recipe.swarm_id or recipe.is_successor:
+    if is_signed or recipe.is_successor or _newest_step(home, recipe):
         return ""
-    if before[0].model.hash != recipe.model.hash and before[0].name != recipe.name:
+    last_of_model = [run for run in all_runs(home)[:1] if run.recipe.model.hash == recipe.model.hash]
+    similar = runs_called(home, recipe.name) or last_of_model
+    if similar and similar[0].recipe.swarm_id == recipe.swarm_id:  # the founder has been told
         return ""
-    try:
-        step = versions_of(home, *before).head.step
-        # The old recipe trained nothing, or the new one has versions here already.
-        if not step or versions_of(home, recipe, "").chain:
-            return ""
-    except StoreError:  # the node repairs its store when it starts
+    before = next((run for run in similar if _newest_step(home, run.recipe)), None)
+    if before is None or before.recipe.attempt < recipe.attempt:
         return ""
-    old = before[0].swarm_id.hex()[:8]
-    advice = f"To go on from version {step} with this recipe instead: {command} --from {old}"
-    if incompatibility(before[0], recipe):
+    step = _newest_step(home, before.recipe)
+    advice = f"To go on from version {step} with this recipe instead: {command} --from {before.id}"
+    if incompatibility(before.recipe, recipe):
         advice = (
-            f"To begin with them, export them (see {home.command} weights) and write a recipe with --model folder:DIR"
+            f"To begin with them, export them with --recipe {before.id}, and write a recipe with --model folder:DIR"
         )
+    differences = "; ".join(changes(before.recipe, recipe)) or "schema or needs"
     return (
-        f"{name} is not the recipe that ran here last ({before[0].name}, swarm {old}, at version {step}). It would start "
+        f"{name} differs from the run {before.label}, which is at version {step}, in {differences}. It would start "
         f"a new swarm from the base model, without that one's members. The trained weights stay on this disk.\n  {advice}"
     )
+
+
+def repeat_notice(home: Home, recipe: Recipe) -> str:
+    """Return how to repeat the recipe's run, if that is finished or has trained under another name; else ""."""
+    runs = all_runs(home)
+    run = next((run for run in runs if run.recipe.root_id == recipe.root_id), None)
+    if run is None or not (step := _newest_step(home, run.recipe)):
+        return ""
+    is_renamed = run not in runs_called(home, recipe.name)
+    is_finished = run.recipe.learner.is_finished(step)
+    if not is_renamed and not is_finished:
+        return ""
+    subject = (
+        f"{recipe.name} differs only in its name, so it is the run {run.label}, which" if is_renamed else run.label
+    )
+    state = f"has finished at version {step}, and trains no further" if is_finished else f"goes on from version {step}"
+    attempt = 1 + max(each.recipe.attempt for each in runs)
+    return (
+        f"{subject} {state}. To repeat it from the start, write the recipe with --set attempt={attempt}, "
+        f'or in a script with settings={{"attempt": {attempt}}}'
+    )
+
+
+def _newest_step(home: Home, recipe: Recipe) -> int:
+    try:
+        return versions_of(home, recipe, "").head.step
+    except StoreError:  # the node repairs its store when it starts
+        return 0

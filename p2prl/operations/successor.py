@@ -9,6 +9,7 @@ import os
 import shlex
 import shutil
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,8 +21,9 @@ from tomlkit.exceptions import TOMLKitError
 from p2prl import config
 from p2prl import recipe as recipes
 from p2prl.config import NodeConfig
-from p2prl.core.lineage import Lineage, VerifiedSuccessor, changes, current_recipe, incompatibility
-from p2prl.core.members import Members, Ticket
+from p2prl.core.lineage import Lineage, VerifiedSuccessor, changes, incompatibility
+from p2prl.core.members import Members, Ticket, file_secret
+from p2prl.core.runs import Run, all_runs, find_run, runs_called
 from p2prl.errors import ConfigError, StoreError
 from p2prl.founder_code.consent import stored_consent
 from p2prl.node.inheritance import carry_optimiser, link_weights, optimiser_change
@@ -54,7 +56,7 @@ from p2prl.versions.sync.model_files import list_files
 
 @dataclass(frozen=True, kw_only=True)
 class ContinueRequest:
-    """The options of `p2prl recipe continue`. `origin` is the start of a swarm's id; "" means the one that ran last."""
+    """The options of `p2prl recipe continue`. `origin` names the run; by default it is that of `edited`, or the last."""
 
     edited: str | None = None
     settings: Settings = field(default_factory=dict)
@@ -88,7 +90,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     if request.best and step is not None:
         raise ConfigError("--best chooses the version by itself: leave out --version")
     check_epochs(request.epochs, request.settings)
-    parent, parent_text = find_run(home, request.origin)
+    parent, parent_text = _run_to_continue(home, request, reporter)
     lineage = Lineage(parent, home)
     document = _edited_document(home, parent, parent_text, request, reporter)
     if request.epochs is not None:
@@ -200,21 +202,34 @@ def follow_successor(home: Home, swarm: str | None, trust_code: bool | None, rep
     return Followed(recipe=recipe, changes=differences, runs_reward_code=has_consent)
 
 
-def find_run(home: Home, name: str) -> tuple[Recipe, str]:
-    """Return the recipe of a swarm that ran in this home, by the start of its id; "" for the current one."""
-    if not name:
-        if not home.last_recipe.is_file():
-            raise ConfigError(
-                f"no node ever ran in {home.state}, so there is no run to continue. Begin with: p2prl run"
-            )
-        last = recipes.find(str(home.last_recipe))
-        return Lineage(last[0], home).chosen() or last
-    files = home.recipe_files()
-    matches = [path for path in files if path.stem.startswith(name[:16].lower())]
-    if len(matches) != 1:
-        known = ", ".join(f"{path.stem[:8]} ({recipes.load(path).name})" for path in files) or "none"
-        raise ConfigError(f"{name[:64]!r} is not the id of one swarm that ran in this home. There are: {known}")
-    return current_recipe(home, *recipes.find(str(matches[0])))
+def _run_to_continue(home: Home, request: ContinueRequest, reporter: Reporter) -> Run:
+    """An edit changes a recipe's id, so its file is also recognised by its [parent], its name and its admission key."""
+    runs = all_runs(home)
+    if request.origin or not request.edited or len(runs) < 2:
+        run = find_run(home, request.origin)
+        if run.id not in [each.id for each in runs]:
+            raise ConfigError(f"{request.origin} has not run in this home. See what has: {home.command} runs")
+        return run
+    edited, _ = _read_edited(home, request.edited)
+    with suppress(ConfigError):  # its [reward] may lack the hash
+        edited = find_run(home, request.edited).recipe
+    key = recipes.find_key(request.edited, (home.recipes,))
+
+    def has_key(root: bytes) -> bool:
+        return bool(key) and Members(home, root).file_secret == file_secret(key, root)
+
+    namesakes = runs_called(home, edited.name)
+    own = [run for run in runs if run.recipe.root_id == edited.root_id]
+    admitting = [run for run in runs if has_key(run.recipe.root_id)]
+    # An edit may give a file the settings of another run, so the id of a first recipe counts least.
+    for matching in [own] if edited.is_successor else [namesakes, admitting, own]:
+        runs = [run for run in runs if run in matching] or runs
+    if len(runs) > 1:
+        reporter.warn(
+            f"{request.edited} may belong to several runs, so it continues the latest, {runs[0].label}. For another, "
+            f"add --from with one of: {', '.join(run.label for run in runs[1:])}"
+        )
+    return runs[0]
 
 
 def _first_step(versions: StoredVersions, request: ContinueRequest) -> int:
@@ -259,7 +274,7 @@ def _edited_document(
     """Return the edited recipe without a parent, with its reward file and its data as they are now."""
     edited = request.edited
     is_file = edited is not None and os.path.isfile(edited)
-    loaded = _read_edited(Path(edited or "")) if is_file else recipes.find(edited, (home.recipes,)) if edited else None
+    loaded = _read_edited(home, edited) if edited else None
     before, document = editable_copy(loaded or (parent, parent_text))
     if parent.learner.founder and not before.learner.founder:  # the file as it was before `swarm create`
         document["name"] = parent.name
@@ -287,8 +302,11 @@ def _edited_document(
     return document
 
 
-def _read_edited(path: Path) -> tuple[Recipe, str]:
+def _read_edited(home: Home, name: str) -> tuple[Recipe, str]:
     """Read a recipe file whose section [reward] may be written by hand, without the hash of its file."""
+    if not os.path.isfile(name):
+        return find_run(home, name, as_written=True)
+    path = Path(name)
     try:
         document = tomlkit.parse(without_key(decode_toml(path.read_bytes())))
     except (OSError, ValueError, TOMLKitError):
@@ -313,7 +331,7 @@ def _check_edit(home: Home, parent: Recipe, draft: Recipe, *, is_unchanged: bool
         raise ConfigError(
             f"this is the recipe of the swarm {parent.swarm_id.hex()[:8]}, so nothing would change. Name an edited recipe "
             "file, give new data with --data DATA, go back with --version N, "
-            "or name an earlier swarm of `p2prl weights` with --from ID"
+            "or name another of `p2prl runs` with --from RUN"
         )
 
 

@@ -95,6 +95,8 @@ class Recipe(Section):
     invite_only: bool = False
     """Every connection needs the invite's secret, and the node that began the run can remove members. `p2prl recipe new`
     writes true, and an `admission_key` by which the file admits too, unless you set this yourself."""
+    attempt: Annotated[int, Field(ge=1, le=2**31, strict=True)] = 1
+    """Another number makes another run with the same settings, which starts from the base model."""
     model: ModelSection
     environment: EnvironmentSection
     reward: RewardSection = RewardSection()

@@ -13,6 +13,7 @@ from pathlib import Path
 import platformdirs
 
 from p2prl.errors import StoreError
+from p2prl.runtime.folders import link_new_folder
 from p2prl.runtime.program import program
 
 
@@ -39,12 +40,13 @@ def is_swarm_name(stem: str) -> bool:
 
 @dataclass(frozen=True)
 class Home:
-    """A node's folders. `cache` holds what peers can send again; `state` holds the identity and needs a backup."""
+    """A node's folders. `config` and `state` need a backup; `cache` holds only what can be made or fetched again."""
 
     config: Path
     state: Path
     cache: Path
     swarm: str = ""  # id prefix that selects the per-swarm subfolders; "" selects their parent
+    branch: Path | None = None  # the folder of a dropped branch, which then stands for `weights`
 
     @classmethod
     def locate(cls, home: str | os.PathLike | None = None) -> "Home":
@@ -72,11 +74,14 @@ class Home:
         return () if is_usual else ("--home", str(self.state.parent))
 
     def create(self) -> None:
+        """Make the folders, and give an emptied cache the base models back that no hub has."""
         for folder in (self.config, self.state, self.cache):  # no other user may change the folder above either
             folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         below = (self.logs, self.checkpoints, self.states, self.blobs, self.parts, self.models, self.scratch)
         for folder in (self.config, self.state, self.cache, *below):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for model in self.own_models.glob("[!.]*"):
+            link_new_folder(model, self.models / model.name)
 
     @property
     def config_file(self) -> Path:
@@ -94,7 +99,7 @@ class Home:
     @property
     def data(self) -> Path:
         """Data files of the swarm's recipe that came from peers."""
-        return self.cache / "data" / self.swarm
+        return self.weights / "data" / self.swarm
 
     @property
     def last_recipe(self) -> Path:
@@ -255,24 +260,34 @@ class Home:
         return self.logs / "children.log"
 
     @property
+    def weights(self) -> Path:
+        """Contains all versions. Those of a release before 0.7 are in the cache, until `relocation.py` has moved them."""
+        return self.branch or (self.cache if any((self.cache / "states").glob("*")) else self.state / "weights")
+
+    @property
+    def own_models(self) -> Path:
+        """Hard links to those of `models` that came from a folder, since a run's versions are useless without them."""
+        return self.state / "models"
+
+    @property
     def states(self) -> Path:
         """Full weights of versions, named by the hash of their tensors."""
-        return self.cache / "states" / self.swarm
+        return self.weights / "states" / self.swarm
 
     @property
     def start(self) -> Path:
         """The weights file of the version that a successor starts from, alone in its folder."""
-        return self.cache / "starts" / self.swarm / "model.safetensors"
+        return self.weights / "starts" / self.swarm / "model.safetensors"
 
     @property
     def blobs(self) -> Path:
         """Weight deltas, and full weights in transfer, named by content hash."""
-        return self.cache / "blobs" / self.swarm
+        return self.weights / "blobs" / self.swarm
 
     @property
     def dropped(self) -> Path:
         """The last versions of branches that gave way to others, kept for some days."""
-        return self.cache / "dropped" / self.swarm
+        return self.weights / "dropped" / self.swarm
 
     @property
     def parts(self) -> Path:

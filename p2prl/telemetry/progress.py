@@ -18,21 +18,28 @@ def _rough(duration_s: float) -> str:
     return f"{max(1.0, duration_s):.0f} s"
 
 
-def held_out_text(training: TrainingStatus) -> str:
-    """Return the newest evaluation with each reward function's part, or ""."""
+def held_out_text(training: TrainingStatus, start_step: int) -> str:
+    """Return the newest evaluation with its parts, beside that of the recipe's first version, or ""."""
     if training.eval_reward is None:
         return ""
     error = f" +- {training.eval_error:.2g}" if training.eval_error else ""
     parts = [f"{training.eval_reward:.3f}{error} at version {training.eval_version}"]
+    is_first = training.eval_version == str(start_step)
+    if training.eval_base is not None and not is_first:
+        parts[0] += f" (from {training.eval_base:.3f} at version {start_step})"
     if training.eval_unscored:
         parts.append(f"without {training.eval_unscored:.0%} that could not be scored")
-    for name, (now, before) in training.eval_functions.items():
+    if training.eval_average is not None:
+        parts.append(f"{training.eval_average:.3f} with averaged weights")
+    for name, (now, before) in (*training.eval_functions.items(), *training.eval_sets.items()):
         if now is not None:
-            parts.append(f"{name} {now:.3f}" + ("" if before is None else f" (from {before:.3f})"))
+            parts.append(f"{name} {now:.3f}" + ("" if before is None or is_first else f" (from {before:.3f})"))
     return ", ".join(parts)
 
 
 def best_text(training: TrainingStatus) -> str:
     if training.best_score is None:
         return ""
+    if str(training.best_step) == training.eval_version:  # `held_out_text` has its score
+        return f"version {training.best_step}"
     return f"version {training.best_step}, whose {training.best_measure} is {training.best_score:.3f}"

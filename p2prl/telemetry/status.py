@@ -29,6 +29,23 @@ class NodeStatus(Record, frozen=True, kw_only=True):
     accelerator_bytes: int = 0  # memory of its GPU; 0 without one
 
 
+class RunRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A run of a home. Its scores are those that rank its versions, and `measure` says what they are."""
+
+    name: str
+    id: str
+    step: int = 0  # of the newest version
+    is_finished: bool = False
+    measure: str = ""
+    best_step: int | None = None
+    best_score: float | None = None
+    last_step: int | None = None  # the newest version that has a score
+    last_score: float | None = None
+    settings: dict[str, str] = {}  # those in which the home's runs differ
+    curve: dict[str, list[float | None]] = {}  # a sample of its rewards, at the steps "t"
+    problem: str = ""  # why its versions can't be read
+
+
 class Change(Record, frozen=True, kw_only=True):
     """A recipe change during the run."""
 

@@ -52,8 +52,8 @@ class DroppedBranch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def home_of(home: Home, branch: DroppedBranch) -> Home:
-    """Return a view of a swarm's home whose cache has only the branch's files."""
-    return replace(home, cache=home.dropped / str(branch.head))
+    """Return a view of a swarm's home that has only the branch's files."""
+    return replace(home, branch=home.dropped / str(branch.head))
 
 
 def read_dropped(home: Home) -> list[DroppedBranch]:
@@ -64,7 +64,7 @@ def read_dropped(home: Home) -> list[DroppedBranch]:
 
 def read_manifests(home: Home, branch: DroppedBranch) -> list[Manifest]:
     """Raises StoreError."""
-    path = home_of(home, branch).cache / MANIFESTS
+    path = home_of(home, branch).weights / MANIFESTS
     try:
         return msgspec.msgpack.decode(path.read_bytes(), type=list[Manifest])
     except (OSError, msgspec.MsgspecError) as error:
@@ -104,7 +104,7 @@ class DroppedBranches:
 
     def forget(self, branch: DroppedBranch) -> None:
         self.branches = [other for other in self.branches if other.head != branch.head]
-        shutil.rmtree(home_of(self._home, branch).cache, ignore_errors=True)
+        shutil.rmtree(home_of(self._home, branch).weights, ignore_errors=True)
 
     def expire(self, now: float) -> None:
         """Delete the branches whose time is over, and those that a crash left incomplete, in all swarms of the home."""
@@ -116,14 +116,14 @@ class DroppedBranches:
 
     def _save(self, branch: DroppedBranch, recovery: Recovery, manifests: Sequence[Manifest]) -> DroppedBranch:
         home = self._home
-        folder = home_of(home, branch).cache
+        folder = home_of(home, branch).weights
         files = {content_path(home.blobs, delta.content_hash) for delta in recovery.deltas}
         if recovery.root.hash != self._base.hash:
             files.add(content_path(home.states, recovery.root.hash))
         elif home.start.exists():
             files.add(home.start)
         for file in files:
-            link = folder / file.relative_to(home.cache)
+            link = folder / file.relative_to(home.weights)
             link.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             os.link(file, link)
         kept = msgspec.structs.replace(branch, is_kept=True, num_bytes=sum(file.stat().st_size for file in files))

@@ -35,6 +35,7 @@ from p2prl.telemetry.status import (
     LimitsReport,
     MembersReport,
     PeerRow,
+    RunRow,
     Status,
     SwarmRow,
     Usage,
@@ -79,6 +80,7 @@ class Commands(Protocol):
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]: ...
     async def curve(self) -> dict[str, list[float | None]]: ...
     def changes(self) -> tuple[Change, ...]: ...  # of the recipe, during the run
+    async def runs(self) -> list[RunRow]: ...
     async def usage(self) -> Usage: ...
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]: ...
     # Completions that were trained on. `beside` is a version to compare that of `step` with.
@@ -138,6 +140,7 @@ def make_app(
         Route("/api/v1/series", reply(api.series, SeriesQuery)),
         Route("/api/v1/curve", reply(lambda: commands.curve())),
         Route("/api/v1/changes", reply(lambda: commands.changes())),
+        Route("/api/v1/runs", reply(lambda: commands.runs())),
         Route("/api/v1/usage", reply(lambda: commands.usage())),
         Route("/api/v1/steps", reply(api.steps, StepsQuery)),
         Route("/api/v1/events", api.follow),

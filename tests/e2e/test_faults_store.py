@@ -56,7 +56,9 @@ def test_corrupt_weights_and_checkpoints_are_found_before_they_are_used(make_nod
     before = node.step_at_rest()
     with closing(sqlite3.connect(node.home / "state" / "node.db")) as database:
         (head,) = database.execute("SELECT sealed FROM manifests WHERE step = ?", (before,)).fetchone()
-    states = (node.home / "cache" / "states").glob("*/*/" + "[0-9a-f]" * 64)  # a stop may leave an unpublished one
+    states = (node.home / "state" / "weights" / "states").glob(
+        "*/*/" + "[0-9a-f]" * 64
+    )  # a stop may leave an unpublished one
     weights = max(
         (path for path in states if bytes.fromhex(path.name) in head), key=lambda path: path.stat().st_mtime_ns
     )

@@ -25,7 +25,7 @@ import p2prl
 from p2prl import config
 from p2prl import recipe as recipes
 from p2prl.api.client import Daemon
-from p2prl.operations.successor import find_run
+from p2prl.core.runs import find_run
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 from tests import hub_server, plugins

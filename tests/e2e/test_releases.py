@@ -90,6 +90,7 @@ def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, 
     updated = old.start(recipe=RECIPE)
     updated.wait(lambda: updated.step() > reached, "versions that this release made in the home of the older one")
     assert updated.status()["version"] == __version__
+    assert not (updated.home / "cache" / "states").exists()
 
 
 @pytest.mark.long

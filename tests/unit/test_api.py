@@ -153,6 +153,19 @@ def test_a_wait_shows_the_time_left_and_ends_with_the_score(tmp_path, monkeypatc
     assert p2prl.Node(tmp_path).wait_for_version(40, timeout_s=0).training == unscored
 
 
+def test_a_wait_outlasts_a_judges_outage_but_not_reward_code_that_keeps_failing(tmp_path, monkeypatch):
+    health = (HealthItem(code="reward_failed", level="error", message="NameError: count"),)
+    steps = iter([1, 1, 2])
+    monkeypatch.setattr("p2prl.api.node.POLL_S", 0)
+    monkeypatch.setattr("p2prl.api.node.BROKEN_REWARD_S", 0)
+    monkeypatch.setattr(
+        p2prl.Node, "status", lambda _: status(health=health, training=TrainingStatus(step=next(steps, 0)))
+    )
+    assert p2prl.Node(tmp_path).wait_for_version(2).training.step == 2
+    with pytest.raises(p2prl.P2prlError, match="NameError: count"):
+        p2prl.Node(tmp_path).wait_for_version(2, progress=False)
+
+
 def test_the_api_loads_no_torch():
     script = "import sys; from p2prl import *; import p2prl.node.stored_versions; print('torch' in sys.modules)"
     assert (

@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from p2prl.cli.code_consent import consent_option
-from p2prl.cli.options import home_of
+from p2prl.cli.options import home_of, run_option
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import P2prlError
@@ -32,9 +32,10 @@ if TYPE_CHECKING:
 @click.command()
 @click.argument("step", required=False, type=click.IntRange(min=0), metavar="[VERSION]")
 @click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness.")
+@run_option
 @consent_option
 @click.pass_context
-def chat(ctx: click.Context, step: int | None, is_greedy: bool, trust_code: bool | None) -> None:
+def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_code: bool | None) -> None:
     """Talk to a version of the model, by default the newest. Version 0 is the model before any training.
 
     The model sees the conversation so far, and an empty line starts a new one. Ctrl-D ends the chat. It can call the
@@ -54,7 +55,8 @@ def chat(ctx: click.Context, step: int | None, is_greedy: bool, trust_code: bool
     from p2prl.runtime.children import open_log
 
     home = home_of(ctx)
-    versions = read_versions(home)
+    versions = read_versions(home, run)
+    home.create()
     # The last good step is the newest one, unless learners have reported a regression.
     version = versions.version(versions.last_good_step() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])

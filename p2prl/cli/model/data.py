@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, run_option, wants_json
 from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError
 from p2prl.records import Trajectory, Version
@@ -37,9 +37,9 @@ def data() -> None:
     "--parquet", "file", required=True, type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="The file to write.",
 )  # fmt: skip
-@click.option("--recipe", default="", metavar="RECIPE", help="Use this recipe's swarm. Default: the one that ran last.")
+@run_option
 @json_command
-def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
+def export(ctx: click.Context, file: Path, run: str, as_json: bool) -> None:
     """Write a row for each completion that this node's learner trained on.
 
     \b
@@ -57,10 +57,12 @@ def export(ctx: click.Context, file: Path, recipe: str, as_json: bool) -> None:
     Read it with pyarrow.parquet.read_table(FILE), or with pandas. The file's metadata has the recipe. `bin/bench
     replay` trains on the same rollouts again.
     """
+    from p2prl.core.runs import find_run
     from p2prl.learner.archive import list_steps, read_steps
-    from p2prl.node.stored_versions import read_versions
+    from p2prl.node.stored_versions import versions_of
 
-    versions = read_versions(home_of(ctx), recipe)
+    home = home_of(ctx)
+    versions = versions_of(home, *find_run(home, run, as_written=True))  # each recipe has its own archive
     folder = versions.home.archive
     if not list_steps(folder):
         raise ConfigError(no_archive(versions))

@@ -19,7 +19,11 @@ from p2prl.runtime.text import escape
 @click.argument("recipe")
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
 @click.option("--version", "step", type=click.IntRange(min=0), metavar="N", help="A version that this node has stored.")
-@click.option("--against", metavar="MODEL", help="Compare with base, a version's number, or an exported folder.")
+@click.option(
+    "--against",
+    metavar="MODEL",
+    help="Compare with base, a version's number, an exported folder, or another run: RUN, RUN:best or RUN:N.",
+)
 @click.option("--test", metavar="DATA", help="Another test set than the recipe's: a file, a folder or hf:OWNER/NAME.")
 @click.option("--reward", metavar="FILE[:F,G]", help="Other reward functions, for --test.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="How to read --test, as in `recipe new`.")
@@ -53,7 +57,7 @@ def evaluate(
     seed: int, out: TextIO | None, trust_code: bool | None, test: str | None, reward: str | None,
     params: tuple[str, ...],
 ) -> None:  # fmt: skip
-    """Score a model on RECIPE's whole test set.
+    """Score a model on the whole test set of RECIPE, which may be a run's name or id.
 
     --weights or --version chooses the model. Without them, this scores the base model, or with --against the newest version.
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.options import home_of, json_command, print_json, run_option, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
 
@@ -32,9 +32,7 @@ from p2prl.cli.terminal import Terminal
     metavar="N",
     help="Write the mean weights of the recipe's last N versions on this disk.",
 )
-@click.option(
-    "--recipe", "name", default="", metavar="NAME", help="Use this recipe's swarm. Default: the one that ran last."
-)
+@run_option
 @click.option(
     "--dropped",
     default="",
@@ -49,7 +47,7 @@ from p2prl.cli.terminal import Terminal
 @json_command
 def export(
     ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
-    repository: str | None, private: bool, name: str, dropped: str, as_json: bool,
+    repository: str | None, private: bool, run: str, dropped: str, as_json: bool,
 ) -> None:  # fmt: skip
     """Write a version as a Hugging Face folder, ready for AutoModelForCausalLM.from_pretrained.
 
@@ -59,7 +57,7 @@ def export(
 
     request = operation.ExportRequest(
         folder=folder,
-        recipe=name,
+        recipe=run,
         step=step,
         best=best,
         average=average,

@@ -1,25 +1,30 @@
-"""`p2prl track`: show a swarm's training in W&B, trackio or TensorBoard.
+"""`p2prl track`: show a run's training in W&B, trackio or TensorBoard.
 
-Invariants: this is a process of its own, so a tracker that hangs costs the node nothing. It resumes after the
-tracker's last step, so an outage neither drops nor duplicates a step.
+Invariants: this is a process of its own, so a tracker that hangs costs the node nothing. An outage
+neither drops nor duplicates a step.
 """
 
-from time import sleep
+import zlib
+from time import sleep, time
 
 import click
 
 from p2prl.api.client import Daemon
 from p2prl.cli.model.trackers import TRACKERS, Run, Tracker, open_tracker
-from p2prl.cli.options import home_of
+from p2prl.cli.options import home_of, run_option
 from p2prl.cli.render import echo
+from p2prl.core.lineage import Lineage
+from p2prl.core.runs import find_run
 from p2prl.errors import P2prlError
+from p2prl.node.stored_versions import versions_of
+from p2prl.operations.tracking import TIME, Ledger, tracked_rows
+from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.figures import FIGURES, values
-from p2prl.telemetry.status import Status, StepRow
+from p2prl.telemetry.status import Status
 
 POLL_S = 5.0
 RETRY_S = 60.0  # after a tracker error
-MAX_ROWS = 1000  # steps per request to the node
 NODE_METRICS = {figure.name for figure in FIGURES if figure.source.startswith("rates.") or figure.name == "peers"}
 
 
@@ -29,9 +34,10 @@ NODE_METRICS = {figure.name for figure in FIGURES if figure.source.startswith("r
     "--project", default="p2prl", show_default=True, help="The tracker's project, or a folder for TensorBoard."
 )
 @click.option("--once", is_flag=True, help="Send the steps so far, and then exit.")
+@run_option
 @click.pass_context
-def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
-    """Send a running node's training metrics to an experiment tracker.
+def track(ctx: click.Context, kind: str, project: str, once: bool, run: str) -> None:
+    """Send a run's training metrics to an experiment tracker.
 
     Past steps are sent first, then each new one. Steps missed during an outage are sent afterwards. Log in with the
     tracker's own command, such as `wandb login`. The tracker's environment variables, such as WANDB_ENTITY or
@@ -39,12 +45,17 @@ def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
     """
     home = home_of(ctx)
     while True:
-        run = run_of(home, project)
+        found = find_run(home, run)
+        tracked = run_of(home, found.recipe, project)
         try:
-            tracker = open_tracker(kind, run)
+            tracker = open_tracker(kind, tracked)
+            target = zlib.crc32(ascii((kind, project)).encode())
+            file = home.state / f"tracked-{target}-{found.recipe.root_id.hex()[:16]}.msgpack"
+            ledger = Ledger(file, tracker.last_step)
             try:
-                follow(home, tracker, once)
+                follow(home, run, found.id, tracker, ledger, once)
             finally:
+                ledger.save()
                 tracker.close()
             if once:
                 return
@@ -57,70 +68,50 @@ def track(ctx: click.Context, kind: str, project: str, once: bool) -> None:
             sleep(RETRY_S)
 
 
-def run_of(home: Home, project: str) -> Run:
+def run_of(home: Home, recipe: Recipe, project: str) -> Run:
     """Return this node's tracker run. Each node has its own, because two nodes may share an account."""
     from p2prl.node.node import open_identity
-    from p2prl.node.stored_versions import read_versions
 
-    recipe = read_versions(home).recipe
+    first, _ = Lineage(recipe, home).recipe_of(recipe.root_id) or (recipe, "")
     key, _ = open_identity(home, recipe)
-    swarm = recipe.swarm_id.hex()
-    config = recipe.model_dump(mode="json", by_alias=True) | {"swarm": swarm, "node": key.name}
+    swarm = recipe.root_id.hex()
+    config = recipe.model_dump(mode="json", by_alias=True) | {"swarm": recipe.swarm_id.hex(), "node": key.name}
     return Run(
         project=project,
         id=f"{swarm[:16]}-{key.peer_id[-8:]}",
-        name=f"{recipe.name}-{swarm[:8]}-{key.name}",
+        name=f"{first.name}-{swarm[:8]}-{key.name}",
         config=config,
     )
 
 
-def follow(home: Home, tracker: Tracker, once: bool) -> None:
-    """Send every step that the tracker lacks; then, unless `once`, new ones until the node changes its swarm."""
-    recipe = home.last_recipe.read_bytes()
-    last = tracker.last_step
-    rows = all_steps(home)
-    node_metrics = {}
-    while True:
-        for row in rows:
-            if row.step > last:
-                tracker.log(row.step, row.at, step_metrics(row) | (node_metrics if row is rows[-1] else {}))
-                last = row.step
-        if once:
-            echo(f"sent all training steps up to {last}")
-            return
+def follow(home: Home, name: str, run_id: str, tracker: Tracker, ledger: Ledger, once: bool) -> None:
+    """Send all that the tracker lacks; then, unless `once`, what is new, until `name` means another run."""
+    seen: object = ()
+    while (run := find_run(home, name)).id == run_id:
+        progress, node_metrics = (None, {}) if once else ask_node(home, run.recipe)
+        if progress != seen:
+            seen = progress
+            rows = tracked_rows(versions_of(home, *run))
+            last_step = max(rows, default=0)
+            for step, row in rows.items():
+                if unsent := ledger.unsent(step, row):
+                    is_newest = step == last_step and TIME in unsent
+                    unsent.pop(TIME, None)
+                    tracker.log(step, row.get(TIME, time()), unsent | (node_metrics if is_newest else {}))
+                ledger.note(step, row)
+            if once:
+                echo(f"sent all training steps up to {last_step}")
+                return
         sleep(POLL_S)
-        rows, node_metrics = newest_steps(home)
-        if home.last_recipe.read_bytes() != recipe:
-            return
-        if rows and rows[0].step > last + 1:  # the node does not remember that many
-            rows = [*all_steps(home), *rows]
 
 
-def all_steps(home: Home) -> list[StepRow]:
-    """Return the steps of all model versions recorded in the node's home directory, oldest first."""
-    from p2prl.node.stored_versions import read_versions
-    from p2prl.versions.chain.credit import step_row
-
-    return [step_row(manifest) for manifest in read_versions(home).history()]
-
-
-def newest_steps(home: Home) -> tuple[list[StepRow], dict[str, float]]:
-    """Return the running node's latest steps and its own metrics; both are empty if it does not respond."""
+def ask_node(home: Home, recipe: Recipe) -> tuple[object, dict[str, float]]:
+    """Return a value that changes with each version and score, and the node's own metrics if it runs this recipe."""
     try:
-        daemon = Daemon.find(home)
-        current = values(daemon.read("/api/v1/status", Status))
-        return daemon.read("/api/v1/steps", list[StepRow], limit=MAX_ROWS), {
-            f"node/{name}": value for name, value in current.items() if name in NODE_METRICS
-        }
+        status = Daemon.find(home).read("/api/v1/status", Status)
     except P2prlError:  # it is stopped, or busy: the next poll retries
-        return [], {}
-
-
-def step_metrics(row: StepRow) -> dict[str, float]:
-    """Return a step's metrics, prefixed with `train/` or `eval/` so that trackers group them."""
-    metrics = {
-        f"eval/{name.removeprefix('eval_')}" if name.startswith("eval_") else f"train/{name}": value
-        for name, value in row.metrics.items()
-    }
-    reward = {} if row.reward_mean is None else {"train/reward": row.reward_mean}
-    return metrics | reward | {"train/groups": float(row.num_groups)}
+        return None, {}
+    training = status.training
+    progress = status.swarm.id, training.step, training.eval_version, training.eval_reward, training.eval_base
+    metrics = {f"node/{name}": value for name, value in values(status).items() if name in NODE_METRICS}
+    return progress, metrics if status.swarm.id == recipe.swarm_id.hex() else {}

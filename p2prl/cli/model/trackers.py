@@ -12,7 +12,7 @@ INIT_S = 60.0
 
 
 class Run(msgspec.Struct, frozen=True):
-    """A swarm's training as one node sees it. `id` is the same whenever it is opened again."""
+    """A run's training as one node sees it. `id` is the same whenever it is opened again."""
 
     project: str
     id: str
@@ -36,10 +36,17 @@ class Wandb:
         self._run = wandb.init(
             project=run.project, id=run.id, name=run.name, config=run.config, resume="allow", settings=settings
         )
-        self.last_step = self._run.step - 1
+        # W&B drops what is logged for an earlier step, as a late score is. So the charts get axes of their own.
+        self._run.define_metric("*", step_metric="train/step")
+        self._run.define_metric("eval/*", step_metric="eval/step")
+        self._next_row = self._run.step
+        self.last_step = int(self._run.summary.get("train/step", self._next_row - 1))
 
     def log(self, step: int, timestamp: float, values: Mapping[str, float]) -> None:
-        self._run.log({**values, "published_at": timestamp}, step=step)
+        axes = {f"{group}/step": step for group in ("train", "eval") if any(tag.startswith(group) for tag in values)}
+        row = max(step, self._next_row)
+        self._run.log({**values, **axes, "published_at": timestamp}, step=row, commit=True)
+        self._next_row = row + 1
 
     def close(self) -> None:
         self._run.finish()

@@ -13,17 +13,20 @@ from p2prl import __version__
 from p2prl.cli.options import choose_recipe, daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.runtime import releases
+from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import PeerRow
 
 PACKAGES = ("torch", "transformers", "hivemind")
 # Shown beside paths. The folder "states" has full weights, and "blobs" has weight deltas.
 NOTES = {
-    "state": "back this up: it has your keys and your credit; the checkpoints in it can be left out",
+    "config": "back this up: it has your settings, data sets and reward code",
+    "state": "back this up: it has your keys, your credit, and your runs' weights and optimisers",
+    "cache": "safe to delete while the node is stopped",
     "identity": "your node's name; your credit needs the rest of state too",
     "founder": "if you have created a public swarm, back this up",
     "states": "versions of the model; export yours before you delete them",
     "blobs": "changes between versions",
-    "models": "untrained models; those from the Hub can be downloaded again",
+    "models": "untrained models",
     "scratch": "safe to delete",
 }
 
@@ -56,7 +59,10 @@ def show_id(ctx: click.Context, recipe: str | None, as_json: bool) -> None:
 @json_command
 def paths(ctx: click.Context, as_json: bool) -> None:
     """Show where this node keeps its files."""
+    home = home_of(ctx)
+    notes = NOTES if _is_cache_spare(home) else NOTES | {"cache": "back this up too: it still has weights"}
     names = (
+        "config",
         "config_file",
         "identity",
         "founder",
@@ -69,15 +75,31 @@ def paths(ctx: click.Context, as_json: bool) -> None:
         "logs",
         "states",
         "blobs",
+        "cache",
         "models",
         "scratch",
     )
-    locations = {name: str(getattr(home_of(ctx), name)) for name in names}
+    locations = {name: str(getattr(home, name)) for name in names}
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **locations})
         return
     for name, path in locations.items():
-        echo(f"{name:<12} {path}" + (f"  ({NOTES[name]})" if name in NOTES else ""))
+        echo(f"{name:<12} {path}" + (f"  ({notes[name]})" if name in notes else ""))
+
+
+def _is_cache_spare(home: Home) -> bool:
+    """Move an earlier release's weights out of the cache now, since the user may be about to make a backup."""
+    from filelock import FileLock
+
+    from p2prl.node.storage.relocation import relocate
+
+    if not home.last_recipe.exists():
+        return True
+    try:
+        with FileLock(home.lock, timeout=0):
+            return not relocate(home)
+    except OSError:  # a node runs
+        return home.weights != home.cache
 
 
 @click.command()

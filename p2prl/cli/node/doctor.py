@@ -148,9 +148,9 @@ def _wsl(home: Home) -> list[Check]:
 
 
 def _disk(home: Home) -> Check:
-    folder = next(path for path in (home.cache, *home.cache.parents) if path.exists())
+    folder = next(path for path in (home.weights, *home.weights.parents) if path.exists())
     free = shutil.disk_usage(folder).free
-    text = f"{free / 1e9:.1f} GB free at {home.cache}"
+    text = f"{free / 1e9:.1f} GB free at {home.weights}"
     if free < FULL_DISK_BYTES:
         return Check(level="fail", name="disk", message=text, fix=f"Free at least {FULL_DISK_BYTES / 1e6:.0f} MB")
     if free < LOW_DISK_BYTES:
@@ -208,8 +208,8 @@ def _identity(home: Home) -> Check:
 def _name_in_swarm(home: Home) -> str:
     """Return the id and name that status and peers show. A node has another key in each public swarm."""
     from p2prl import config
+    from p2prl.core.runs import last_run
     from p2prl.node.node import open_identity
-    from p2prl.operations.restart import last_run
 
     with contextlib.suppress(P2prlError):
         status = Daemon.find(home).read("/api/v1/status", Status)

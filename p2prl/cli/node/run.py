@@ -82,7 +82,7 @@ def run(
     """Start a node: join a swarm, or start a new one.
 
     As RECIPE, give an invite (p2prl://...), a swarm that `p2prl swarms` lists (NAME@FOUNDER), a recipe that
-    `p2prl recipe show` lists, or a recipe file.
+    `p2prl recipe show` lists, a recipe file, or a run that `p2prl runs` lists.
 
     Without it, the node continues the recipe that it ran last. At its first start, it
     shows the public swarms that are online, and you choose one. The variable P2PRL_INVITE can stand for RECIPE.
@@ -212,8 +212,8 @@ class _Runner:
     def _fall_back(self, setup: "Setup", error: P2prlError) -> "Setup":
         """After a successor failed to start, return to the recipe that ran before it. Raises any other `error` again."""
         from p2prl.core.lineage import Lineage
+        from p2prl.core.runs import last_run
         from p2prl.node.succession import StartFailure
-        from p2prl.operations.restart import last_run
 
         before = last_run(self._home)
         recipe = setup.recipe
@@ -282,7 +282,7 @@ class _Runner:
         return node
 
     def _on_started(self, setup: "Setup", node: "Node") -> None:
-        from p2prl.cli.swarm.join import remember_run
+        from p2prl.core.runs import remember_run
         from p2prl.node.inheritance import delete_earlier_weights
 
         self._has_started = True

@@ -14,7 +14,7 @@ import click
 import msgspec
 
 from p2prl.api.client import decode
-from p2prl.api.node import attach
+from p2prl.api.node import Node
 from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, peers_notes, peers_text, status_text
 from p2prl.errors import P2prlError
@@ -71,7 +71,7 @@ def peers(ctx: click.Context, peer: str | None, sort: str | None, as_json: bool)
     ACCEPTED and REFUSED count the groups that this node has checked since it started. TRUST falls with each refused group,
     and a peer with too little trust is ignored for some hours. FAULTS counts signs of cheating, such as false rewards.
     """
-    node = attach(home_of(ctx))
+    node = Node(home_of(ctx))
     rows = node.peers()
     if peer:
         rows = [row for row in rows if row.peer_id.startswith(peer) or row.name.startswith(peer)]

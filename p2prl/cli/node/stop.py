@@ -4,7 +4,7 @@ import time
 
 import click
 
-from p2prl.api.node import attach
+from p2prl.api.node import Node
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 
@@ -17,7 +17,7 @@ from p2prl.cli.render import echo
 @json_command
 def stop(ctx: click.Context, timeout_s: float, as_json: bool) -> None:
     """Stop the node. Work in progress is finished first, and another node takes over if this one leads."""
-    node = attach(home_of(ctx))
+    node = Node(home_of(ctx))
     started = time.monotonic()
     node.stop(timeout_s)
     took_s = time.monotonic() - started

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import check_text, reply_of
 from p2prl.cli.recipe.new import new
 from p2prl.cli.recipe.successor import continue_, follow
@@ -127,9 +127,8 @@ def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready
 
 
 def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
-    from p2prl import recipe as recipes
 
-    return recipes.find(name, (home_of(ctx).recipes,))
+    return choose_recipe(home_of(ctx), name)
 
 
 def _warnings(loaded: "Recipe", home: "Home") -> list[str]:

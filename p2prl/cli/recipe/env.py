@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from p2prl.cli.code_consent import consent_option
-from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, format_duration, table
 from p2prl.cli.terminal import Terminal
 from p2prl.data.files import HUB_PREFIX
@@ -133,9 +133,8 @@ def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
 
     The exit code is 1 if there is a problem.
     """
-    from p2prl import recipe as recipes
 
-    reply = check_environment(home_of(ctx), recipes.find(recipe, (home_of(ctx).recipes,))[0])
+    reply = check_environment(home_of(ctx), choose_recipe(home_of(ctx), recipe)[0])
     if wants_json(ctx, as_json):
         print_json(reply_of(reply))
     else:

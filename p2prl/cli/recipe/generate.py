@@ -14,7 +14,7 @@ import msgspec
 
 from p2prl import engines
 from p2prl.cli.code_consent import consent_option
-from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, P2prlError
@@ -60,7 +60,6 @@ def generate(
     This joins no swarm and trains nothing. The exit code is 1 if no completion got a reward.
     """
     from p2prl import config as configs
-    from p2prl import recipe as recipes
     from p2prl.environments.display import readable
     from p2prl.operations.consent import require_consent
     from p2prl.operations.standalone_rollouts import greedy, require_rewards, sample_groups, standalone_rollouts
@@ -68,7 +67,7 @@ def generate(
 
     home = home_of(ctx)
     started = time.monotonic()
-    chosen, _ = recipes.find(recipe, (home.recipes,))
+    chosen, _ = choose_recipe(home, recipe)
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
     if settings.rollout.engine not in engines.installed():
         raise ConfigError(engines.not_installed(engines.find(settings.rollout.engine)))

@@ -28,7 +28,11 @@ from p2prl.runtime.releases import is_older
 @click.option("--epochs", type=float, metavar="N", help="Train for so many more passes over the training rows.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Change how the data is read or graded.")
 @click.option(
-    "--from", "origin", default="", metavar="ID", help="The swarm to continue. Default: the one that ran last."
+    "--from",
+    "origin",
+    default="",
+    metavar="RUN",
+    help="The run to continue. Default: that of EDITED.toml, or the last.",
 )
 @click.option(
     "--key",
@@ -55,6 +59,7 @@ def continue_(
       p2prl recipe continue --set learner.learning_rate=5e-7
       p2prl recipe continue --version 120      go back to an earlier version
     """
+    from p2prl.core.runs import find_run
     from p2prl.operations.successor import ContinueRequest, continue_run
 
     home = home_of(ctx)
@@ -92,6 +97,9 @@ def continue_(
     if dry_run:
         return
     echo(_consequences(made))
+    if find_run(home).recipe.swarm_id.hex() != made.swarm:  # the node is in another run
+        echo(f"Start it{'' if releases is None else ' when the node has stopped'}: {home.command} run {made.swarm[:8]}")
+        return
     if num_outdated:
         echo(f"! {num_outdated} of them run a release before {made.needs}, and stay in the old swarm until they update")
     echo(f"Start it: {home.command} run" if releases is None else "The running node switches within seconds.")

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import click
 
-from p2prl import recipe as recipes
-from p2prl.core.lineage import current_recipe
 from p2prl.core.roster import Rosters
+from p2prl.core.runs import find_run
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
 from p2prl.runtime.clock import utc_date
@@ -31,7 +30,7 @@ def find_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
     """Return the current recipe of the swarm `name` (default: the last one run), and its text."""
     if name is None and not home.last_recipe.is_file():
         raise ConfigError("which swarm? Name its recipe with --recipe; `p2prl recipe show` lists them")
-    return current_recipe(home, *recipes.find(name or str(home.last_recipe), (home.recipes,)))
+    return find_run(home, name or str(home.last_recipe))
 
 
 def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:

@@ -29,6 +29,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.gate import Gate
 from p2prl.core.lineage import Lineage, VerifiedSuccessor, current_recipe
 from p2prl.core.members import Admission
+from p2prl.core.runs import last_run, remember_run, same_successor
 from p2prl.errors import ConfigError, P2prlError, PeerError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.meeting import Meeting
@@ -36,7 +37,7 @@ from p2prl.network.transport import Transport
 from p2prl.node.stored_versions import versions_of
 from p2prl.operations.admission import join_or_found
 from p2prl.operations.new_home import create_home
-from p2prl.operations.restart import last_run, restart_warning, same_successor
+from p2prl.operations.restart import repeat_notice, restart_warning
 from p2prl.peers import recipe_exchange
 from p2prl.peers.cards import Cards, choose
 from p2prl.peers.invites import Invite, is_invite, joined_recipe, parse_invite
@@ -136,12 +137,9 @@ def set_up(
     return Setup(settings=settings, origins=origins, recipe=recipe, text=text, named=named)
 
 
-def remember_run(home: Home, recipe: Recipe, text: str) -> None:
-    replace_file(home.of(recipe.swarm_id).recipe_file, text.encode())
-    replace_file(home.last_recipe, text.encode())
-
-
 def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> None:
+    if notice := repeat_notice(home, recipe):
+        echo(f"! {notice}", err=True)
     if warning := restart_warning(home, name, recipe):
         echo(f"! {warning}", err=True)
         if may_ask and is_interactive() and not click.confirm("Start from the base model?", default=False, err=True):
@@ -332,7 +330,7 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str, owne
         f"{sharing if may_share else ''}"
         "  other peers see:     this machine's network address, the node's name, the rollouts that it generates\n"
         f"{ipfs if consent(home, settings) else ''}"
-        f"  stored here:         rollouts in {home.state}, versions of the model in {home.cache} "
+        f"  stored here:         rollouts and versions of the model in {home.state} "
         f"(limited to {settings.storage.cache / 1e9:.3g} GB, besides the original model)\n"
         f"  others can reach it: {reach}"
     )

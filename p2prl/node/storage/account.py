@@ -42,7 +42,7 @@ def measure_home(home: Home) -> DiskAccount:
     shared = home.of(b"")
     paths = {
         "compiled": compile_caches(home),
-        "models": (home.models, home.reward_models, home.cache / "merged"),
+        "models": (home.models, home.own_models, home.reward_models, home.cache / "merged"),
         "archive": (shared.archive,),
         "versions": (home.states, home.blobs, home.start.parent, home.dropped),
         "checkpoints": (home.checkpoints, home.parts),

@@ -19,6 +19,7 @@ from typing import BinaryIO
 import msgspec
 
 from p2prl.errors import StoreError
+from p2prl.runtime import codec
 from p2prl.runtime.database import MEMORY, Database, swarm_key
 
 MAX_ROW_BYTES = 2 * 2**20
@@ -187,6 +188,16 @@ class ManifestTable:
         with self._database.transaction():
             self._database.run_each("DELETE FROM manifests WHERE id = ?", [(manifest_id,) for manifest_id in deleted])
             self._database.run_each("UPDATE manifests SET parent = ?2 WHERE id = ?1", list(after.items()))
+
+    def clear(self) -> None:
+        """Delete this swarm's manifests, and what the database says about them."""
+        self.save_head(codec.ZERO_HASH)
+        kept = [swarm_key(name, self._swarm) for name in ("head", "voted_term")]  # a node never votes twice in a term
+        self._database.run(
+            "DELETE FROM marks WHERE name LIKE ? AND name NOT IN (?, ?)", (swarm_key("%", self._swarm), *kept)
+        )
+        # A signed manifest is msgpack [kind, swarm, ...]. The array header, "Manifest" and a length prefix take 12 bytes.
+        self._database.run("DELETE FROM manifests WHERE substr(sealed, 13, 32) = ?", (self._swarm,))
 
     async def compact(self) -> None:
         """Rewrite a grown journal without the deleted manifests. Saving may continue meanwhile. Raises StoreError."""

@@ -5,6 +5,7 @@ import { logs } from './logs.js';
 import { overview } from './overview.js';
 import { peers } from './peers.js';
 import { figuresOf } from './plots.js';
+import { runs } from './runs.js';
 import { training } from './training.js';
 import { weights } from './weights.js';
 
@@ -12,6 +13,7 @@ import { weights } from './weights.js';
 const PAGES = {
   overview: { title: 'Node', view: overview, reads: ['peers', 'credit', 'limits', 'swarms', 'usage'] },
   training: { title: 'Training', view: training, reads: [] },
+  runs: { title: 'Runs', view: runs, reads: [] },
   peers: { title: 'Peers', view: peers, reads: ['peers', 'members'] },
   answers: { title: 'Answers', view: answers, reads: [] },
   weights: { title: 'Model', view: weights, reads: ['weights'] },
@@ -43,6 +45,7 @@ const state = {
   series: { t: [] },
   curve: { t: [] },
   changes: [],
+  runs: [],
   credit: null,
   limits: null,
   usage: null,
@@ -83,6 +86,7 @@ const actions = {
   },
 };
 let curveOf = '';
+let runsOf = '';
 let improvementOf = '';
 let source = null;
 let gone = GONE;
@@ -147,6 +151,7 @@ async function refresh() {
       example: groups.find(({ shown }) => new Set(shown.answers.map((answer) => answer.reward)).size > 1) ?? groups[0],
     });
   }
+  if (state.page === 'runs') await refreshRuns();
   if (state.page === 'answers') {
     if (state.reading === null) await ask(state.asked);
     else if (!state.asked.limit && scrollY < 300 && Date.now() > readAt + READ_MS) await read(state.asked); // nothing moves while somebody reads on
@@ -157,7 +162,7 @@ async function refresh() {
 async function refreshCurve() {
   const { swarm, training: run } = state.status;
   const key = [swarm.id, swarm.policy_version, run.step, run.eval_version, run.eval_reward, run.eval_base].join();
-  if (key === curveOf || !['overview', 'training'].includes(state.page)) return;
+  if (key === curveOf || !['overview', 'training', 'runs'].includes(state.page)) return;
   show({ curve: await get('curve') });
   curveOf = key;
 }
@@ -169,6 +174,15 @@ async function refreshImprovement() {
   if (state.page !== 'overview' || !given.achievement || key === improvementOf) return;
   show({ improvement: await get('improvement') });
   improvementOf = key;
+}
+
+/** The node reads all runs from its disk, so they too are fetched only after a new evaluation. */
+async function refreshRuns() {
+  const { swarm, training: run } = state.status;
+  const key = [swarm.id, run.eval_version, run.eval_reward].join();
+  if (key === runsOf) return;
+  show({ runs: await get('runs') });
+  runsOf = key;
 }
 
 async function refreshSeries() {

@@ -177,25 +177,31 @@ function progress(state) {
   const { training, swarm } = state.status;
   const leader = nodesOf(state).find((node) => node.leader)?.name;
   const figures = state.figures.filter((figure) => ['reward', 'eval_reward'].includes(figure.name));
+  const hasTrend = training.reward_first !== training.reward_last;
   const headline = html`
     <p class="big">
-      <span>${reward(training.reward_first)} →</span>
+      ${hasTrend ? html`<span>${reward(training.reward_first)} →</span>` : nothing}
       <strong>${reward(training.reward_last)}</strong>
     </p>
-    <p class="dim">Training reward at ${startOf(swarm)} and in recent steps. Higher is better.</p>
+    <p class="dim">Training reward ${hasTrend ? `at ${startOf(swarm)} and` : ''} in recent steps. Higher is better.</p>
   `;
   const measured =
-    `version ${training.eval_version}` +
+    ` at version ${training.eval_version}` +
     (training.eval_nodes > 1
       ? `, measured by ${training.eval_nodes} nodes, ${reward(training.eval_spread)} apart`
       : '') +
     (training.eval_unscored ? `, without ${Math.round(100 * training.eval_unscored)}% that could not be scored` : '');
   const error = training.eval_error ? ` ± ${reward(training.eval_error)}` : '';
-  const heldOut = `${reward(training.eval_base)} → ${reward(training.eval_reward)}${error} (${measured})`;
+  const isFirst = training.eval_version === String(swarm.start_step);
+  const from = (before, version = '') => (isFirst || before === null ? '' : `${reward(before)}${version} → `);
+  const first = from(training.eval_base, ` at version ${swarm.start_step}`);
+  const heldOut = `${first}${reward(training.eval_reward)}${error}${measured}`;
   const functions = Object.entries(training.eval_functions)
     .filter(([, [now]]) => now !== null)
-    .map(([name, [now, before]]) => html`<div>${name}: ${reward(before)} → ${reward(now)}</div>`);
-  const best = `version ${number(training.best_step)}, whose ${training.best_measure} is ${reward(training.best_score)}`;
+    .map(([name, [now, before]]) => html`<div>${name}: ${from(before)}${reward(now)}</div>`);
+  const isBestShown = String(training.best_step) === training.eval_version;
+  const bestScore = isBestShown ? '' : `, whose ${training.best_measure} is ${reward(training.best_score)}`;
+  const best = `version ${number(training.best_step)}${bestScore}`;
   const nodes = count(swarm.num_nodes, 'node') + (leader ? `, led by ${leader}` : '');
   return html`
     <section id="progress">

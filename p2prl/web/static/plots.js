@@ -126,7 +126,7 @@ class LineChart extends HTMLElement {
     lines.forEach((figure, place) => {
       if (this.#hidden.has(figure.name)) return;
       const values = columns[figure.name];
-      const stroke = colour(`plot${place % NUM_COLOURS}`);
+      const stroke = colour(`plot${(figure.colour ?? place) % NUM_COLOURS}`);
       if (figure.error) {
         const edge = (sign) =>
           values.map((value, at) => (value === null ? null : value + sign * (columns[figure.error]?.[at] ?? 0)));
@@ -232,11 +232,11 @@ class LineChart extends HTMLElement {
     const cursor = Math.min(this.#plot?.cursor.idx ?? Infinity, x.length - 1);
     const key = (figure, place) => {
       const values = columns[figure.name];
-      const at =
-        figure.line === 'points' ? values.findLastIndex((value, index) => index <= cursor && value !== null) : cursor;
+      const isSparse = figure.isSparse || figure.line === 'points';
+      const at = isSparse ? values.findLastIndex((value, index) => index <= cursor && value !== null) : cursor;
       const error = columns[figure.error]?.[at];
       const text = amount(values[at], figure.unit) + (error ? ` ± ${error.toPrecision(2)}` : '');
-      const swatch = figure.line === 'reference' ? 'dashed' : `colour${place % NUM_COLOURS}`;
+      const swatch = figure.line === 'reference' ? 'dashed' : `colour${(figure.colour ?? place) % NUM_COLOURS}`;
       return html`
         <button
           title=${figure.text}

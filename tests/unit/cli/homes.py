@@ -5,7 +5,7 @@ from pathlib import Path
 
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import Payload, open_state, state_hash, write_payloads
-from p2prl.recipe import find
+from p2prl.recipe import Recipe, find
 from p2prl.records import Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import open_database
@@ -40,30 +40,37 @@ def write_version(path: Path, step: int) -> bytes:
 
 
 def add_versions(
-    home: Home, num: int, held: tuple[int, ...], *, deltas: bool = False, over: Callable[[int], dict] = lambda step: {}
+    home: Home,
+    num: int,
+    held: tuple[int, ...],
+    *,
+    deltas: bool = False,
+    over: Callable[[int], dict] = lambda step: {},
+    recipe: Recipe | None = None,
 ) -> list[Manifest]:
-    """A chain of `num` versions; the states of `held` lie in the home. `over` gives more fields of a step's manifest.
+    """A chain up to version `num`; the states of `held` lie in the home. `over` gives more fields of a step's manifest.
 
     Each is an anchor, or a delta that lies in the home too.
     """
+    recipe = recipe or RECIPE
     chain: list[Manifest] = []
     parent_id = codec.ZERO_HASH
     database = open_database(home.database, factories.NOW)
-    table = ManifestTable(database, RECIPE.swarm_id)
-    for step in range(1, num + 1):
+    table = ManifestTable(database, recipe.swarm_id)
+    for step in range(recipe.start.step + 1, num + 1):
         staged = home.states / "new"
         version = Version(1, step, write_version(staged, step))
-        kind, base = ("delta", chain[-1].version if chain else BASE) if deltas else ("anchor", None)
+        kind, base = ("delta", chain[-1].version if chain else recipe.start) if deltas else ("anchor", None)
         path = make_delta(home, staged, step) if deltas else staged
         made = factories.manifest(
             step,
             version=version,
-            parent=chain[-1].version if chain else BASE,
+            parent=chain[-1].version if chain else recipe.start,
             parent_id=parent_id,
             contents=(content_of(path, kind, base),),
             **over(step),
         )
-        data = codec.sign_record(made, factories.identity(0), RECIPE.swarm_id)
+        data = codec.sign_record(made, factories.identity(0), recipe.swarm_id)
         parent_id = codec.signed_id(data)
         table.save(parent_id, data, 1, step)
         chain.append(made)

@@ -184,7 +184,7 @@ def test_a_member_rebuilds_the_start_from_what_it_has_also_after_a_crash(home, c
 
 async def test_a_start_that_nobody_has_is_named_and_leaves_the_home_free(home, chain):
     swarm = bytes.fromhex(continued(home, *SLOWER)["swarm"])
-    shutil.rmtree(home.cache)
+    shutil.rmtree(home.weights)
     recipe = Lineage(RECIPE, home).links[swarm].recipe
     for _ in range(2):
         with pytest.raises(SwarmUnreachable, match=r"version 5, whose weights neither.*--version N"):

@@ -320,11 +320,11 @@ async def test_a_discarded_step_leaves_no_file(swarm: Swarm) -> None:
     swarm.grow(2)
     node, folders = swarm.learner, Folders(swarm.learner.context.home.states, swarm.learner.context.home.blobs)
     bases = [DeltaBase(node.versions.head, str(node.versions.state_path(node.versions.head)))]
-    before = (node.versions.files.held, sorted(node.context.home.cache.rglob("*/*/*/*")))
+    before = (node.versions.files.held, sorted(node.context.home.weights.rglob("*/*/*/*")))
     made = store_version(lambda path: write_version(path, words(7)), folders, bases, anchor=True)
     report = StepReport(Version(1, 3, made.hash), str(made.path), made.contents, 1.0, {}, 1, 1, 1.0, ())
     node.fetcher.discard(report)
-    assert (node.versions.files.held, sorted(p for p in node.context.home.cache.rglob("*/*/*/*"))) == before
+    assert (node.versions.files.held, sorted(p for p in node.context.home.weights.rglob("*/*/*/*"))) == before
     known = swarm.manifests[-1][2]
     same = StepReport(known.version, "", known.contents, 1.0, {}, 1, 1, 1.0, ())
     node.fetcher.discard(same)

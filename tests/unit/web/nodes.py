@@ -194,6 +194,17 @@ class Node:
     def changes(self) -> tuple[s.Change, ...]:
         return s.Change(step=30, settings=("given up",)), s.Change(step=21, settings=(HOSTILE,))
 
+    async def runs(self) -> list[s.RunRow]:
+        curve = {"t": [0, 10, 30], "reward": [None, 0.4, 0.45], "eval_reward": [0.5, 0.625, 0.25]}
+        scores = {"best_step": 10, "best_score": 0.625, "last_step": 30, "last_score": 0.25}
+        return [
+            s.RunRow(name="addition", id="7c1e7c1e", settings={"environment.system": "none"}),
+            s.RunRow(name="unread", id="0a0a0a0a", problem="the store lacks a version"),
+            s.RunRow(
+                name="hasty", id="5b5b5b5b", step=30, curve=curve, settings={"environment.system": HOSTILE}, **scores
+            ),
+        ]
+
     async def usage(self) -> s.Usage:
         gpu = s.GpuUsage(name="RTX 3060", busy_share=0.97, memory_bytes=9 * 10**9, total_memory_bytes=12 * 10**9)
         return s.Usage(cpu_share=0.25, num_cpus=8, memory_bytes=2 * 10**9, total_memory_bytes=16 * 10**9, gpus=(gpu,))
@@ -317,7 +328,7 @@ def served_in_thread(home: Path) -> Iterator[Served]:
     thread.start()
     assert ready.wait(100)
     state = home / "state"
-    state.mkdir(parents=True, mode=0o700)
+    state.mkdir(parents=True, mode=0o700, exist_ok=True)
     (state / "node.json").write_text(
         json.dumps({"pid": os.getpid(), "url": box["served"].url, "started_at": STARTED_AT})
     )

@@ -12,7 +12,7 @@ from playwright.async_api import Page, async_playwright, expect
 
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import EventBuffer
-from p2prl.telemetry.status import GivenStatus, HealthItem, RateStatus, StateStatus, StepRow, encode
+from p2prl.telemetry.status import GivenStatus, HealthItem, RateStatus, StateStatus, StepRow, TrainingStatus, encode
 from p2prl.web.swarm_page import make_page
 from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served, status
 from tests.unit.web.test_swarm_page import swarm
@@ -449,3 +449,25 @@ async def test_a_visitor_on_a_phone_sees_whole_commands_and_copies_them(page, tm
     await page.get_by_role("button", name="Copy").click()
     await expect(page.get_by_role("button")).to_have_text("Copied")
     assert await page.evaluate("navigator.clipboard.readText()") == f"bin/p2prl run {invite}"
+
+
+@pytest.mark.slow
+async def test_runs_share_their_charts_and_a_first_score_is_shown_once(page: Page, tmp_path: Path) -> None:
+    async with served(EventBuffer()) as node:
+        node.node.status = status(
+            training=TrainingStatus(step=42, eval_base=0.125, eval_reward=0.125, eval_version="0")
+        )
+        complaints = complaints_of(page)
+        await log_in(page, node)
+        await expect(page.locator("#progress dd", has_text="0.125")).to_have_text("0.125 at version 0")
+        await page.click("nav a[href='#runs']")
+        await expect(page.locator(".plot canvas")).to_have_count(2)
+        legend = [
+            re.compile(rf"{name}\s+{value}")
+            for name, value in [("addition", 0.7), ("hasty", 0.25), ("addition", 0.8), ("hasty", 0.45)]
+        ]
+        await expect(page.locator(".legend button")).to_have_text(legend)
+        await expect(page.locator("#runs td")).to_contain_text(["0.625 at version 10", "0.250 at version 30", HOSTILE])
+        await page.screenshot(path=tmp_path / "runs.png")
+        await check_on_a_phone(page)
+        assert not complaints and await page.locator("main img").count() == 0

@@ -1,0 +1,49 @@
+"""`p2prl runs`: compare the runs of a home, or delete one."""
+
+import click
+
+from p2prl.cli.options import home_of, json_command, print_json, wants_json
+from p2prl.cli.render import echo
+from p2prl.runtime.text import escape
+from p2prl.telemetry.status import RunRow
+
+
+@click.group(invoke_without_command=True)
+@json_command
+def runs(ctx: click.Context, as_json: bool) -> None:
+    """List this home's runs, the latest first, with their scores and the settings in which they differ.
+
+    A run is a recipe and its successors. Other commands take its name, its id or its recipe file.
+    """
+    from p2prl.node.run_rows import run_rows
+
+    if ctx.invoked_subcommand is not None:
+        return
+    home = home_of(ctx)
+    rows = run_rows(home)
+    if wants_json(ctx, as_json):
+        print_json({"schema": 1, "runs": rows})
+    else:
+        echo("\n\n".join(map(_text, rows)) or f"Nothing has run here yet. Begin with: {home.command} run")
+
+
+@runs.command()
+@click.argument("run")
+@click.option("-y", "--yes", is_flag=True, help="Don't ask first.")
+@click.pass_context
+def delete(ctx: click.Context, run: str, yes: bool) -> None:
+    """Delete RUN's versions, checkpoints and scores. The node must be stopped."""
+    from p2prl.operations.delete_run import delete_run
+
+    label = delete_run(home_of(ctx), run, lambda question: yes or click.confirm(question, abort=True, err=True))
+    echo(f"The run {label} is deleted.")
+
+
+def _text(row: RunRow) -> str:
+    state = row.problem or f"{'finished ' if row.is_finished else ''}at version {row.step}"
+    lines = [f"{row.name} ({row.id}): {state}"]
+    for which, score, step in (("best", row.best_score, row.best_step), ("last", row.last_score, row.last_step)):
+        if score is not None:
+            lines.append(f"  {which} {row.measure}: {score:.3f} at version {step}")
+    lines += [f"  {key} = {value}" for key, value in row.settings.items()]
+    return "\n".join(map(escape, lines))

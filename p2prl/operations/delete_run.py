@@ -1,0 +1,57 @@
+"""Delete a run's versions and records, so that its recipe would start from the base model again.
+
+Keys, members, signed counters and data sets stay: other runs and peers may depend on them.
+"""
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+
+from p2prl.core.lineage import Lineage
+from p2prl.core.runs import all_runs, find_run, remember_run, runs_called, stored_recipes
+from p2prl.errors import ConfigError
+from p2prl.node.node import take_lock
+from p2prl.node.storage.account import weight_folders
+from p2prl.node.storage.leftovers import Leftover
+from p2prl.node.storage.relocation import own_models
+from p2prl.recipe import Recipe
+from p2prl.runtime.database import open_database
+from p2prl.runtime.paths import Home
+from p2prl.versions.chain.table import ManifestTable
+
+
+def delete_run(home: Home, name: str, confirm: Callable[[str], object]) -> str:
+    """Return the deleted run's label. `confirm` raises if the user declines. Raises HomeLocked while a node runs."""
+    if len(namesakes := runs_called(home, name)) > 1:
+        ids = ", ".join(run.id for run in namesakes)
+        raise ConfigError(f"several runs are called {name}. Name one by its id: {ids}")
+    run = find_run(home, name)
+    if not name or run.id not in [each.id for each in all_runs(home)]:
+        raise ConfigError(f"{name!r} has not run in this home. See what has: {home.command} runs")
+    with ExitStack() as stack:
+        stack.callback(take_lock(home).release)
+        confirm(f"Delete the run {run.label}, with all its versions, scores and credit?")
+        models = own_models(home)
+        _delete(home, run.recipe)
+        Leftover("its base model", tuple(home.own_models / each for each in models - own_models(home))).delete()
+    return run.label
+
+
+def _delete(home: Home, recipe: Recipe) -> None:
+    """The recipes go last, so that an interrupted deletion can be repeated."""
+    root = recipe.root_id
+    stored = stored_recipes(home)
+    swarms = {root, *Lineage(recipe, home).links, *(each.swarm_id for each, _ in stored if each.root_id == root)}
+    with closing(open_database(home.database, time.time())) as database:
+        for swarm in swarms:
+            ManifestTable(database, swarm).clear()
+            database.run("DELETE FROM groups WHERE swarm = ?", (swarm,))
+    for each in map(home.of, swarms):
+        records = home.state.glob(f"*-{each.swarm}.*")  # scores, credit, contributors and what trackers have got
+        folders = (*weight_folders(each), each.data, each.evaluated, each.archive, each.lineage)
+        Leftover("its files", (*folders, *records)).delete()
+    if others := [each for each in stored if each.recipe.root_id != root]:
+        remember_run(home, *others[0])
+    else:
+        home.last_recipe.unlink(missing_ok=True)
+    Leftover("its recipes", tuple(home.of(swarm).recipe_file for swarm in swarms)).delete()

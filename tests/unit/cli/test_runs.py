@@ -1,0 +1,148 @@
+"""Several runs in one home: each is found, continued, compared, repeated and deleted without touching the others."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+import p2prl as api
+from p2prl.cli.swarm.join import set_up
+from p2prl.core.runs import find_run
+from p2prl.evaluation.best import keep_if_best
+from p2prl.evaluation.history import History, write_history
+from p2prl.evaluation.results import Score
+from p2prl.node.node import take_lock
+from p2prl.node.storage.leftovers import of_other_recipes
+from p2prl.node.stored_versions import read_versions
+from p2prl.runtime.paths import Home
+from p2prl.telemetry.status import TrainingStatus
+from p2prl.versions.transfer.partial import content_path
+from tests.unit.cli.homes import TEXT, add_versions
+from tests.unit.cli.test_weights import p2prl
+from tests.unit.web.nodes import served_in_thread, status
+
+LONGER = ("--set", "learner.last_version=9")
+
+
+def write(name: str, rate: str, header: str = "") -> str:
+    text = TEXT.replace('name = "addition"', f'name = "{name}"', 1).replace("2e-4", f"{rate}\nlast_version = 3")
+    Path(f"{name}.toml").write_text(header + text)
+    return f"{name}.toml"
+
+
+def train(home: Home, name: str, scores: dict[int, float]) -> None:
+    recipe = set_up(home, name, ()).recipe
+    own = home.of(recipe.swarm_id)
+    own.create()
+    add_versions(own, max(scores), tuple(scores), recipe=recipe, over=lambda step: {"metrics": {own.swarm: 0.0}})
+    write_history(own, History({step: Score(reward) for step, reward in scores.items()}))
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
+    monkeypatch.chdir(tmp_path)
+    made = Home.locate(tmp_path / "home")
+    train(made, write("calm", "1e-4"), {1: 0.75, 2: 0.25, 3: 0.5})
+    train(made, write("hasty", "1e-2"), {2: 0.125})
+    return made
+
+
+def test_the_list_has_each_runs_scores_and_only_the_settings_that_differ(home):
+    rows = json.loads(p2prl(home, "runs", "--json").stdout)["runs"]
+    assert [(row["name"], row["best_step"], row["last_score"], row["settings"]) for row in rows] == [
+        ("hasty", 2, 0.125, {"learner.learning_rate": "0.01"}),
+        ("calm", 1, 0.5, {"learner.learning_rate": "0.0001"}),
+    ]
+    assert "0.750 at version 1" in p2prl(home, "runs").stdout
+    assert api.runs("nowhere") == []
+
+
+def test_name_file_and_id_reach_the_end_of_a_continued_run(home):
+    first = find_run(home, "calm")
+    hint = p2prl(home, "recipe", "continue", "--from", "calm", *LONGER).stdout
+    train(home, hint.split()[-1], {5: 0.5})
+    set_up(home, "hasty", ())
+    assert [read_versions(home, name).head.step for name in ("calm", "calm.toml", first.id, "")] == [5, 5, 5, 2]
+    assert read_versions(home, str(home.of(first.recipe.swarm_id).recipe_file)).head.step == 3
+    assert len(api.runs("home")) == 2
+    with pytest.raises(api.ConfigError, match="hasty.*calm"):
+        find_run(home, "clam")
+
+
+@pytest.mark.parametrize("rate", ["1e-4", "5e-5", "1e-2"], ids=["unchanged", "edited", "like the other run"])
+def test_a_file_continues_its_own_run(home, rate):
+    parent = find_run(home, "calm").id
+    made = json.loads(p2prl(home, "recipe", "continue", write("calm", rate), *LONGER, "--json").stdout)
+    assert (made["parent"][:8], made["step"]) == (parent, 3)
+
+
+def test_a_file_of_no_known_run_says_which_one_it_continues(home):
+    said = p2prl(home, "recipe", "continue", write("third", "1e-3")).stderr
+    assert "latest, hasty" in said and "--from" in said
+
+
+def test_a_node_object_stays_with_its_run(home):
+    with served_in_thread(home.state.parent):
+        hasty = api.attach(home)
+        set_up(home, "calm", ())
+        with pytest.raises(api.NoDaemon, match="attach"):
+            hasty.stop()
+    assert (hasty.metrics()[-1]["step"], api.Node(home).metrics()[-1]["step"]) == (2, 3)
+
+
+def test_a_repeat_is_told_how_to_start_anew(home, capsys):
+    for file, fact in (("calm.toml", "finished at version 3"), (write("again", "1e-2"), "the run hasty")):
+        capsys.readouterr()
+        set_up(home, file, ())
+        said = capsys.readouterr().err
+        assert fact in said and "attempt=2" in said
+    assert [row.name for row in api.runs("home")] == ["hasty", "calm"]
+    assert p2prl(home, "recipe", "new", "twice", "--from", "calm", "--set", "attempt=2", "--no-try").exit_code == 0
+    assert set_up(home, "twice.toml", ()).recipe.needs == "0.7.0"
+    assert [row.step for row in api.runs("home")] == [0, 2, 3] and not capsys.readouterr().err
+
+
+def test_a_script_hears_what_differs_before_its_node_starts(home, monkeypatch):
+    monkeypatch.setattr(api.Node, "_launch", lambda *args: 1 / 0)
+    with pytest.warns(UserWarning, match="run calm.*learning_rate: 0.0001 → 0.0003"), pytest.raises(ZeroDivisionError):
+        api.start(write("calm", "3e-4"), home="home")
+
+
+def test_making_room_leaves_another_runs_best_and_last_version(home):
+    calm = read_versions(home, "calm")
+    keep_if_best(calm.home.states, calm.version(1), content_path(calm.home.states, calm.version(1).hash), 0.75)
+    for leftover in of_other_recipes(home, find_run(home).recipe):
+        leftover.delete()
+    assert calm.ranked()[1] == {0, 1, 3}
+
+
+def test_a_deleted_run_is_gone_with_its_successors_and_the_other_stays(home):
+    hasty = read_versions(home)
+    p2prl(home, "recipe", "continue", *LONGER)
+    train(home, "hasty", {4: 0.5})
+    assert p2prl(home, "runs", "delete", "hasty", "--yes").exit_code == 0
+    assert not list(home.state.rglob(f"*{hasty.home.swarm}*")) and not hasty.has_manifest(hasty.ids[1])
+    assert len(list(home.states.iterdir())) == 1 and read_versions(home, "hasty.toml").head.step == 0
+    assert read_versions(home).steps_here() == [0, 1, 2, 3]
+
+
+def test_nothing_is_deleted_in_doubt(home):
+    train(home, write("calm", "1e-4", "attempt = 2\n"), {1: 0.5})
+    for name in ("calm", "", "addition", find_run(home).id[:2]):
+        assert p2prl(home, "runs", "delete", name, "--yes").exit_code == 2
+    assert p2prl(home, "runs", "delete", "hasty").exit_code  # nobody confirms
+    lock = take_lock(home)
+    assert p2prl(home, "runs", "delete", "hasty", "--yes").exit_code == 7
+    lock.release()
+    assert [row.step for row in api.runs("home")] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("version, reward", [("0", 0.125), ("8", 0.375)])
+def test_the_status_has_each_score_once_with_its_version(tmp_path, version, reward):
+    best = {"best_step": 8, "best_score": reward} if version == "8" else {}
+    training = TrainingStatus(step=13, eval_base=0.125, eval_reward=reward, eval_version=version, **best)
+    with served_in_thread(tmp_path) as served:
+        served.node.status = status(training=training)
+        text = p2prl(Home.locate(tmp_path), "status").stdout
+    assert text.count("0.125") == text.count(str(reward)) == 1
+    assert "0.125 at version 0" in text and f"{reward} at version {version}" in text
