@@ -7,13 +7,12 @@ their true sizes.
 A gradient interrupts its machine's generation. A member's trainer is taken to load a version as fast as its engine.
 Workers are past their probation, and finish a batch under the version that it began with. No group expires. The
 leader knows when its members will have a version, and its own engine gets it no sooner. It scores all groups, and
-generates nothing while it waits for gradients. The daemons' own work, the standby's copies and the sampled checks of
-gradients are left out.
+generates nothing while it waits for gradients. The daemons' own work, the standby's copies and the checks after a
+member's first are left out.
 """
 
 import heapq
-import math
-from collections import Counter, deque
+from collections import ChainMap, Counter, deque
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
@@ -85,15 +84,16 @@ class VirtualSwarm:
         self._apply_s = 0.0
         self._scoring_s = 0.0
         self._num_begun = 0
+        self._checked = {LEADER}
         self._num_used = 0
+        self._num_used_up = 0  # by the last step
+        self._speeds = deque[dict[str, float]](maxlen=quota.SHARING_HISTORY)  # of each step's members, the newest first
 
     async def step(self) -> dict[str, Any]:
         node = self._node
         controller = self._controller
         free_at = self.now
-        entries = await self._wait_for_batch()
-        rules = replace(batch_selection.rules_of(node.recipe), max_batch=controller.max_batch)
-        drawn = batch_selection.choose(entries, math.inf, rules).batch
+        entries, drawn = await self._wait_for_batch()
         eligible = [self._candidate(each) for each in batch_selection.in_order(entries, b"") if each.maker != LEADER]
         selection = controller.screen(drawn, eligible, len(entries))
         groups = {group_id: self._in_flight[group_id].group for group_id in selection.batch}
@@ -105,7 +105,8 @@ class VirtualSwarm:
         await self._generate_until(self.now)
         sample = [self._in_flight[selection.displaced.get(each, each)].group for each in selection.batch]
         metrics["reward_mean"] = fmean(each.reward for group in sample for each in group.trajectories)
-        metrics |= {"pool_size": self._size, "batch": len(groups), "groups": len(groups) + len(selection.screened_out)}
+        metrics |= {"batch": len(groups), "groups": len(groups) + len(selection.screened_out)}
+        self._num_used_up = metrics["groups"]
         for group_id in (*selection.batch, *selection.screened_out):
             del self._in_flight[group_id]
         controller.supply.end_cycle(self._scoring_s, self.now)
@@ -124,6 +125,8 @@ class VirtualSwarm:
         sizes = {group_id: work_of(group, node.recipe) for group_id, group in groups.items()}
         claim = Claim(1.0, members_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1))
         plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s)
+        if plan and (unchecked := plan.learners.keys() - self._checked):
+            plan = gradients.with_samples(plan, sizes, LEADER, unchecked)
         units = gradients.assign_groups(sizes, plan.learners).units if plan else {}
         places = {peer: [*map([*groups].index, unit)] for peer, unit in units.items()}
         before_s = node.cpu_s["train and publish"]
@@ -131,10 +134,13 @@ class VirtualSwarm:
         finish_s = node.cpu_s["train and publish"] - before_s
         costs = node.unit_costs
         self.now += costs[LEADER].compute_s if LEADER in costs else 0.0
+        self.now += plan.learners[LEADER].send_s if plan else 0.0  # the checks, in their planned time
         members = sorted(costs.keys() - {LEADER}, key=costs.__getitem__)
         for peer in members:
             send_s = self._upload_s(costs[peer].num_bytes, len(members))
-            self.now = max(self.now, members_at + costs[peer].compute_s + send_s) + costs[peer].add_s
+            num_uploads = 1 if peer in self._checked else 2
+            self._checked.add(peer)
+            self.now = max(self.now, members_at + costs[peer].compute_s + num_uploads * send_s) + costs[peer].add_s
             timings.record_upload_time(peer, send_s)
             timings.record_add_time(costs[peer].add_s)
         self.now += finish_s
@@ -150,6 +156,7 @@ class VirtualSwarm:
             timings.record_overrun(self.now - began_at - plan.summed_s)
         else:
             timings.record_lone_step(sum(sizes.values()), self.now - began_at)
+        self._speeds.appendleft({peer: 1 / timings.token_s(peer) for peer in members})
         timings.after_step(units)
         self._controller.resize_batch([*sizes.values()], dict.fromkeys(self._members, claim))
         return metrics | {"learners": 1 + len(members)}
@@ -181,7 +188,9 @@ class VirtualSwarm:
         for peer in workers:
             self._occupy(peer, self.now, self._apply_s + self._load_s * (peer in self._members))
 
-    async def _wait_for_batch(self) -> list[batch_selection.Entry]:
+    async def _wait_for_batch(self) -> tuple[list[batch_selection.Entry], tuple[bytes, ...]]:
+        """Return the waiting groups, and the batch that is drawn from them."""
+        since = self.now
         step = self._node.head.version.step
         while True:
             arrived = self._arrived(self.now)
@@ -196,10 +205,11 @@ class VirtualSwarm:
                 for name, sent in arrived.items()
             ]
             supplied = {name: len(sent.group.trajectories) for name, sent in arrived.items() if sent.worker != LEADER}
-            has_batch = len(arrived) >= self._node.recipe.learner.groups_per_step
-            self._controller.supply.observe(Queue(supplied, len(arrived), has_batch), self.now)
-            if has_batch:
-                return entries
+            rules = replace(batch_selection.rules_of(self._node.recipe), groups_per_step=self._controller.batch_size)
+            drawn = batch_selection.choose(entries, self.now, rules, since=since).batch
+            self._controller.supply.observe(Queue(supplied, len(arrived), bool(drawn)), self.now)
+            if drawn:
+                return entries, drawn
             self._quota = self._controller.after_wait(self._quota, 0.0, self.now)
             self.now += POLL_S
             await self._generate_until(self.now)
@@ -233,9 +243,10 @@ class VirtualSwarm:
     def _num_to_begin(self, peer: str, machine: _Machine, num_in_flight: int) -> int:
         if peer == LEADER:  # it only fills in
             num_supplied = sum(sent.worker != LEADER for sent in self._arrived(machine.free_at).values())
-            allowed = 0 if self._quota.leader_rests else self._node.recipe.learner.groups_per_step - num_supplied
+            allowed = 0 if self._quota.leader_rests else self._controller.batch_size - num_supplied
         else:
-            allowed = machine.slots.now(self._quota.proven, num_in_flight, machine.free_at)
+            cap = quota.member_cap(peer, ChainMap(*self._speeds), self._num_used_up)
+            allowed = machine.slots.now(min(self._quota.proven, cap), num_in_flight, machine.free_at)
         window = machine.window.max_groups(self._size, len(self._machines), on_gpu=False)
         return min(allowed - num_in_flight, max(1, WORKER_ROWS // self._size), window or allowed)
 

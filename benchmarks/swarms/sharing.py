@@ -1,10 +1,11 @@
 """`bin/bench sharing`: how much faster several GPUs make versions than one, with and without sharing the steps.
 
-Whole nodes run in virtual time, and train Qwen3 1.7B with LoRA of rank 16. Each GPU both generates and trains, in the times
+Whole nodes run in virtual time, and train Qwen3 1.7B with a new recipe. Each GPU both generates and trains, in the times
 that the planner expects of it. No GPU was measured. Files, their pieces and the lines are smaller by the same factor.
 """
 
 import contextlib
+import functools
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -16,9 +17,11 @@ import msgspec
 from benchmarks.harness.report import Report, add_line, benchmark, read_lines
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
+from p2prl.operations import document
 from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.presets import FOR_HUB, write_presets
 from p2prl.operations.speed_up import predict
-from p2prl.operations.training_choice import SHARING
+from p2prl.operations.training_choice import choose_training, prefer_adapter
 from p2prl.planning import machine
 from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import PIECE_BYTES
@@ -38,36 +41,38 @@ MERGE_S = 0.5  # assumed: the base weights cross the bus once more
 DOWN_MBIT = 100
 ONE_WAY_S = 0.05
 SMALLER = 16
+SIMULATED_KEYS = (
+    "groups_per_step",
+    "longest_wait_s",
+    "max_age",
+    "max_in_flight",
+    "part_share",
+    "surplus",
+    "batch_growth",
+)
 WARM_UP = 4  # versions
 
 
 class Case(NamedTuple):
     gpus: tuple[str, ...]  # the fastest first
-    num_groups: int = 32
-    max_tokens: int = 1024
+    max_tokens: int = 256
     up_mbit: float = 20
     trainer_speed: float = 1.0
-    surplus: int = 4
-    batch_growth: int = 1
 
 
 FOUR = ("4090",) * 4
 CASES = {
     "4x4090": Case(FOUR),
-    "8x4090": Case(2 * FOUR),
-    "16x3060": Case(("3060",) * 16),
+    "4x4090-long": Case(FOUR, max_tokens=1024),
     "2x4090": Case(FOUR[:2]),
+    "8x4090": Case(2 * FOUR),
+    "4x3060": Case(("3060",) * 4),
+    "16x3060": Case(("3060",) * 16),
     "mixed": Case(("4090", "4090", "3060", "3060")),
     "weak-members": Case(("4090", "3060", "3060", "3060")),
     "fast-trainer": Case(FOUR, trainer_speed=3.0),
     "5-mbit": Case(FOUR, up_mbit=5),
     "2-mbit": Case(FOUR, up_mbit=2),
-    "pools": Case(FOUR, surplus=32),
-    "short": Case(FOUR, 8, 256),
-    "short-pools": Case(FOUR, 8, 256, surplus=32),
-    "new-4x4090": Case(FOUR, 8, 256, batch_growth=4),
-    "new-4x3060": Case(("3060",) * 4, 8, 256, batch_growth=4),
-    "new-8x3060": Case(("3060",) * 8, 8, 256, batch_growth=4),
 }
 
 
@@ -85,18 +90,20 @@ class Result(msgspec.Struct, frozen=True):
     staleness: float
 
 
+@functools.cache
 def recipe_of(case: Case) -> recipes.Recipe:
-    base = recipes.find("qwen-five-tasks")[0]
-    lora = base.learner.lora.model_copy(update={"rank": 16})
-    keys = {"groups_per_step": case.num_groups, "max_in_flight": case.num_groups, "training": "lora", "lora": lora}
-    keys |= SHARING | {"surplus": case.surplus, "batch_growth": case.batch_growth}
-    sections = {
-        "revision": 2,
-        "learner": base.learner.model_copy(update=keys),
-        "sampling": base.sampling.model_copy(update={"max_new_tokens": case.max_tokens, "group_size": GROUP_SIZE}),
-        "objective": base.objective.model_copy(update={"name": "gepo_token"}),
-    }
-    return base.model_copy(update=sections)
+    """Make the choices of `recipe new` on the first machine, from the model's shape alone."""
+    starter, draft = document.editable_copy(recipes.find(FOR_HUB))
+    write_presets(draft, starter)
+    settings = {"sampling.max_new_tokens": case.max_tokens}
+    document.set_values(draft, settings)
+
+    def with_learner(values: document.Settings) -> recipes.Recipe:
+        document.set_values(draft, {f"learner.{key}": value for key, value in values.items()})
+        return document.recipe_of(draft, FOR_HUB)
+
+    recipe = with_learner(prefer_adapter(with_learner({}), SHAPE, settings))
+    return with_learner(choose_training(recipe, SHAPE, hypothetical_hardware(GPUS[case.gpus[0]]), settings).values)
 
 
 def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
@@ -112,8 +119,8 @@ def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
     move_s = 2 * plan.model_bytes / machine.BUS_BYTES
     gradient_s = (plan.learn_s - plan.turn_s) / case.trainer_speed
     card = Card(
-        gradient_s=gradient_s / (GROUP_SIZE * case.num_groups),
-        generate_s=plan.draw_s / (GROUP_SIZE * case.num_groups),
+        gradient_s=gradient_s / (GROUP_SIZE * recipe.learner.groups_per_step),
+        generate_s=plan.draw_s / (GROUP_SIZE * recipe.learner.groups_per_step),
         room=rows / machine.USUAL_LENGTH,
         weights_share=engine.weights_bytes / (engine.weights_bytes + cache_bytes),
         refill_s=num_cached * 2 * SHAPE.size / (machine.SAMPLING_SHARE * hardware.speed.flops),
@@ -146,15 +153,9 @@ def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Tr
         paces={node: pace_of(case, gpu)[0] for node, gpu in enumerate(case.gpus)},
         learning=Learning(
             group_size=GROUP_SIZE,
-            groups_per_step=case.num_groups,
-            longest_wait_s=3600.0,
-            max_age=256,
-            max_in_flight=case.num_groups,
             committee=committee,
-            part_share=1.0,
-            surplus=case.surplus,
-            batch_growth=case.batch_growth,
-            revision=2,
+            revision=recipes.REVISION,
+            **{key: getattr(recipe_of(case).learner, key) for key in SIMULATED_KEYS},
         ),
         up=int(case.up_mbit * 1e6 / 8 / SMALLER),
         links=dict.fromkeys(range(len(case.gpus)), Link(down=DOWN_MBIT * 1e6 / 8 / SMALLER)),
@@ -170,7 +171,7 @@ def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Tr
 def speed_up(case: Case, trace: Trace) -> float:
     """Return the groups a second after the warm-up, over those that the planner expects of the first machine alone."""
     chain = trace.chain
-    num_batches = sum(len(step.groups) for step in chain[WARM_UP:]) / case.num_groups
+    num_batches = sum(len(step.groups) for step in chain[WARM_UP:]) / recipe_of(case).learner.groups_per_step
     return pace_of(case, case.gpus[0])[1] * num_batches / (chain[-1].at - chain[WARM_UP - 1].at)
 
 

@@ -9,6 +9,8 @@ OWN_FROM = 0.25  # of the trained groups
 UNSCORED_FROM = 3.0  # batches; a judge that keeps up may work on fewer at once
 UNPULLED_FROM = 0.75
 READY_FROM = 2.0  # steps; the groups of the next one should always wait
+START_S = 60.0  # in which a friend's node starts its engine and its trainer
+START_STEPS = 2  # in which the leader measures itself, and checks the friend's first gradient
 
 
 class Bottleneck(NamedTuple):
@@ -71,3 +73,15 @@ def stated_in(metrics: Mapping[str, float]) -> Bottleneck:
     """Return the bottleneck that a version's metrics name; an empty one if they name none that is known here."""
     code = metrics.get(METRIC, -1.0)
     return BOTTLENECKS[int(code)] if 0 <= code < len(BOTTLENECKS) else Bottleneck("", "")
+
+
+def joining_s(step_s: float) -> float:
+    """Return about how long it takes until a further machine that has the model speeds a run up."""
+    return START_S + START_STEPS * step_s
+
+
+def advice(limit: Bottleneck, time_left_s: float | None, step_s: float | None) -> str:
+    """Return what would help, which is nothing in a run that is about to end."""
+    if limit.stage and time_left_s and step_s and time_left_s < joining_s(step_s):
+        return "the run ends too soon to gain from further machines"
+    return limit.advice

@@ -1,11 +1,12 @@
 """The leader's decisions about the swarm's work. No I/O, no clock.
 
 Machines' time goes first to the gradients of a step, where sharing it pays, and then to the rollouts of the next batch. What
-is left makes a shared batch larger, and then feeds screening. Beyond that, machines rest.
+is left feeds screening. Beyond that, machines rest.
 """
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from statistics import fmean, median_high
 
 from p2prl.allocation import gradients
 from p2prl.allocation.delays import Delays
@@ -13,7 +14,7 @@ from p2prl.allocation.demand import Demand
 from p2prl.allocation.quota import Quota
 from p2prl.allocation.screening import Candidate, Screener, Selection
 from p2prl.allocation.supply import Supply
-from p2prl.allocation.timings import Claim, Timings
+from p2prl.allocation.timings import REMEMBERED, Claim, Timings
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
 
@@ -35,34 +36,37 @@ class Controller:
         self._is_held_back = recipe.learner.committee > 1
         self._useful = deque[bool](maxlen=NUM_RATED)  # whether each recent group had a gradient
         self._num_challengers = 0.0  # that screening could use beside a batch
-        self.max_batch = recipe.learner.groups_per_step  # the next step takes up to so many groups, if they wait
-        self._supplied_batch = self.max_batch  # the size that the quota is meant for
+        self._batch_sizes = deque[int](maxlen=REMEMBERED)  # by the rule; their median evens out noisy timings
+        self._supplied_batch = self.batch_size  # the size that the quota is meant for
+
+    @property
+    def batch_size(self) -> int:
+        """The number of groups for which the next step waits."""
+        return self.supply.num_slots
 
     def plan_step(
         self, sizes: Mapping[Hash, float], members: Mapping[str, Claim], waited_s: float, *, is_forced: bool = False
     ) -> gradients.Plan | None:
         """Return who shares a step on groups of these sizes, or None if the leader makes it alone."""
         supply_s = 0.0 if self.supply.has_reserve else self.supply.shortage_s
-        estimate = self._estimate(members, waited_s, supply_s)
+        estimate = self.timings.estimate(members, waited_s)
         planner = gradients.forced_plan if is_forced else gradients.plan
-        plan = estimate and planner(sizes, estimate)
+        plan = estimate and planner(sizes, estimate._replace(supply_s=supply_s))
         self._is_sharing = plan is not None
         self._awaits_workers = bool(supply_s) or not self.supply.batches_per_step
         return plan
 
     def resize_batch(self, sizes: Sequence[float], members: Mapping[str, Claim]) -> None:
-        """Set `max_batch` after a step on groups of these sizes, for the members that are still there."""
-        if estimate := self._estimate(members, 0.0, self.supply.starved_s):
-            self.max_batch = gradients.best_batch(
-                sizes, estimate, self._learner.groups_per_step, self._learner.max_batch, self.max_batch
+        """Set `batch_size` after a step on groups of these sizes, for the members that are still there."""
+        if estimate := self.timings.estimate(members, 0.0):
+            learner = self._learner
+            self._batch_sizes.append(
+                gradients.batch_size(fmean(sizes), estimate, learner.groups_per_step, learner.max_batch)
             )
-
-    def _estimate(self, members: Mapping[str, Claim], waited_s: float, supply_s: float) -> gradients.Estimate | None:
-        estimate = self.timings.estimate(members, waited_s)
-        return estimate and estimate._replace(supply_s=supply_s)
+            self.supply.resize(median_high(self._batch_sizes))
 
     def screening(self) -> float:
-        """Return how many groups to ask for, for each of the recipe's batch slots."""
+        """Return how many groups to ask for, for each batch slot."""
         if self._learner.surplus == 1:
             return self._learner.screening
         return max(1.0, min(self._learner.max_screening, self.supply.affordable))
@@ -74,7 +78,7 @@ class Controller:
 
         The `backlog` is groups that wait for the connection, the checks or the reward code. It counts as supply.
         """
-        num_slots = self._learner.groups_per_step
+        num_slots = self.batch_size
         self._useful.extend(group.priority > 0 for group in eligible[:num_slots])
         factor = self.screening()
         if self._is_sharing and any(self._useful):
@@ -82,7 +86,7 @@ class Controller:
             factor = min(factor, len(self._useful) / sum(self._useful))
         num_wanted = (factor - 1) * num_slots * len(eligible) / max(1, num_proven)
         self._num_challengers = max(0.0, num_wanted - backlog)
-        num_spare = self.supply.num_spare(len(eligible), self.max_batch)
+        num_spare = self.supply.num_spare(len(eligible), self.batch_size)
         return self._screener.select(batch, eligible, num_spare, self._learner.max_screening)
 
     def after_step(
@@ -91,20 +95,27 @@ class Controller:
         """Return the quota after a step on groups of these ages."""
         self._screener.record(selection)
         # Feedback alone would take many steps to follow a new batch size.
-        quota = quota._replace(proven=quota.proven * self.max_batch / self._supplied_batch)
-        self._supplied_batch = self.max_batch
-        challengers = max(0.0, self._num_challengers + self._learner.groups_per_step - self.max_batch)
+        quota = quota._replace(proven=quota.proven * self.batch_size / self._supplied_batch)
+        self._supplied_batch = self.batch_size
         if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage
             if self._is_held_back and not (self._is_sharing or self._awaits_workers):
                 self._is_held_back = False
                 quota = quota._replace(proven=quota.proven * self._learner.max_screening)
-            quota = self._demand.after_step(quota, self.supply.cycles, ages, num_members, self.max_batch, challengers)
+            quota = self._demand.after_step(
+                quota, self.supply.cycles, ages, num_members, self.batch_size, self._num_challengers
+            )
         if self._awaits_workers and not self.supply.batches_per_step:
             # A lone leader always waits for groups. The quota that follows from that would let its first friends flood it.
             quota = quota._replace(proven=min(quota.proven, self._learner.max_in_flight))
-        return quota._replace(leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now))
+        return quota._replace(
+            leader_rests=self._learner.surplus > 1 and self.supply.is_enough(now), batch_size=self.batch_size
+        )
 
     def after_wait(self, quota: Quota, wait_s: float, now: float) -> Quota:
         """Return the quota while the learner lacks a batch, and would wait `wait_s` for it."""
+        if self.supply.is_overdue(now):  # the machines for which the batch grew may have left
+            self._batch_sizes.clear()
+            self.supply.resize(self._learner.groups_per_step)
         raised = self._demand.after_wait(quota, wait_s, now)
-        return raised or quota._replace(leader_rests=quota.leader_rests and self.supply.is_enough(now))
+        quota = raised or quota._replace(leader_rests=quota.leader_rests and self.supply.is_enough(now))
+        return quota._replace(batch_size=self.batch_size)

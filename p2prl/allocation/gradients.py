@@ -4,7 +4,7 @@ A group's size is its work in tokens. A machine that gets no group is free to ge
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from p2prl.records import MAX_UNIT_GROUPS, Hash
@@ -18,7 +18,7 @@ FORCED_PATIENCE_S = 4.0
 
 
 class Learner(NamedTuple):
-    """The seconds that a learner needs for a token, until it can begin, and to upload its gradient."""
+    """The seconds that a learner needs for a token, until it can begin, and for its upload and other fixed costs."""
 
     token_s: float
     ready_s: float = 0.0
@@ -46,11 +46,11 @@ class Assignment(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The learners of a shared step, and the member whose one group the leader computes again."""
+    """The learners of a shared step, and the members whose first group the leader computes again."""
 
     learners: Mapping[str, Learner]
     summed_s: float  # until all gradients are added
-    sampled: str = ""
+    sampled: frozenset[str] = frozenset()
     patience_s: float = 0.0  # For this long, nobody takes work from stragglers.
 
 
@@ -99,31 +99,27 @@ def forced_plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
     return Plan(team, assign_groups(sizes, team).end_s, patience_s=FORCED_PATIENCE_S) if len(team) > 1 else None
 
 
-def best_batch(sizes: Sequence[float], estimate: Estimate, smallest: int, largest: int, current: int = 0) -> int:
-    """Return the number of groups like these with which steps teach the most in a given time.
+def batch_size(group_size: float, estimate: Estimate, smallest: int, largest: int) -> int:
+    """Return the recipe's batch times the square root of the learners' capacity, if they could share such a batch.
 
-    A batch of n times the size is taken to save the square root of n in steps. So it doubles only while most of a shared
-    step's time is spent on transfers, or while learners get no group. The `current` size stays unless another is
-    clearly better, since the supply takes some steps to follow.
+    The capacity is their throughput in multiples of the fastest one's. Half of its gain thus goes into more steps, and
+    half into less noisy ones.
     """
-    costs = {smallest: 0.0}
-    num = smallest
-    while num <= largest and largest > smallest:
-        batch = {index.to_bytes(4): sizes[index % len(sizes)] for index in range(num)}
-        shared = plan(batch, estimate._replace(supply_s=0.0))
-        step_s = shared.summed_s + estimate.finish_s if shared else estimate.alone_token_s * sum(batch.values())
-        costs[num] = max(step_s, estimate.supply_s * num / len(sizes)) / math.sqrt(num)
-        num *= 2
-    good = [num for num, cost in costs.items() if cost <= MIN_GAIN * min(costs.values())]
-    return current if current in good else good[0]
+
+    def grown(team: Mapping[str, Learner]) -> int:
+        speeds = [1 / learner.token_s for learner in team.values()]
+        return min(round(smallest * math.sqrt(sum(speeds) / max(speeds))), largest)
+
+    if largest == smallest:
+        return smallest
+    trial = {number.to_bytes(4): group_size for number in range(grown(estimate.learners))}
+    shared = plan(trial, estimate._replace(supply_s=0.0))
+    return grown(shared.learners) if shared else smallest
 
 
-def with_sample(chosen: Plan, sizes: Mapping[Hash, float], leader: str, member: str) -> Plan:
-    """Let a member deliver one group early, and leave the leader time to check it while the others still compute."""
+def with_samples(chosen: Plan, sizes: Mapping[Hash, float], leader: str, members: Collection[str]) -> Plan:
+    """Let some members deliver one group first, and leave the leader time to check those while the others still compute."""
     own = chosen.learners[leader]
-    learners = {
-        **chosen.learners,
-        leader: own._replace(send_s=CHECK_COST * own.token_s * max(sizes.values())),
-        member: chosen.learners[member]._replace(max_groups=1),
-    }
-    return Plan(learners, assign_groups(sizes, learners).end_s, member, chosen.patience_s)
+    check_s = len(members) * CHECK_COST * own.token_s * max(sizes.values())
+    learners = {**chosen.learners, leader: own._replace(send_s=check_s)}
+    return Plan(learners, assign_groups(sizes, learners).end_s, frozenset(members), chosen.patience_s)

@@ -14,6 +14,8 @@ rollouts arrive later than others' also have a ration: the groups that they may 
 
 import math
 import sys
+from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import NamedTuple, Self
 
 from p2prl.allocation.delays import NUM_TIERS
@@ -25,6 +27,8 @@ THOUSANDTHS = 1000  # leases carry quotas as integer thousandths
 MIN_QUOTA = 1 / THOUSANDTHS
 METRICS = ("allowance", "new_allowance", *(f"ration_{tier}" for tier in range(NUM_TIERS)))  # in a manifest
 MILLIONTHS = 1_000_000  # the unit of rations in a lease, since thousands of workers may share one group
+SHARED_IN_FLIGHT = 2.25  # batches: one in the step, one being generated, and a small reserve
+SHARING_HISTORY = 4  # A member's cap lasts for so many versions after its last gradient.
 FIRST_S = 10.0  # assumed time in flight, used to stagger the workers' first groups
 
 
@@ -35,6 +39,7 @@ class Quota(NamedTuple):
     new: float
     rations: tuple[float, ...] = ()  # by tier (`delays.py`), the freshest first
     leader_rests: bool = False  # workers fill the batches, so the leader generates nothing; only the leader knows it
+    batch_size: int = 0  # of the next step, which only the leader knows too
 
     @classmethod
     def of(cls, lease: Lease) -> Self:
@@ -73,7 +78,8 @@ def _fixed_point(value: float, unit: int) -> int:
 
 def initial_quota(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
-    per_worker = min(learner.max_in_flight, IN_FLIGHT * learner.groups_per_step / num_workers)
+    num_batches = IN_FLIGHT if learner.committee == 1 else SHARED_IN_FLIGHT
+    per_worker = min(learner.max_in_flight, num_batches * learner.groups_per_step / num_workers)
     screening = learner.max_screening if learner.committee == 1 else 1  # members may have no time to spare
     return Quota(per_worker * screening, per_worker / NEWCOMER_ONE_IN)
 
@@ -82,6 +88,30 @@ def with_floor(quota: Quota, learner: LearnerSection, num_workers: int) -> Quota
     """Leave each worker its share of one step, so that workers that ignore their quota can't drive down all others'."""
     share = min(learner.max_in_flight, learner.groups_per_step / num_workers)
     return quota._replace(proven=max(quota.proven, share), new=max(quota.new, share / NEWCOMER_ONE_IN))
+
+
+def member_cap(member: str, speeds: Mapping[str, float], num_groups: int) -> float:
+    """Return a member's share of the groups in flight, by its speed, where a step uses up `num_groups`.
+
+    Staleness is about the number of batches in flight, minus one. Feedback on the queue can't keep that low for members,
+    who all generate between their gradients, and so deliver in bursts. Other workers have no cap, since slow and distant
+    ones need more groups in flight for the same throughput.
+    """
+    if not speeds.get(member):
+        return math.inf
+    return max(1.0, SHARED_IN_FLIGHT * num_groups * speeds[member] / sum(speeds.values()))
+
+
+def cap_from_versions(member: str, newest_first: Iterable[Manifest], learner: LearnerSection) -> float:
+    """Return the `member_cap` that follows from the last versions, which state the speeds that their leader measured."""
+    recent = list(islice(newest_first, SHARING_HISTORY))
+    if not recent:
+        return math.inf
+    head = recent[0]
+    speeds = {
+        part.member: part.speed for each in reversed(recent) for part in each.parts if part.member != head.learner
+    }
+    return member_cap(member, speeds, max(learner.groups_per_step, len(head.group_ids) + len(head.screened_out)))
 
 
 class RationCredit:

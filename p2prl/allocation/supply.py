@@ -8,7 +8,7 @@ import math
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import NamedTuple
 
 from p2prl.recipe import Recipe
@@ -45,6 +45,7 @@ class Cycle:
     scoring_s: float = 0.0
     num_completions: int = 0  # that arrived
     expired: set[Hash] = field(default_factory=set)
+    num_slots: int = 1  # of its batch
 
     @property
     def busy_s(self) -> float:
@@ -53,8 +54,8 @@ class Cycle:
 
 class Supply:
     def __init__(self, recipe: Recipe) -> None:
-        self._num_slots = recipe.learner.groups_per_step
-        self._batch_size = self._num_slots * recipe.sampling.group_size
+        self.num_slots = recipe.learner.groups_per_step
+        self._group_size = recipe.sampling.group_size
         self._keeps_reserve = recipe.learner.surplus > 1
         self.cycles = deque[Cycle](maxlen=REMEMBERED)
         self.shortage_s = 0.0  # like `starved_s`, but it lasts until workers fill the batches by themselves
@@ -63,8 +64,14 @@ class Supply:
         self._idle_since: float | None = None
         self._waiting = set[Hash]()
 
+    def resize(self, num_slots: int) -> None:
+        """Count in batches of this size from now on."""
+        self.shortage_s *= num_slots / self.num_slots
+        self.num_slots = num_slots
+
     def observe(self, queue: Queue, now: float) -> None:
         cycle = self._open = self._open or Cycle(queue.num_proven, queue.num_new)
+        cycle.num_slots = self.num_slots
         cycle.expired.update(queue.expired)
         for group_id, size in queue.supplied.items():
             if group_id not in self._waiting:
@@ -86,7 +93,7 @@ class Supply:
 
     def end_cycle(self, scoring_s: float, now: float) -> None:
         """`scoring_s` is the CPU time that scoring has taken since the last step, divided by the leader's cores."""
-        cycle = self._open or Cycle(self._num_slots, 0)
+        cycle = self._open or Cycle(self.num_slots, 0, num_slots=self.num_slots)
         cycle.total_s = 0.0 if self._began_at is None else now - self._began_at
         cycle.scoring_s = scoring_s
         self.cycles.append(cycle)
@@ -104,7 +111,7 @@ class Supply:
     def batches_per_step(self) -> float:
         """The batches that workers deliver in the time of a step."""
         rate = sum(cycle.num_completions for cycle in self.cycles) / self._total_s
-        return rate * self._step_s / self._batch_size
+        return rate * self._step_s / (self.num_slots * self._group_size)
 
     @property
     def affordable(self) -> float:
@@ -119,7 +126,7 @@ class Supply:
     @property
     def has_reserve(self) -> bool:
         """Whether the quota holds workers back, so that their supply seems lower than it is."""
-        return len(self._waiting) >= (1 + MAX_RESERVE) * self._num_slots
+        return len(self._waiting) >= (1 + MAX_RESERVE) * self.num_slots
 
     @property
     def idle_share(self) -> float:
@@ -131,7 +138,14 @@ class Supply:
         """The time between two batches while generation sets the pace, and otherwise 0."""
         cycles = [*self.cycles][1:]  # the oldest may be a term's first, in which the engines start
         num_starved = sum(cycle.idle_s > SHORT_WAIT * cycle.total_s for cycle in cycles)
-        return fmean(cycle.total_s for cycle in cycles) if num_starved > 1 else 0.0
+        return (
+            self.num_slots * median_low(cycle.total_s / cycle.num_slots for cycle in cycles) if num_starved > 1 else 0.0
+        )
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether the learner has waited for a batch much longer than its recent steps took, with their waits."""
+        longest_s = max((cycle.total_s for cycle in self.cycles), default=0.0)
+        return self._idle_since is not None and now - self._idle_since > max(MIN_PATIENCE_S, PATIENCE * longest_s)
 
     def is_enough(self, now: float) -> bool:
         """Whether workers fill the batches without the leader's own engine."""
@@ -151,7 +165,7 @@ class Supply:
         if not self._keeps_reserve:
             surpluses = [cycle.num_proven - num_slots for cycle in self.cycles][1 - REMEMBERED :]
             return FLUCTUATION * max(0, min(surpluses, default=0))
-        num_arriving = round(self.batches_per_step * self._num_slots)
+        num_arriving = round(self.batches_per_step * self.num_slots)
         num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches_per_step >= 1 else 0
         return max(0, num_arriving - num_slots, num_excess)
 

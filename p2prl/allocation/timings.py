@@ -6,7 +6,7 @@ are forgotten after some steps, which earns it a trial. That wait doubles with e
 
 import math
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
@@ -19,6 +19,7 @@ REMEMBERED = 3  # An estimate is the median of so many measurements.
 FIRST_RETRY = 4  # An unused member gets its first new trial after so many steps.
 LAST_RETRY = 64
 MAX_LEARNERS = 256
+MAX_FIXED_SHARE = 1 / 3  # of the leader's time for its work unit, that a member's fixed costs may be
 
 
 class Claim(NamedTuple):
@@ -36,6 +37,7 @@ def _recent() -> deque[float]:
 @dataclass
 class _Times:
     token_s: deque[float] = field(default_factory=_recent)
+    num_tokens: deque[float] = field(default_factory=_recent)  # of the units that `token_s` was measured on
     send_s: deque[float] = field(default_factory=_recent)
     load_s: deque[float] = field(default_factory=_recent)
     num_unused: int = 0  # steps in a row
@@ -64,13 +66,14 @@ class Timings:
     def record_compute_time(self, peer: str, num_tokens: float, took_s: float) -> None:
         """Record the time from the assignment of a work unit until its gradient was ready."""
         self._of(peer).token_s.append(max(took_s, MIN_S) / num_tokens)
+        self._of(peer).num_tokens.append(num_tokens)
 
     def record_upload_time(self, peer: str, took_s: float) -> None:
         self._of(peer).send_s.append(took_s)
 
     def record_failure(self, peer: str) -> None:
         """Leave a member out until its next trial."""
-        self._of(peer).token_s.append(math.inf)
+        self.record_compute_time(peer, 1.0, math.inf)
 
     def record_add_time(self, took_s: float) -> None:
         self._add_s.append(took_s)
@@ -117,12 +120,14 @@ class Timings:
             return None
         own_token_s = median_low(self._of(self._leader).token_s or [self.alone_token_s])
         learners = {self._leader: Learner(own_token_s)}
+        max_fixed_s = MAX_FIXED_SHARE * own_token_s * max(self._of(self._leader).num_tokens, default=0.0)
         for peer, claim in members.items():
             times = self._of(peer)
+            token_s, fixed_s = _split_costs(times, own_token_s * max(1.0, claim.slowness), max_fixed_s)
             learners[peer] = Learner(
-                token_s=_expected(times.token_s, own_token_s * max(1.0, claim.slowness)),
+                token_s=token_s,
                 ready_s=max(0.0, median_low(times.load_s or [claim.load_s]) - waited_s),
-                send_s=_expected(times.send_s, claim.send_s),
+                send_s=fixed_s + _expected(times.send_s, claim.send_s),
             )
         return Estimate(
             leader=self._leader,
@@ -133,6 +138,17 @@ class Timings:
         )
 
 
-def _expected(times: deque[float], claimed: float) -> float:
+def _split_costs(times: _Times, claimed_token_s: float, max_fixed_s: float) -> tuple[float, float]:
+    """Return a member's time for a token, and its fixed costs: what its units took beyond its claim, up to a bound.
+
+    Without them, a small unit would make a member that takes turns on its GPU look slow, and its next unit smaller still.
+    """
+    units = [*zip(reversed(times.token_s), reversed(times.num_tokens), strict=False)][::-1]
+    fixed_s = [min(max(0.0, token_s - claimed_token_s) * size, max_fixed_s) for token_s, size in units]
+    variable_s = [token_s - each / size for (token_s, size), each in zip(units, fixed_s, strict=True)]
+    return _expected(variable_s, claimed_token_s), median_low(fixed_s or [0.0])
+
+
+def _expected(times: Sequence[float], claimed: float) -> float:
     """Return a time that rises at once and falls slowly, since all wait for a straggler."""
     return max(times[-1], median_low(times)) if times else claimed

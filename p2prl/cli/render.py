@@ -14,7 +14,7 @@ import click
 
 from p2prl.runtime.program import with_program_name
 from p2prl.runtime.text import escape, truncate
-from p2prl.telemetry.progress import best_text, held_out_text, progress_text
+from p2prl.telemetry.progress import best_text, held_out_text, pace_text, progress_text
 from p2prl.telemetry.status import PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
@@ -143,13 +143,13 @@ def status_text(status: Status, now: datetime) -> str:
                  + (f", a change of {size(delta)}" if (delta := training.last.get("delta_bytes", 0)) > 0 else ""),
         "training": f"{_count(training.step, 'step')}, {_count(training.num_groups, 'group')}{since}; "
                     f"{_count(training.buffered, 'more group')} waiting" + next_step,
-        "run": progress_text(training.step, training.last_version, training.step_s) if training.last_version else "",
+        "run": training.last_version
+               and progress_text(training.step, training.expected_last_version or training.last_version, training.step_s),
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
         "held-out": held_out_text(training, swarm.start_step),
         "best": best_text(training),
         "staleness": staleness_text(training.last),
-        "pace": training.speed_up and f"about {training.speed_up:.1f} times that of the leader alone"
-                + (f"; this node contributes {training.own_work}" if training.own_work else ""),
+        "pace": pace_text(training),
         "limit": training.bottleneck and f"{training.bottleneck} sets the pace: {training.advice}",
         "you gave": f"{_count(work.groups, 'group')} since this start{carried_over} ({work.admitted} accepted so far): "
                     f"{work.trained} trained on, "

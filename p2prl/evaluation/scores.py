@@ -99,6 +99,10 @@ class Scores:
         """Make a version of the periodic schedule due again."""
         self._due[True] = head
 
+    def end_at(self, step: int) -> None:
+        """Take the step of the run's last version, which comes earlier where grown batches have used up its rows."""
+        self._ends = (self._ends[0], step)
+
     def is_last(self, version: Version) -> bool:
         """Whether a version is off the periodic schedule, so that it can only be due as a former leader's last one."""
         return bool(version.step % self.every) and version.step not in self._ends

@@ -35,7 +35,7 @@ class EvaluationStore:
         self.unsaved_best: list[Best] = find_unsaved(self._states)
         section = context.recipe.eval
         start = versions.base.step
-        end = context.recipe.learner.last_version
+        end = self._last_step()
         self.scores = Scores(section.every if section.prompts else 0, section.prompts, section.average, start, end)
         self.scores.has_other_judge = self._judges.differs
         self.scores.moved(Head(ZERO_HASH, versions.base, ""))
@@ -52,6 +52,9 @@ class EvaluationStore:
         self._remember({})
         versions.subscribe(self._head_moved)
         versions.set_hooks(pins=self._pins, metrics=self._metrics)
+
+    def _last_step(self) -> int:
+        return self._versions.head.step if self._versions.is_finished else self._context.recipe.learner.last_version
 
     def _restored_history(self) -> History:
         manifests = [manifest for _, manifest in self._versions.history()][::-1]
@@ -124,6 +127,7 @@ class EvaluationStore:
             self._read(move.head)
         if self.scores.every and (move.branch or move.is_reset):
             self._remember_branch(move.branch)
+        self.scores.end_at(self._last_step())
         for manifest_id in move.branch:
             self.scores.moved(self._head(manifest_id), self._head(self._versions.tree.link(manifest_id).parent_id))
 

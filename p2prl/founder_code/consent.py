@@ -85,3 +85,9 @@ def require_packages(recipe: Recipe) -> None:
             f"{missing_text(recipe, missing)}. Install that into p2prl's Python environment if you trust it, or take "
             "part as a worker with --no-trust-code. Only the reward file itself travels, not modules beside it"
         )
+
+
+def reads_trainer_state(recipe: Recipe, home: Home) -> bool:
+    """Whether the recipe's rewards may depend on the step, as far as the text of its code shows."""
+    bundle = stored_bundle(recipe, home) if recipe.has_reward_code else None
+    return bundle is not None and any(b"trainer_state" in content for content in bundle.files.values())

@@ -4,8 +4,7 @@ When there is a surplus, a group's chance does not depend on its staleness (`age
 completions or the speed of its worker. Each group keeps one position in a random order: reshuffling at every step would
 give more chances to groups that arrive fresh. Groups that a step has passed over go first in the next one.
 
-* A batch has at most `groups_per_step` distinct groups, or `max_batch` if so many wait. None is staler than `max_age`.
-  The input order does not matter.
+* A batch has at most `groups_per_step` distinct groups. None is staler than `max_age`. The input order does not matter.
 * When three or more workers have groups, at most half of a batch comes from one of them.
 * New workers (those with few verified groups) together fill at most a quarter, because identities cost nothing. The cap is
   lifted when no other worker has had groups for `longest_wait_s`. They take turns within that quarter, so a flood of groups
@@ -54,7 +53,6 @@ class SelectionRules(msgspec.Struct, frozen=True):
     max_age: int
     max_zero_advantage: int = 0  # extra groups with equal rewards; 0: such groups count towards `groups_per_step`
     num_awaited: int = 0  # while proven workers have delivered fewer groups, each of these may take `longest_wait_s`
-    max_batch: int = 0  # a step takes further groups up to this number, but does not wait for them
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -107,7 +105,7 @@ def choose(
         return Choice((), dropped, rules.longest_wait_s)
     usable = in_order(usable, secret)
     counted = [entry for entry in usable if entry.has_advantage or not rules.max_zero_advantage]
-    batch = _fair(_new_first(counted), max(rules.groups_per_step, rules.max_batch))
+    batch = _fair(_new_first(counted), rules.groups_per_step)
     waited_s = now - max(since, min(entry.admitted_at for entry in usable))
     is_full = len(batch) >= rules.groups_per_step and not all(entry.is_new for entry in batch)
     # More time fills a batch that lacks groups, but not one that a worker's share or a newcomer's quota limits.

@@ -82,6 +82,16 @@ class BatchBuilder:
         pending = self._pending()
         return self._versions.head if pending is None else pending.report.version
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether `parent` is the run's last version."""
+        recipe = self._context.recipe
+        pending = self._pending()
+        num_unpublished = len(pending.step.groups) if pending and self.parent != self._versions.head else 0
+        return recipe.learner.is_finished(
+            recipe.progress(self.parent.step, self._versions.num_groups + num_unpublished)
+        )
+
     def _from_parent(self, age: int | None) -> int | None:
         """Turn a staleness under the head into one under `parent`."""
         return None if age is None else age + (self._pending() is not None)
@@ -96,7 +106,7 @@ class BatchBuilder:
     async def choose(self) -> batch_selection.Choice:
         """Choose the groups of the next step, in a thread: thousands may be waiting."""
         waiting = await self.waiting()
-        rules = replace(self._rules, max_batch=self._controller.max_batch)
+        rules = replace(self._rules, groups_per_step=self._controller.batch_size)
 
         def choose() -> batch_selection.Choice:
             candidates = self._entries = self.candidates(waiting)
@@ -105,7 +115,7 @@ class BatchBuilder:
             )
             is_resuming = any(entry.queued == FRONT and entry.id not in choice.dropped for entry in candidates)
             is_owed = is_resuming or self._num_since_new >= NEWCOMER_ONE_IN - 1
-            return batch_selection.with_newcomer(choice, candidates, self._rules) if is_owed else choice
+            return batch_selection.with_newcomer(choice, candidates, rules) if is_owed else choice
 
         choice = await asyncio.to_thread(choose)
         queue = self._queue_of(waiting, bool(choice.batch))

@@ -45,7 +45,7 @@ class Checkpoints:
         """Ask for a checkpoint after the next step, for the standby."""
         self._is_requested = True
 
-    async def after_step(self, version: Version, request: Request) -> None:
+    async def after_step(self, version: Version, request: Request, *, is_last: bool) -> None:
         """Begin a checkpoint of the trainer's `version`, if one is due."""
         learner = self._context.recipe.learner
         self._num_unsaved += 1
@@ -54,7 +54,7 @@ class Checkpoints:
         else:
             interval_s = checkpoint_interval_s(self._versions.max_bytes)
             is_regular = self.is_owed and self._context.now() - self._saved_at >= interval_s
-        if is_regular or learner.is_finished(version.step):
+        if is_regular or is_last:
             await self.begin(request)
         elif self._is_requested and not self.is_saving:
             await self.begin(request, is_for_standby=True)

@@ -45,7 +45,7 @@ class LeaderLoad:
         num_unpulled = self._groups.pulls.num_waiting()
         num_unscored = max(0, self._groups.backlog().total() - num_unpulled)
         own_share = fmean(group.maker == context.me for group in trained)
-        self._recent.append((own_share, num_unscored / controller.max_batch, num_unpulled / controller.max_batch))
+        self._recent.append((own_share, num_unscored / controller.batch_size, num_unpulled / controller.batch_size))
         own_share, unscored, unpulled = map(fmean, zip(*self._recent, strict=True))
         # The groups that this step has used still count as waiting.
         num_waiting = sum(not context.trust.standing(row.maker).is_restricted for row in self._groups.to_train())

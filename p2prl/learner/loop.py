@@ -176,7 +176,7 @@ class LearnerLoop:
                 if helps and loaded_id is not None:
                     self._member.report_late(loaded_id)
                 continue  # the head moved while the trainer was loading it
-            if context.pause.reason or context.recipe.learner.is_finished(self._batches.parent.step):
+            if context.pause.reason or self._batches.is_finished:
                 await asyncio.sleep(POLL_S)
             elif leadership.leads and self.handover.is_due:
                 await self._hand_over()
@@ -394,7 +394,7 @@ class LearnerLoop:
         self._committee.suspicion.assess(step, made.receipts, report.log_ratios)
         self._check_engines(step, report)
         self._batches.record_step(len(step.groups))
-        await self._checkpoints.after_step(report.version, self._request)
+        await self._checkpoints.after_step(report.version, self._request, is_last=self._batches.is_finished)
 
     def _on_publication_end(self, made: MadeStep, is_published: bool) -> None:
         if not is_published:

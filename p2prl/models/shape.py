@@ -115,6 +115,10 @@ BUILTIN = Shape(
     num_heads=builtin.NUM_HEADS, num_kv_heads=builtin.NUM_HEADS, head_dim=builtin.HIDDEN_SIZE // builtin.NUM_HEADS,
     vocab_size=VOCAB_SIZE, max_positions=builtin.MAX_POSITIONS, is_tied=True,
 )  # fmt: skip
+SMOLLM2 = Shape(
+    num_layers=30, hidden=576, intermediate=1536, num_heads=9, num_kv_heads=3, head_dim=64, vocab_size=49152,
+    max_positions=8192, is_tied=True,
+)  # fmt: skip
 
 
 def _qwen3(num_layers: int, hidden: int, intermediate: int, num_heads: int, is_tied: bool = True) -> Shape:

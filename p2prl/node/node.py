@@ -71,6 +71,7 @@ from p2prl.planning.hardware import free_memory
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node, spare_ram, total_memory
 from p2prl.planning.resources import child_threads, torchrun_world_size
 from p2prl.recipe import Recipe
+from p2prl.recipe.rates import low_rate_warning
 from p2prl.records import Hello
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
 from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, why_gpu_unused
@@ -371,6 +372,8 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             context.log.defer_notice("gpu_unused", *unused)
         if not_moved:
             context.log.defer_notice("weights_in_cache", not_moved, "keep the cache, or free some space and restart")
+        if plan and (warning := low_rate_warning(recipe, plan.num_parameters)):
+            context.log.warning(warning)
         # A successor may start from trained weights.
         start = context.home.start if recipe.start.step else model.weights
         memory = MemoryFiles(_memory_for_versions(config, plan), free_memory)

@@ -6,6 +6,7 @@ its version's weight files (`contents`).
 Metrics, plots and the page are all made from these records.
 """
 
+import math
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
@@ -248,11 +249,14 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
     recipe = stores.context.recipe
     best = best_trained(stores.evaluation.ranked)
     step_s = _step_s(stores)
-    steps_left = max(0, recipe.learner.last_version - stores.versions.head.step)
     at_start = stores.evaluation.history.reliable().get(recipe.start.step)
     functions_now = evaluation.score.functions if evaluation else {}
     functions_before = at_start.functions if at_start else {}
     team = _teamwork(stores)
+    growth = team.batch_growth(recipe.learner)
+    progress = recipe.progress(stores.versions.head.step, stores.versions.num_groups)
+    steps_left = math.ceil(max(0, recipe.learner.last_version - progress) / growth)
+    time_left_s = step_s * steps_left if step_s and recipe.learner.last_version else None
     return status.TrainingStatus(
         step=stores.versions.head.step,
         next_s=None if began_at is None else stores.context.now() - began_at,
@@ -276,7 +280,7 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
         last=metrics,
         learners=learner_rows(stores.versions.history()),
         bottleneck=limit.stage,
-        advice=with_program_name(limit.advice),
+        advice=with_program_name(bottleneck.advice(limit, time_left_s, step_s)),
         eval_functions={
             name: (functions_now.get(name), functions_before.get(name)) for name in recipe.reward.functions
         },
@@ -286,8 +290,10 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
         best_measure=score_name(recipe),
         last_version=recipe.learner.last_version,
         step_s=step_s,
-        time_left_s=step_s * steps_left if step_s and recipe.learner.last_version else None,
+        time_left_s=time_left_s,
+        expected_last_version=recipe.learner.last_version and stores.versions.head.step + steps_left,
         speed_up=team.speed_up if step_s else None,
+        step_speed_up=team.speed_up / growth if step_s and team.speed_up else None,
         own_work=team.work_of(stores.context.me),
     )
 

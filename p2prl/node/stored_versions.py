@@ -30,7 +30,7 @@ from p2prl.evaluation.curves import Rows
 from p2prl.evaluation.history import History, read_history
 from p2prl.evaluation.results import Evaluations, published_scores
 from p2prl.evaluation.scores import Measurement
-from p2prl.founder_code.consent import stored_bundle
+from p2prl.founder_code.consent import reads_trainer_state
 from p2prl.recipe import Recipe
 from p2prl.records import Hash, Manifest, Roster, Version
 from p2prl.runtime import codec
@@ -147,6 +147,16 @@ class StoredVersions:
         if step not in by_step:
             raise ConfigError(f"version {step} is older than what this node keeps. See what is here: p2prl weights")
         return by_step[step]
+
+    def progress(self, step: int) -> int:
+        """Return a version's `Recipe.progress`, from the nearest manifest that is kept."""
+        holder = self.swarm_containing(step)
+        counted = (
+            (each for each in holder.history() if each.version.step <= step)
+            if holder.recipe.learner.counts_rows
+            else ()
+        )
+        return holder.recipe.progress(step, max((each.num_groups for each in counted), default=0))
 
     def side_manifests(self) -> tuple[Manifest, ...]:
         """Return recent manifests that are not on the chain, as the node may follow one next."""
@@ -367,8 +377,7 @@ class StoredVersions:
 
     def _has_schedule_moved(self) -> bool:
         has_moved = len({reward_step(each.recipe) for each in self._origins()}) > 1
-        bundle = stored_bundle(self.recipe, self.home) if has_moved and self.recipe.has_reward_code else None
-        return bundle is not None and any(b"trainer_state" in content for content in bundle.files.values())
+        return has_moved and reads_trainer_state(self.recipe, self.home)
 
     def worse_than_best(self, step: int) -> str:
         """Return a warning if the last score up to `step` is clearly below that of a version that is here, or ""."""

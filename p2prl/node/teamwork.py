@@ -5,6 +5,7 @@ from itertools import islice
 from statistics import fmean
 
 from p2prl.planning.footprint import measured_pace
+from p2prl.recipe import LearnerSection
 from p2prl.records import Manifest
 from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.chain.credit import groups_by_learner
@@ -22,6 +23,11 @@ class Teamwork:
         """Return what a machine has contributed: "rollouts", "gradients", both, or ""."""
         work = {"rollouts": short_peer_hash(peer) in self._workers, "gradients": peer in self._learners}
         return " and ".join(name for name, is_done in work.items() if is_done)
+
+    def batch_growth(self, learner: LearnerSection) -> float:
+        """Return the recent batches' size in multiples of the recipe's, and at least 1."""
+        size = fmean([len(each.group_ids) for each in self._recent] or [0])
+        return max(1.0, min(size, learner.max_batch) / learner.groups_per_step)
 
     @property
     def speed_up(self) -> float | None:

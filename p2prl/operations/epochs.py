@@ -7,6 +7,7 @@ from tomlkit import TOMLDocument
 from p2prl.environments import inspection
 from p2prl.environments.spec import spec_of
 from p2prl.errors import ConfigError
+from p2prl.founder_code.consent import reads_trainer_state
 from p2prl.groups.row_order import has_row_order
 from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.inspector import ask_inspector
@@ -43,11 +44,21 @@ def set_epochs(home: Home, document: TOMLDocument, epochs: float, reporter: Repo
     reporter.note(
         f"{KEY} = {last_version}: {epochs:g} times {num_rows:,} training rows, with {batch_size} in each step{after}"
     )
+    count_steps(document)
+    has_schedule = recipe.learner.versions or reads_trainer_state(recipe, home)  # which needs all of its steps
+    if recipe.revision >= 3 and recipe.learner.batch_growth > 1 and not has_schedule:
+        set_values(document, {"learner.counts_rows": True})
+        reporter.note("Where friends make the batches larger, the run ends after the same rows, in fewer versions.")
     if num_rows > 1 and not has_row_order(recipe, num_rows):
         reporter.warn(
             "This recipe draws its rows with replacement, so an epoch misses about a third of them. To reach them all, "
-            "it needs revision = 2 and no sampling.by_difficulty"
+            "it needs revision = 2 or later, and no sampling.by_difficulty"
         )
+
+
+def count_steps(document: TOMLDocument) -> None:
+    """Let the run end with exactly its `last_version`."""
+    document.get("learner", {}).pop("counts_rows", None)
 
 
 def warn_if_epochs_change(before: Recipe, after: Recipe, reporter: Reporter) -> None:

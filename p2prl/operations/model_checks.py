@@ -49,18 +49,6 @@ def set_model(
     `source`: None keeps the document's model. `options`: variables of its chat template. `user_keys`: the keys that the
     user set. `strings`: the prompts of new data, if they are strings.
     """
-    notes = _set_source(document, source, home, options, user_keys, strings)
-    return [*notes, *_spell_out_targets(document, home)]
-
-
-def _set_source(
-    document: TOMLDocument,
-    source: str | None,
-    home: Home,
-    options: Mapping[str, Any],
-    user_keys: Collection[str],
-    strings: Sequence[Sequence[Message]],
-) -> list[str]:
     section: Any = document.get("model", {})
     if source is None:
         if not options and not any(key.startswith(PROMPT_KEYS) for key in user_keys):
@@ -262,7 +250,7 @@ def _check_targets(recipe: Recipe, shape: Shape) -> None:
         )
 
 
-def _spell_out_targets(document: TOMLDocument, home: Home) -> list[str]:
+def spell_out_targets(document: TOMLDocument, home: Home) -> list[str]:
     """Replace "all-linear" by its layers where other names stand beside it, since nodes would ignore those."""
     recipe = recipe_of(document, "the new recipe")
     targets = set(recipe.learner.lora.targets)

@@ -30,10 +30,18 @@ from p2prl.operations.data_source import recall
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
 from p2prl.operations.epochs import check_epochs, set_epochs, warn_if_epochs_change
 from p2prl.operations.first_look import FirstLook, first_look
+from p2prl.operations.given_values import keep_as_given
 from p2prl.operations.gpus import Fit, fit, parse_gpus
-from p2prl.operations.model_checks import cached_model, check_source, read_chat_template, require_room, set_model
+from p2prl.operations.model_checks import (
+    cached_model,
+    check_source,
+    read_chat_template,
+    require_room,
+    set_model,
+    spell_out_targets,
+)
 from p2prl.operations.objective_check import check_changed_objective
-from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB, apply_presets, is_starter, keys_selecting_objective
+from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB, apply_presets, is_starter, keys_selecting_objective, shape_of
 from p2prl.operations.prompt_format import strings_of
 from p2prl.operations.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.reporter import Reporter
@@ -41,7 +49,7 @@ from p2prl.operations.reward_file import RewardFile
 from p2prl.operations.settings import dotted
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
-from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine
+from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine, prefer_adapter
 from p2prl.operations.trl_config import Translation, translate
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
@@ -109,14 +117,22 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         _set_task(home, document, origin, request, task, reporter)
     _set_settings(document, request)
     strings = strings_of(home, document, task)
-    fitting = None if request.gpus is None else _fit(home, document, request, request.gpus, reporter)
+    fitting = None
+    if request.gpus is not None:
+        _prefer_adapter(home, document, origin, request, request.model)
+        fitting = _fit(home, document, request, request.gpus, reporter)
     model = request.model if adapter is None else _with_rounding(merged_source(home, adapter, reporter), request.model)
     if fitting is not None and fitting.is_rounded:
         model = (model or origin.model.source) + ROUNDED
     for note in set_model(document, model, home, request.template_options, request.settings, strings):
         reporter.note(note)
+    _prefer_adapter(home, document, origin, request)
+    for note in spell_out_targets(document, home):
+        reporter.note(note)
     _set_training(home, document, origin, request, reporter)
     _keep_model_path(home, document, request)
+    if document.get("revision", 1) >= 3:  # earlier revisions keep the swarm ids that their releases wrote
+        keep_as_given(home, document, request.settings, reporter)
     if request.epochs is not None:
         set_epochs(home, document, request.epochs, reporter)
     else:
@@ -452,23 +468,38 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
     recipe_of(document, str(request.path))  # a wrong key is refused before the model is downloaded
 
 
+def _prefer_adapter(
+    home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, source: str | None = None
+) -> None:
+    """A copy of a founder's recipe keeps its kind of training, unless it gets another model, or is told otherwise."""
+    recipe = recipe_of(document, str(request.path))
+    source = source or recipe.model.source
+    is_same_model = source.partition("@")[0] == origin.model.source.partition("@")[0]
+    has_model = request.model is not None or source.startswith("hf:")  # one starter only has a placeholder
+    is_new_model = has_model and (is_starter(origin) or not is_same_model)
+    is_changed = is_new_model or recipe.learner.training != origin.learner.training
+    if recipe.revision >= 3 and is_changed and not source.startswith("builtin:"):
+        values = prefer_adapter(recipe, shape_of(source, home), request.settings)
+        set_values(document, {f"learner.{key}": value for key, value in values.items()})
+
+
 def _set_training(
     home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, reporter: Reporter
 ) -> None:
     """Choose the kind of training and the rate, unless the origin's own were made for this model and this kind."""
     recipe = recipe_of(document, str(request.path))
     is_new_model = request.model is not None and (is_starter(origin) or recipe.model.hash != origin.model.hash)
-    if request.epochs is not None:  # the run gets an end, which keeps its batch from growing
+    if request.epochs is not None and recipe.revision < 3:  # the run gets an end, which keeps its batch from growing
         recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"last_version": 1})})
     is_changed = is_new_model or recipe.learner.training != origin.learner.training
     if recipe.revision > 1 and is_changed and not recipe.model.source.startswith("builtin:"):
         hardware = idle_machine() if is_new_model and request.gpus is None else None
-        choice = choose_training(recipe, find_shape(recipe.model.source, home.models), hardware, request.settings)
+        choice = choose_training(recipe, shape_of(recipe.model.source, home), hardware, request.settings)
         set_values(document, {f"learner.{key}": value for key, value in choice.values.items()})
         for note in choice.notes:
             reporter.note(note)
     elif recipe.learner.max_step_kl and recipe.batch_scale != origin.batch_scale:
-        for key, value in follow_batch(recipe, origin, find_shape(recipe.model.source, home.models)).items():
+        for key, value in follow_batch(recipe, origin, shape_of(recipe.model.source, home)).items():
             if f"learner.{key}" not in request.settings and value != getattr(recipe.learner, key):
                 set_values(document, {f"learner.{key}": value})
                 reporter.note(f"learner.{key} = {value}: it follows the size of the batch")

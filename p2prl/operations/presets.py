@@ -7,9 +7,12 @@ import tomlkit
 from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
+from p2prl.models.load import model_folder
+from p2prl.models.shape import SMOLLM2, Shape, find_shape
 from p2prl.operations.document import Settings, editable_copy, replace_objective, set_needs, set_values
 from p2prl.recipe import Recipe, presets
 from p2prl.recipe.sections import SURPLUS_SCREENING
+from p2prl.runtime.paths import Home
 
 # The starter recipes. They keep older settings, so that their swarm ids don't change.
 FOR_BUILTIN = "addition"
@@ -27,6 +30,14 @@ OWN_SURPLUS_RULES = ("learner.screening", "learner.fill_step", "sampling.hard_gr
 def is_starter(recipe: Recipe) -> bool:
     """Whether the recipe has the settings of a starter, whatever its name and file."""
     return any(recipe.swarm_id == recipes.find(name)[0].swarm_id for name in (FOR_BUILTIN, FOR_HUB, SMALL, LARGE))
+
+
+def shape_of(source: str, home: Home) -> Shape:
+    """Like `find_shape`, but a starter can be copied without a connection to the Hub."""
+    is_starters = source == recipes.find(FOR_HUB)[0].model.source
+    return (
+        SMOLLM2 if is_starters and not model_folder(source, home.models).is_dir() else find_shape(source, home.models)
+    )
 
 
 def demo_recipe() -> str:

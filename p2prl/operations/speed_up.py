@@ -3,7 +3,7 @@
 import math
 from typing import NamedTuple
 
-from p2prl.allocation import gradients
+from p2prl.allocation import bottleneck, gradients
 from p2prl.planning.machine import MachinePlan
 from p2prl.recipe import Recipe
 from p2prl.versions.chain.pieces import piece_size
@@ -19,7 +19,10 @@ CPU_LOAD_S = 12e-9  # for each parameter, in which one thread loads a version; d
 
 
 class SpeedUp(NamedTuple):
-    """`factor` compares the groups that are trained on in a given time."""
+    """`factor` compares the groups that are trained on in a given time, and `step_factor` the steps.
+
+    The time to a reward gains the latter if larger batches save no steps, and at best the former.
+    """
 
     num_workers: int
     factor: float
@@ -28,13 +31,24 @@ class SpeedUp(NamedTuple):
     bottleneck: str  # generation or training
     num_learners: int = 1
     num_groups: int = 0  # in a step
+    step_factor: float = 1.0
+    joining_s: float = 0.0  # until friends have the model and help
+    run_s: tuple[float, float] | None = None  # of a run with an end: alone, and with the workers
 
 
 def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float = UP_MBIT) -> SpeedUp:
     """The plan's machine must be able to generate and to learn."""
     unshared = _with_workers(recipe, plan, num_workers)
     shared = _with_members(recipe, plan, num_workers, up_mbit) if recipe.plans_sharing else None
-    return shared if shared and shared.factor > unshared.factor else unshared
+    best = shared if shared and shared.factor > unshared.factor else unshared
+    joining_s = plan.model_bytes / (DOWN_MBIT * BYTES_PER_MBIT) + bottleneck.joining_s(plan.alone_s)
+    alone_s = (recipe.learner.last_version - recipe.progress(recipe.start.step, 0)) * plan.alone_s
+    together_s = min(alone_s, joining_s) + max(0.0, alone_s - joining_s) / best.factor
+    return best._replace(
+        step_factor=plan.alone_s / best.version_s,
+        joining_s=joining_s,
+        run_s=(alone_s, together_s) if alone_s > 0 else None,
+    )
 
 
 def broadcast_s(recipe: Recipe, delta_bytes: int, num_members: int, up_mbit: float = UP_MBIT) -> float:
@@ -87,7 +101,7 @@ def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: 
         finish_s=plan.turn_s + plan.optimiser_s,
         supply_s=(plan.draw_s + plan.learn_s) / (num_workers + 1),
     )
-    num_groups = gradients.best_batch([1.0] * batch_size, estimate, batch_size, learner.max_batch)
+    num_groups = gradients.batch_size(1.0, estimate, batch_size, learner.max_batch)
     growth = num_groups / batch_size
     shared = gradients.plan({number.to_bytes(4): 1.0 for number in range(num_groups)}, estimate)
     if shared is None:

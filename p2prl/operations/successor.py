@@ -33,6 +33,7 @@ from p2prl.operations.consent import settle_consent
 from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.epochs import check_epochs, set_epochs, warn_if_epochs_change
+from p2prl.operations.given_values import keep_as_given
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.model_checks import require_room
 from p2prl.operations.objective_check import check_changed_objective
@@ -119,14 +120,16 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     elif step is None:
         step = _first_step(versions, request)
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
+    keeps_count = draft.learner.counts_rows and request.epochs is None
+    saved_steps = versions.progress(step) - step if keeps_count else 0
     if not request.removal:  # a finished run may need a new owner too
-        _check_schedule(draft, step)
+        _check_schedule(draft, step, saved_steps)
     for peer in stopped_learners(versions):
         reporter.warn(
             f"The other learners have stopped {friendly_name(peer)}, so it is not a learner of the successor."
         )
     members = Members(home, parent.root_id)
-    takes_newest = request.step is None and not request.best and not parent.learner.is_finished(step)
+    takes_newest = request.step is None and not request.best and not parent.learner.is_finished(versions.progress(step))
     if takes_newest and members.owner == signer.peer_id and members.known() and not home.node_file.exists():
         reporter.warn(
             f"Your node is stopped at version {step}, and members may have trained on. They follow this recipe by "
@@ -145,7 +148,9 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     )
     if request.is_dry:
         return planned
-    recipe, text = (signed.recipe, signed.record.recipe) if signed else _start_from(home, versions, step, document)
+    recipe, text = (
+        (signed.recipe, signed.record.recipe) if signed else _start_from(home, versions, step, document, saved_steps)
+    )
     optimiser_step = carry_optimiser(origin_versions, recipe)
     takes_over = parent.invite_only and request.removal is not None
     link = signed or sign_successor(home, signer, versions, origin_versions, recipe, text, takes_over=takes_over)
@@ -299,6 +304,9 @@ def _edited_document(
     set_values(document, {key: value for key, value in request.settings.items() if key.startswith("reward")})
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
     renew_data(home, document, folder, given, reporter)
+    rate = before.learner.learning_rate
+    in_file = {"learner.learning_rate": rate} if rate != parent.learner.learning_rate else {}
+    keep_as_given(home, document, {**in_file, **request.settings}, reporter)
     return document
 
 
@@ -335,7 +343,9 @@ def _check_edit(home: Home, parent: Recipe, draft: Recipe, *, is_unchanged: bool
         )
 
 
-def _check_schedule(recipe: Recipe, step: int) -> None:
+def _check_schedule(recipe: Recipe, step: int, saved_steps: int) -> None:
+    if saved_steps and recipe.learner.is_finished(step + saved_steps):
+        raise ConfigError(f"the run has finished its epochs at version {step}. Add more with --epochs")
     if recipe.learner.is_finished(step):
         raise ConfigError(
             f"the run would continue from version {step}, but training ends at "
@@ -375,7 +385,9 @@ def _check_runs_here(home: Home, parent: Recipe, draft: Recipe, trust_code: bool
         )
 
 
-def _start_from(home: Home, versions: StoredVersions, step: int, document: TOMLDocument) -> tuple[Recipe, str]:
+def _start_from(
+    home: Home, versions: StoredVersions, step: int, document: TOMLDocument, saved_steps: int
+) -> tuple[Recipe, str]:
     """Save a version's weights for the successor; return that recipe, which names them, and its text."""
     parent = versions.recipe
     section = {
@@ -388,6 +400,8 @@ def _start_from(home: Home, versions: StoredVersions, step: int, document: TOMLD
     }
     if rate := _steered_rate(versions.swarm_containing(step), step, recipe_of(document, "the successor")):
         section["learning_rate"] = rate
+    if saved_steps:
+        section["saved_steps"] = saved_steps
     staged = home.start.parent / f".{os.getpid()}"
     try:
         if step:

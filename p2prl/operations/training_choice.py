@@ -3,7 +3,6 @@
 The command line, the wizard and the Python API all come here, with a model from the Hub or from a folder.
 """
 
-import math
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -13,18 +12,15 @@ from p2prl.models.shape import Shape
 from p2prl.operations.document import Settings
 from p2prl.planning.machine import Hardware, make_plan, measure_machine
 from p2prl.recipe import LearnerSection, Recipe
-from p2prl.recipe.presets import USUAL_RATES
+from p2prl.recipe.rates import LARGE, learning_rate, max_step_kl
 from p2prl.runtime.accelerator import first_gpu
 
-SMALL = 135e6  # parameters of the model on which SMALL_RATES were measured
-LARGE = 400e6  # above this, a model gets the rate that published runs of large models use
-SMALL_RATES = {"full": 3e-5, "lora": 6e-4}
-MAX_RATES = {"full": 1e-4, "lora": 1e-3}
-MAX_STEP_KL = 0.01
-LARGE_STEP_KL = 0.001  # published runs of large models move less than this
+SENDABLE = 2e6  # A home line sends the gradient of so many weights in the time of the round trips before it.
+RANK = 4
+LARGE_BATCH = 128  # completions. With fewer, a GPU's step is mostly fixed costs, and too short to share.
+FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.weight_decay", "learner.part_share")
 WARMUP_STEPS = 4
 SHARING = {"committee": 16, "part_share": 1.0, "batch_growth": 4}
-SCHEDULE_FREE_FACTOR = 4
 IDLE_GPU_SHARE = 0.9  # of a card's memory, beside a desktop
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
     {},
@@ -39,6 +35,30 @@ class Choice(NamedTuple):
 
     values: Settings
     notes: tuple[str, ...]
+
+
+def prefer_adapter(recipe: Recipe, shape: Shape, settings: Settings) -> Settings:
+    """Return values for [learner] with a small adapter, whose steps friends can share, if the `settings` allow it. Pure."""
+    learner = recipe.learner
+    is_lora = learner.training == "lora" or any(key.startswith("learner.lora") for key in settings)
+    if settings.get("learner.training") == "full" or (shape.size <= SENDABLE and not is_lora):
+        return {}
+    values: dict[str, object] = {"training": "lora"}
+    if _keys_for_full_training(settings):
+        return values if is_lora else {}
+    if learner.lora.model_fields_set.isdisjoint({"rank", "alpha"}):
+        values["lora.rank"] = RANK
+    num_groups = LARGE_BATCH // recipe.sampling.group_size
+    if shape.size > LARGE and num_groups > learner.groups_per_step and "learner.groups_per_step" not in settings:
+        values["groups_per_step"] = num_groups
+        values["max_in_flight"] = settings.get("learner.max_in_flight", max(num_groups, learner.max_in_flight))
+    return values
+
+
+def _keys_for_full_training(settings: Settings) -> list[str]:
+    """Return the given keys whose values would mean something else for an adapter."""
+    neutral = {"learner.optimiser": "adamw", "learner.weight_decay": 0, "learner.part_share": 1}
+    return [key for key in FULL_TRAINING_KEYS if key in settings and settings[key] != neutral.get(key)]
 
 
 def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, settings: Settings) -> Choice:
@@ -62,9 +82,9 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     values |= _sharing(recipe, values, shape, settings)
     learner = recipe.learner.model_copy(update=values)
     if "learner.learning_rate" not in settings:
-        values["learning_rate"] = learning_rate(learner, shape.size, recipe.batch_scale)
+        values["learning_rate"] = learning_rate(recipe.model_copy(update={"learner": learner}), shape.size)
         if learner.optimiser == "adamw":
-            values["max_step_kl"] = _step_kl(shape.size, recipe.batch_scale)
+            values["max_step_kl"] = max_step_kl(recipe, shape.size)
             values["warmup_steps"] = learner.warmup_steps or WARMUP_STEPS
         values |= {key: settings[f"learner.{key}"] for key in values if f"learner.{key}" in settings}
     kind = f"LoRA of rank {learner.lora.rank}" if learner.training == "lora" else "Full training"
@@ -74,9 +94,15 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
         f"{recipe.sampling.group_size} completions, of up to {recipe.sampling.max_new_tokens} tokens."
     )
     if values.get("max_step_kl"):
-        notes[-1] += " That rate is an upper limit, which the leader lowers by itself where needed."
+        notes[-1] += " The leader adapts that rate to each batch, and lowers it where needed."
     if recipe.revision > 1 and "learner.committee" not in settings:
-        notes[-1] += f" {_sharing_note(learner)}"
+        notes[-1] += f" {_sharing_note(learner, shape)}"
+    misses_adapter = learner.training == "full" and shape.size > SENDABLE and "learner.training" not in settings
+    if recipe.revision >= 3 and misses_adapter and (keys := _keys_for_full_training(settings)):
+        notes.append(
+            f"All weights are trained because you set {' and '.join(keys)}. Without that, the recipe gets LoRA: it needs "
+            "less memory, writes far less to the disk, and lets friends share its steps over home connections."
+        )
     return Choice(values, tuple(notes))
 
 
@@ -93,47 +119,25 @@ def _sharing(recipe: Recipe, mode: Settings, shape: Shape, settings: Settings) -
     return {key: value for key, value in values.items() if key not in stated}
 
 
-def _sharing_note(learner: LearnerSection) -> str:
+def _sharing_note(learner: LearnerSection, shape: Shape) -> str:
     if learner.committee == 1:
         return (
             "Other machines only generate rollouts. To share the training, set learner.committee, preferably with LoRA."
         )
     growth = f", in steps of up to {learner.max_batch} groups" * (learner.max_batch > learner.groups_per_step)
-    advice = " Over home connections, that usually takes learner.training=lora." * (learner.training == "full")
+    is_large = learner.training == "full" and shape.size > SENDABLE
+    advice = " Over home connections, that usually takes learner.training=lora." * is_large
     return f"Other machines share the training wherever that saves time{growth}.{advice}"
-
-
-def learning_rate(learner: LearnerSection, num_parameters: int, batch_scale: float) -> float:
-    """Return the rate for a model of this size. Pure.
-
-    A small model's rate was chosen on a small batch, and grows with the square root of `batch_scale`, as is usual for Adam.
-    The rate of large models comes from runs with large batches, so it stays.
-    """
-    if num_parameters > LARGE:
-        rate = USUAL_RATES[learner.training]
-    else:
-        rate = min(MAX_RATES[learner.training], SMALL_RATES[learner.training] * SMALL / num_parameters)
-        rate = float(f"{rate:.1g}") * math.sqrt(batch_scale)
-    if learner.optimiser == "schedule_free":
-        rate *= SCHEDULE_FREE_FACTOR
-    return float(f"{rate:.2g}")
-
-
-def _step_kl(num_parameters: int, batch_scale: float) -> float:
-    return LARGE_STEP_KL if num_parameters > LARGE else round(MAX_STEP_KL * batch_scale, 3)
 
 
 def follow_batch(recipe: Recipe, origin: Recipe, shape: Shape) -> Settings:
     """Return the rate and the brake for a changed batch, unless the founder has changed either of them. Pure."""
 
-    def chosen(batch_scale: float) -> Settings:
-        return {
-            "learning_rate": learning_rate(origin.learner, shape.size, batch_scale),
-            "max_step_kl": _step_kl(shape.size, batch_scale),
-        }
+    def chosen(of: Recipe) -> Settings:
+        return {"learning_rate": learning_rate(of, shape.size), "max_step_kl": max_step_kl(of, shape.size)}
 
-    is_unchanged = all(getattr(recipe.learner, key) == value for key, value in chosen(origin.batch_scale).items())
-    return chosen(recipe.batch_scale) if is_unchanged else {}
+    is_unchanged = all(getattr(recipe.learner, key) == value for key, value in chosen(origin).items())
+    return chosen(recipe) if is_unchanged else {}
 
 
 def idle_machine() -> Hardware:

@@ -25,8 +25,8 @@ from p2prl.operations.document import set_values
 from p2prl.operations.presets import LORA_RATE, SMALL_RATE
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
-from p2prl.operations.training_choice import SMALL, learning_rate
 from p2prl.recipe import Recipe
+from p2prl.recipe.rates import SMALL, learning_rate
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
@@ -210,7 +210,7 @@ def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
     is_lora = recipe.learner.training == "lora"
     suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
     if recipe.revision > 1:
-        suggested = learning_rate(recipe.learner, num_parameters, recipe.batch_scale)
+        suggested = learning_rate(recipe, num_parameters)
     with_lora = " with LoRA" if is_lora else ""
     why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
     return Proposal(key, rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why)

@@ -22,7 +22,7 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 from p2prl import __version__
 from p2prl.errors import ConfigError
 from p2prl.recipe import admission_key
-from p2prl.recipe.presets import MAX_BATCH_SCALE, TUNED_BATCH
+from p2prl.recipe.presets import MAX_BATCH_SCALE, MAX_BATCH_SCALE_OF_REVISION_2, TUNED_BATCH
 from p2prl.recipe.sections import (
     MIXTURE,
     EnvironmentSection,
@@ -283,12 +283,19 @@ class Recipe(Section):
     def batch_scale(self) -> float:
         """A step's completions, in multiples of the batch on which new recipes' rates were chosen, within bounds."""
         num_completions = self.learner.groups_per_step * self.sampling.group_size
-        return min(max(1.0, num_completions / TUNED_BATCH), MAX_BATCH_SCALE)
+        highest = MAX_BATCH_SCALE if self.revision >= 3 else MAX_BATCH_SCALE_OF_REVISION_2
+        return min(max(1.0, num_completions / TUNED_BATCH), highest)
 
     @property
     def needs_base(self) -> bool:
         """Whether a learner needs the weights of version 0 beside those that it trains."""
         return self.learner.training == "lora" or bool(self.objective.kl_base)
+
+    def progress(self, step: int, num_groups: int) -> int:
+        """Return how far a version is on the way to `learner.last_version`, after so many groups of this recipe."""
+        if not self.learner.counts_rows:
+            return step
+        return self.parent.saved_steps + max(step, self.parent.step + num_groups // self.learner.groups_per_step)
 
     def may_learn(self, peer_id: str) -> bool:
         """Whether the recipe lets this peer train. `Rosters.may_learn` also checks a public swarm's signed learner list."""

@@ -329,9 +329,9 @@ class LearnerSection(Section):
     groups_per_step: Annotated[int, Field(ge=1, le=1024)] = 32
     """The batch size, in groups."""
     batch_growth: Annotated[int, Field(ge=1, le=16)] = 1
-    """While a committee shares the steps, the leader may double the batch, up to this many times `groups_per_step`. It has
-    no effect with `last_version` or `fill_step`. `p2prl recipe new` writes 4 beside a committee, unless
-    you set the batch size."""
+    """While a committee shares the steps, the batch grows with the square root of its capacity, up to this many times
+    `groups_per_step`. It has no effect with `fill_step`, nor with a `last_version` without `counts_rows`.
+    `p2prl recipe new` writes 4 beside a committee, unless you set the batch size."""
     fill_step: bool = False
     """Experimental. Groups with equal rewards have no gradient. With true they don't count in `groups_per_step`, so that a
     step waits for others."""
@@ -355,8 +355,8 @@ class LearnerSection(Section):
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
     """The learning rate before the step size factors."""
     max_step_kl: Annotated[float, Field(ge=0, le=10)] = 0.0
-    """The leader lowers the rate while a step moves the policy by more than this KL divergence per token, and for
-    a batch with few groups or little entropy; 0: never. `p2prl recipe new` writes it for a real model, unless you
+    """The leader lowers the rate while a step moves the policy by more than this KL divergence per token, and adapts it
+    to each batch's size and entropy; 0: neither. `p2prl recipe new` writes it for a real model, unless you
     give a learning rate."""
     optimiser: Literal["adamw", "schedule_free"] = "adamw"
     """schedule_free averages the iterates instead of decaying the rate, and needs about four times the rate. It is
@@ -372,6 +372,9 @@ class LearnerSection(Section):
     last_version: Annotated[int, Field(ge=0, le=10**9)] = 0
     """Training ends with this version, and nodes then idle until the run is continued; 0: it never ends. `--epochs` of
     `p2prl recipe new` and `recipe continue` computes it."""
+    counts_rows: bool = False
+    """Training also ends once it has used as many rows as `last_version` steps of `groups_per_step` groups would, so the
+    batch may grow. `--epochs` writes it."""
     max_grad_norm: Annotated[float, Field(gt=0)] = 1.0
     """Clip gradients to this norm."""
     relative_grad_norm: Annotated[float, Field(ge=0)] = 1.0
@@ -421,8 +424,8 @@ class LearnerSection(Section):
 
     @property
     def max_batch(self) -> int:
-        """The size up to which a shared batch may grow. A run with an end keeps its size, and so its number of epochs."""
-        is_fixed = self.last_version or self.fill_step
+        """The size up to which a shared batch may grow. A run with a fixed number of steps keeps its size."""
+        is_fixed = (self.last_version and not self.counts_rows) or self.fill_step
         return self.groups_per_step if is_fixed else min(self.batch_growth * self.groups_per_step, 1024)
 
     @property
@@ -489,6 +492,8 @@ class ParentSection(Section):
     """The swarm that trained that version: `swarm`, or an earlier one."""
     learning_rate: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """The rate to which `learner.max_step_kl` had lowered that version's step; 0: begin with the recipe's rate."""
+    saved_steps: Annotated[int, Field(ge=0, le=2**40)] = 0
+    """With `learner.counts_rows`, the steps that grown batches had saved until that version."""
 
     @model_validator(mode="after")
     def _is_complete(self) -> "ParentSection":

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from blake3 import blake3
 
-from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit
+from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit, cap_from_versions
 from p2prl.allocation.supply import MIN_S
 from p2prl.allocation.window import SamplingWindow
 from p2prl.core.context import NodeContext
@@ -220,10 +220,9 @@ class RolloutLoop:
             return max(allowed / learner.max_screening, self._num_to_fill_in())
         if allowed == learner.max_quota:
             # Groups are scarce, and a distant worker needs more of them in flight for the same throughput.
-            return allowed * self._groups.outbox.outcomes.stretch(
-                self._batch_s if math.isfinite(self._batch_s) else 0.0
-            )
-        return allowed
+            allowed *= self._groups.outbox.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
+        history = (manifest for _, manifest in self._versions.history())
+        return min(allowed, cap_from_versions(self._context.me, history, learner))
 
     def _num_to_fill_in(self) -> int:
         """Return how many groups of the next batch are left to a leader that is alone, or only fills in for workers.
@@ -236,7 +235,7 @@ class RolloutLoop:
         if not (self._leadership.leads and fills_in):
             return 0
         num_supplied = num_slots([row.has_advantage for row in self._groups.to_train() if not row.own], recipe)
-        return recipe.learner.groups_per_step - num_supplied
+        return (self._leadership.quota().batch_size or recipe.learner.groups_per_step) - num_supplied
 
     async def _wait_for_batches_below(self, number: int) -> None:
         """Wait until fewer than `number` batches are in flight. Re-raises errors of batches and background tasks."""

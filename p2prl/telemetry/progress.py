@@ -11,6 +11,17 @@ def progress_text(step: int, goal: int, step_s: float | None) -> str:
     return f"{text}, about {_rough((goal - step) * step_s)} left"
 
 
+def pace_text(training: TrainingStatus) -> str:
+    """Compare the swarm with its leader alone. More rollouts shorten a run only as far as the model learns from them."""
+    if not training.speed_up:
+        return ""
+    text = f"about {training.speed_up:.1f} times the rollouts of the leader alone"
+    if training.step_speed_up and training.step_speed_up < training.speed_up:
+        text += f", in {training.step_speed_up:.1f} times as many steps"
+    text += "; the time to a reward usually gains less"
+    return text + (f"; this node contributes {training.own_work}" if training.own_work else "")
+
+
 def _rough(duration_s: float) -> str:
     for unit, unit_s in (("days", 86400), ("h", 3600), ("min", 60)):
         if duration_s >= 2 * unit_s:

@@ -183,6 +183,8 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     step_s: float | None = None  # between recent versions; None while nobody leads
     time_left_s: float | None = None  # until last_version, at that pace
     speed_up: float | None = None  # the recent pace over that which the leader estimates for itself alone
+    step_speed_up: float | None = None  # the same in steps instead of rollouts; lower where the batch has grown
+    expected_last_version: int = 0  # below last_version where grown batches use up the run's rows sooner
     own_work: str = ""  # as `PeerRow.work`, of this node
 
 

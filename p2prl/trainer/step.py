@@ -18,7 +18,7 @@ from torch import Tensor
 
 from p2prl.errors import BatchError
 from p2prl.objectives.batch import Batch
-from p2prl.objectives.ess import lr_multiplier, usable_rho_on
+from p2prl.objectives.ess import usable_rho_on
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_completion
 from p2prl.objectives.penalties import base_kl, entropy_gap
 from p2prl.planning.trainer import saturating_tokens_for
@@ -45,11 +45,10 @@ from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.score_step import Pass, scored_step
 from p2prl.trainer.steering import allowed_rate
 from p2prl.trainer.step_size import (
-    batch_factor,
+    BatchFacts,
     gradient_factor,
-    remaining_share,
+    step_size,
     unsolved_share,
-    warmup_share,
 )
 from p2prl.trainer.whole_groups import BatchLoss, LossOf, backward_oversized, backward_passes
 
@@ -215,20 +214,21 @@ def apply_gradient(
     rho = step_size_ess(partial_grad, recipe).rho
     if partial_grad.num_completions:
         rho_on = usable_rho_on(rho_on or rho)
-    multiplier = lr_multiplier(rho, rho_on, section.step_power)
-    if section.step_size == "none" and multiplier > 0:
-        multiplier = 1.0
     divisor = partial_grad.divisor(per)
     slices = chain.from_iterable(map(slices_of, partial_grad.gradient))
     norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
     norm = math.hypot(*policy.ranks.all_gather(math.hypot(*norms))) / divisor
     solved_from = section.solved_from(partial_grad.maxima.get("reward_max", 0.0))
-    unsolved = unsolved_share(partial_grad.lowest, solved_from) if section.step_unsolved else 1.0
-    full_rate = allowed_rate(recipe, steered_rate)
-    rate = full_rate * multiplier * unsolved * remaining_share(policy.version.step, learner.versions)
-    if learner.max_step_kl:
-        rate *= batch_factor(partial_grad.num_groups, partial_grad.sums.get("entropy", 0.0), recipe)
-    rate *= policy.optimiser.warmup_factor * warmup_share(policy.version.step, learner.warmup_steps)
+    facts = BatchFacts(
+        num_groups=partial_grad.num_groups,
+        entropy=partial_grad.sums.get("entropy", 0.0),
+        unsolved=unsolved_share(partial_grad.lowest, solved_from),
+        rho=rho,
+        rho_on=rho_on,
+    )
+    allowed = allowed_rate(recipe, steered_rate)
+    size = step_size(recipe, allowed, facts, policy.version.step, policy.optimiser.warmup_factor)
+    rate = size.rate
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
     skipped = _reason_to_skip(partial_grad, rho, norm)
@@ -239,8 +239,8 @@ def apply_gradient(
         policy.apply([value.mul_(factor / divisor) for value in partial_grad.gradient], rate)
     used = {
         "lr": rate,
-        "lr_multiplier": multiplier,
-        "unsolved_multiplier": unsolved,
+        "lr_multiplier": size.staleness,
+        "unsolved_multiplier": size.unsolved,
         "solved_groups": float(sum(reward >= solved_from for reward, _ in partial_grad.lowest)),
         "grad_norm": norm,
         "grad_multiplier": factor,
@@ -248,7 +248,12 @@ def apply_gradient(
         "skipped": float(bool(skipped)),
     }
     if learner.max_step_kl:
-        used[STEERED_RATE] = full_rate
+        used |= {
+            STEERED_RATE: allowed,
+            "schedule_multiplier": size.schedule,
+            "batch_multiplier": size.batch,
+            "entropy_multiplier": size.entropy,
+        }
     return Step(step_metrics(partial_grad, per) | used, rho_on, skipped)
 
 

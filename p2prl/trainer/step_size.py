@@ -1,17 +1,61 @@
-"""Factors on the size of an optimiser step. Pure functions.
+"""The size of an optimiser step: `step_size` computes its learning rate, and reports each factor. Pure functions.
 
 Adam normalises by recent gradients, which has two drawbacks. Steps don't shrink as the task gets solved, which
 `unsolved_share` corrects. An unusually large gradient makes an unusually large step, which `gradient_factor` prevents.
-`objectives.ess.lr_multiplier` has the factor for stale completions.
 """
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
+from p2prl.objectives.ess import lr_multiplier
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import USUAL_RATES
 
 FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; docs/learning-rates.md has the runs
+MAX_RATE_GROWTH = 2.0  # A grown batch multiplies the rate by at most this.
+
+
+class BatchFacts(NamedTuple):
+    """What the step size needs to know about a batch."""
+
+    num_groups: int
+    entropy: float  # in nats, summed over all tokens
+    unsolved: float  # the share of its prompts
+    rho: float  # its effective sample size ratio
+    rho_on: float  # the same for on-policy completions
+
+
+class StepSize(NamedTuple):
+    """The rate that the recipe and the brake allow, and the factors on it."""
+
+    allowed: float
+    staleness: float
+    unsolved: float
+    schedule: float  # warm-up and decay
+    batch: float
+    entropy: float
+
+    @property
+    def rate(self) -> float:
+        return math.prod(self)
+
+
+def step_size(recipe: Recipe, allowed: float, facts: BatchFacts, step: int, optimiser_warmup: float = 1.0) -> StepSize:
+    """Return the size of the step after version `step`. A founder's own rate has no brake, and does not follow the batch."""
+    objective = recipe.objective
+    learner = recipe.learner
+    staleness = lr_multiplier(facts.rho, facts.rho_on, objective.step_power)
+    growth = min(facts.num_groups, learner.max_batch) / learner.groups_per_step
+    batch = min(math.sqrt(growth), MAX_RATE_GROWTH) if learner.max_step_kl else 1.0
+    return StepSize(
+        allowed=allowed,
+        staleness=1.0 if objective.step_size == "none" and staleness > 0 else staleness,
+        unsolved=facts.unsolved if objective.step_unsolved else 1.0,
+        schedule=optimiser_warmup * warmup_share(step, learner.warmup_steps) * remaining_share(step, learner.versions),
+        batch=batch,
+        entropy=min(1.0, _entropy_limit(facts.entropy, recipe) / batch) if learner.max_step_kl and batch else 1.0,
+    )
 
 
 def unsolved_share(lowest: Sequence[tuple[float, float]], solved_from: float) -> float:
@@ -33,17 +77,14 @@ def warmup_share(step: int, warmup_steps: int) -> float:
     return min(1.0, (step + 1) / warmup_steps) if warmup_steps else 1.0
 
 
-def batch_factor(num_groups: int, entropy: float, recipe: Recipe) -> float:
-    """Return the share of the learning rate for a small batch. Adam's rate scales with the square root of a batch's size.
+def _entropy_limit(entropy: float, recipe: Recipe) -> float:
+    """Return the highest multiple of the recipe's rate that a batch with this summed entropy bears.
 
-    A batch is small if it is short of groups, or if its `entropy`, summed over all tokens, is low. Its gradient then rests
-    on a few uncertain tokens, and full steps undo what the model knows. Low entropy alone never takes the rate
-    below the usual one of large models.
+    With little entropy, the gradient rests on a few uncertain tokens, and full steps undo what the model knows. That alone
+    never takes the rate below the cautious one of large models.
     """
-    learner = recipe.learner
-    lowest = (USUAL_RATES[learner.training] / learner.learning_rate) ** 2
-    entropy_share = entropy / (FULL_BATCH_ENTROPY * recipe.batch_scale)
-    return math.sqrt(min(1.0, num_groups / learner.groups_per_step, max(lowest, entropy_share)))
+    lowest = USUAL_RATES[recipe.learner.training] / recipe.learner.learning_rate
+    return math.sqrt(max(lowest**2, entropy / (FULL_BATCH_ENTROPY * recipe.batch_scale)))
 
 
 def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:

@@ -226,7 +226,8 @@ class Versions:
     @property
     def is_finished(self) -> bool:
         """Whether the head is the recipe's last version."""
-        return self._context.recipe.learner.is_finished(self.head.step)
+        recipe = self._context.recipe
+        return recipe.learner.is_finished(recipe.progress(self.head.step, self.num_groups))
 
     @property
     def is_head_valid(self) -> bool:

@@ -30,6 +30,12 @@ def test_the_time_to_a_reward_is_its_first_crossing():
     assert [time_to(curve, reward) for reward in (0.3, 0.5, 0.55, 0.7)] == pytest.approx([5.0, 10.0, 28.75, None])
 
 
+def test_training_rewards_count_at_the_time_of_the_version_that_sampled_them():
+    metrics = {"batch": [48, 48, 96], "age_mean": [0, 0, 0.5], "reward_mean": [0.2, 0.4, 0.9]}
+    stale = Run("task", "3", 0, held_out=[Point(0, 0.0, 0.1)], metrics=metrics, version_s=[10.0, 30.0, 99.0])
+    assert [time_to(stale.curve, reward) for reward in (0.2, 0.6, 0.95)] == pytest.approx([2.5, 12.5, None])
+
+
 def test_times_from_another_cpu_are_not_compared():
     def runs(time_s, cpu):
         return [Run("task", "", 0, held_out=[Point(0, 0.0, 0.1), Point(8, time_s, 0.5)], cpu=cpu)]
@@ -57,8 +63,8 @@ def test_workers_runs_use_audits_and_are_saved(recipe, tmp_path):
     shown = run(speed_up, *words, "--plot", tmp_path / "plot.png")
     assert [arm["name"] for arm in shown["arms"]] == ["alone", '16 workers, draws="dictated"']
     alone, swarm = read_lines(raw, Run)
-    assert set(alone.metrics["age_mean"]) == {0} and "pool_size" not in alone.metrics
-    assert max(swarm.metrics["pool_size"]) == 8 and "audit" in swarm.cpu_s
+    assert set(alone.metrics["age_mean"]) == {0}
+    assert max(swarm.metrics["batch"]) == 4 and "audit" in swarm.cpu_s
     assert (tmp_path / "plot.png").stat().st_size
     assert run(speed_up, *words) == shown and len(read_lines(raw, Run)) == 2
 

@@ -1,4 +1,4 @@
-"""A script that founded its swarm with 0.5.0 gets the same swarm from this release, and is told of the better settings."""
+"""A script that founded its swarm with an earlier release gets the same one today, and is told of better settings."""
 
 import subprocess
 import sys
@@ -29,7 +29,11 @@ p2prl.make_recipe("mine", model="./model", train=rows, rewards=brief, trust_code
 
 
 @pytest.mark.slow
-def test_a_script_of_the_last_release_goes_on_with_its_swarm(tmp_path):
+@pytest.mark.parametrize(
+    ("release", "better"),
+    [("0.5.0", "learner.longest_wait_s: 5.0 → 120.0"), ("0.6.0", "learner.learning_rate: 0.0002 → ")],
+)
+def test_a_script_of_an_earlier_release_goes_on_with_its_swarm(tmp_path, release, better):
     def run(*python, num_rows=60):
         command = [*python, "script.py", str(num_rows)]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
@@ -38,10 +42,10 @@ def test_a_script_of_the_last_release_goes_on_with_its_swarm(tmp_path):
 
     families.write(families.FAMILIES["llama"], tmp_path / "model")
     (tmp_path / "script.py").write_text(SCRIPT)
-    founded, _ = run(*launcher_of("0.5.0", tmp_path)[:-2])
+    founded, _ = run(*launcher_of(release, tmp_path)[:-2])
     again, said = run(sys.executable)
-    assert (founded.needs, again.swarm_id) == ("0.5.0", founded.swarm_id)
-    assert "learner.longest_wait_s: 5.0 → 120.0" in said and "recipe continue" in said
+    assert (founded.needs, again.swarm_id) == (release, founded.swarm_id)
+    assert better in said and "recipe continue" in said
 
     in_home = Home.locate(tmp_path / "home").of(founded.swarm_id).recipe_file  # as a node keeps it
     in_home.parent.mkdir(exist_ok=True)

@@ -265,6 +265,7 @@ class Learning(msgspec.Struct, frozen=True):
     tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
     revision: int = 1
     batch_growth: int = 1
+    counts_rows: bool = False
 
 
 class Scenario(msgspec.Struct, frozen=True):

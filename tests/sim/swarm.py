@@ -162,6 +162,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             screening=numbers.screening,
             surplus=numbers.surplus,
             batch_growth=numbers.batch_growth,
+            counts_rows=numbers.counts_rows,
             last_version=numbers.last_version,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),

@@ -185,6 +185,22 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
         shared = f"{speed_up.num_learners} machines share each step of {speed_up.num_groups} groups"
         outcome = shared if speed_up.num_learners > 1 else "sharing the steps would not pay"
         lines.append(f"with connections of {UP_MBIT} Mbit/s up and {DOWN_MBIT} down, {outcome}")
+    if speed_up.num_groups > recipe.learner.groups_per_step:
+        lines.append(
+            f"a reward comes at best {speed_up.factor:.1f} times as soon, and only {speed_up.step_factor:.1f} times if the "
+            "larger batch saves no steps, as on an easy task"
+        )
+    else:
+        lines.append(f"a reward comes at best {speed_up.factor:.1f} times as soon, since stale rollouts can teach less")
+    lines.append(
+        f"friends begin to help after about {format_duration(speed_up.joining_s)}, so a shorter run gains nothing"
+    )
+    if speed_up.run_s:
+        alone_s, together_s = speed_up.run_s
+        verdict = ": it is too short to gain much" if alone_s < 2 * speed_up.joining_s else ""
+        lines.append(
+            f"this run takes about {format_duration(alone_s)} alone, and {format_duration(together_s)} with them{verdict}"
+        )
     return "\n".join(lines)
 
 

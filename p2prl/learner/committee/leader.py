@@ -216,6 +216,10 @@ class Committee:
         rosters = self._context.rosters
         return not rosters.founder and rosters.may_learn(peer)
 
+    def has_matched(self, peer: str) -> bool:
+        """Whether a gradient of this member has passed this leader's check."""
+        return self._checks.has_matched(peer)
+
     async def should_check(self, unit: StepInput, peer: str, path: Path, *, is_sample: bool = False) -> bool:
         """Return whether to compute a partial gradient again. `is_sample`: the step's plan has set time aside for that."""
         is_suspicious = self.suspicion.must_recompute(unit, await asyncio.to_thread(reported_ratios, path))

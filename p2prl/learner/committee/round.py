@@ -38,8 +38,9 @@ class Round:
         self._timings = timings
         self._began_at = now
         self._patient_until = now + plan.patience_s
-        self._absent = set(plan.learners)  # they have not asked yet
+        self._absent = set(plan.learners)  # they have yet to ask for their main unit
         self._timed = set[str]()
+        self._unsampled = set(plan.sampled)
 
     @property
     def is_over(self) -> bool:
@@ -49,23 +50,35 @@ class Round:
         """Return an idle learner's work unit, or (). It gets the same one again if the reply was lost."""
         if peer not in self._learners:
             return ()
-        self._absent.discard(peer)
         if unit := self.units.get(peer):
             return unit.group_ids if unit.offered_at is None else ()
+        self._absent.discard(peer)
         awaits_members = now < self._patient_until and bool(self._absent or self.units)
         if peer in self._timed and awaits_members:
             return ()
         if peer == self._leader and not self._free:
             self._take_over(now)
         if group_ids := assign_groups(self._free, self._available(peer, now)).units.get(peer, ()):
+            if peer in self._unsampled:
+                group_ids = self._sample_of(peer, group_ids, now)
             self.units[peer] = Unit(group_ids, sum(map(self._free.pop, group_ids)), now)
         return group_ids
 
+    def _sample_of(self, member: str, group_ids: GroupIds, now: float) -> GroupIds:
+        """Return one group, so that its check is cheap, and keep the others until the member asks again."""
+        self._unsampled.remove(member)
+        largest = max(group_ids, key=self._sizes.__getitem__)  # it is the likeliest to have a gradient
+        if len(group_ids) > 1:
+            learner = self._learners[member]._replace(ready_s=now - self._began_at)
+            self._learners[member] = learner._replace(ready_s=learner.delivery_s(self._sizes[largest]))
+            self._absent.add(member)
+        return (largest,)
+
     def offer(self, peer: str, now: float) -> None:
-        """Note that a learner has computed its unit. Only its first is timed, since fixed costs dominate a leftover."""
+        """Note that a learner has computed its unit. Only its main unit is timed, since fixed costs dominate the others."""
         unit = self.units[peer]
         unit.offered_at = now
-        if peer not in self._timed:
+        if peer not in self._timed | self._absent:
             self._timed.add(peer)
             self._timings.record_compute_time(peer, unit.num_tokens, now - unit.begun_at)
 

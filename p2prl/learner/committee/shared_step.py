@@ -62,7 +62,7 @@ Outcome = tuple[StepInput, tuple[PartReceipt, ...], protocol.Reply | None]
 class _Gathering:
     step: StepInput
     round: Round
-    sampled: str
+    sampled: set[str]  # The next gradient of these members is checked.
     pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     arrived: deque[tuple[str, GroupIds, Path]] = field(default_factory=deque)
     added: dict[GroupIds, PartReceipt] = field(default_factory=dict)
@@ -125,12 +125,14 @@ class SharedSteps:
         sizes = {
             name: work_of(group, self._context.recipe) for name, group in zip(step.group_ids, step.groups, strict=True)
         }
+        self._committee.begin_step()
         plan = self._plan(sizes, waited_s)
         self._last_began_at = began_at
-        self._committee.begin_step()
         receipts = ()
         if plan is not None:
-            gathering = _Gathering(step, Round(self._context.me, plan, sizes, self._timings, began_at), plan.sampled)
+            gathering = _Gathering(
+                step, Round(self._context.me, plan, sizes, self._timings, began_at), set(plan.sampled)
+            )
             if failure := await self._gather(gathering, request, check):
                 return failure
             step = unit_of(step, [group for unit in gathering.added for group in unit])
@@ -163,12 +165,13 @@ class SharedSteps:
             return None
         self._num_unsampled += 1
         friends = [peer for peer in plan.learners if peer != me and self._committee.is_friend(peer)]
-        if self._num_unsampled < SAMPLE_EVERY or not friends:
-            return plan
-        self._num_unsampled = 0
-        sampled = min(friends, key=lambda peer: self._sampled_at.get(peer, -math.inf))
-        self._sampled_at[sampled] = self._context.now()
-        return gradients.with_sample(plan, sizes, me, sampled)
+        sampled = {peer for peer in friends if not self._committee.has_matched(peer)}
+        if self._num_unsampled >= SAMPLE_EVERY and friends:
+            self._num_unsampled = 0
+            due = min(friends, key=lambda peer: self._sampled_at.get(peer, -math.inf))
+            self._sampled_at[due] = self._context.now()
+            sampled.add(due)
+        return gradients.with_samples(plan, sizes, me, sampled) if sampled else plan
 
     def _claims(self) -> dict[str, Claim]:
         """Return the members whose trainers have lately asked for work, so none that is still starting."""
@@ -246,7 +249,8 @@ class SharedSteps:
             return reply
 
         max_norm = MAX_NORM_RATIO * max(self._norms, default=0.0) * math.sqrt(size)
-        is_due = await self._committee.should_check(unit, peer, path, is_sample=peer == gathering.sampled)
+        is_due = await self._committee.should_check(unit, peer, path, is_sample=peer in gathering.sampled)
+        gathering.sampled.discard(peer)
         reply = None if is_due else await add(max_norm)
         is_checked = is_due or (isinstance(reply, protocol.Added) and reply.norm > max_norm)
         if is_checked:

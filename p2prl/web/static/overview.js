@@ -168,7 +168,8 @@ function usage({ usage: used, status: { rates } }) {
 
 const startOf = (swarm) => (swarm.start_step ? `step ${number(swarm.start_step)}` : 'the start');
 
-function towardsEnd({ step, last_version: last, time_left_s: left }) {
+function towardsEnd({ step, last_version: latest, expected_last_version: expected, time_left_s: left }) {
+  const last = expected || latest;
   const time = left ? `, about ${seconds(left)} left` : '';
   return html`version ${number(step)} of ${number(last)}${time}${bar(step, last, 'Progress of the run')}`;
 }

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.delays import Delays
-from p2prl.allocation.gradients import Estimate, Learner, assign_groups, best_batch, plan, with_sample
+from p2prl.allocation.gradients import Estimate, Learner, assign_groups, batch_size, plan, with_samples
 from p2prl.allocation.quota import Quota
 from p2prl.allocation.screening import Candidate
 from p2prl.allocation.supply import Queue, Supply
@@ -50,8 +50,13 @@ def test_the_leader_steps_alone_where_sharing_does_not_pay(known):
 
 
 def test_a_check_is_planned_beside_the_others_work():
-    chosen = with_sample(plan(SIZES, estimate(*[EQUAL] * 3)), SIZES, "me", "a")
-    assert shares(chosen) == {"me": 7, "a": 1, "b": 8, "c": 8}
+    timings = Timings("me")
+    current = Round("me", with_samples(plan(SIZES, estimate(*[EQUAL] * 3)), SIZES, "me", "a"), SIZES, timings, 0.0)
+    first = {peer: len(current.ask(peer, 0.0)) for peer in ("me", "a", "b", "c")}
+    assert first["a"] == 1 and first["me"] < first["b"]
+    current.offer("a", 1.0)
+    current.arrive("a", 1.0)
+    assert len(current.ask("a", 1.0)) >= 4 and timings.token_s("a") == float("inf")
 
 
 def test_a_member_that_keeps_failing_is_tried_ever_more_rarely():
@@ -131,22 +136,27 @@ def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, 
     ("num_members", "member", "supply_s", "size"),
     [
         (0, EQUAL, 0, 8),
-        (3, EQUAL, 0, 8),
-        (15, EQUAL, 0, 16),
-        (15, Learner(1, 4), 0, 32),
-        (15, Learner(1, 4), 6, 8),
-        (15, Learner(1, 20), 0, 8),
+        (3, EQUAL, 0, 16),
+        (2, Learner(2), 0, 11),
+        (24, EQUAL, 0, 32),
+        (3, EQUAL, 99, 16),
+        (15, Learner(1, 40), 0, 8),
     ],
-    ids=["alone", "all are busy", "idle learners", "long transfers", "few groups", "very slow lines"],
+    ids=["alone", "four machines", "slow members", "the cap", "few groups", "very slow lines"],
 )
-def test_a_batch_grows_only_where_that_costs_little_time(num_members, member, supply_s, size):
+def test_a_shared_batch_grows_with_the_root_of_the_capacity(num_members, member, supply_s, size):
     learners = {"me": EQUAL} | dict.fromkeys(map(str, range(num_members)), member)
-    assert best_batch([1.0] * 8, Estimate("me", learners, 1.0, supply_s=supply_s), 8, 32) == size
+    assert batch_size(1.0, Estimate("me", learners, 1.0, supply_s=supply_s), 8, 32) == size
 
 
-def test_a_batch_keeps_its_size_while_no_other_is_clearly_better():
-    known = Estimate("me", {"me": EQUAL} | dict.fromkeys(map(str, range(7)), Learner(1, 2)), 1.0)
-    assert [best_batch([1.0] * 8, known, 8, 32, current) for current in (8, 16, 32)] == [8, 16, 32]
+@pytest.mark.parametrize(("num_tokens", "took_s", "token_s"), [(1, 3.0, 1.0), (12, 40.0, 3.0)], ids=["small", "slow"])
+def test_the_fixed_costs_of_a_small_unit_do_not_make_a_member_look_slow(num_tokens, took_s, token_s):
+    timings = Timings("me")
+    timings.record_lone_step(16, 16.0)
+    timings.record_compute_time("me", 12, 12.0)
+    timings.record_compute_time("a", num_tokens, took_s)
+    member = timings.estimate({"a": Claim()}, 0.0).learners["a"]
+    assert (member.token_s, member.delivery_s(num_tokens)) == pytest.approx((token_s, took_s))
 
 
 TIMES = st.sampled_from([0.5, 1.0, 2.0, 5.0, 1000.0])

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from benchmarks.traffic.scale import LEARNING, NETWORK
 from p2prl.allocation.delays import Delays
 from p2prl.allocation.demand import Demand, Stock, after_step
-from p2prl.allocation.quota import InFlightSlots, Quota, initial_quota
+from p2prl.allocation.quota import InFlightSlots, Quota, initial_quota, member_cap
 from p2prl.allocation.supply import Cycle
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Lease, Version
@@ -149,3 +149,9 @@ def test_100_samplers_draw_little_in_vain() -> None:
     assert trace.in_vain < 0.05
     assert sum(len(end.waiting) for end in trace.ends) < 6 * LEARNING.groups_per_step
     assert sum(step.at > 40.0 for step in trace.chain) > 0.9 * 80.0 / 1.6, "the learner never waits"
+
+
+def test_members_divide_the_groups_in_flight_by_their_speed_and_other_workers_have_no_cap():
+    speeds = {"fast": 300, "slow": 99, "crawling": 1}
+    caps = [member_cap(peer, speeds, 16) for peer in (*speeds, "volunteer")]
+    assert caps == pytest.approx([27.0, 8.91, 1.0, float("inf")])

@@ -1,6 +1,7 @@
 """A founder's edits of rewards and data reach the next recipe whole, and a new recipe tries its reward."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
 from p2prl.founder_code import consent
+from p2prl.node.stored_versions import StoredVersions
 from p2prl.operations.model_checks import rule_warnings
 from p2prl.operations.stored_rows import common_preamble
 from p2prl.recipe.sections import LINEAR_LAYERS
@@ -153,6 +155,27 @@ def test_no_lora_target_is_dropped_in_silence():
 def test_a_batch_that_the_founder_sets_later_stops_growing():
     found("--set", "learner.committee=4", "--set", "learner.batch_growth=4")
     assert continued("--set", "learner.groups_per_step=6")[0].learner.max_batch == 6
+
+
+@pytest.mark.slow
+def test_a_rate_that_the_founder_edits_later_is_never_exceeded_and_a_low_one_for_an_adapter_gets_a_warning():
+    keys = ("committee=4", "batch_growth=4", "training=lora", "optimiser=adamw", "max_step_kl=0.04")
+    before = found(*(f"--set=learner.{key}" for key in keys))
+    Path("mine.toml").write_text(re.sub("learning_rate = .*", "learning_rate = 1e-6", Path("mine.toml").read_text()))
+    after, said = continued()
+    assert (before.learner.max_batch, after.learner.max_batch) == (128, 32) and "meant for full training" in said
+
+
+@pytest.mark.slow
+def test_a_successor_goes_on_counting_rows_until_it_gets_another_end(monkeypatch):
+    end = found("--set=learner.committee=4", "--set=learner.batch_growth=4", "--epochs", "8").learner.last_version
+    monkeypatch.setattr(StoredVersions, "progress", lambda self, step: step + 3)
+    recipe = continued("--set", "eval.every=7")[0]
+    assert recipe.progress(step=1, num_groups=64) == 5 and recipe.learner.last_version == end
+    monkeypatch.setattr(StoredVersions, "progress", lambda self, step: end)
+    assert "--epochs" in p2prl(Path.cwd(), "recipe", "continue", "--set", "eval.every=9").output
+    assert continued("--epochs", "2")[0].progress(step=1, num_groups=64) == 2
+    assert continued("--set", "learner.last_version=9")[0].progress(step=1, num_groups=64) == 1
 
 
 @pytest.mark.slow

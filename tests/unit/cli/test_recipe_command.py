@@ -89,7 +89,7 @@ def test_new_fills_in_names_versions_and_hashes_and_keeps_comments(tmp_path: Pat
         "reasoning-gym==0.1.25",
     )
     assert made.environment.params == {"max_words": 5}
-    assert (made.learner.max_age, made.learner.learning_rate) == (4, 3e-5)
+    assert (made.learner.max_age, made.learner.learning_rate) == (4, 1.2e-3)
     assert "# Raise the learning rate with care" in path.read_text()
     assert made.swarm_id.hex() in result.output
     assert p2prl(tmp_path, "new", "mine", "--out", str(path)).exit_code == 2
@@ -177,7 +177,7 @@ def test_one_worker_can_fill_a_batch_of_a_new_recipe(tmp_path: Path, given: list
 
 @pytest.mark.parametrize("origin", ["addition", "smollm2-chain-sum", "school-maths", "qwen-five-tasks"])
 def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_path: Path, origin: str) -> None:
-    path, measured = made_from(tmp_path, origin), recipe_of(RunSpec("default", "fixed", 0, 0))
+    path, measured = made_from(tmp_path, origin, "learner.training=full"), recipe_of(RunSpec("default", "fixed", 0, 0))
     for_long_answers = {
         "step_size": "segments",
         "solved": "best",
@@ -233,7 +233,7 @@ def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "rate"), [("eval.every=9", 2e-4), ("objective.name=grpo", 2e-4), ("learner.training=lora", 2e-3)]
+    ("given", "rate"), [("eval.every=9", 4e-4), ("objective.name=grpo", 4e-4), ("learner.training=lora", 2e-3)]
 )
 def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path, given: str, rate: float) -> None:
     for number, origin in enumerate(("addition", str(made_from(tmp_path, "addition")))):
@@ -241,7 +241,7 @@ def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path, g
         result = p2prl(tmp_path, "new", "other", "--from", origin, "--model", model, "--set", given, "--out", str(path))
         assert result.exit_code == 0, result.output
         learner = recipe.load(path).learner
-        assert (learner.optimiser, learner.learning_rate) == ("adamw", rate)
+        assert (learner.optimiser, learner.learning_rate) == ("adamw", rate * (learner.groups_per_step / 8) ** 0.5)
 
 
 @pytest.mark.parametrize("origin", ["gepo-as-published", "addition-lora"])

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from benchmarks.harness.report import read_lines
 from benchmarks.swarms import sharing
 from p2prl import recipe as recipes
+from p2prl.allocation import bottleneck
 from p2prl.cli.main import group
 from p2prl.cli.render import status_text
 from p2prl.models.shape import MODELS
@@ -60,14 +61,38 @@ def test_the_status_says_what_limits_the_run_once_that_is_known():
     assert "limit" not in status_text(Status(), now)
 
 
-def test_the_prediction_is_within_a_quarter_of_the_simulated_swarms_whose_batch_did_not_grow():
+def test_the_prediction_is_within_a_quarter_of_the_simulated_swarms():
     results = [
         each
         for each in read_lines(Path(sharing.__file__).parents[1] / "results/sharing.jsonl", sharing.Result)
-        if each.predicted and each.groups == sharing.CASES[each.case].num_groups
+        if each.predicted
     ]
     assert len(results) > 5
     for result in results:
-        assert sharing.predicted(sharing.CASES[result.case]._replace(batch_growth=1)) == pytest.approx(
-            result.sharing, rel=0.25
-        ), result.case
+        assert sharing.predicted(sharing.CASES[result.case]) == pytest.approx(result.sharing, rel=0.25), result.case
+
+
+@pytest.mark.parametrize(("last_version", "is_short"), [(5, True), (10**6, False)])
+def test_plan_says_when_a_run_is_too_short_to_gain(tmp_path, last_version, is_short):
+    path = made_from(tmp_path, "addition", f"learner.last_version={last_version}")
+    words = ["--home", str(tmp_path), "plan", str(path), "--workers", "3"]
+    assert ("too short" in CliRunner().invoke(group, words).output) == is_short
+    alone_s, together_s = json.loads(CliRunner().invoke(group, [*words, "--json"]).stdout)["speed_up"]["run_s"]
+    assert (together_s < alone_s) != is_short
+
+
+def test_plan_and_status_tell_more_rollouts_from_more_steps():
+    recipe = sharing.recipe_of(sharing.CASES["4x4090"])
+    four = predict(recipe, make_plan(recipe, sharing.SHAPE, hypothetical_hardware("24GB")), 3)
+    assert four.factor == pytest.approx(2 * four.step_factor)
+    text = status_text(Status(training=TrainingStatus(speed_up=2.6, step_speed_up=1.3)), datetime.now(UTC))
+    assert "2.6 times the rollouts" in text and "1.3 times as many steps" in text
+
+
+def test_the_status_asks_for_no_workers_shortly_before_the_end():
+    limit = bottleneck.BOTTLENECKS[bottleneck.GENERATION]
+    assert ["more workers" in bottleneck.advice(limit, left_s, 5.0) for left_s in (None, 900.0, 20.0)] == [
+        True,
+        True,
+        False,
+    ]

@@ -1,5 +1,6 @@
 """A new recipe's kind of training, rate, batch and end follow from its model, its machine and its data."""
 
+import itertools
 import json
 
 import pytest
@@ -8,10 +9,12 @@ from msgspec.structs import replace
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
 from p2prl.operations.gpus import hypothetical_hardware
-from p2prl.operations.training_choice import choose_training
-from p2prl.trainer.step_size import batch_factor
+from p2prl.operations.training_choice import choose_training, prefer_adapter
+from p2prl.recipe import rates
+from p2prl.trainer.step_size import BatchFacts, step_size
 from tests import families
 from tests.unit.cli.test_own_data import p2prl
+from tests.unit.cli.test_recipe_command import made_from
 from tests.unit.planning.test_machine import SMOLLM2
 
 pytestmark = pytest.mark.usefixtures("prepare_in_process")
@@ -32,7 +35,7 @@ LARGE = min(MODELS.values(), key=lambda shape: abs(shape.size - 8e9))
         (LARGE, "24GB", {"learning_rate": 7e-5}, "lora", 7e-5),
     ],
 )
-def test_the_rate_follows_the_model_and_lora_is_taken_where_nothing_else_fits(shape, memory, given, training, rate):
+def test_revision_2_keeps_its_rates_and_takes_lora_only_where_nothing_else_fits(shape, memory, given, training, rate):
     recipe = FOR_HUB.model_copy(update={"learner": FOR_HUB.learner.model_copy(update=given)})
     settings = {f"learner.{key}": value for key, value in given.items()}
     choice = choose_training(recipe, shape, hypothetical_hardware(memory), settings)
@@ -54,11 +57,15 @@ def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, 
         values = choose_training(recipe, shape, None, {}).values
         return recipe.model_copy(update={"learner": recipe.learner.model_copy(update=values)})
 
+    def applied(recipe):
+        facts = BatchFacts(num_groups, 128.0, unsolved=1.0, rho=1.0, rho_on=1.0)
+        return step_size(recipe, recipe.learner.learning_rate, facts, step=100).rate
+
     small = chosen(SMOLLM2)
     assert (small.learner.learning_rate, small.learner.max_step_kl) == (rate, limit)
-    assert rate * batch_factor(num_groups, 128.0, small) == pytest.approx(1.5e-5, rel=0.02)
+    assert applied(small) == pytest.approx(1.5e-5, rel=0.02)
     large = chosen(LARGE)
-    assert (large.learner.learning_rate, batch_factor(num_groups, 128.0, large)) == (1e-6, 1.0)
+    assert large.learner.learning_rate == applied(large) == 1e-6
 
 
 @pytest.mark.parametrize(
@@ -83,6 +90,65 @@ def test_steps_are_shared_unless_gradients_are_huge_and_a_founders_batch_stays(s
         assert copied.values.keys().isdisjoint({"committee", "batch_growth"})
 
 
+def current(**learner):
+    return FOR_HUB.model_copy(update={"revision": 3, "learner": FOR_HUB.learner.model_copy(update=learner)})
+
+
+@pytest.mark.parametrize("training", ["full", "lora"])
+def test_the_rate_falls_smoothly_with_the_size_of_the_model(training):
+    by_size = [rates.learning_rate(current(training=training), int(1e5 * 1.05**power)) for power in range(280)]
+    assert all(0.8 * before <= after <= before for before, after in itertools.pairwise(by_size))
+
+
+def test_large_models_get_the_rates_of_published_runs():
+    size = MODELS["Qwen3 1.7B"].size
+    assert rates.learning_rate(current(training="lora", groups_per_step=32), size) == 5e-5
+    assert rates.learning_rate(current(), size) == 1e-6
+
+
+def test_only_a_tiny_model_is_trained_in_full_and_a_large_one_gets_a_larger_batch():
+    assert prefer_adapter(current(), replace(SMOLLM2, num_parameters=10**6), {}) == {}
+    for shape in MODELS.values():
+        values = prefer_adapter(current(), shape, {})
+        assert values == {"training": "lora", "lora.rank": 4, "groups_per_step": 16, "max_in_flight": 16}
+        assert "groups_per_step" not in prefer_adapter(current(), shape, {"learner.groups_per_step": 8})
+
+
+@pytest.mark.parametrize(
+    ("settings", "training", "rank"),
+    [
+        ("", "lora", 4),
+        ("learner.weight_decay=0.0", "lora", 4),
+        ("learner.lora.alpha=8", "lora", 16),
+        ("learner.lora.rank=8 learner.learning_rate=1e-3", "lora", 8),
+        ("learner.training=lora learner.learning_rate=1e-3", "lora", 16),
+        ("learner.learning_rate=1e-5", "full", 16),
+        ("learner.weight_decay=0.1", "full", 16),
+        ("learner.training=full", "full", 16),
+        ("revision=2", "full", 16),
+    ],
+)
+def test_a_new_recipe_has_a_small_adapter_unless_a_setting_was_meant_for_something_else(
+    tmp_path, settings, training, rank
+):
+    learner = recipes.load(made_from(tmp_path, "smollm2-chain-sum", *settings.split())).learner
+    assert (learner.training, learner.lora.rank) == (training, rank)
+
+
+def test_a_founder_who_gives_a_rate_is_told_what_lora_would_gain():
+    choice = choose_training(current(), SMOLLM2, None, {"learner.learning_rate": 3e-5})
+    assert "learner.learning_rate" in choice.notes[-1] and "LoRA" in choice.notes[-1]
+
+
+@pytest.mark.parametrize(("rate", "is_warned"), [(3e-5, True), (6e-4, False)])
+def test_a_later_rate_is_used_as_given_and_one_for_full_training_gets_a_warning(tmp_path, rate, is_warned):
+    origin = made_from(tmp_path, "smollm2-chain-sum").rename(tmp_path / "origin.toml")
+    result = new(tmp_path, "--from", origin, "--set", f"learner.learning_rate={rate}")
+    learner = recipes.load(tmp_path / "mine.toml").learner
+    assert (learner.learning_rate, learner.max_step_kl) == (rate, 0.0)
+    assert ("meant for full training" in result.output) == is_warned
+
+
 def new(tmp_path, *words):
     return p2prl(tmp_path, "recipe", "new", "mine", "--out", str(tmp_path / "mine.toml"), *map(str, words))
 
@@ -91,9 +157,10 @@ def new(tmp_path, *words):
 def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     folder = families.write(families.FAMILIES["llama"], tmp_path / "model")
     result = new(tmp_path, "--model", f"folder:{folder}", "--env", "addition", "--set", "learner.training=lora")
-    assert "LoRA of rank 16" in result.output, result.exception
+    assert "LoRA of rank 4" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
     lora = {"training": "lora", "learning_rate": 2e-3, "max_step_kl": 0.04, "warmup_steps": 4, "part_share": 1.0}
+    lora["lora"] = FOR_HUB.learner.lora.model_copy(update={"rank": 4})
     assert (made.learner, made.sampling) == (
         FOR_HUB.learner.model_copy(update=lora | {"surplus": 4, "committee": 16, "batch_growth": 4}),
         FOR_HUB.sampling,
@@ -119,6 +186,22 @@ def test_epochs_count_the_training_rows(tmp_path):
     origin = (tmp_path / "mine.toml").rename(tmp_path / "origin.toml")
     copied = new(tmp_path, "--from", origin, "--set", "learner.groups_per_step=2")
     assert "0.25 times as many rows" in copied.output and "as many rows" not in result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("argument", "max_batch"), [("answer", 128), ("trainer_state", 32)])
+def test_epochs_let_the_batch_grow_unless_the_reward_has_a_schedule(tmp_path, argument, max_batch):
+    rows = (json.dumps({"prompt": f"{number}+1=", "answer": str(number + 1)}) for number in range(100))
+    (tmp_path / "rows.jsonl").write_text("\n".join(rows))
+    (tmp_path / "reward.py").write_text(
+        f"def short(completions, {argument}, **_):\n    return [*map(len, completions)]\n"
+    )
+    task = ("--data", tmp_path / "rows.jsonl", "--reward", tmp_path / "reward.py")
+    new(tmp_path, *task, "--epochs", 3, "--set", "learner.committee=4", "--set", "learner.batch_growth=4")
+    origin = (tmp_path / "mine.toml").rename(tmp_path / "origin.toml")
+    assert recipes.load(origin).learner.max_batch == max_batch
+    new(tmp_path, "--from", origin, "--set", "learner.last_version=20")
+    assert recipes.load(tmp_path / "mine.toml").learner.max_batch == 32
 
 
 @pytest.mark.parametrize(

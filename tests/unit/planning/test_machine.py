@@ -7,17 +7,13 @@ from hypothesis import strategies as st
 
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
-from p2prl.models.shape import BUILTIN, MODELS, Shape
+from p2prl.models.shape import BUILTIN, MODELS, SMOLLM2
 from p2prl.planning.engine import MIN_PROMPT, Machine, Wish
 from p2prl.planning.machine import CPU_OVERHEAD, KNOWN_GPUS, Hardware, MachinePlan, apply_plan, make_plan
 from p2prl.planning.trainer import saturating_tokens
 from p2prl.recipe import Recipe, find
 
 QWEN = find("qwen-five-tasks")[0]
-SMOLLM2 = Shape(
-    num_layers=30, hidden=576, intermediate=1536, num_heads=9, num_kv_heads=3, head_dim=64, vocab_size=49152,
-    max_positions=8192, is_tied=True,
-)  # fmt: skip
 RANKS = {"relay": 0, "rollout": 1, "learner": 1, "full": 2}
 
 

@@ -8,6 +8,7 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.swarms import sharing
 from p2prl.cli.render import status_text
 from p2prl.learner.committee import shared_step
 from p2prl.node.peer_rows import peer_rows
@@ -68,9 +69,9 @@ def test_friends_get_one_unit_a_version_and_are_sampled_in_turn(monkeypatch):
         made = (await versions_in(swarm, 75))[1:]
         assert sum(gaps(made)) < 0.75 * ALONE_S * len(gaps(made))
         for node in (1, 2):
-            assert len(made) - 1 <= len(parts_of(swarm, node)) <= len(made) + 1
-            first, *later = parts_of(swarm, node)
-            assert first.checked and [part.num_groups for part in later if part.checked] == [1]
+            parts = parts_of(swarm, node)
+            assert len(made) - 1 <= sum(not part.checked for part in parts) <= len(made) + 1
+            assert parts[0].checked and [part.num_groups for part in parts if part.checked] == [1, 1]
         await swarm.kill(0)
         first, *later = (each.manifest for each in await versions_in(swarm, 50))
         assert first.metrics["optimiser_steps"] >= first.version.step - 6 and later[-1].parts
@@ -172,7 +173,7 @@ def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(
             life = swarm.lives[node]
             shown = make_status(life.stores, life.loops, Rates())
             assert 1 < shown.training.speed_up == pytest.approx(alone_s / fmean(gaps(made)), rel=0.25)
-            assert "times that of the leader alone; this node contributes" in status_text(shown, datetime.now(UTC))
+            assert "usually gains less; this node contributes" in status_text(shown, datetime.now(UTC))
             work = {row.peer_id: row.work for row in peer_rows(life.stores)}
             assert work[swarm.places[1].peer] == "rollouts and gradients"
 
@@ -218,3 +219,23 @@ def test_a_member_that_gets_no_work_frees_its_trainer_until_its_next_trial(monke
     monkeypatch.setattr("p2prl.allocation.seats.TRIAL_S", 10.0)
     monkeypatch.setattr("p2prl.allocation.seats.REST_S", 20.0)
     play(three(replace(PACE, speeds=(8.0, 0.1, 0.1)), polls_rarely=True), program)
+
+
+def test_four_equal_gpus_with_a_new_recipe_double_the_batch_and_keep_it_fresh():
+    case = sharing.CASES["4x4090"]
+    trace = sharing.simulate(case, committee=4, num_versions=12)
+    timed = trace.chain[sharing.WARM_UP :]
+    assert all(29 <= len(step.groups) <= 35 for step in timed)
+    assert fmean(step.age_mean for step in timed) <= 1.5 and sharing.speed_up(case, trace) >= 2.3
+
+
+def test_a_run_that_counts_rows_ends_early_with_a_scored_version():
+    async def program(swarm):
+        stores = [swarm.lives[node].stores for node in range(3)]
+        assert await swarm.until(lambda: all(each.versions.is_finished for each in stores), 200, 1.0)
+        assert not await versions_in(swarm, 30)
+        sizes = [len(each.groups) for each in swarm.chain()]
+        assert sum(sizes[:-1]) < 8 * 8 <= sum(sizes) and len(sizes) < 8
+        assert all(len(sizes) in each.evaluation.history.scores for each in stores)
+
+    play(three(batch_growth=4, surplus=4, last_version=8, counts_rows=True, eval_prompts=4, eval_every=100), program)

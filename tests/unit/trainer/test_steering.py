@@ -13,7 +13,7 @@ from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.steering import MIN_SHARE, WINDOW, Movement, allowed_rate, choose_rate
 from p2prl.trainer.step import apply_gradient, compute_gradient
-from p2prl.trainer.step_size import batch_factor
+from p2prl.trainer.step_size import BatchFacts, step_size
 from tests.unit.trainer.conftest import make_step
 from tests.unit.trainer.test_snapshots import trainer_of
 
@@ -96,6 +96,11 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
     [
         (4, 5000.0, {}, 1.0),
         (1, 5000.0, {}, 0.5),
+        (9, 5000.0, {"batch_growth": 4}, 1.5),
+        (64, 1e6, {"batch_growth": 16}, 2.0),
+        (16, 64.0, {"batch_growth": 4}, 0.25),
+        (16, 5000.0, {"batch_growth": 4, "max_step_kl": 0.0}, 1.0),
+        (16, 5000.0, {"fill_step": True}, 1.0),
         (4, 64.0, {}, 0.25),
         (1, 64.0, {}, 0.25),
         (2, 32.0, {"groups_per_step": 2}, 0.25),
@@ -106,8 +111,9 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
         (1, 32.0, {"learning_rate": 1e-7}, 0.5),
     ],
 )
-def test_a_batch_with_few_groups_or_little_entropy_takes_a_short_step(num_groups, entropy, learner, factor):
-    assert batch_factor(num_groups, entropy, braked(**learner)) == pytest.approx(factor)
+def test_the_rate_follows_the_root_of_a_batch_as_far_as_its_entropy_allows(num_groups, entropy, learner, factor):
+    facts = BatchFacts(num_groups, entropy, unsolved=1.0, rho=1.0, rho_on=1.0)
+    assert step_size(braked(**learner), 1.0, facts, step=100).rate == pytest.approx(factor)
 
 
 @pytest.mark.parametrize("limit", [LIMIT, 0.0], ids=["chosen rate", "founder's rate"])
@@ -117,6 +123,7 @@ def test_a_chosen_rate_follows_the_trainers_entropy(policy, limit):
     metrics = apply_gradient(policy, gradient, recipe, 1.0).metrics
     factor = math.sqrt(metrics["tokens"] * metrics["entropy"] / 1024) if limit else 1.0
     assert metrics["lr"] == pytest.approx(RATE * factor * metrics["lr_multiplier"] * metrics["unsolved_multiplier"])
+    assert metrics.get("entropy_multiplier", 1.0) == pytest.approx(factor)
 
 
 @pytest.mark.slow

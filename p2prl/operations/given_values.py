@@ -1,0 +1,33 @@
+"""Keep the batch, the rate and the last version that a founder gives from changing with the swarm."""
+
+import contextlib
+
+from tomlkit import TOMLDocument
+
+from p2prl.errors import ConfigError
+from p2prl.operations.document import Settings, recipe_of, set_values
+from p2prl.operations.epochs import count_steps
+from p2prl.operations.presets import shape_of
+from p2prl.operations.reporter import Reporter
+from p2prl.recipe.rates import low_rate_warning
+from p2prl.runtime.paths import Home
+
+
+def keep_as_given(home: Home, document: TOMLDocument, given: Settings, reporter: Reporter) -> None:
+    """Adapt a document that has the `given` values, and warn of a rate that does not suit its adapter."""
+    if "learner.last_version" in given and "learner.counts_rows" not in given:
+        count_steps(document)
+    if "learner.learning_rate" not in given:
+        return
+    recipe = recipe_of(document, "the recipe")
+    learner = recipe.learner
+    if learner.max_step_kl and learner.batch_growth > 1 and "learner.batch_growth" not in given:
+        set_values(document, {"learner.batch_growth": 1})
+        reporter.note(
+            "learner.batch_growth = 1, so that no step exceeds your learning rate. To let the batch and the rate grow "
+            f"when friends share the steps, set learner.batch_growth={learner.batch_growth}."
+        )
+    if recipe.merges_with_residuals:
+        with contextlib.suppress(ConfigError):  # a model that is not here yet gets this warning from its node
+            if warning := low_rate_warning(recipe, shape_of(recipe.model.source, home).size):
+                reporter.warn(warning)

@@ -1,0 +1,70 @@
+"""The learning rate and the KL limit that a new recipe gets, by the size of its model and of its batch. Pure.
+
+These values are part of swarm ids, so a revision's rule never changes. docs/learning.md names their sources.
+"""
+
+import itertools
+import math
+from collections.abc import Sequence
+
+from p2prl.recipe import Recipe
+from p2prl.recipe.presets import USUAL_RATES
+
+Curve = Sequence[tuple[float, float]]  # A number of parameters and its value, for a `Recipe.batch_scale` of 1.
+
+RATES: dict[str, Curve] = {
+    "full": ((1e6, 2e-4), (40e6, 1e-4), (135e6, 3e-5), (600e6, 1e-6), (1.7e9, 5e-7)),
+    "lora": ((80e6, 1e-3), (135e6, 6e-4), (600e6, 2.5e-5), (1.7e9, 1.25e-5)),
+}
+MAX_STEP_KL = 0.01
+SCHEDULE_FREE_FACTOR = 4
+LOW_SHARE = 0.2  # of an adapter's usual rate. Rates for full training are a tenth of it or less.
+SMALL = 135e6  # The parameters of the model on which most rates were measured.
+LARGE = 400e6  # A larger model is trained on GPUs.
+
+
+def learning_rate(recipe: Recipe, num_parameters: int) -> float:
+    """Return the rate, which grows with the square root of the batch, as is usual for Adam."""
+    if recipe.revision >= 3:
+        rate = _interpolate(RATES[recipe.learner.training], num_parameters) * math.sqrt(recipe.batch_scale)
+    else:
+        rate = _rate_of_revision_2(recipe, num_parameters)
+    if recipe.learner.optimiser == "schedule_free":
+        rate *= SCHEDULE_FREE_FACTOR
+    return float(f"{rate:.2g}")
+
+
+def max_step_kl(recipe: Recipe, num_parameters: int) -> float:
+    """Return the limit of the brake. A step's KL divergence grows with the square of its rate, and so with the batch."""
+    if recipe.revision < 3 and num_parameters > LARGE:
+        return 0.001
+    return round(MAX_STEP_KL * recipe.batch_scale, 3)
+
+
+def low_rate_warning(recipe: Recipe, num_parameters: int) -> str:
+    """Return a warning if an adapter's rate looks as if it was meant for full training, and otherwise ""."""
+    learner = recipe.learner
+    usual = learning_rate(recipe, num_parameters)
+    if not recipe.merges_with_residuals or learner.learning_rate >= LOW_SHARE * usual:
+        return ""
+    return (
+        f"This recipe trains a LoRA adapter, which will learn very slowly at a rate of {learner.learning_rate:g}. "
+        f"If that rate was meant for full training, set learner.learning_rate={usual:g} instead."
+    )
+
+
+def _interpolate(curve: Curve, size: float) -> float:
+    """Follow a power law between two points of the curve, and stay constant beyond its ends."""
+    for (smaller, before), (larger, after) in itertools.pairwise(curve):
+        if size <= larger:
+            return before * (after / before) ** math.log(max(1.0, size / smaller), larger / smaller)
+    return curve[-1][1]
+
+
+def _rate_of_revision_2(recipe: Recipe, num_parameters: int) -> float:
+    training = recipe.learner.training
+    if num_parameters > LARGE:
+        return USUAL_RATES[training]
+    at_small, highest = (6e-4, 1e-3) if training == "lora" else (3e-5, 1e-4)
+    rate = min(highest, at_small * SMALL / num_parameters)
+    return float(f"{rate:.1g}") * math.sqrt(recipe.batch_scale)
