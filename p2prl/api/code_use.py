@@ -25,6 +25,7 @@ class CodeUse:
         self.state: set[str] = set()  # what functions change, and what outlives their calls
         self.nonlocals: set[str] = set()
         self.functions: list[FUNCTIONS | ast.Lambda] = []
+        self.used_whole: set[str] = set()  # the variables that are not only indexed by constants
         self._paths: set[str] = set()  # like args.judge.weight
 
     def add(self, statement: str) -> None:
@@ -34,6 +35,8 @@ class CodeUse:
         tree = ast.parse(statement)
         self.words.update(re.findall(r"\w+", statement))
         owners = {node.value for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+        indexed = set(map(_indexed, ast.walk(tree)))
+        self.used_whole.update(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and node not in indexed)
         for node in ast.walk(tree):
             if isinstance(node, ast.Name | ast.Attribute) and node not in owners:
                 self._paths.add(ast.unparse(node))
@@ -52,6 +55,14 @@ class CodeUse:
     def is_counter(self, name: str) -> bool:
         """Whether the code changes a word that decides only what is printed."""
         return name in self.state and not any(_affects(name, function) for function in self.functions)
+
+
+def _indexed(node: ast.AST) -> ast.expr | None:
+    """Return the `a` of a["b"] or a.get("b")."""
+    match node:
+        case ast.Subscript(owner, ast.Constant()) | ast.Call(ast.Attribute(owner, "get"), [ast.Constant(), *_]):
+            return owner
+    return None
 
 
 def word(node: ast.AST) -> str:

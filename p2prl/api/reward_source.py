@@ -17,7 +17,7 @@ import re
 import symtable
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from enum import Enum
 from logging import Logger
 from pathlib import Path
@@ -43,6 +43,7 @@ from p2prl.founder_code.secret_check import secret_variables
 from p2prl.founder_code.source import MAX_BYTES
 
 REMEDY = 'Put the functions into a file, and pass rewards="rewards.py"'
+MAX_OBJECTS = 2000  # in one container; each gets its own statement, and the time grows with the square of their number
 _ASKS_FOR_SECRET = re.compile(r"\b(?:getpass|userdata\.get|get_secret|get_password)\(")  # also in Colab and Kaggle
 _SECRET_ATTRIBUTE = re.compile(r"(.*_)?(api_?key|password|(hf|hub|api|auth|access|wandb)_(token|key))|token", re.I)
 _REFLECTION = ("vars", "getattr", "__dict__")
@@ -274,6 +275,9 @@ class _Module:
             raise _secret_error(key)
 
     def _by_literal(self, name: str, value: Any, scope: Scope) -> bool:
+        if type(value) is dict and name not in self._code.used_whole and not self._is_legacy:
+            unread = {key for key in value.keys() - self._code.words if _is_secret(str(key), value[key])}
+            value = {key: each for key, each in value.items() if key not in unread} if unread else value
         if isinstance(value, re.Pattern):
             self._imports.add("import re")
             text = f"re.compile({value.pattern!r}, {value.flags})"
@@ -363,6 +367,8 @@ class _Module:
     def _by_parts(self, name: str, value: Any, scope: Scope) -> bool:
         if isinstance(value, FunctionType):
             return self._by_closure(name, value)
+        if isinstance(value, dict | list | tuple | set) and not self._is_legacy:
+            _require_few_objects(name, value.values() if isinstance(value, dict) else value)
         if isinstance(value, functools.partial):
             self._imports.add("import functools")
             arguments = [self._expression(each, name, scope) for each in (value.func, *value.args)]
@@ -531,6 +537,13 @@ def _secret_error(name: str) -> ConfigError:
         f"the reward functions use the secret {name}, which every member could then read. Take it from os.environ, "
         "and list the variable in each learner's setting reward.secrets"
     )
+
+
+def _require_few_objects(name: str, items: Iterable[object]) -> None:
+    if sum(is_own(type(each)) and not isinstance(each, Enum) for each in items) > MAX_OBJECTS:
+        raise ConfigError(
+            f"the reward functions use {name}, which has over {MAX_OBJECTS} objects. Use dicts in their place"
+        )
 
 
 def _require_small(name: str, statements: Sequence[str]) -> None:

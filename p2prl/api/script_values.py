@@ -62,6 +62,10 @@ def form_of(value: Any) -> Form | None:
             return Form("numpy.array({0}, {1})[()]", (value.item(), str(value.dtype)), package)
         case "torch", "Tensor" if value.numel() <= MAX_ITEMS and value.is_cpu:
             return Form(f"torch.tensor({{0}}, dtype={value.dtype})", (value.tolist(),), package)
+        case "torch", "Parameter":
+            return Form("torch.nn.Parameter({0}, {1})", (value.data, value.requires_grad), package)
+        case "torch", _ if kind.__module__.startswith("torch.nn.modules."):  # a statement would draw other weights
+            return _reduced(value)
         case "pandas", "Series" if value.size <= MAX_ITEMS and value.dtype != "category":
             parts = value.tolist(), value.index.tolist(), str(value.dtype), value.name, list(value.index.names)
             return Form("pandas.Series({0}, pandas.Index({1}), {2}, {3}).rename_axis({4})", parts, package)

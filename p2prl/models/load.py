@@ -334,6 +334,11 @@ def _convert_folder(origin: Path, staged: Path, progress: Callable[[str], None])
             f"the model is its founder's folder {quote(origin.name)}, which no peer has sent. Join by an invite while a "
             "member is online, or start the node where that folder is"
         )
+    if (origin / hub.ADAPTER_CONFIG).is_file():  # transformers would wrap the layers, under names that nothing reads
+        raise ConfigError(
+            f"{origin} has both a model and an adapter. Move the adapter's files to a folder of their own, and name that "
+            "folder unless the adapter is merged already"
+        )
     progress(f"reading {origin}")
     name = f"the model folder {origin}"
     model: Any = _read_folder(origin, name)

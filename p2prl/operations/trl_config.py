@@ -22,8 +22,8 @@ _AS_THEY_ARE = (
 ).split()
 _OF_MODEL_CONFIG = {"lora_r": "r", "lora_target_modules": "target_modules", "lora_modules_to_save": "modules_to_save"}
 _OBJECTIVES = ("grpo", "dr_grpo", "dapo", "cispo", "vespo")
-_OURS_BY_DEFAULT = ("loss_type", "importance_sampling_level", "epsilon", "eval_strategy", "bf16")
-_DERIVED = ("generation_batch_size", "steps_per_generation", "peft_type", "peft_version", "base_model_name_or_path")
+_OURS_BY_DEFAULT = ("loss_type", "importance_sampling_level", "epsilon", "eval_strategy")
+_DERIVED = "bf16 debug peft_type peft_version base_model_name_or_path".split()
 
 
 class _Inputs(BaseModel, allow_inf_nan=False):
@@ -103,7 +103,10 @@ def _read_object(config: Any) -> dict[str, Any]:
         value = value.value if isinstance(value, Enum) else value
         is_default = value == field.default or (not value and field.default in (None, "none", dataclasses.MISSING))
         is_wanted = name in (*_AS_THEY_ARE, *_Inputs.model_fields) and name not in _OURS_BY_DEFAULT
-        if (is_wanted or not is_default) and name not in _DERIVED and not dataclasses.is_dataclass(value):
+        is_derived = name in _DERIVED
+        if name in ("generation_batch_size", "steps_per_generation"):
+            is_derived = getattr(config, "steps_per_generation", None) == config.gradient_accumulation_steps
+        if (is_wanted or not is_default) and not is_derived and not dataclasses.is_dataclass(value):
             values[name] = value
     return values
 

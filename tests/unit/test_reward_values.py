@@ -80,6 +80,7 @@ def assert_same(reward, **options):
         ),
         ("x = []\ndef note(log):\n    log.append(1)\nf = functools.partial(note, log=x)", "f(), len(x)"),
         ("x = 0\ndef count():\n    global x\n    x += 1", "count()"),
+        ("import torch\ntorch.manual_seed(0)\nx = torch.nn.Linear(1, 1)", "x(torch.ones(1)).item()"),
         ("x = 5", "globals().get('x', 0)"),
         ("x = textwrap.TextWrapper()\nif x.width:\n    x.width = 2", "x.wrap('a b c')"),
         ("x = Guarded()\nx.learn(1)", "x.size()"),
@@ -97,6 +98,7 @@ def test_data_arrives_as_it_is_now(run, cell, result):
 @pytest.mark.parametrize("result", ["x.scale", "(lambda given: given.scale)(x)"])
 def test_only_the_arguments_that_are_read_are_written(run, result):
     assert "private" not in assert_same(run(ARGUMENTS, result)).source
+    assert "private" not in assert_same(run("y = {'scale': 3, 'hf_token': 'private-two'}", "y['scale']")).source
 
 
 @pytest.mark.parametrize(
@@ -112,6 +114,7 @@ def test_only_the_arguments_that_are_read_are_written(run, result):
         ("k = 'a'\nx = string.Template(k)\nk = 'b'", "x.substitute()", r"use x\b.*k = 'b'"),
         ("x = defaultdict(str)\nfor n in (1, 2):\n    x[n] = 'a' * 2**20", "x[1]", r"use x\b.*reward_files"),
         ("x = textwrap.TextWrapper()\ny = x\ny.width = 2", "x.wrap('a')", r"use x\b.*y.width"),
+        ("x = []\nfor n in range(2001):\n    x.append(Guarded())", "x[0]", r"use x\b"),
         (ARGUMENTS, "x.hf_token", "secret hf_token.*os.environ"),
     ],
 )

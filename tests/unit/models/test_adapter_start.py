@@ -162,3 +162,9 @@ def test_the_adapter_inside_a_checkpoint_of_verl_is_merged(tmp_path):
     adapter = find_adapter(*arguments, revision=3)
     merge_adapter(adapter.folder, adapter.base, tmp_path / "merged")
     assert_logits(tmp_path / "merged", wanted)
+
+
+def test_a_model_and_an_adapter_in_one_folder_are_refused(tmp_path):
+    adapted_model(tmp_path).save_pretrained(tmp_path / "base")
+    with pytest.raises(ConfigError, match="both a model and an adapter"):
+        load_module(f"folder:{tmp_path / 'base'}", tmp_path / "cache", torch.float32)
