@@ -87,6 +87,7 @@ class Node:
 
         If that version is due for evaluation, this also waits for its score, as long as one can be expected and the time
         lasts. With `progress`, new versions, scores, the time left and problems are printed to stderr.
+        A run that finishes its epochs in fewer versions than planned ends the wait too.
         It raises P2prlError if the reward code keeps failing; the node itself goes on trying.
         """
         shown = set[str]()
@@ -104,6 +105,8 @@ class Node:
             shown.clear()
             shown.update(lines, (item.code for item in status.health))
             if training.step < version and "finished" in status.state.reasons:
+                if version <= training.last_version:  # grown batches have finished the epochs in fewer steps
+                    return True
                 raise ConfigError(
                     f"the run has ended at version {training.step}. To reach version {version}, continue it with a higher "
                     "learner.last_version"
@@ -119,7 +122,7 @@ class Node:
             return training.step >= version
 
         def is_scored(status: Status) -> bool:
-            return has_arrived(status) and status.training.eval_pending != version
+            return has_arrived(status) and status.training.eval_pending != min(version, status.training.step)
 
         status = self._wait(has_arrived, f"version {version}", timeout_s)
         if not is_scored(status):

@@ -40,6 +40,6 @@ def _with_results(row: RunRow, versions: StoredVersions) -> RunRow:
     return replace(
         row,
         step=versions.head.step,
-        is_finished=versions.recipe.learner.is_finished(versions.head.step),
+        is_finished=versions.is_finished,
         curve={name: columns[name] for name in COMPARED if name in columns},
     )

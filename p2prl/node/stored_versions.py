@@ -148,6 +148,10 @@ class StoredVersions:
             raise ConfigError(f"version {step} is older than what this node keeps. See what is here: p2prl weights")
         return by_step[step]
 
+    @property
+    def is_finished(self) -> bool:
+        return self.recipe.learner.is_finished(self.progress(self.head.step))
+
     def progress(self, step: int) -> int:
         """Return a version's `Recipe.progress`, from the nearest manifest that is kept."""
         holder = self.swarm_containing(step)

@@ -49,7 +49,7 @@ def repeat_notice(home: Home, recipe: Recipe) -> str:
     if run is None or not (step := _newest_step(home, run.recipe)):
         return ""
     is_renamed = run not in runs_called(home, recipe.name)
-    is_finished = run.recipe.learner.is_finished(step)
+    is_finished = versions_of(home, *run).is_finished
     if not is_renamed and not is_finished:
         return ""
     subject = (

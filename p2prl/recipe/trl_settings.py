@@ -129,7 +129,9 @@ COUNTERPARTS = (
         "",
         "Every step is logged. `p2prl answers` shows completions, and `p2prl track` sends the curves to a tracker.",
     ),
-    Counterpart("peft_config use_peft task_type", "learner.training=lora", "The keys of `learner.lora` need it."),
+    Counterpart(
+        "peft_config use_peft task_type", "learner.training=lora", "It is the default, unless you give a rate."
+    ),
     Counterpart("r", "learner.lora.rank=8"),
     Counterpart(
         "lora_alpha use_rslora", "learner.lora.alpha=16", "For rsLoRA, multiply it by the square root of the rank."

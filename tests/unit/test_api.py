@@ -141,6 +141,12 @@ def test_a_wait_ends_when_the_node_gives_up_a_successor_or_the_run_has_ended(tmp
             p2prl.attach(tmp_path).wait_for_version(43)
 
 
+def test_a_wait_for_the_last_version_ends_when_larger_batches_have_finished_the_epochs(tmp_path, monkeypatch):
+    ended = status(training=TrainingStatus(step=25, last_version=40), state=StateStatus(reasons=("finished",)))
+    monkeypatch.setattr(p2prl.Node, "status", lambda self: ended)
+    assert p2prl.Node(tmp_path).wait_for_version(40).training.step == 25
+
+
 def test_a_wait_shows_the_time_left_and_ends_with_the_score(tmp_path, monkeypatch, capsys):
     unscored = TrainingStatus(step=40, eval_pending=40)
     scored = TrainingStatus(step=40, eval_reward=0.5, eval_version="40", eval_functions={"right": (0.25, None)})
