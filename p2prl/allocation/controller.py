@@ -58,6 +58,8 @@ class Controller:
 
     def resize_batch(self, sizes: Sequence[float], members: Mapping[str, Claim]) -> None:
         """Set `batch_size` after a step on groups of these sizes, for the members that are still there."""
+        if not members:
+            self._batch_sizes.clear()
         if estimate := self.timings.estimate(members, 0.0):
             learner = self._learner
             self._batch_sizes.append(

@@ -15,8 +15,6 @@ from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home, replace_file
 
-MIN_ID_LENGTH = 4  # a shorter word may be a mistyped name
-
 
 class Run(NamedTuple):
     recipe: Recipe
@@ -117,7 +115,7 @@ def _with_id(home: Home, prefix: str) -> list[Run]:
     known = {each.recipe.swarm_id: each for each in (*stored_recipes(home), *runs)}
     known |= {run.recipe.root_id: run for run in runs}
     matches = [each for swarm, each in known.items() if swarm.hex().startswith(prefix.lower())]
-    return [Run(*current_recipe(home, *matches[0]))] if len(matches) == 1 and len(prefix) >= MIN_ID_LENGTH else []
+    return [Run(*current_recipe(home, *matches[0]))] if len(matches) == 1 else []
 
 
 def _chosen(home: Home, stored: Run) -> Run:

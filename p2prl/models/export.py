@@ -287,7 +287,7 @@ def _write_tokenizer(request: Request, files: ModelFiles, staged: Path, config: 
     base = GenerationConfig.from_pretrained(staged) if has_generation else GenerationConfig.from_model_config(config)
     kept = {key: getattr(base, key) for key in ("bos_token_id", "max_length", "max_new_tokens")}
     sampling = {"do_sample": True, "temperature": request.usage.temperature, "top_k": 0, "top_p": 1.0}
-    generation = GenerationConfig(**kept, **sampling) if files.folder else base
+    generation = GenerationConfig(**kept, **(sampling if base.do_sample else {})) if files.folder else base
     special = tokenizer.special_ids(request.stop) if isinstance(tokenizer, FolderTokenizer) else {}
     generation.eos_token_id = sorted({*tokenizer.stop_ids, *special.values()})
     generation.stop_strings = [text for text in request.stop if text not in special] or None

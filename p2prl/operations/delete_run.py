@@ -19,6 +19,8 @@ from p2prl.runtime.database import open_database
 from p2prl.runtime.paths import Home
 from p2prl.versions.chain.table import ManifestTable
 
+MIN_ID_LENGTH = 4  # a shorter word may be a mistyped name
+
 
 def delete_run(home: Home, name: str, confirm: Callable[[str], object]) -> str:
     """Return the deleted run's label. `confirm` raises if the user declines. Raises HomeLocked while a node runs."""
@@ -26,7 +28,7 @@ def delete_run(home: Home, name: str, confirm: Callable[[str], object]) -> str:
         ids = ", ".join(run.id for run in namesakes)
         raise ConfigError(f"several runs are called {name}. Name one by its id: {ids}")
     run = find_run(home, name)
-    if not name or run.id not in [each.id for each in all_runs(home)]:
+    if (len(name) < MIN_ID_LENGTH and not namesakes) or run.id not in [each.id for each in all_runs(home)]:
         raise ConfigError(f"{name!r} has not run in this home. See what has: {home.command} runs")
     with ExitStack() as stack:
         stack.callback(take_lock(home).release)

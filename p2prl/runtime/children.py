@@ -140,9 +140,8 @@ class Child:
 
     async def _spawn(self, pipe: int) -> Process | Forked:
         environ = {**os.environ, **self._environ}
-        if (
-            not has_compiler()
-        ):  # on a GPU, torch would compile a product in the rotary embeddings of transformers < 5.19
+        # On a GPU, torch would compile a product in the rotary embeddings of transformers before 5.19.
+        if not has_compiler():
             environ.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")
         has_own_python_path = "PYTHONPATH" in self._environ
         if fork_server.SOCKET in environ and self.module in fork_server.MODULES and not has_own_python_path:

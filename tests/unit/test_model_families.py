@@ -171,6 +171,8 @@ def check_lora_step(case, step, shape):
     named = getattr(transformers, case.plain.config.architectures[0])
     assert model.config.architectures == [named.__name__]
     bases = _from_folder(case.folder, torch.float32), named.from_pretrained(case.folder, dtype=torch.float32)
+    with torch.no_grad():
+        effect = (plain_logprobs(bases[0], step) - trainer_logprobs(policy, step)).abs().median()
     adapted = [PeftModel.from_pretrained(base, adapters) for base in bases]
     if type(bases[0]) is not named:  # the adapter has each tensor under two names, and can start another run
         merge_adapter(adapters, case.source, case.work / "next")
@@ -178,7 +180,8 @@ def check_lora_step(case, step, shape):
     for each in adapted:
         with torch.no_grad():  # peft does not round the merged weights
             gaps = plain_logprobs(each, step) - trainer_logprobs(policy, step)
-        assert gaps.abs().median() < 0.02
+        # Random residuals have twice the variance of plain rounding, and the adapter's own effect must stand out.
+        assert gaps.abs().median() < min(0.04, effect / 2)
 
 
 def with_marks(family):

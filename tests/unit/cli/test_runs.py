@@ -62,7 +62,7 @@ def test_name_file_and_id_reach_the_end_of_a_continued_run(home):
     hint = p2prl(home, "recipe", "continue", "--from", "calm", *LONGER).stdout
     train(home, hint.split()[-1], {5: 0.5})
     set_up(home, "hasty", ())
-    assert [read_versions(home, name).head.step for name in ("calm", "calm.toml", first.id, "")] == [5, 5, 5, 2]
+    assert [read_versions(home, name).head.step for name in ("calm", "calm.toml", first.id[:3], "")] == [5, 5, 5, 2]
     assert read_versions(home, str(home.of(first.recipe.swarm_id).recipe_file)).head.step == 3
     assert len(api.runs("home")) == 2
     with pytest.raises(api.ConfigError, match="hasty.*calm"):

@@ -339,14 +339,15 @@ def test_an_adapter_names_the_hubs_model_only_if_that_was_not_rounded(tmp_path: 
     assert rounded.name.startswith("./tiny-nf4-") and not rounded.revision
 
 
-def test_an_export_samples_as_the_swarm_did_whatever_its_base_says(tmp_path: Path) -> None:
+@pytest.mark.parametrize("samples", [False, True])
+def test_an_export_samples_as_the_swarm_did_unless_its_base_is_greedy(tmp_path: Path, samples: bool) -> None:
     source = tiny_folder(tmp_path / "tiny", "llama")
     odd = {"temperature": 0.3, "top_p": 0.5, "min_p": 0.1, "repetition_penalty": 1.3, "max_new_tokens": 99}
-    (tmp_path / "tiny/generation_config.json").write_text(
-        json.dumps(odd)
-    )  # without do_sample, it loads but can't be saved
+    # Without do_sample, transformers loads these settings but refuses to save them.
+    (tmp_path / "tiny/generation_config.json").write_text(json.dumps(odd | {"do_sample": samples}))
     base = prepare(source, tmp_path / "models", silent)
     export(request(tmp_path, source, "", base.hash, usage=Usage(temperature=0.9)), silent)
     found = transformers.GenerationConfig.from_pretrained(tmp_path / "out")
-    assert (found.do_sample, found.temperature, found.top_k, found.top_p, found.max_new_tokens) == (True, 0.9, 0, 1, 99)
+    assert (bool(found.do_sample), found.max_new_tokens) == (samples, 99)
+    assert (found.temperature, found.top_k, found.top_p) == ((0.9, 0, 1) if samples else (None, None, None))
     assert found.min_p is found.repetition_penalty is None

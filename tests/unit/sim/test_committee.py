@@ -40,7 +40,7 @@ def learners(trace: Trace, since: float = 0.0) -> set[int]:
 @pytest.mark.slow
 @pytest.mark.parametrize("event", [Kill(30.0, 2), Silence(30.0, 2, 100.0)], ids=["killed", "hangs"])
 def test_a_member_that_falls_costs_a_lot_and_five_seconds(event: Event) -> None:
-    trace = four(45.0, event)
+    trace = four(50.0, event)
     usual_s, lot_s = min(gaps(trace, 20.0)), 3 * PACE.lot_group_s / SPEEDS[2]
     assert usual_s < 16 * PACE.lot_group_s / 1.5
     assert max(gaps(trace, 30.0)) <= usual_s + lot_s + 5
