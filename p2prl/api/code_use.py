@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator
 
 FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
+CONSTRUCTORS = ("__init__", "__post_init__")
 _CHANGING_METHOD = re.compile(
     r"(add|append|appendleft|build|clear|discard|enable|execute|executemany|executescript|extend|fit|insert|load|mount"
     r"|partial_fit|pop|put|register|remove|resize|seed|set|setdefault|sort|train|update|upsert)($|_|[A-Z])"
@@ -44,7 +45,7 @@ class CodeUse:
                 self.nonlocals.update(node.names)
             elif isinstance(node, FUNCTIONS | ast.Lambda):
                 self.functions.append(node)
-                if getattr(node, "name", "") not in ("__init__", "__post_init__"):
+                if getattr(node, "name", "") not in CONSTRUCTORS:
                     self.state.update(map(word, lasting_changes(node)))
 
     def attributes(self, path: str) -> list[str]:
@@ -115,9 +116,13 @@ def _affects(name: str, function: FUNCTIONS | ast.Lambda) -> bool:
                     pass
                 case ast.Assign() | ast.AugAssign() | ast.AnnAssign() | ast.Expr() | ast.For():
                     targets = set(map(word, changes(statement)))
-                    if not targets or not targets <= {name, *_locals(function)}:
+                    # What a local variable refers to may be part of the result.
+                    in_place = {word(each) for each in changes(statement) if not isinstance(each, ast.Name)}
+                    if not targets or not targets <= {name, *(_locals(function) - in_place)}:
                         return True
                     reached += targets.difference(reached)
+                case ast.If(test) if any(changes(test)):
+                    return True
                 case _ if not isinstance(statement, ast.If | ast.With | ast.Try | ast.Pass):
                     return True
     return False

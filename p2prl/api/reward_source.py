@@ -46,7 +46,7 @@ REMEDY = 'Put the functions into a file, and pass rewards="rewards.py"'
 MAX_OBJECTS = 2000  # in one container; each gets its own statement, and the time grows with the square of their number
 _ASKS_FOR_SECRET = re.compile(r"\b(?:getpass|userdata\.get|get_secret|get_password)\(")  # also in Colab and Kaggle
 _SECRET_ATTRIBUTE = re.compile(r"(.*_)?(api_?key|password|(hf|hub|api|auth|access|wandb)_(token|key))|token", re.I)
-_REFLECTION = ("vars", "getattr", "__dict__")
+_REFLECTION = ("vars", "getattr", "hasattr", "__dict__")
 Reward = Callable[..., Any] | str  # a string names a reward model
 
 
@@ -200,7 +200,8 @@ class _Module:
         has_alias = id(value) in self._shared and any(
             each is value and key != name and key in self._code.words for key, each in scope.items()
         )
-        if self._code.is_counter(name) and not has_alias:
+        is_incomplete = isinstance(value, dict | list | set) and script_text.is_set_up_in_steps(name, scope, self._code)
+        if self._code.is_counter(name) and not has_alias and not is_incomplete:
             return start
         if literal_of(start) != literal_of(value):
             self._warnings.append(
@@ -298,7 +299,7 @@ class _Module:
             return False
         if inspect.ismethod(value) or isinstance(value, functools.partial):
             return False
-        if (source := script_text.definition(inner)) is None:
+        if (source := script_text.definition(inner, self._is_legacy)) is None:
             return False
         if isinstance(inner, FunctionType):
             scope = inner.__globals__ | cells_of(inner)
@@ -347,6 +348,7 @@ class _Module:
             return False  # a learner has other arguments
         later, obstacle = ([], "") if isinstance(value, Logger) else script_text.history(name, scope, self._code)
         if self._is_legacy:
+            later = [each for each in later if not self._sets_unread(each, name, value)]
             if (later or obstacle) and is_plain(value):
                 return False
             if later or obstacle:
@@ -363,6 +365,14 @@ class _Module:
         for each in (statement, *later):
             self._add(each, scope)
         return True
+
+    def _sets_unread(self, statement: str, name: str, value: Any) -> bool:
+        """Whether a statement is like `config.output_dir = "out"`, while the code reads only other fields."""
+        read = set(self._code.attributes(name))
+        fields = {key for key, each in getattr(value, "__dict__", {}).items() if not callable(each)}
+        return (
+            bool(read) and read <= fields and statement.startswith(tuple(f"{name}.{key} = " for key in fields - read))
+        )
 
     def _by_parts(self, name: str, value: Any, scope: Scope) -> bool:
         if isinstance(value, FunctionType):

@@ -10,20 +10,21 @@ import sys
 import textwrap
 import traceback
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType
 from typing import Any
 
-from p2prl.api.code_use import FUNCTIONS, CodeUse, changes, lasting_changes, root, word
+from p2prl.api.code_use import CONSTRUCTORS, FUNCTIONS, CodeUse, changes, lasting_changes, root, word
 
 Scope = Mapping[str, Any]
 Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 
-def definition(value: Any) -> str | None:
+def definition(value: Any, is_legacy: bool) -> str | None:
     """Return a function or class as it was written, with its decorators."""
     with contextlib.suppress(OSError, TypeError, SyntaxError):
-        source = textwrap.dedent(inspect.getsource(value)).strip()
+        dedent = textwrap.dedent if is_legacy else _dedent_code
+        source = dedent(inspect.getsource(value)).strip()
         ast.parse(source)
         return source
     if not inspect.isclass(value) or value.__module__ not in sys.modules:
@@ -32,6 +33,16 @@ def definition(value: Any) -> str | None:
     nodes = (node for tree in _trees(vars(sys.modules[value.__module__])) for node in ast.walk(tree))
     classes = [node for node in nodes if isinstance(node, ast.ClassDef) and node.name == value.__name__]
     return ast.unparse(classes[-1]) if classes else None
+
+
+def _dedent_code(text: str) -> str:
+    """Unlike `textwrap.dedent`, this leaves strings of several lines as they are, such as a judge's prompt."""
+    if not (indent := text.removesuffix(text.lstrip())):
+        return text
+    strings = (node for node in ast.walk(_parse(f"if 1:\n{text}")) if isinstance(node, ast.Constant | ast.JoinedStr))
+    inside = {number for node in strings for number in range(node.lineno, node.end_lineno or 0)}
+    lines = enumerate(text.split("\n"), 1)
+    return "\n".join(line if number in inside else line.removeprefix(indent) for number, line in lines)
 
 
 def function_node(code: CodeType) -> Function | None:
@@ -82,6 +93,10 @@ def history(name: str, scope: Scope, code: CodeUse) -> tuple[list[str], str]:
             aliases |= {each for each in changed[index] if _assigns(node, each)}
     obstacles = [body[index] for index in steps[1:] if not _is_repeatable(body[index], name)]
     for step in steps:  # its inputs are written as they are now
+        read = {
+            ast.unparse(node) for node in ast.walk(body[step]) if isinstance(node, ast.Attribute) and root(node) != name
+        }
+        obstacles += [node for node in body[step + 1 :] if read.intersection(map(ast.unparse, changes(node)))]
         for used in sorted({node.id for node in ast.walk(body[step]) if isinstance(node, ast.Name)} - {name}):
             if isinstance(scope.get(used), str | int | float | tuple | list | dict | set):
                 before = [ast.dump(body[index]) for index in range(step + 1) if used in changed[index]]
@@ -101,7 +116,8 @@ def is_changed_after_construction(class_name: str, scope: Scope, code: CodeUse) 
     names = {word(target) for node in made for target in changes(node)}
     if any(history(name, scope, code)[1] for name in names if assignment(name, scope)):
         return True
-    others = [node for node in simple if node not in made]
+    placeholders = {f"{name} = None" for name in names}
+    others = [node for node in simple if node not in made and ast.unparse(node) not in placeholders]
     return any(names & each for each in _changed_by([*body, *others], code)[len(body) :])
 
 
@@ -163,6 +179,19 @@ def first_value(name: str, value: Any, scope: Scope) -> Any:
             if start is None or type(start) is type(value) or {type(start), type(value)} == {int, float}:
                 return start
     return value
+
+
+def is_set_up_in_steps(name: str, scope: Scope, code: CodeUse) -> bool:
+    """Whether a container's `first_value` may lack something, as after `log = {}` and `log["calls"] = 0`."""
+
+    def statements(trees: Iterable[ast.AST]) -> set[str]:
+        nodes = (
+            node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Assign | ast.AnnAssign | ast.Expr)
+        )
+        return {ast.unparse(node) for node in nodes if name in map(word, changes(node))}
+
+    in_calls = statements(each for each in code.functions if getattr(each, "name", "") not in CONSTRUCTORS)
+    return len(statements(_trees(scope)) - in_calls) > 1
 
 
 def stated_value(name: str, tree: ast.AST) -> str | None:

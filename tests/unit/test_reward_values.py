@@ -81,6 +81,11 @@ def assert_same(reward, **options):
         ("x = []\ndef note(log):\n    log.append(1)\nf = functools.partial(note, log=x)", "f(), len(x)"),
         ("x = 0\ndef count():\n    global x\n    x += 1", "count()"),
         ("import torch\ntorch.manual_seed(0)\nx = torch.nn.Linear(1, 1)", "x(torch.ones(1)).item()"),
+        ("x = {}\nx['n'] = 0\ndef count():\n    x['n'] += 1", "count()"),
+        ("x = []\ndef f():\n    x.append(1)\n    y = z = []\n    y.append(len(x))\n    return z\nf()", "f()"),
+        ("x = []\ndef f():\n    x.append(1)\n    if y := len(x):\n        pass\n    return y\nf()", "f()"),
+        ("if True:\n    def f():\n        y = f'''{1}\n      \n        b'''\n        return y", "f()"),
+        ("try:\n    x = string.Template('a')\nexcept OSError:\n    x = None", "x.substitute()"),
         ("x = 5", "globals().get('x', 0)"),
         ("x = textwrap.TextWrapper()\nif x.width:\n    x.width = 2", "x.wrap('a b c')"),
         ("x = Guarded()\nx.learn(1)", "x.size()"),
@@ -115,6 +120,7 @@ def test_only_the_arguments_that_are_read_are_written(run, result):
         ("x = defaultdict(str)\nfor n in (1, 2):\n    x[n] = 'a' * 2**20", "x[1]", r"use x\b.*reward_files"),
         ("x = textwrap.TextWrapper()\ny = x\ny.width = 2", "x.wrap('a')", r"use x\b.*y.width"),
         ("x = []\nfor n in range(2001):\n    x.append(Guarded())", "x[0]", r"use x\b"),
+        ("k = argparse.Namespace(a='a')\nx = string.Template(k.a)\nk.a = 'b'", "x.substitute()", r"use x\b.*k.a = 'b'"),
         (ARGUMENTS, "x.hf_token", "secret hf_token.*os.environ"),
     ],
 )
@@ -150,4 +156,6 @@ def test_an_earlier_revision_keeps_a_statement_unless_it_is_wrong(run):
         == "from collections import Counter\n\n\nx = Counter('aab')\n\n\ndef reward(completions):\n    return x\n"
     )
     assert_same(run("x['c'] = 1", "x"), is_legacy=True)
+    assert "argparse" in assert_same(run("y = argparse.Namespace(a=1)\ny.b = 2", "y.a"), is_legacy=True).source
+    assert_same(run("y.a = 3", "y.a"), is_legacy=True)
     assert "private" not in assert_same(run(ARGUMENTS, "x.scale"), is_legacy=True).source
