@@ -190,15 +190,13 @@ def _trl_settings(request: RecipeRequest, translation: Translation) -> Settings:
         "environment.system": request.system,
         "reward.weights": request.reward_weights or None,
         "learner.last_version": request.epochs,
-        "objective.clip": request.settings.get("objective.name"),
-        "objective.options.": request.settings.get("objective.name"),
     }
     overridden = (*request.settings, *(key for key, value in options.items() if value is not None))
     return {key: value for key, value in translation.settings.items() if not key.startswith(overridden)}
 
 
 def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
-    translation = translate(request.trl_config)
+    translation = translate(request.trl_config, objective=request.settings.get("objective.name"))
     has_end = request.epochs is not None or "learner.last_version" in request.settings
     settings = {**_trl_settings(request, translation), **request.settings}
     return replace(request, settings=settings, epochs=request.epochs if has_end else translation.epochs)
@@ -207,7 +205,7 @@ def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
 def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter: Reporter) -> None:
     """Add what depends on the length of the run, and say what became of the config."""
     recipe = recipe_of(document, str(request.path))
-    translation = translate(request.trl_config, recipe.learner.last_version)
+    translation = translate(request.trl_config, recipe.learner.last_version, request.settings.get("objective.name"))
     settings = _trl_settings(request, translation)
     early = translate(request.trl_config).settings
     set_values(document, {key: value for key, value in settings.items() if key not in early})

@@ -111,8 +111,11 @@ def _read_object(config: Any) -> dict[str, Any]:
     return values
 
 
-def translate(config: Mapping[str, Any], last_version: int = 0) -> Translation:
-    """`last_version`: the end of the run, of which warm-up and decay are shares; 0 while it is unknown. Pure."""
+def translate(config: Mapping[str, Any], last_version: int = 0, objective: object = None) -> Translation:
+    """`last_version`: the end of the run, of which warm-up and decay are shares; 0 while it is unknown. Pure.
+
+    If the founder names another `objective` than the config's, the settings of the loss are left out.
+    """
     try:
         given = _Inputs.model_validate(config)
     except ValidationError as error:
@@ -157,7 +160,7 @@ def translate(config: Mapping[str, Any], last_version: int = 0) -> Translation:
     elif given.eval_strategy == "steps":
         used.add("eval_strategy")
 
-    for names, key, value in _objective(given):
+    for names, key, value in _objective(given, objective):
         put(names, value, f"objective.{key}")
     if "objective.options.clip_high" not in settings:
         used.discard("epsilon_high")
@@ -174,10 +177,10 @@ def translate(config: Mapping[str, Any], last_version: int = 0) -> Translation:
     return Translation(settings, epochs, [name for name in config if name not in used])
 
 
-def _objective(given: _Inputs) -> list[tuple[str, str, object]]:
+def _objective(given: _Inputs, chosen: object) -> list[tuple[str, str, object]]:
     """Return the names of TRL, the key of [objective] and the value for each setting of the loss."""
     name = "gspo" if given.importance_sampling_level == "sequence" else given.loss_type
-    if name not in (*_OBJECTIVES, "gspo"):
+    if name not in (*_OBJECTIVES, "gspo") or chosen not in (None, name):
         return []
     found: list[tuple[str, str, object]] = [("loss_type importance_sampling_level epsilon epsilon_high", "name", name)]
     high = given.epsilon_high or given.epsilon

@@ -40,12 +40,12 @@ COUNTERPARTS = (
         "rate already falls as groups get solved.",
     ),
     Counterpart(
-        "per_device_train_batch_size gradient_accumulation_steps generation_batch_size",
+        "per_device_train_batch_size gradient_accumulation_steps",
         "learner.groups_per_step=16",
         "It counts prompts: divide the completions of one optimiser step by `num_generations`.",
     ),
     Counterpart(
-        "num_iterations steps_per_generation",
+        "num_iterations steps_per_generation generation_batch_size",
         "",
         "Workers generate all the time, and a group is trained on at most once. `learner.max_age` limits its staleness.",
     ),
@@ -166,6 +166,6 @@ def _advice(name: str, counterpart: Counterpart) -> str:
 ADVICE = {name: _advice(name, each) for each in COUNTERPARTS for name in each.names.split()}
 ADVICE |= {
     "epochs": ADVICE["num_train_epochs"],
-    "batch_size": ADVICE["generation_batch_size"],
+    "batch_size": ADVICE["per_device_train_batch_size"],
     "dropout": ADVICE["lora_dropout"],
 }

@@ -104,6 +104,14 @@ def test_a_yaml_file_is_translated_with_one_list_of_the_rest(tmp_path, encoding)
     assert "private" not in said[-1] and "warmup" not in said[-1]
 
 
+def test_the_clips_apply_if_the_founder_names_their_objective_and_are_listed_otherwise(tmp_path):
+    config = {"epsilon": 0.1, "epsilon_high": 0.4}
+    request = RecipeRequest(name="a", path=tmp_path / "a.toml", trl_config=config, settings={"objective.name": "dapo"})
+    objective = new_recipe(Home.locate(tmp_path), request, Reporter()).recipe.objective
+    assert (objective.name, objective.clip, objective.options) == ("dapo", 0.1, {"clip_high": 0.4})
+    assert translate(config, objective="cispo").left_out == list(config)
+
+
 @pytest.mark.slow
 def test_the_objects_of_trl_and_peft_are_translated():
     from peft import LoraConfig
