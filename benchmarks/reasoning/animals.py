@@ -25,6 +25,7 @@ from benchmarks.learning.shop import EXAMPLES, MODEL
 from p2prl.errors import ConfigError
 
 SETTINGS = {
+    "revision": 2,  # of the stored runs
     "sampling.max_new_tokens": 192,
     "learner.groups_per_step": 2,
     # All nodes share one machine, so none has time to spare.

@@ -22,6 +22,7 @@ from p2prl.allocation.delays import NUM_TIERS
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe.sections import IN_FLIGHT, LearnerSection
 from p2prl.records import Lease, Manifest
+from p2prl.trust.reputation import short_peer_hash
 
 THOUSANDTHS = 1000  # leases carry quotas as integer thousandths
 MIN_QUOTA = 1 / THOUSANDTHS
@@ -29,6 +30,7 @@ METRICS = ("allowance", "new_allowance", *(f"ration_{tier}" for tier in range(NU
 MILLIONTHS = 1_000_000  # the unit of rations in a lease, since thousands of workers may share one group
 SHARED_IN_FLIGHT = 2.25  # batches: one in the step, one being generated, and a small reserve
 SHARING_HISTORY = 4  # A member's cap lasts for so many versions after its last gradient.
+STALLED_AFTER = 4.0  # times the computation of the last step
 FIRST_S = 10.0  # assumed time in flight, used to stagger the workers' first groups
 
 
@@ -99,18 +101,25 @@ def member_cap(member: str, speeds: Mapping[str, float], num_groups: int) -> flo
     """
     if not speeds.get(member):
         return math.inf
-    return max(1.0, SHARED_IN_FLIGHT * num_groups * speeds[member] / sum(speeds.values()))
+    # One worker may fill only half of a batch, so slow members keep enough to fill the rest.
+    share = max(speeds[member] / sum(speeds.values()), 0.5 / len(speeds))
+    return max(1.0, SHARED_IN_FLIGHT * num_groups * share)
 
 
-def cap_from_versions(member: str, newest_first: Iterable[Manifest], learner: LearnerSection) -> float:
-    """Return the `member_cap` that follows from the last versions, which state the speeds that their leader measured."""
+def cap_from_versions(member: str, newest_first: Iterable[Manifest], learner: LearnerSection, since_s: float) -> float:
+    """Return the `member_cap` that follows from the last versions, which state the speeds that their leader measured.
+
+    Only members that generate get a share. `since_s` is the time since the last version. When the next one is overdue,
+    the cap is lifted, since the members that hold the other shares may have left.
+    """
     recent = list(islice(newest_first, SHARING_HISTORY))
-    if not recent:
+    if not recent or since_s > STALLED_AFTER * recent[0].metrics.get("wall_s", 0.0):
         return math.inf
     head = recent[0]
-    speeds = {
-        part.member: part.speed for each in reversed(recent) for part in each.parts if part.member != head.learner
-    }
+    measured = {part.member: part.speed for each in reversed(recent) for part in each.parts}
+    measured.pop(head.learner, None)
+    workers = {tag for each in recent for tag in each.makers}
+    speeds = {peer: speed for peer, speed in measured.items() if peer == member or short_peer_hash(peer) in workers}
     return member_cap(member, speeds, max(learner.groups_per_step, len(head.group_ids) + len(head.screened_out)))
 
 

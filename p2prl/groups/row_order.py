@@ -46,7 +46,8 @@ class RowOrder:
         self._num_blocks = math.ceil(num_rows / min(MAX_SLOTS, STEPS_PER_BLOCK * self._batch_size))
         self._num_slots = math.ceil(num_rows / self._num_blocks)
         start = recipe.start.step  # a successor goes on with the block after its parent's
-        first = self._new_pass(math.ceil(start * self._batch_size / self._num_slots), start)
+        num_trained = (start + recipe.parent.saved_steps) * self._batch_size
+        first = self._new_pass(math.ceil(num_trained / self._num_slots), start)
         self._table = table if len(table) == len(first) else first
         self._number, self._first_step, self._num_repeats = _HEADER.unpack_from(self._table)
 

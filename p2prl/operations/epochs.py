@@ -45,8 +45,7 @@ def set_epochs(home: Home, document: TOMLDocument, epochs: float, reporter: Repo
         f"{KEY} = {last_version}: {epochs:g} times {num_rows:,} training rows, with {batch_size} in each step{after}"
     )
     count_steps(document)
-    has_schedule = recipe.learner.versions or reads_trainer_state(recipe, home)  # which needs all of its steps
-    if recipe.revision >= 3 and recipe.learner.batch_growth > 1 and not has_schedule:
+    if recipe.revision >= 3 and recipe.learner.batch_growth > 1 and not has_schedule(home, recipe):
         set_values(document, {"learner.counts_rows": True})
         reporter.note("Where friends make the batches larger, the run ends after the same rows, in fewer versions.")
     if num_rows > 1 and not has_row_order(recipe, num_rows):
@@ -54,6 +53,11 @@ def set_epochs(home: Home, document: TOMLDocument, epochs: float, reporter: Repo
             "This recipe draws its rows with replacement, so an epoch misses about a third of them. To reach them all, "
             "it needs revision = 2 or later, and no sampling.by_difficulty"
         )
+
+
+def has_schedule(home: Home, recipe: Recipe) -> bool:
+    """Whether the rate or the rewards depend on the step, so that the run needs all its steps."""
+    return bool(recipe.learner.versions) or reads_trainer_state(recipe, home)
 
 
 def count_steps(document: TOMLDocument) -> None:

@@ -6,21 +6,22 @@ from tomlkit import TOMLDocument
 
 from p2prl.errors import ConfigError
 from p2prl.operations.document import Settings, recipe_of, set_values
-from p2prl.operations.epochs import count_steps
+from p2prl.operations.epochs import count_steps, has_schedule
 from p2prl.operations.presets import shape_of
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe.rates import low_rate_warning
 from p2prl.runtime.paths import Home
 
 
-def keep_as_given(home: Home, document: TOMLDocument, given: Settings, reporter: Reporter) -> None:
+def keep_as_given(home: Home, document: TOMLDocument, given: Settings, label: str, reporter: Reporter) -> None:
     """Adapt a document that has the `given` values, and warn of a rate that does not suit its adapter."""
-    if "learner.last_version" in given and "learner.counts_rows" not in given:
+    recipe = recipe_of(document, label)
+    learner = recipe.learner
+    is_open = learner.counts_rows and "learner.counts_rows" not in given
+    if is_open and ("learner.last_version" in given or has_schedule(home, recipe)):
         count_steps(document)
     if "learner.learning_rate" not in given:
         return
-    recipe = recipe_of(document, "the recipe")
-    learner = recipe.learner
     if learner.max_step_kl and learner.batch_growth > 1 and "learner.batch_growth" not in given:
         set_values(document, {"learner.batch_growth": 1})
         reporter.note(

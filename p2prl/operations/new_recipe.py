@@ -28,7 +28,7 @@ from p2prl.operations.adapter import find_adapter, merged_source
 from p2prl.operations.admission import key_for
 from p2prl.operations.data_source import recall
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
-from p2prl.operations.epochs import check_epochs, set_epochs, warn_if_epochs_change
+from p2prl.operations.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
 from p2prl.operations.first_look import FirstLook, first_look
 from p2prl.operations.given_values import keep_as_given
 from p2prl.operations.gpus import Fit, fit, parse_gpus
@@ -132,7 +132,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _set_training(home, document, origin, request, reporter)
     _keep_model_path(home, document, request)
     if document.get("revision", 1) >= 3:  # earlier revisions keep the swarm ids that their releases wrote
-        keep_as_given(home, document, request.settings, reporter)
+        keep_as_given(home, document, request.settings, label, reporter)
     if request.epochs is not None:
         set_epochs(home, document, request.epochs, reporter)
     else:
@@ -209,6 +209,8 @@ def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter:
     settings = _trl_settings(request, translation)
     early = translate(request.trl_config).settings
     set_values(document, {key: value for key, value in settings.items() if key not in early})
+    if settings.get("learner.versions"):
+        count_steps(document)
     listed = ", ".join(f"{key}={value!s:.80}" for key, value in settings.items())
     reporter.note(f"TRL's config gives {listed}. The objective is {recipe.objective.name} (objective.name).")
     if translation.left_out:

@@ -295,7 +295,13 @@ def _edited_document(
     else:
         document.pop("invite_only", None)
     folder = Path(edited).parent if edited and is_file else None
-    if "learner.groups_per_step" in request.settings and before.learner.batch_growth > 1:
+    in_file = {f"learner.{key}": value for key, value in before.learner if value != getattr(parent.learner, key)}
+    own_values = {**in_file, **request.settings}
+    if (
+        "learner.groups_per_step" in own_values
+        and "learner.batch_growth" not in in_file
+        and before.learner.batch_growth > 1
+    ):
         set_values(document, {"learner.batch_growth": 1})
     # Settings of the reward come last, since they may give a weight to a function that the file has gained.
     set_values(document, {key: value for key, value in request.settings.items() if not key.startswith("reward")})
@@ -304,9 +310,7 @@ def _edited_document(
     set_values(document, {key: value for key, value in request.settings.items() if key.startswith("reward")})
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
     renew_data(home, document, folder, given, reporter)
-    rate = before.learner.learning_rate
-    in_file = {"learner.learning_rate": rate} if rate != parent.learner.learning_rate else {}
-    keep_as_given(home, document, {**in_file, **request.settings}, reporter)
+    keep_as_given(home, document, own_values, edited or "the edited recipe", reporter)
     return document
 
 

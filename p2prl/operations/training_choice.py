@@ -97,6 +97,8 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
         notes[-1] += " The leader adapts that rate to each batch, and lowers it where needed."
     if recipe.revision > 1 and "learner.committee" not in settings:
         notes[-1] += f" {_sharing_note(learner, shape)}"
+    if learner.training == "lora" and shape.num_idle:
+        notes.append("LoRA leaves this model's experts as they are. To train them too, set learner.training=full.")
     misses_adapter = learner.training == "full" and shape.size > SENDABLE and "learner.training" not in settings
     if recipe.revision >= 3 and misses_adapter and (keys := _keys_for_full_training(settings)):
         notes.append(

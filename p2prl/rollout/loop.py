@@ -222,7 +222,9 @@ class RolloutLoop:
             # Groups are scarce, and a distant worker needs more of them in flight for the same throughput.
             allowed *= self._groups.outbox.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
         history = (manifest for _, manifest in self._versions.history())
-        return min(allowed, cap_from_versions(self._context.me, history, learner))
+        return min(
+            allowed, cap_from_versions(self._context.me, history, learner, self._context.now() - self._loaded_at)
+        )
 
     def _num_to_fill_in(self) -> int:
         """Return how many groups of the next batch are left to a leader that is alone, or only fills in for workers.

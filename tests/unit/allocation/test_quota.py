@@ -12,10 +12,11 @@ from hypothesis import strategies as st
 from benchmarks.traffic.scale import LEARNING, NETWORK
 from p2prl.allocation.delays import Delays
 from p2prl.allocation.demand import Demand, Stock, after_step
-from p2prl.allocation.quota import InFlightSlots, Quota, initial_quota, member_cap
+from p2prl.allocation.quota import InFlightSlots, Quota, cap_from_versions, initial_quota, member_cap
 from p2prl.allocation.supply import Cycle
 from p2prl.recipe.sections import LearnerSection
-from p2prl.records import Lease, Version
+from p2prl.records import Lease, PartReceipt, Version
+from p2prl.trust.reputation import short_peer_hash
 from tests import factories
 from tests.sim.memory_transport import Conditions
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -154,4 +155,15 @@ def test_100_samplers_draw_little_in_vain() -> None:
 def test_members_divide_the_groups_in_flight_by_their_speed_and_other_workers_have_no_cap():
     speeds = {"fast": 300, "slow": 99, "crawling": 1}
     caps = [member_cap(peer, speeds, 16) for peer in (*speeds, "volunteer")]
-    assert caps == pytest.approx([27.0, 8.91, 1.0, float("inf")])
+    assert caps == pytest.approx([27.0, 8.91, 6.0, float("inf")])
+
+
+@pytest.mark.parametrize(
+    ("workers", "since_s", "cap"),
+    [("abc", 15.0, 12.0), ("a", 15.0, 36.0), ("abc", 50.0, float("inf"))],
+    ids=["all generate", "the others only train", "the others have left"],
+)
+def test_the_cap_never_keeps_a_batch_from_filling(workers, since_s, cap):
+    parts = tuple(PartReceipt(peer, bytes(32), 1, speed=100) for peer in "abc")
+    head = factories.manifest(1, parts=parts, makers=tuple(map(short_peer_hash, workers)), metrics={"wall_s": 10.0})
+    assert cap_from_versions("a", [head], LearnerSection(groups_per_step=16), since_s) == pytest.approx(cap)
