@@ -13,6 +13,8 @@ _CHANGING_METHOD = re.compile(
     r"(add|append|appendleft|build|clear|discard|enable|execute|executemany|executescript|extend|fit|insert|load|mount"
     r"|partial_fit|pop|put|register|remove|resize|seed|set|setdefault|sort|train|update|upsert)($|_|[A-Z])"
 )
+_SELECT = re.compile(r"f?['\"]+select ", re.IGNORECASE)
+_GLOBALS = re.compile(r"globals\(\)[\[.]")
 _TRAINS = re.compile(r"\w*Trainer|get_peft_model|AdamW?|SGD")
 _OUTPUT = re.compile(r"p?print|display|log|debug|info|warning|error")
 
@@ -55,6 +57,8 @@ class CodeUse:
 
     def is_counter(self, name: str) -> bool:
         """Whether the code changes a word that decides only what is printed."""
+        if not self.words.isdisjoint(("vars", "__dict__")) or any(_GLOBALS.search(each) for each in self.statements):
+            return False  # it may be read without being named
         return name in self.state and not any(_affects(name, function) for function in self.functions)
 
 
@@ -64,6 +68,16 @@ def _indexed(node: ast.AST) -> ast.expr | None:
         case ast.Subscript(owner, ast.Constant()) | ast.Call(ast.Attribute(owner, "get"), [ast.Constant(), *_]):
             return owner
     return None
+
+
+def sets_other_key(statement: ast.stmt, name: str, reader: ast.stmt) -> bool:
+    """Whether a statement is like `name["a"] = 1`, while `reader` takes only other constant keys from that dict."""
+    match statement:
+        case ast.Assign([ast.Subscript(ast.Name(owner), ast.Constant(str(key)))]) if owner == name:
+            use = CodeUse()
+            use.add(text := ast.unparse(reader))
+            return name not in use.used_whole and repr(key) not in text
+    return False
 
 
 def word(node: ast.AST) -> str:
@@ -85,6 +99,8 @@ def changes(tree: ast.AST) -> Iterator[ast.expr]:
         match node:
             case ast.Name() | ast.Attribute() | ast.Subscript() if not isinstance(node.ctx, ast.Load):
                 yield from {node} - private
+            case ast.Call(ast.Attribute(attr="execute"), [query, *_]) if _SELECT.match(ast.unparse(query)):
+                pass
             case ast.Call(func=ast.Attribute(value=owner, attr=method)) if _CHANGING_METHOD.match(method):
                 yield ast.Subscript(owner, ast.Constant(...))
             case ast.Call(func=ast.Name(id="setattr" | "next"), args=[owner, *_]):

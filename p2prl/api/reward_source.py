@@ -332,12 +332,33 @@ class _Module:
         node = ast.parse(source).body[0]
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and _has_named_defaults(node):
             members |= {key: each for key in ("__defaults__", "__kwdefaults__") if (each := getattr(value, key, None))}
+        if isinstance(value, type):
+            self._add_methods(name, value, node, scope)
         for key, each in members.items():
             is_method = isinstance(value, type) and (hasattr(each, "__get__") or isinstance(each, type))
             if not is_method and is_plain(each):
                 text = self._member(key, each, scope)
                 if text != script_text.stated_value(key, node):
                     self._statements.append(f"{name}.{key} = {text}")
+
+    def _add_methods(self, name: str, kind: type, node: ast.stmt, scope: Scope) -> None:
+        """Set the methods that were assigned later, and the defaults that came from variables, which may have changed."""
+        assigned = script_text.methods_from_elsewhere(kind, node)
+        for key, method in script_text.methods_of(kind).items():
+            if key in assigned:
+                text = self._expression(method, key, scope)
+                wrapper = type(vars(kind)[key])
+                self._statements.append(
+                    f"{name}.{key} = " + (text if wrapper is FunctionType else f"{wrapper.__name__}({text})")
+                )
+                continue
+            written = script_text.function_node(method.__code__)
+            if not (_has_named_defaults(written) if written else dataclasses.is_dataclass(kind)):
+                continue
+            path = f"{name}.{key}" + ".__func__" * isinstance(vars(kind)[key], classmethod)
+            for attribute in ("__defaults__", "__kwdefaults__"):
+                if (defaults := getattr(method, attribute)) and literal_of(defaults):
+                    self._statements.append(f"{path}.{attribute} = {self._expression(defaults, key, scope)}")
 
     def _by_assignment(self, name: str, value: Any, scope: Scope) -> bool:
         """Repeat the script's statements that made a global, such as a tokenizer or an API's client."""

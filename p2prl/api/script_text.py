@@ -11,10 +11,10 @@ import textwrap
 import traceback
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import Any
 
-from p2prl.api.code_use import CONSTRUCTORS, FUNCTIONS, CodeUse, changes, lasting_changes, root, word
+from p2prl.api.code_use import CONSTRUCTORS, FUNCTIONS, CodeUse, changes, lasting_changes, root, sets_other_key, word
 
 Scope = Mapping[str, Any]
 Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
@@ -29,10 +29,29 @@ def definition(value: Any, is_legacy: bool) -> str | None:
         return source
     if not inspect.isclass(value) or value.__module__ not in sys.modules:
         return None
-    # `inspect` can't find the classes of a notebook. The cell that ran last counts.
+    # `inspect` can't find the classes of a notebook. The last cell with its methods counts.
     nodes = (node for tree in _trees(vars(sys.modules[value.__module__])) for node in ast.walk(tree))
     classes = [node for node in nodes if isinstance(node, ast.ClassDef) and node.name == value.__name__]
+    if not is_legacy:
+        classes.sort(key=lambda node: -len(methods_from_elsewhere(value, node)))
     return ast.unparse(classes[-1]) if classes else None
+
+
+def methods_of(kind: type) -> dict[str, FunctionType]:
+    functions = {key: getattr(each, "__func__", each) for key, each in vars(kind).items()}
+    return {key: each for key, each in functions.items() if isinstance(each, FunctionType)}
+
+
+def methods_from_elsewhere(kind: type, text: ast.AST) -> list[str]:
+    """Return the methods that the class's script has, but not in this text: it was edited, or they were assigned later."""
+    written = set(map(ast.dump, ast.walk(text)))
+    inner = {key: inspect.unwrap(each) for key, each in methods_of(kind).items()}
+    own = {
+        key: each for key, each in inner.items() if getattr(each, "__globals__", {}).get("__name__") == kind.__module__
+    }
+    return [
+        key for key, each in own.items() if (node := function_node(each.__code__)) and ast.dump(node) not in written
+    ]
 
 
 def _dedent_code(text: str) -> str:
@@ -89,7 +108,9 @@ def history(name: str, scope: Scope, code: CodeUse) -> tuple[list[str], str]:
     for index, node in enumerate(body[start + 1 :], start + 1):
         if name in changed[index] or any(not _assigns(node, each) for each in aliases & changed[index]):
             steps.append(index)
-        elif isinstance(node, ast.Assign) and root(node.value) == name:
+        elif isinstance(node, ast.Assign) and (
+            root(node.value) == name or ast.unparse(node.value) == f"{name}.cursor()"
+        ):
             aliases |= {each for each in changed[index] if _assigns(node, each)}
     obstacles = [body[index] for index in steps[1:] if not _is_repeatable(body[index], name)]
     for step in steps:  # its inputs are written as they are now
@@ -101,6 +122,7 @@ def history(name: str, scope: Scope, code: CodeUse) -> tuple[list[str], str]:
             if isinstance(scope.get(used), str | int | float | tuple | list | dict | set):
                 before = [ast.dump(body[index]) for index in range(step + 1) if used in changed[index]]
                 after = [body[index] for index in range(step + 1, len(body)) if used in changed[index]]
+                after = [node for node in after if not sets_other_key(node, used, body[step])]
                 obstacles += [node for node in after[-1:] if [ast.dump(node)] != before[-1:]]
     later = [ast.unparse(body[index]) for index in steps[1:]]
     return later, ast.unparse(obstacles[0]).partition("\n")[0][:100] if obstacles else ""

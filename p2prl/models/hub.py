@@ -131,6 +131,17 @@ def fetch_adapter(target: str) -> Path | None:
     return _fetch_file(repository, ADAPTER_CONFIG).parent
 
 
+def has_folder(target: str, name: str) -> bool:
+    from huggingface_hub import HfApi
+
+    repository = parse_repository(target)
+    with _explained(repository):
+        return any(
+            entry.path == name
+            for entry in HfApi().list_repo_tree(repository.name, revision=repository.revision or None)
+        )
+
+
 def fetch_config(target: str) -> Path:
     """Return the path of the model's config.json in the cache of huggingface_hub."""
     return _fetch_file(parse_repository(target), "config.json")

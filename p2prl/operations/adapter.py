@@ -39,7 +39,12 @@ def find_adapter(
         if folder is None and (folder := _adapter_within(Path(target), revision, reporter)):
             base = base or f"folder:{target}"
     elif kind == "hf" and cached_model(home, source) is None:
-        folder = hub.fetch_adapter(hub.pin(target))
+        repository = hub.pin(target)
+        folder = hub.fetch_adapter(repository)
+        if folder is None and hub.has_folder(repository, "lora_adapter"):
+            reporter.warn(
+                f"The lora_adapter in {target} is not used. To start from it, download the model and name its folder."
+            )
     if folder is None:
         if base is not None:
             raise ConfigError(f"--base-model belongs to a PEFT adapter, and {source} is none. Leave it out")

@@ -10,7 +10,7 @@ from p2prl.api.reward_source import reward_module
 from p2prl.errors import ConfigError
 
 IMPORTS = """
-import argparse, dataclasses, datetime, functools, random, re, string, textwrap, threading, typing
+import argparse, dataclasses, datetime, functools, random, re, sqlite3, string, textwrap, threading, typing
 import numpy as np, pydantic
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from decimal import Decimal
@@ -86,6 +86,16 @@ def assert_same(reward, **options):
         ("x = []\ndef f():\n    x.append(1)\n    if y := len(x):\n        pass\n    return y\nf()", "f()"),
         ("if True:\n    def f():\n        y = f'''{1}\n      \n        b'''\n        return y", "f()"),
         ("try:\n    x = string.Template('a')\nexcept OSError:\n    x = None", "x.substitute()"),
+        ("class P:\n    def f(self): return 1\nx = P()\nclass P:\n    def f(self): return 2", "x.f()"),
+        (
+            "class P:\n    def f(self): return 1\nP.f = lambda self: 2\nP.g = staticmethod(lambda: 3)",
+            "P().f(), P().g()",
+        ),
+        ("k = 1\nclass P:\n    @classmethod\n    def f(cls, a=k): return a\nk = 2", "P.f()"),
+        ("k = 1\n@dataclasses.dataclass\nclass P:\n    a: int = k\nk = 2", "P().a"),
+        ("x = 0\ndef count():\n    global x\n    x += 1\ncount()", "count(), globals()['x']"),
+        ("k = {'a': 'a'}\nx = string.Template(k['a'])\nk['b'] = 'b'", "x.substitute()"),
+        ("x = sqlite3.connect(':memory:')\ndef f():\n    return x.execute('SELECT 1').fetchall()\nf()", "f()"),
         ("x = 5", "globals().get('x', 0)"),
         ("x = textwrap.TextWrapper()\nif x.width:\n    x.width = 2", "x.wrap('a b c')"),
         ("x = Guarded()\nx.learn(1)", "x.size()"),
@@ -121,6 +131,8 @@ def test_only_the_arguments_that_are_read_are_written(run, result):
         ("x = textwrap.TextWrapper()\ny = x\ny.width = 2", "x.wrap('a')", r"use x\b.*y.width"),
         ("x = []\nfor n in range(2001):\n    x.append(Guarded())", "x[0]", r"use x\b"),
         ("k = argparse.Namespace(a='a')\nx = string.Template(k.a)\nk.a = 'b'", "x.substitute()", r"use x\b.*k.a = 'b'"),
+        ("x = sqlite3.connect(':memory:')\ny = x.cursor()\ny.execute('CREATE TABLE t (a)')", "x.cursor()", r"use x\b"),
+        ("k = {'a': 'a'}\nx = string.Template(k['a'])\nk['a'] = 'b'", "x.substitute()", r"use x\b"),
         (ARGUMENTS, "x.hf_token", "secret hf_token.*os.environ"),
     ],
 )

@@ -164,6 +164,15 @@ def test_the_adapter_inside_a_checkpoint_of_verl_is_merged(tmp_path):
     assert_logits(tmp_path / "merged", wanted)
 
 
+def test_the_adapter_inside_a_checkpoint_on_the_hub_is_not_ignored_in_silence(tmp_path, hub):  # noqa: F811
+    hub.folder = make(tmp_path / "base")
+    (hub.folder / "lora_adapter").touch()  # only its name is listed
+    said = []
+    reporter = Reporter()
+    reporter.warn = said.append
+    assert find_adapter(Home.locate(tmp_path), f"hf:{NAME}", None, reporter) is None and "lora_adapter" in said[0]
+
+
 def test_a_model_and_an_adapter_in_one_folder_are_refused(tmp_path):
     adapted_model(tmp_path).save_pretrained(tmp_path / "base")
     with pytest.raises(ConfigError, match="both a model and an adapter"):
