@@ -296,6 +296,7 @@ def _edited_document(
         document.pop("invite_only", None)
     folder = Path(edited).parent if edited and is_file else None
     in_file = {f"learner.{key}": value for key, value in before.learner if value != getattr(parent.learner, key)}
+    in_file.pop("learner.last_version", None)  # a script may have raised its epochs, so the file's counts_rows holds
     own_values = {**in_file, **request.settings}
     if (
         "learner.groups_per_step" in own_values

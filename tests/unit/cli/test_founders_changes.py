@@ -177,7 +177,8 @@ def test_a_successor_goes_on_counting_rows_until_it_gets_another_end(monkeypatch
     assert continued("--epochs", "2")[0].progress(step=1, num_groups=64) == 2
     assert "counts_rows: true → false" in continued("--set", "learner.versions=9", "--dry-run")[1]
     Path("mine.toml").write_text(re.sub("last_version = .*", "last_version = 9", Path("mine.toml").read_text()))
-    assert continued()[0].progress(step=1, num_groups=64) == 1
+    assert "counts_rows" not in continued("--dry-run")[1]
+    assert continued("--set", "learner.last_version=9")[0].progress(step=1, num_groups=64) == 1
 
 
 @pytest.mark.slow
