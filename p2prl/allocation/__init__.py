@@ -1,16 +1,16 @@
 """Decide what each machine does: generate, compute gradients, both, or rest. No I/O, no clock.
 
-controller  makes the leader's decisions, from what the next three have measured
-supply      the groups that arrive and wait, and the time that the learner lacks them
-timings     each learner's throughput and latency
-delays      how stale each worker's groups arrive
+controller  makes the leader's decisions from the measurements of the next three modules.
+supply      measures the workers' throughput, the queue of groups, and the learner's idle time.
+timings     measures each learner's throughput and latency.
+delays      ranks workers by the staleness of their groups on arrival.
 
-gradients   whether a step is shared, who computes which groups, and how large a batch pays
-seats       which members need not keep a trainer
-demand      backpressure: how many groups workers may have in flight
-screening   which groups of a surplus replace those of a batch
-bottleneck  what limits the run
+gradients   decides whether a step is shared, balances its load, and sizes the batch.
+seats       releases idle members, so that they can stop their trainers.
+demand      applies backpressure, by limiting the groups that workers have in flight.
+screening   replaces a batch's groups that have no gradient by surplus ones.
+bottleneck  diagnoses what limits the run.
 
-quota       how the leader announces its demand, and how a worker follows it
-window      how many groups a worker samples at once
+quota       carries the leader's limits to the workers, and applies them there.
+window      decides how many groups a worker samples at once.
 """

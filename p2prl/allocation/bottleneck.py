@@ -1,24 +1,28 @@
-"""Tell what limits a run's speed, and what would help. The leader decides, and each version carries the code. Pure."""
+"""Diagnose what limits a run's throughput, and what would help. No I/O, no clock.
+
+The leader makes the diagnosis, and publishes it as a code in each version's metrics.
+"""
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
 METRIC = "bottleneck"
-IDLE_FROM = 0.15  # of the learner's time
-OWN_FROM = 0.25  # of the trained groups
-UNSCORED_FROM = 3.0  # batches; a judge that keeps up may work on fewer at once
-UNPULLED_FROM = 0.75
-READY_FROM = 2.0  # steps; the groups of the next one should always wait
-START_S = 60.0  # in which a friend's node starts its engine and its trainer
-START_STEPS = 2  # in which the leader measures itself, and checks the friend's first gradient
+HIGH_IDLE_SHARE = 0.15  # Generation is the bottleneck if the learner is idle for this share of its time.
+HIGH_OWN_SHARE = 0.25  # It is also the bottleneck if the leader generates this share of the trained groups.
+# Scoring is the bottleneck if this many batches wait for it. Fewer may just be in progress.
+SCORING_BACKLOG = 3.0
+DOWNLOAD_BACKLOG = 0.75  # The network is the bottleneck if this many batches wait to be downloaded.
+FULL_QUEUE_STEPS = 2.0  # Generation keeps up if the groups for this many steps are queued.
+START_S = 60.0  # A new node needs about this long to start its engine and its trainer.
+START_STEPS = 2  # The leader needs these steps to time itself and to check a new member's first gradient.
 
 
 class Bottleneck(NamedTuple):
-    stage: str  # generation, training, scoring or network
+    stage: str  # The stage is generation, training, scoring or network.
     advice: str
 
 
-BOTTLENECKS = (  # a code is a place here, so new ones are appended, and those of older leaders stay
+BOTTLENECKS = (  # A published code is an index into this tuple, so entries may only be appended.
     Bottleneck("generation", "the learner waits for rollouts or makes them itself, so more workers speed the run up"),
     Bottleneck("training", "more workers still help, since the learner then picks from more completions"),
     Bottleneck("training", "the workers have time to spare, so only a faster learner or a committee speeds the run up"),
@@ -34,39 +38,41 @@ GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, S
 )
 
 
-class Signs(NamedTuple):
-    """Means over the leader's last steps."""
+class LoadSignals(NamedTuple):
+    """The measurements behind a diagnosis. Shares and backlogs are means over the leader's last steps."""
 
-    idle_share: float  # of its time, without a batch
-    own_share: float  # of the trained groups, which it generated itself
-    unscored: float  # batches that are here, and wait to be checked or scored
-    unpulled: float  # batches that are announced, and wait to be downloaded
-    is_scoring_full: bool  # it takes all the slots or CPU time that it may have
+    idle_share: float  # The leader had no batch for this share of its time.
+    own_share: float  # The leader generated this share of the trained groups.
+    unscored: float  # This many downloaded batches wait to be checked or scored.
+    unpulled: float  # This many announced batches wait to be downloaded.
+    is_scoring_full: bool  # Scoring uses all the slots or CPU time that it is allowed.
     can_select_more: bool
-    uses_surplus: bool  # by the recipe
-    ready: float = 0.0  # steps whose groups wait now; no mean, which would keep the shortage of the start
-    may_share: bool = False  # the leader decides for each step whether to share it
-    is_shared: bool = False  # the last step
-    is_starved: bool = False  # workers have not caught up since the leader last waited for them
+    uses_surplus: bool  # The recipe allows screening.
+    ready: float = 0.0  # The queue now holds the groups for this many steps. A mean would lag after a slow start.
+    may_share: bool = False  # The recipe allows shared steps.
+    is_shared: bool = False  # The last step was shared.
+    is_starved: bool = False  # Workers have not caught up since the leader last waited for them.
 
 
-def find(signs: Signs) -> int:
+def find(signals: LoadSignals) -> int:
     """Return the code of the bottleneck."""
-    if signs.is_scoring_full or signs.unscored >= max(UNSCORED_FROM, signs.unpulled):
+    if signals.is_scoring_full or signals.unscored >= max(SCORING_BACKLOG, signals.unpulled):
         return SCORING
-    if signs.unpulled >= UNPULLED_FROM:
+    if signals.unpulled >= DOWNLOAD_BACKLOG:
         return NETWORK
-    is_ready = signs.ready >= READY_FROM  # whoever made the groups, generation keeps up
-    spares_workers = signs.may_share and not signs.is_shared and signs.is_starved
-    if not is_ready and (signs.idle_share >= IDLE_FROM or signs.own_share >= OWN_FROM or spares_workers):
+    is_ready = signals.ready >= FULL_QUEUE_STEPS
+    spares_workers = signals.may_share and not signals.is_shared and signals.is_starved
+    if not is_ready and (
+        signals.idle_share >= HIGH_IDLE_SHARE or signals.own_share >= HIGH_OWN_SHARE or spares_workers
+    ):
         return GENERATION
-    if signs.may_share:
-        return SHARED if signs.is_shared else UNSHARED
-    if not signs.uses_surplus:
+    if signals.may_share:
+        return SHARED if signals.is_shared else UNSHARED
+    if not signals.uses_surplus:
         return NO_SELECTION
     if is_ready:
         return TRAINING
-    return SELECTION if signs.can_select_more else TRAINING
+    return SELECTION if signals.can_select_more else TRAINING
 
 
 def stated_in(metrics: Mapping[str, float]) -> Bottleneck:

@@ -14,15 +14,18 @@ from p2prl.allocation.demand import Demand
 from p2prl.allocation.quota import Quota
 from p2prl.allocation.screening import Candidate, Screener, Selection
 from p2prl.allocation.supply import Supply
-from p2prl.allocation.timings import REMEMBERED, Claim, Timings
+from p2prl.allocation.timings import TIMING_HISTORY, Claim, Timings
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
 
-NUM_RATED = 64  # groups, over which the share without a gradient is measured
+GROUP_HISTORY = 64  # The share of groups without a gradient is measured over this many groups.
 
 
 class Controller:
-    """The caller reports what it sees to `supply` and `timings`, and ends the supply's cycle after each step."""
+    """Plans each step, and sets the batch size and the in-flight quota.
+
+    The caller reports its measurements to `supply` and `timings`, and ends the supply's cycle after each step.
+    """
 
     def __init__(self, recipe: Recipe, leader: str, delays: Delays) -> None:
         self._learner = recipe.learner
@@ -31,13 +34,15 @@ class Controller:
         self._demand = Demand(recipe.learner, delays)
         self._screener = Screener()
         self._is_sharing = False
-        self._awaits_workers = False  # the last step was planned without enough of them, as before friends have joined
+        self._awaits_workers = False  # The last step was planned with too few workers, as before friends have joined.
         # A committee's first quota has no room for screening. It gets that at the first step that is not worth sharing.
-        self._is_held_back = recipe.learner.committee > 1
-        self._useful = deque[bool](maxlen=NUM_RATED)  # whether each recent group had a gradient
-        self._num_challengers = 0.0  # that screening could use beside a batch
-        self._batch_sizes = deque[int](maxlen=REMEMBERED)  # by the rule; their median evens out noisy timings
-        self._supplied_batch = self.batch_size  # the size that the quota is meant for
+        self._defers_screening = recipe.learner.committee > 1
+        self._had_gradient = deque[bool](maxlen=GROUP_HISTORY)  # Each entry says whether a recent group had a gradient.
+        self._num_challengers = 0.0  # Screening could use this many groups beyond a batch.
+        self._batch_sizes = deque[int](
+            maxlen=TIMING_HISTORY
+        )  # The median of these proposed sizes smooths noisy timings.
+        self._supplied_batch = self.batch_size  # The current quota was computed for this batch size.
 
     @property
     def batch_size(self) -> int:
@@ -68,7 +73,7 @@ class Controller:
             self.supply.resize(median_high(self._batch_sizes))
 
     def screening(self) -> float:
-        """Return how many groups to ask for, for each batch slot."""
+        """Return the oversampling factor: the number of groups to request for each batch slot."""
         if self._learner.surplus == 1:
             return self._learner.screening
         return max(1.0, min(self._learner.max_screening, self.supply.affordable))
@@ -81,11 +86,11 @@ class Controller:
         The `backlog` is groups that wait for the connection, the checks or the reward code. It counts as supply.
         """
         num_slots = self.batch_size
-        self._useful.extend(group.priority > 0 for group in eligible[:num_slots])
+        self._had_gradient.extend(group.priority > 0 for group in eligible[:num_slots])
         factor = self.screening()
-        if self._is_sharing and any(self._useful):
-            # Members' rollouts slow their gradients, so they only replace the groups that teach nothing.
-            factor = min(factor, len(self._useful) / sum(self._useful))
+        if self._is_sharing and any(self._had_gradient):
+            # Members' rollouts slow their gradients, so they only replace the groups without a gradient.
+            factor = min(factor, len(self._had_gradient) / sum(self._had_gradient))
         num_wanted = (factor - 1) * num_slots * len(eligible) / max(1, num_proven)
         self._num_challengers = max(0.0, num_wanted - backlog)
         num_spare = self.supply.num_spare(len(eligible), self.batch_size)
@@ -94,14 +99,15 @@ class Controller:
     def after_step(
         self, quota: Quota, selection: Selection, ages: Iterable[int], num_members: int, now: float
     ) -> Quota:
-        """Return the quota after a step on groups of these ages."""
+        """Return the quota after a step. `ages` has the staleness of its groups."""
         self._screener.record(selection)
         # Feedback alone would take many steps to follow a new batch size.
         quota = quota._replace(proven=quota.proven * self.batch_size / self._supplied_batch)
         self._supplied_batch = self.batch_size
-        if self._learner.committee == 1 or len(self.supply.cycles) > 1:  # the empty queue of a start is no shortage
-            if self._is_held_back and not (self._is_sharing or self._awaits_workers):
-                self._is_held_back = False
+        # The queue is always empty at the start, which must not count as a shortage.
+        if self._learner.committee == 1 or len(self.supply.cycles) > 1:
+            if self._defers_screening and not (self._is_sharing or self._awaits_workers):
+                self._defers_screening = False
                 quota = quota._replace(proven=quota.proven * self._learner.max_screening)
             quota = self._demand.after_step(
                 quota, self.supply.cycles, ages, num_members, self.batch_size, self._num_challengers
@@ -115,7 +121,7 @@ class Controller:
 
     def after_wait(self, quota: Quota, wait_s: float, now: float) -> Quota:
         """Return the quota while the learner lacks a batch, and would wait `wait_s` for it."""
-        if self.supply.is_overdue(now):  # the machines for which the batch grew may have left
+        if self.supply.is_overdue(now):  # The machines for which the batch grew may have left.
             self._batch_sizes.clear()
             self.supply.resize(self._learner.groups_per_step)
         raised = self._demand.after_wait(quota, wait_s, now)

@@ -9,21 +9,21 @@ from bisect import bisect
 from collections import Counter
 from typing import NamedTuple
 
-TIER_BOUNDS = (1.5, 3.5, 9.5)  # mean delays, in versions
+TIER_BOUNDS = (1.5, 3.5, 9.5)  # These mean delays, in versions, separate the tiers.
 NUM_TIERS = len(TIER_BOUNDS) + 1
-SMOOTHING = 0.25  # weight of the newest delay in a worker's mean
-MAX_WORKERS = 16_384  # the one that has been silent longest is forgotten
+SMOOTHING = 0.25  # The newest delay has this weight in a worker's exponential moving average.
+MAX_WORKERS = 16_384  # Beyond this number, the worker that has been silent longest is forgotten.
 
 
 class Tier(NamedTuple):
     num_workers: int
-    delay: float  # their mean
+    delay: float  # This is the mean delay of the tier's workers.
 
 
 class Delays:
     def __init__(self) -> None:
         self._means: dict[str, float] = {}
-        self._arrivals = Counter[str]()  # since `take_arrivals`
+        self._arrivals = Counter[str]()  # `take_arrivals` resets these counts.
         self._counts = [0] * NUM_TIERS
         self._sums = [0.0] * NUM_TIERS
 

@@ -1,4 +1,4 @@
-"""The leader's feedback control of the in-flight quotas (`quota.py`). No I/O, no clock.
+"""Backpressure: the leader steers the in-flight quotas (`quota.py`) by the length of its queue. No I/O, no clock.
 
 A group that is in flight beyond the running step and the next one waits, and grows stale. So the quotas aim at a reserve
 that is only as large as the supply is unsteady.
@@ -18,27 +18,30 @@ import msgspec
 
 from p2prl.allocation.delays import NUM_TIERS, Delays
 from p2prl.allocation.quota import MIN_QUOTA, Quota
-from p2prl.allocation.supply import MIN_S, REMEMBERED, Cycle
+from p2prl.allocation.supply import MIN_S, SUPPLY_HISTORY, Cycle
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe.sections import LearnerSection
 
-SPARE = 1 / 30  # the largest reserve, in batches per version of max_age: small enough that few groups expire
-MIN_RESERVE = 1 / 6  # of a batch
-TREND = 0.5  # weight of a shrinking surplus's trend in its forecast
-# A shortage raises the quota only below a staleness of max_age / this: more groups would just expire.
+# The reserve is at most this many batches for each version of `max_age`, so that few groups expire.
+RESERVE_PER_AGE = 1 / 30
+MIN_RESERVE = 1 / 6  # The reserve is at least this share of a batch.
+TREND_WEIGHT = 0.5  # When the queue shrinks, its forecast extrapolates this share of the trend.
+# A shortage raises the quota only while staleness is below `max_age` divided by this margin.
+# Beyond that, further groups would expire.
 STALENESS_MARGIN = 1.5
-MAX_CHANGE = 0.5  # relative change of the quota in one step
-MAX_AHEAD = 1.75  # cap, as a multiple of the quota under which the step's groups were sampled
-GROWTH = 4  # factor by which the quota rises when no group arrives at all
-MIN_SHARE = 1 / 24  # of the trained groups, for each tier
-SLACK = (1.0, 16.0)  # bounds of a tier's ration over what is missing; its workers may be unable to use equal rations
-SQUEEZE = 0.3  # relative cut of that slack over one delay in which no group was missing
-SLOWER = 1.75  # a tier has a ration only if its groups are in flight this many times as long as the freshest ones
-MOVING_SHARE = 1 / 4  # of the neighbouring tiers' workers, which may be in a tier by the next version
-CAPPED_FROM_WORKERS = 3  # with this many workers, one of them may fill only half of a batch
+MAX_CHANGE = 0.5  # One step changes the quota by at most this share.
+MAX_AHEAD = 1.75  # The quota may rise to this multiple of the one under which the step's groups were sampled.
+STALL_GROWTH = 4  # The quota is multiplied by this factor when no group arrives at all.
+MIN_SHARE = 1 / 24  # Each tier may supply at least this share of the trained groups.
+SLACK_BOUNDS = (1.0, 16.0)  # A tier's slack stays within these bounds. `_Rations` explains it.
+SLACK_DECAY = 0.3  # While no group is missing, the slack falls by this share during one delay of the tier.
+# A tier is rationed only if its groups are in flight this many times as long as the freshest ones.
+SLOW_TIER_RATIO = 1.75
+MOVING_SHARE = 1 / 4  # This share of the neighbouring tiers' workers may move into a tier by the next version.
+CAPPED_FROM_WORKERS = 3  # From this many workers on, each may fill only half of a batch.
 
 
-class Stock(msgspec.Struct, frozen=True):
+class QueueState(msgspec.Struct, frozen=True):
     """The groups that a learner found when it was free for a step.
 
     `spare` is the number of groups beyond the `wanted` ones of a step, below 0 where some were missing, and `before` that
@@ -52,28 +55,29 @@ class Stock(msgspec.Struct, frozen=True):
     age: float
     waited: float = 0.0
     expired: int = 0
-    challengers: float = 0.0  # groups that screening wants beside a step's; `spare` is beyond these too
-    reserve: float = 1.0  # the surplus to aim at, in batches
+    challengers: float = 0.0  # Screening wants this many groups beyond the batch. They don't count as `spare`.
+    reserve: float = 1.0  # The controller aims at a surplus of this many batches.
 
 
-def after_step(quota: float, stock: Stock, max_age: int) -> float:
+def after_step(quota: float, queue: QueueState, max_age: int) -> float:
     """Return a worker's next quota: a feedback controller that steers the surplus of groups towards the reserve.
 
     A change takes effect after about `age` versions, so it is spread over that delay, and a cut is smaller if the surplus
     is already shrinking. That trend never raises the quota: when groups arrive in bursts, the surplus shrinks at most
     steps. A learner that waits as long as it trains needs twice as many groups.
     """
-    delay = 1 + stock.age
-    goal = stock.wanted * min(stock.reserve, SPARE * max_age)
-    expected = max(stock.spare + TREND * delay * min(0.0, stock.spare - stock.before), min(stock.spare, goal))
-    in_flight = (stock.wanted + stock.challengers) * (1 + delay) + max(0.0, stock.spare)
-    queued = max(0.0, stock.spare) / (stock.wanted + stock.challengers)  # a cut need not wait for these steps
+    delay = 1 + queue.age
+    goal = queue.wanted * min(queue.reserve, RESERVE_PER_AGE * max_age)
+    expected = max(queue.spare + TREND_WEIGHT * delay * min(0.0, queue.spare - queue.before), min(queue.spare, goal))
+    in_flight = (queue.wanted + queue.challengers) * (1 + delay) + max(0.0, queue.spare)
+    # A cut takes effect without waiting for the steps whose groups are already queued.
+    queued = max(0.0, queue.spare) / (queue.wanted + queue.challengers)
     change = (goal - expected) / in_flight / max(2.0, delay - queued)
-    if stock.spare < 0:
-        room = max(0.0, 1 - STALENESS_MARGIN * stock.age / max_age)
-        change = room * max(change, stock.waited / delay)
-    elif stock.spare > 0:
-        change -= min(1.0, stock.expired / stock.wanted) / delay
+    if queue.spare < 0:
+        room = max(0.0, 1 - STALENESS_MARGIN * queue.age / max_age)
+        change = room * max(change, queue.waited / delay)
+    elif queue.spare > 0:
+        change -= min(1.0, queue.expired / queue.wanted) / delay
     return quota * (1 + max(-MAX_CHANGE, min(change, MAX_CHANGE)))
 
 
@@ -83,22 +87,22 @@ def reserve_for(counts: Sequence[int], wanted: int) -> float:
     return max(MIN_RESERVE, min(1.0, fmean(changes or [0.0]) / wanted))
 
 
-class _Steering:
+class _QuotaController:
     """Steers one quota, from the number of groups that wait at each step."""
 
     def __init__(self, max_age: int) -> None:
         self._max_age = max_age
         self._count = 0
-        self._announced = deque[float](maxlen=1 + max_age)  # under the last versions, the newest first
+        self._announced = deque[float](maxlen=1 + max_age)  # These are the last versions' quotas, the newest first.
 
-    def next(self, quota: float, count: int, stock: Stock) -> float:
-        demand = stock.wanted + stock.challengers
-        stock = msgspec.structs.replace(stock, spare=count - demand, before=self._count - demand)
+    def next(self, quota: float, count: int, queue: QueueState) -> float:
+        demand = queue.wanted + queue.challengers
+        queue = msgspec.structs.replace(queue, spare=count - demand, before=self._count - demand)
         self._count = count
         # Groups are missing because of the quota under which they were sampled: a rise since then is still on its way.
         self._announced.appendleft(quota)
-        at_sampling = self._announced[min(round(stock.age), len(self._announced) - 1)]
-        return min(after_step(quota, stock, self._max_age), max(quota, MAX_AHEAD * at_sampling))
+        at_sampling = self._announced[min(round(queue.age), len(self._announced) - 1)]
+        return min(after_step(quota, queue, self._max_age), max(quota, MAX_AHEAD * at_sampling))
 
 
 class _Rations:
@@ -107,29 +111,32 @@ class _Rations:
     Say that a batch has 24 groups, and that fresh workers lately supplied 17. One group is set aside so that they can
     supply more, which leaves 6 missing. If the next tier has 3 workers, each gets a ration of 2. Where some of them can't
     make 2, the learner lacks groups, and a factor on the tier's rations rises: its slack. At a slack of 1.5, each may
-    begin 3. While no group is missing, the slack falls back towards 1 at the rate SQUEEZE.
+    begin 3. While no group is missing, the slack falls back towards 1 at the rate SLACK_DECAY.
     """
 
     def __init__(self, delays: Delays) -> None:
         self._delays = delays
-        self._arrivals = deque[Counter[str]](maxlen=REMEMBERED)  # by step
+        self._arrivals = deque[Counter[str]](maxlen=SUPPLY_HISTORY)  # Each entry counts the arrivals of one step.
         self._rests = [False] * NUM_TIERS
         self._slack = [1.0] * NUM_TIERS
 
     def next(self, wanted: int, spare: float, waited: float, num_members: int) -> tuple[float, ...]:
-        """`spare`: the surplus at the last step, in batches. `waited`: the time that this step waited, in steps."""
+        """Return each tier's ration.
+
+        `spare` is the surplus at the last step, in batches. `waited` is the time that this step waited, in steps.
+        """
         self._delays.keep_newest(2 * num_members)
         self._arrivals.append(self._delays.take_arrivals())
         tiers = self._delays.tiers()
         num_ranked = sum(tier.num_workers for tier in tiers)
-        num_unranked = max(0, num_members - num_ranked)  # they may turn out to be in any tier
+        num_unranked = max(0, num_members - num_ranked)  # These workers may turn out to be in any tier.
         shares = self._shares(wanted, 1 / 2 if num_ranked >= CAPPED_FROM_WORKERS else 1.0)
         shortage = min(1.0, max(-spare, waited)) if spare < 0 else 0.0
         least_delay = min((tier.delay for tier in tiers if tier.num_workers), default=math.inf)
         rations = []
         for number, tier in enumerate(tiers):
-            change = (shortage or -SQUEEZE) / (2 + tier.delay)
-            self._slack[number] = max(SLACK[0], min(self._slack[number] * (1 + change), SLACK[1]))
+            change = (shortage or -SLACK_DECAY) / (2 + tier.delay)
+            self._slack[number] = max(SLACK_BOUNDS[0], min(self._slack[number] * (1 + change), SLACK_BOUNDS[1]))
             missing = 1 - MIN_SHARE - sum(shares[:number])
             backlog = max(0.0, spare - 1) / (2 + tier.delay)
             share = max(MIN_SHARE, self._slack[number] * missing + shortage - backlog)
@@ -138,7 +145,7 @@ class _Rations:
             share = MIN_SHARE if self._rests[number] else share
             num_near = sum(other.num_workers for other in tiers[max(0, number - 1) : number + 2]) - tier.num_workers
             num_workers = max(1, tier.num_workers + num_unranked, MOVING_SHARE * num_near)
-            is_freshest = 2 + tier.delay < SLOWER * (2 + least_delay)
+            is_freshest = 2 + tier.delay < SLOW_TIER_RATIO * (2 + least_delay)
             rations.append(math.inf if is_freshest else min(share * wanted / num_workers, rations[-1]))
         return tuple(rations)
 
@@ -158,23 +165,25 @@ class Demand:
         self._learner = learner
         self._rations = _Rations(delays)
         self._waits_since: float | None = None
-        self._proven = _Steering(learner.max_age)
-        self._new = _Steering(learner.max_age)
+        self._proven = _QuotaController(learner.max_age)
+        self._new = _QuotaController(learner.max_age)
 
     def after_wait(self, before: Quota, wait_s: float, now: float) -> Quota | None:
-        """Return GROWTH times the quota when the learner has waited for `longest_wait_s`, and no step is in sight.
+        """Return STALL_GROWTH times the quota when the learner has waited for `longest_wait_s`, and no step is in sight.
 
         The first quota follows from the number of members, which false keys can make as large as they like. `wait_s` is
         how long the learner would wait now. All rations are lifted.
         """
         if wait_s < self._learner.longest_wait_s:
-            self._waits_since = None  # a step is due soon
+            self._waits_since = None  # A step is due soon.
             return None
         since = self._waits_since = now if self._waits_since is None else self._waits_since
         if now - since <= self._learner.longest_wait_s:
             return None
         self._waits_since = now
-        return self._bounded(Quota(GROWTH * max(before.proven, MIN_QUOTA), GROWTH * max(before.new, MIN_QUOTA)))
+        return self._bounded(
+            Quota(STALL_GROWTH * max(before.proven, MIN_QUOTA), STALL_GROWTH * max(before.new, MIN_QUOTA))
+        )
 
     def after_step(
         self,
@@ -185,26 +194,31 @@ class Demand:
         wanted: int,
         challengers: float = 0.0,
     ) -> Quota:
-        """Return the quota after a step on groups of these ages. Screening could use `challengers` beside `wanted` groups."""
+        """Return the quota after a step. `ages` has the staleness of its groups.
+
+        A batch takes `wanted` groups, and screening could use `challengers` more.
+        """
         last = cycles[-1]
         # The wait for the first batch includes the start of the engines.
         waited = last.idle_s / max(last.busy_s, MIN_S) if len(cycles) > 1 else 0.0
         reserve = reserve_for([cycle.num_proven for cycle in cycles], wanted)
-        stock = Stock(
+        queue = QueueState(
             spare=0.0,
             before=0.0,
             wanted=wanted,
             age=fmean(ages),
             waited=waited,
             expired=len(last.expired),
-            # Challengers are a reserve too. With some fewer than screening can use, none is left over to wait.
+            # Challengers double as a reserve. Requesting fewer than screening can use leaves none to grow stale.
             challengers=max(0.0, challengers - (reserve + 1 / 2) * wanted),
             reserve=reserve,
         )
         self._waits_since = None
         num_proven = last.num_proven
-        proven = self._proven.next(before.proven, num_proven, stock)
-        new = self._new.next(before.new, last.num_new, Stock(0.0, 0.0, wanted / NEWCOMER_ONE_IN, stock.age, waited))
+        proven = self._proven.next(before.proven, num_proven, queue)
+        new = self._new.next(
+            before.new, last.num_new, QueueState(0.0, 0.0, wanted / NEWCOMER_ONE_IN, queue.age, waited)
+        )
         rations = self._rations.next(wanted, num_proven / wanted - 1, waited, num_members)
         return self._bounded(Quota(proven, min(new, proven), rations))
 

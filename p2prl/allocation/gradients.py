@@ -18,7 +18,11 @@ FORCED_PATIENCE_S = 4.0
 
 
 class Learner(NamedTuple):
-    """The seconds that a learner needs for a token, until it can begin, and for its upload and other fixed costs."""
+    """A learner's cost model, in seconds.
+
+    It can begin after a latency of `ready_s`, computes a token in `token_s`, and needs `send_s` for its upload and other
+    fixed costs.
+    """
 
     token_s: float
     ready_s: float = 0.0
@@ -30,26 +34,26 @@ class Learner(NamedTuple):
 
 
 class Estimate(NamedTuple):
-    """All that the decision depends on, beside the batch."""
+    """The expected times from which a step is planned."""
 
     leader: str
-    learners: Mapping[str, Learner]  # the leader too
-    alone_token_s: float  # The time per token of a lone step, including the optimiser.
-    add_s: float = 0.0  # The leader's time to add one member's gradient.
+    learners: Mapping[str, Learner]  # The leader is one of them.
+    alone_token_s: float  # A lone step takes this long for a token, including the optimiser.
+    add_s: float = 0.0  # The leader takes this long to add one member's gradient.
     finish_s: float = 0.0  # Shared steps overrun their plan by this much, including the optimiser.
-    supply_s: float = 0.0  # The time between two batches, while generation is the bottleneck.
+    supply_s: float = 0.0  # Workers take this long to fill a batch. It is 0 unless generation is the bottleneck.
 
 
 class Assignment(NamedTuple):
     units: dict[str, tuple[Hash, ...]]
-    end_s: float  # until the last gradient has arrived
+    end_s: float  # The last gradient arrives after this time.
 
 
 class Plan(NamedTuple):
     """The learners of a shared step, and the members whose first group the leader computes again."""
 
     learners: Mapping[str, Learner]
-    summed_s: float  # until all gradients are added
+    summed_s: float  # All gradients have been added after this time.
     sampled: frozenset[str] = frozenset()
     patience_s: float = 0.0  # For this long, nobody takes work from stragglers.
 

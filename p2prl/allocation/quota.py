@@ -24,24 +24,29 @@ from p2prl.recipe.sections import IN_FLIGHT, LearnerSection
 from p2prl.records import Lease, Manifest
 from p2prl.trust.reputation import short_peer_hash
 
-THOUSANDTHS = 1000  # leases carry quotas as integer thousandths
+THOUSANDTHS = 1000  # Leases carry quotas as integer thousandths.
 MIN_QUOTA = 1 / THOUSANDTHS
-METRICS = ("allowance", "new_allowance", *(f"ration_{tier}" for tier in range(NUM_TIERS)))  # in a manifest
-MILLIONTHS = 1_000_000  # the unit of rations in a lease, since thousands of workers may share one group
-SHARED_IN_FLIGHT = 2.25  # batches: one in the step, one being generated, and a small reserve
-SHARING_HISTORY = 4  # A member's cap lasts for so many versions after its last gradient.
-STALLED_AFTER = 4.0  # times the computation of the last step
-FIRST_S = 10.0  # assumed time in flight, used to stagger the workers' first groups
+# A manifest carries the quotas under these names.
+METRICS = ("allowance", "new_allowance", *(f"ration_{tier}" for tier in range(NUM_TIERS)))
+MILLIONTHS = 1_000_000  # Rations need a finer unit, since thousands of workers may share one group.
+# A committee has this many batches in flight: one in training, one in generation, and a small reserve.
+SHARED_IN_FLIGHT = 2.25
+SHARING_HISTORY = 4  # A member's cap lasts for this many versions after its last gradient.
+STALLED_AFTER = 4.0  # A version is overdue after this multiple of the last step's compute time.
+STAGGER_S = 10.0  # Workers stagger their first groups as if each were in flight for this long.
 
 
 class Quota(NamedTuple):
-    """Groups that one worker may have in flight: a proven one, and one whose key is new."""
+    """The number of groups that one worker may have in flight, if its key is `proven` and if it is `new`.
+
+    `leader_rests` and `batch_size` stay with the leader, and are not announced.
+    """
 
     proven: float
     new: float
-    rations: tuple[float, ...] = ()  # by tier (`delays.py`), the freshest first
-    leader_rests: bool = False  # workers fill the batches, so the leader generates nothing; only the leader knows it
-    batch_size: int = 0  # of the next step, which only the leader knows too
+    rations: tuple[float, ...] = ()  # Each tier of `delays.py` has one ration, the freshest tier first.
+    leader_rests: bool = False  # Workers fill the batches, so the leader generates nothing.
+    batch_size: int = 0  # The next step takes this many groups.
 
     @classmethod
     def of(cls, lease: Lease) -> Self:
@@ -82,7 +87,8 @@ def initial_quota(learner: LearnerSection, num_workers: int) -> Quota:
     """Return the quota of a swarm that has not trained yet."""
     num_batches = IN_FLIGHT if learner.committee == 1 else SHARED_IN_FLIGHT
     per_worker = min(learner.max_in_flight, num_batches * learner.groups_per_step / num_workers)
-    screening = learner.max_screening if learner.committee == 1 else 1  # members may have no time to spare
+    # A committee starts without screening, since its members may have no time to spare.
+    screening = learner.max_screening if learner.committee == 1 else 1
     return Quota(per_worker * screening, per_worker / NEWCOMER_ONE_IN)
 
 
@@ -155,15 +161,15 @@ class InFlightSlots:
     def __init__(self, chance: float) -> None:
         self._chance = chance
         self._asked_at = 0.0
-        self._uses_extra_slot = False  # the slot that stands for the quota's fractional part
-        self._owed_s: float | None = None  # time of using that slot that must be repaid by leaving it empty
+        self._uses_extra_slot = False  # The extra slot stands for the quota's fractional part.
+        self._owed_s: float | None = None  # Time in the extra slot is repaid by leaving that slot empty.
 
     def now(self, allowed: float, num_in_flight: int, now: float) -> int:
         """Return how many groups may be in flight now. The caller then begins as many as are missing."""
         whole = int(allowed)
         fraction = allowed % 1
-        if self._owed_s is None:  # as if the worker had always been here
-            self._owed_s = FIRST_S * max(0.0, self._chance - fraction)
+        if self._owed_s is None:  # Start at a random phase, as if the worker had always been here.
+            self._owed_s = STAGGER_S * max(0.0, self._chance - fraction)
             self._asked_at = now
         elapsed_s = now - self._asked_at
         self._asked_at = now

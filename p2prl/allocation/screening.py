@@ -1,4 +1,4 @@
-"""Turn surplus rollouts into better batches: replace the groups that teach nothing. No I/O, no clock.
+"""Turn surplus rollouts into better batches: replace the groups without a gradient. No I/O, no clock.
 
 A group whose rewards are all equal has no advantages, and so no gradient. `batch_selection` first samples a batch at
 random, ignoring rewards, lengths and arrival times. Further waiting groups ("challengers") then compete with the sampled
@@ -17,8 +17,9 @@ from p2prl.recipe import Recipe
 from p2prl.records import MAX_SCREENED_OUT, Hash
 from p2prl.runtime.bounded import BoundedDict
 
-MAX_BALANCES = 16_384  # workers; the one that has been idle longest is forgotten
-SLACK = 4  # batch slots; lets workers with a single waiting group compete with each other
+MAX_BALANCES = 16_384  # Beyond this number, the worker that has been idle longest is forgotten.
+# A worker may gain or lose this many batch slots, so that workers with one waiting group can compete.
+SLACK = 4
 
 
 class Candidate(NamedTuple):
@@ -30,7 +31,7 @@ class Candidate(NamedTuple):
 
 
 class Screened(NamedTuple):
-    """`balances`: for each worker that took part, its total of randomly sampled slots minus the slots that it got."""
+    """The result of screening. A worker's balance is its total of randomly sampled slots, minus the slots it got."""
 
     kept: tuple[bytes, ...]
     screened_out: tuple[bytes, ...]
@@ -46,7 +47,7 @@ def reward_variance(rewards: Sequence[float]) -> float:
 
 
 def priority(variance: float, recipe: Recipe) -> float:
-    """Return what a group with this variance of rewards competes with.
+    """Return the screening priority of a group whose rewards have this variance.
 
     Preferring a high variance changes what is learned, since it favours the prompts with the noisiest rewards. So
     only a group without a gradient loses. With a penalty, every group has one.

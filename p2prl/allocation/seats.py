@@ -5,14 +5,14 @@ from collections.abc import Collection
 from p2prl.allocation.timings import MAX_LEARNERS
 from p2prl.runtime.bounded import BoundedDict
 
-TRIAL_STEPS = 8
-TRIAL_S = 600.0  # in which a trainer starts, however short the steps are
-REST_S = 3600.0  # until the next trial
+TRIAL_STEPS = 8  # A member is released after this many steps without work.
+TRIAL_S = 600.0  # It is kept for at least this long, so that its trainer can start even if steps are short.
+REST_S = 3600.0  # A released member is tried again after this cooldown.
 
 
 class Seats:
     def __init__(self) -> None:
-        self._unused: dict[str, tuple[int, float]] = {}  # for how many steps, and since when
+        self._unused: dict[str, tuple[int, float]] = {}  # Each value has a member's idle steps, and when they began.
         self._rests_until = BoundedDict[str, float](MAX_LEARNERS)
 
     def after_step(self, members: Collection[str], delivered: Collection[str], now: float) -> None:

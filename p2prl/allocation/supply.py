@@ -1,4 +1,4 @@
-"""The leader's one estimate of the supply of rollouts. No I/O, no clock.
+"""Measure the throughput of rollouts at the leader, which is called the supply. No I/O, no clock.
 
 The supply is the scored completions that proven workers deliver while the learner makes one step, in batches. So a
 slow link, judge or tool lowers it as slow workers do.
@@ -14,38 +14,40 @@ from typing import NamedTuple
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
 
-REMEMBERED = 4  # steps over which the supply is measured
-MAX_RESERVE = 1  # batches that are left for later steps; more would only grow stale
-FLUCTUATION = 2  # a surplus of up to this many times the smallest recent one is no burst
-MAX_SCORING_LOAD = 1 / 3  # of the leader's cores; beyond it, steps get slower by more than a surplus gains
-PATIENCE = 3.0  # steps' time without a batch, after which the leader generates again
+SUPPLY_HISTORY = 4  # Throughput is measured over this many steps.
+MAX_RESERVE = 1  # At most this many batches are kept for later steps, since more would only grow stale.
+# A surplus counts as steady up to this multiple of the smallest recent one, and beyond it as a burst.
+BURST_FACTOR = 2
+# Scoring may use this share of the leader's cores. More would slow steps by more than a surplus gains.
+MAX_SCORING_LOAD = 1 / 3
+PATIENCE = 3.0  # The leader generates again after it has waited for a batch as long as this many steps take.
 MIN_PATIENCE_S = 2.0
-SHORT_WAIT = 0.1  # of the time between two steps; after a longer wait for groups, generation sets the pace
+STARVED_SHARE = 0.1  # The learner is starved if it waits for groups for more than this share of a cycle.
 MIN_S = 1e-3
 
 
 class Queue(NamedTuple):
     """What the learner finds when it looks for a batch."""
 
-    supplied: Mapping[Hash, int]  # the sizes of other, proven workers' groups
-    num_proven: int  # groups that could fill a batch slot, with the leader's own
+    supplied: Mapping[Hash, int]  # This maps each group of another proven worker to its number of completions.
+    num_proven: int  # This many groups could fill a batch slot, including the leader's own.
     has_batch: bool
-    num_new: int = 0  # those of new keys
-    expired: Collection[Hash] = ()  # of proven workers
+    num_new: int = 0  # This many groups come from new keys.
+    expired: Collection[Hash] = ()  # These groups of proven workers have grown too stale.
 
 
 @dataclass
 class Cycle:
-    """The time from one step's end to the next one's. The two counts are from its start."""
+    """The time from one step's end to the next one's. `num_proven` and `num_new` count the queue at its start."""
 
     num_proven: int
     num_new: int
     idle_s: float = 0.0
     total_s: float = 0.0
     scoring_s: float = 0.0
-    num_completions: int = 0  # that arrived
+    num_completions: int = 0  # This many completions arrived during the cycle.
     expired: set[Hash] = field(default_factory=set)
-    num_slots: int = 1  # of its batch
+    num_slots: int = 1  # The cycle's batch had room for this many groups.
 
     @property
     def busy_s(self) -> float:
@@ -57,8 +59,8 @@ class Supply:
         self.num_slots = recipe.learner.groups_per_step
         self._group_size = recipe.sampling.group_size
         self._keeps_reserve = recipe.learner.surplus > 1
-        self.cycles = deque[Cycle](maxlen=REMEMBERED)
-        self.shortage_s = 0.0  # like `starved_s`, but it lasts until workers fill the batches by themselves
+        self.cycles = deque[Cycle](maxlen=SUPPLY_HISTORY)
+        self.shortage_s = 0.0  # This holds `starved_s` until workers fill the batches by themselves.
         self._open: Cycle | None = None
         self._began_at: float | None = None
         self._idle_since: float | None = None
@@ -92,7 +94,7 @@ class Supply:
         self._idle_since = None
 
     def end_cycle(self, scoring_s: float, now: float) -> None:
-        """`scoring_s` is the CPU time that scoring has taken since the last step, divided by the leader's cores."""
+        """Record the end of a step. `scoring_s` is the cycle's CPU time for scoring, divided by the leader's cores."""
         cycle = self._open or Cycle(self.num_slots, 0, num_slots=self.num_slots)
         cycle.total_s = 0.0 if self._began_at is None else now - self._began_at
         cycle.scoring_s = scoring_s
@@ -102,14 +104,17 @@ class Supply:
         self.shortage_s = self.starved_s or self._remaining_shortage_s()
 
     def _remaining_shortage_s(self) -> float:
-        """A learner that only uses up groups that have piled up does not wait, but workers still have no time to spare."""
+        """Return the shortage that remains while the learner drains its queue.
+
+        The learner does not wait then, but workers still have no time to spare.
+        """
         # Beside a leader that always generates, the quota lets workers supply only a part of each batch.
         is_short = self._keeps_reserve and 0 < self.batches_per_step < 1 and not self.has_reserve
         return min(self.shortage_s, self._step_s / self.batches_per_step) if is_short else 0.0
 
     @property
     def batches_per_step(self) -> float:
-        """The batches that workers deliver in the time of a step."""
+        """The workers' throughput: the number of batches that they deliver in the time of a step."""
         rate = sum(cycle.num_completions for cycle in self.cycles) / self._total_s
         return rate * self._step_s / (self.num_slots * self._group_size)
 
@@ -125,7 +130,7 @@ class Supply:
 
     @property
     def has_reserve(self) -> bool:
-        """Whether the quota holds workers back, so that their supply seems lower than it is."""
+        """Whether the queue is full. Backpressure then throttles workers, so their throughput understates their capacity."""
         return len(self._waiting) >= (1 + MAX_RESERVE) * self.num_slots
 
     @property
@@ -136,8 +141,8 @@ class Supply:
     @property
     def starved_s(self) -> float:
         """The time between two batches while generation sets the pace, and otherwise 0."""
-        cycles = [*self.cycles][1:]  # the oldest may be a term's first, in which the engines start
-        num_starved = sum(cycle.idle_s > SHORT_WAIT * cycle.total_s for cycle in cycles)
+        cycles = [*self.cycles][1:]  # The oldest cycle may include the start of the engines.
+        num_starved = sum(cycle.idle_s > STARVED_SHARE * cycle.total_s for cycle in cycles)
         return (
             self.num_slots * median_low(cycle.total_s / cycle.num_slots for cycle in cycles) if num_starved > 1 else 0.0
         )
@@ -163,8 +168,8 @@ class Supply:
         A leader that always generates needs no reserve, which would only grow stale. It uses up any surplus that lasts.
         """
         if not self._keeps_reserve:
-            surpluses = [cycle.num_proven - num_slots for cycle in self.cycles][1 - REMEMBERED :]
-            return FLUCTUATION * max(0, min(surpluses, default=0))
+            surpluses = [cycle.num_proven - num_slots for cycle in self.cycles][1 - SUPPLY_HISTORY :]
+            return BURST_FACTOR * max(0, min(surpluses, default=0))
         num_arriving = round(self.batches_per_step * self.num_slots)
         num_excess = num_waiting - (1 + MAX_RESERVE) * num_slots if self.batches_per_step >= 1 else 0
         return max(0, num_arriving - num_slots, num_excess)

@@ -15,11 +15,12 @@ from p2prl.allocation.gradients import Estimate, Learner
 from p2prl.allocation.supply import MIN_S
 from p2prl.runtime.bounded import BoundedDict
 
-REMEMBERED = 3  # An estimate is the median of so many measurements.
-FIRST_RETRY = 4  # An unused member gets its first new trial after so many steps.
-LAST_RETRY = 64
+TIMING_HISTORY = 3  # An estimate is the median of this many measurements.
+MIN_BACKOFF_STEPS = 4  # An unused member gets its first new trial after this many steps.
+MAX_BACKOFF_STEPS = 64  # The exponential backoff ends at this many steps.
 MAX_LEARNERS = 256
-MAX_FIXED_SHARE = 1 / 3  # of the leader's time for its work unit, that a member's fixed costs may be
+# A member's fixed costs count up to this share of the leader's time for its own work unit.
+MAX_FIXED_SHARE = 1 / 3
 
 
 class Claim(NamedTuple):
@@ -31,18 +32,18 @@ class Claim(NamedTuple):
 
 
 def _recent() -> deque[float]:
-    return deque(maxlen=REMEMBERED)
+    return deque(maxlen=TIMING_HISTORY)
 
 
 @dataclass
 class _Times:
     token_s: deque[float] = field(default_factory=_recent)
-    num_tokens: deque[float] = field(default_factory=_recent)  # of the units that `token_s` was measured on
+    num_tokens: deque[float] = field(default_factory=_recent)  # These are the sizes of the units behind `token_s`.
     send_s: deque[float] = field(default_factory=_recent)
     load_s: deque[float] = field(default_factory=_recent)
-    num_unused: int = 0  # steps in a row
+    num_unused: int = 0  # The learner was left out of this many steps in a row.
     num_used: int = 0
-    retry_after: int = FIRST_RETRY
+    retry_after: int = MIN_BACKOFF_STEPS
 
 
 class Timings:
@@ -95,17 +96,17 @@ class Timings:
             is_left_out = peer not in delivered and bool(times.token_s)
             times.num_unused = times.num_unused + 1 if is_left_out else 0
             times.num_used = times.num_used + 1 if peer in delivered else 0
-            if times.num_used > 2 * REMEMBERED:
-                times.retry_after = FIRST_RETRY
+            if times.num_used > 2 * TIMING_HISTORY:
+                times.retry_after = MIN_BACKOFF_STEPS
             if times.num_unused >= times.retry_after:
-                times.retry_after = min(2 * times.retry_after, LAST_RETRY)
+                times.retry_after = min(2 * times.retry_after, MAX_BACKOFF_STEPS)
                 times.num_unused = 0
                 times.token_s.clear()
                 times.send_s.clear()
                 self._finish_s.clear()
 
     def token_s(self, peer: str) -> float:
-        """Infinite until it is measured."""
+        """Return a learner's expected time for a token, which is infinite until it has been measured."""
         return _expected(self._of(peer).token_s, math.inf)
 
     @property
@@ -139,9 +140,10 @@ class Timings:
 
 
 def _split_costs(times: _Times, claimed_token_s: float, max_fixed_s: float) -> tuple[float, float]:
-    """Return a member's time for a token, and its fixed costs: what its units took beyond its claim, up to a bound.
+    """Return a member's time for a token, and its fixed costs.
 
-    Without them, a small unit would make a member that takes turns on its GPU look slow, and its next unit smaller still.
+    Time beyond the announced speed counts as a fixed cost, up to `max_fixed_s`. Otherwise a small unit would make a member
+    whose engine shares its GPU look slow, and its next unit would be smaller still.
     """
     units = [*zip(reversed(times.token_s), reversed(times.num_tokens), strict=False)][::-1]
     fixed_s = [min(max(0.0, token_s - claimed_token_s) * size, max_fixed_s) for token_s, size in units]
@@ -150,5 +152,5 @@ def _split_costs(times: _Times, claimed_token_s: float, max_fixed_s: float) -> t
 
 
 def _expected(times: Sequence[float], claimed: float) -> float:
-    """Return a time that rises at once and falls slowly, since all wait for a straggler."""
+    """Return an estimate that rises at once and falls slowly, since a straggler delays the whole step."""
     return max(times[-1], median_low(times)) if times else claimed

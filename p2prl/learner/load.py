@@ -6,7 +6,7 @@ from statistics import fmean
 
 from p2prl.allocation import bottleneck
 from p2prl.allocation.controller import Controller
-from p2prl.allocation.supply import REMEMBERED
+from p2prl.allocation.supply import SUPPLY_HISTORY
 from p2prl.core.context import NodeContext
 from p2prl.groups.reward_queue import SLOW_NOTICE
 from p2prl.groups.store import Groups
@@ -23,7 +23,7 @@ class LeaderLoad:
         self._groups = groups
         self._scoring_s = scoring_s
         self._scoring_before_s: float | None = None
-        self._recent = deque[tuple[float, float, float]](maxlen=REMEMBERED)  # own share, unscored, unpulled
+        self._recent = deque[tuple[float, float, float]](maxlen=SUPPLY_HISTORY)  # own share, unscored, unpulled
 
     def interrupt(self) -> None:
         self._scoring_before_s = None
@@ -49,7 +49,7 @@ class LeaderLoad:
         own_share, unscored, unpulled = map(fmean, zip(*self._recent, strict=True))
         # The groups that this step has used still count as waiting.
         num_waiting = sum(not context.trust.standing(row.maker).is_restricted for row in self._groups.to_train())
-        signs = bottleneck.Signs(
+        signals = bottleneck.LoadSignals(
             idle_share=supply.idle_share,
             own_share=own_share,
             unscored=unscored,
@@ -62,4 +62,4 @@ class LeaderLoad:
             is_shared=num_learners > 1,
             is_starved=supply.shortage_s > 0,
         )
-        return bottleneck.find(signs)
+        return bottleneck.find(signals)

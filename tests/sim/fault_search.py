@@ -78,7 +78,7 @@ HISTORY = {  # tables without a `maxlen` that grow with the run, and their limit
     "VersionTree._chain": 4096,
     "VersionTree._trained": 65536,
     "ValidVersions._ids": 4096,
-    "_Steering._announced": 257,
+    "_QuotaController._announced": 257,
     "WeightStore._content_bytes": 1024,
     "WeightStore._state_bytes": 1024,
     "WeightStore._in_memory": 64,

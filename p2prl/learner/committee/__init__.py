@@ -12,5 +12,6 @@
     takes over the units of stragglers
     makes the optimiser step
 
+An arrow is a member's call to the leader, with its name on the wire.
 `leader.py` chooses the members, and keeps their strikes. If sharing would not be faster, the leader makes the step alone.
 """

@@ -19,10 +19,10 @@ from typing import Literal
 
 Standing = Literal["friend", "roster", "stranger"]
 
-FIRST_PARTIALS = 2  # So many of the first gradients of a learner on the roster are all checked.
-PROBATION = 10  # The same number for a stranger, and for any member after a failed check.
-CHECKED_SHARE = 1 / 32  # The probability of a check in a public swarm.
-STRUCK_SHARE = 1 / 4  # The same probability for a member with a strike.
+FIRST_PARTIALS = 2  # A learner on the roster has this many of its first gradients checked.
+PROBATION = 10  # A stranger has this many checked, and so has any member after a failed check.
+CHECKED_SHARE = 1 / 32  # In a public swarm, a gradient is checked with this probability.
+STRUCK_SHARE = 1 / 4  # A member with a strike is checked with this higher probability.
 REPEAT_WINDOW = 30  # A second failure within this many checks bars a member.
 BARRED_AT = 3
 MIN_DISSENTERS = 2

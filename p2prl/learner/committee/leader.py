@@ -25,10 +25,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.identity import friendly_name
 from p2prl.step_records import StepInput
 from p2prl.trainer import protocol
-from p2prl.trainer.parallel.messages import (
-    GroupIds,
-    Lot,
-)
+from p2prl.trainer.parallel.messages import GroupIds, Lot
 from p2prl.trainer.protocol import gradient_bytes
 from p2prl.trust.suspicion import WorkerSuspicion
 from p2prl.versions.chain.credit import learner_rows
@@ -81,7 +78,7 @@ class CommitteeMembers:
             self._idle_s.pop(peer, None)
 
 
-Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # Recomputes a partial gradient.
+Check = Callable[[StepInput], Awaitable[protocol.Reply]]  # A check recomputes a partial gradient.
 
 
 class Committee:
@@ -103,7 +100,7 @@ class Committee:
         self._seats = Seats()
         self._term = 0
         self._roster = context.rosters.number  # Strikes count under this roster only.
-        # Seeded with a signature, so that no peer can predict the checks.
+        # The seed is a signature, so that no peer can predict the checks.
         self._random = random.Random(context.identity.sign(b"p2prl parts 1\0" + peers.boot_id))
 
     async def run(self) -> None:
@@ -122,7 +119,7 @@ class Committee:
 
     def strikes(self) -> tuple[str, ...]:
         """Return `Manifest.strikes`, which passes strikes on to later leaders. Learners come first."""
-        self._sync_strikes()  # old strikes that were published under a new roster would undo its pardon
+        self._sync_strikes()  # Publishing old strikes under a new roster would undo its pardon.
         rosters = self._context.rosters
         struck = sorted(self._checks.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
         return tuple(struck[:MAX_STRIKES])
@@ -155,7 +152,7 @@ class Committee:
         else:
             log.clear(OWN_NOTICE)
         others = barred - {me}
-        if others and not is_public:  # no roster ever clears the strikes of a friend who has stopped training
+        if others and not is_public:  # Among friends, nothing clears the strikes of a member that has stopped training.
             others &= {peer for peer, info in self._peers.infos().items() if info.can_help} & self._peers.live()
         if not others:
             log.clear(NOTICE)
@@ -168,7 +165,7 @@ class Committee:
         log.notice(NOTICE, f"gradients of {names} failed their checks, so they are not used", fix)
 
     def _eligible(self) -> list[str]:
-        """Return the peers that may be members: the roster, proven peers, new ones; each by speed and uplink."""
+        """Rank the possible members: the roster first, then proven peers, then new ones, each by speed and uplink."""
         context = self._context
         learner = self._context.recipe.learner
         live = self._peers.live()
@@ -212,7 +209,7 @@ class Committee:
         return "roster" if self._context.rosters.may_learn(peer) else "stranger"
 
     def is_friend(self, peer: str) -> bool:
-        """Whether the peer could lead without anybody's leave, so that checks need to find only faulty machines."""
+        """Whether the peer may lead without a roster, so that checks need to find only faulty machines."""
         rosters = self._context.rosters
         return not rosters.founder and rosters.may_learn(peer)
 
@@ -221,7 +218,7 @@ class Committee:
         return self._checks.has_matched(peer)
 
     async def should_check(self, unit: StepInput, peer: str, path: Path, *, is_sample: bool = False) -> bool:
-        """Return whether to compute a partial gradient again. `is_sample`: the step's plan has set time aside for that."""
+        """Return whether to recompute a partial gradient. `is_sample` says that the plan has reserved time for that."""
         is_suspicious = self.suspicion.must_recompute(unit, await asyncio.to_thread(reported_ratios, path))
         is_required = is_suspicious or is_sample or not self._checks.has_matched(peer)
         return self._checks.should_check(peer, self._standing(peer), self._random.random(), is_required=is_required)
@@ -238,7 +235,7 @@ class Committee:
                 return ""
             case protocol.BadPartials(_, faults):
                 return faults[0]
-            case protocol.UntrainableBatch(_, message):  # an honest member would have found so too
+            case protocol.UntrainableBatch(_, message):  # An honest member would have refused these groups too.
                 return message
             case other:
                 raise LearnerError(f"the learner answered a check with {type(other).__name__}")

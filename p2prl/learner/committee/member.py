@@ -27,7 +27,7 @@ from p2prl.trainer.protocol import hash_of
 
 HEARTBEAT_S = 1.0
 GROUPS_AT_ONCE = 64
-# Writes the partial gradient of a work unit; returns False if its groups can't be used.
+# This writes the partial gradient of a work unit, and returns False if its groups can't be used.
 Compute = Callable[[StepInput, Path], Awaitable[bool]]
 
 
@@ -93,7 +93,7 @@ class CommitteeMember:
             rho_on=1.0,
             reward_range=nonzero_range(unit.reward_range),
         )
-        async with self._gpu_lock.learn():  # pauses sampling if it shares the GPU
+        async with self._gpu_lock.learn():  # This pauses an engine that shares the GPU.
             path = await self.gradient_file(parent_id, step, compute)
         file = (bytes.fromhex(path.name), path.stat().st_size) if path else (codec.ZERO_HASH, 0)
         return PartOffer(parent_id, unit.number, *file)
@@ -123,7 +123,7 @@ class CommitteeMember:
 
     async def _on_held(self, peer: str, body: bytes) -> bytes:
         """A leader before 0.7 asks for its predecessor's work units, and would count a missing reply as a fault."""
-        self._context.rosters.check(peer, "asks for work units")  # raises unless it is a learner
+        self._context.rosters.check(peer, "asks for work units")  # This raises unless the peer is a learner.
         return codec.encode(HeldLots(()))
 
     async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:

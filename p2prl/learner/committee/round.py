@@ -28,9 +28,10 @@ class Unit:
 
 class Round:
     def __init__(self, leader: str, plan: Plan, sizes: Mapping[Hash, float], timings: Timings, now: float) -> None:
-        self.units: dict[str, Unit] = {}  # those under way
-        self.taken_over: dict[str, Unit] = {}  # by member, which may still be computing it
-        self.dropped = set[str]()  # members that failed
+        self.units: dict[str, Unit] = {}  # These units are being computed or uploaded.
+        # The leader took these units from stragglers, who may still compute them.
+        self.taken_over: dict[str, Unit] = {}
+        self.dropped = set[str]()  # These members failed during the step.
         self._leader = leader
         self._learners = dict(plan.learners)
         self._sizes = sizes
@@ -38,7 +39,7 @@ class Round:
         self._timings = timings
         self._began_at = now
         self._patient_until = now + plan.patience_s
-        self._absent = set(plan.learners)  # they have yet to ask for their main unit
+        self._absent = set(plan.learners)  # These learners have yet to ask for their main unit.
         self._timed = set[str]()
         self._unsampled = set(plan.sampled)
 
@@ -46,7 +47,7 @@ class Round:
     def is_over(self) -> bool:
         return not self._free and not self.units
 
-    def ask(self, peer: str, now: float) -> GroupIds:
+    def assign(self, peer: str, now: float) -> GroupIds:
         """Return an idle learner's work unit, or (). It gets the same one again if the reply was lost."""
         if peer not in self._learners:
             return ()
@@ -67,22 +68,22 @@ class Round:
     def _sample_of(self, member: str, group_ids: GroupIds, now: float) -> GroupIds:
         """Return one group, so that its check is cheap, and keep the others until the member asks again."""
         self._unsampled.remove(member)
-        largest = max(group_ids, key=self._sizes.__getitem__)  # it is the likeliest to have a gradient
+        largest = max(group_ids, key=self._sizes.__getitem__)  # The largest group is the likeliest to have a gradient.
         if len(group_ids) > 1:
             learner = self._learners[member]._replace(ready_s=now - self._began_at)
             self._learners[member] = learner._replace(ready_s=learner.delivery_s(self._sizes[largest]))
             self._absent.add(member)
         return (largest,)
 
-    def offer(self, peer: str, now: float) -> None:
-        """Note that a learner has computed its unit. Only its main unit is timed, since fixed costs dominate the others."""
+    def record_offer(self, peer: str, now: float) -> None:
+        """Record that a learner has computed its unit. Only main units are timed, since fixed costs dominate the rest."""
         unit = self.units[peer]
         unit.offered_at = now
         if peer not in self._timed | self._absent:
             self._timed.add(peer)
             self._timings.record_compute_time(peer, unit.num_tokens, now - unit.begun_at)
 
-    def arrive(self, peer: str, now: float) -> None:
+    def record_arrival(self, peer: str, now: float) -> None:
         offered_at = self.units.pop(peer).offered_at
         assert offered_at is not None
         self._timings.record_upload_time(peer, now - offered_at)
@@ -114,7 +115,7 @@ class Round:
         return _left_s(unit.begun_at + unit.num_tokens * self._learners[peer].token_s, now)
 
     def _take_over(self, now: float) -> None:
-        """Free the unit that gains the most from it. Its member counts as slower than it has been so far."""
+        """Take back the unit of the straggler that delays the step most, and lower that member's estimated speed."""
         gains = {}
         for peer, unit in self.units.items():
             due_at = unit.begun_at + self._learners[peer]._replace(ready_s=0.0).delivery_s(unit.num_tokens)

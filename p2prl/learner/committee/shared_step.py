@@ -48,25 +48,28 @@ from p2prl.versions.store import Versions
 
 TICK_S = 0.2
 SILENT_S = 4.0  # A member that is silent for this long loses its work unit.
-SAMPLE_EVERY = 32  # Once in so many shared steps, the leader recomputes one group of one friend.
+SAMPLE_EVERY = 32  # Once in this many shared steps, the leader recomputes one group of one friend.
 MAX_NORM_RATIO = 4.0  # A gradient is recomputed if it is this many times as large as any recent verified one.
 NORM_HISTORY = 32
-LOAD_TIME_HISTORY = 64
+LOAD_TIME_HISTORY = 64  # A member's latency in loading a version is measured for this many recent versions.
 FORWARD_SHARE = 1 / 3  # A group with equal rewards needs only the forward pass, which is this share of the work.
 Request = Callable[[Callable[[int], protocol.Request]], Awaitable[protocol.Reply]]
-Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]  # makes the step; the flag is `Train.is_summed`
+# This makes the optimiser step. Its flag is `Train.is_summed`.
+Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]
 Outcome = tuple[StepInput, tuple[PartReceipt, ...], protocol.Reply | None]
 
 
 @dataclass
 class _Gathering:
+    """The state of a shared step while the leader collects its partial gradients."""
+
     step: StepInput
     round: Round
     sampled: set[str]  # The next gradient of these members is checked.
     pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     arrived: deque[tuple[str, GroupIds, Path]] = field(default_factory=deque)
     added: dict[GroupIds, PartReceipt] = field(default_factory=dict)
-    # The hashes of the offered files. Each file is deleted after its use, so a second offer of one is refused.
+    # Each file is deleted after its use, so a second offer of the same hash is refused.
     offered: set[Hash] = field(default_factory=set)
 
 
@@ -104,14 +107,15 @@ class SharedSteps:
         self._controller = controller
         self._timings = controller.timings
         self._is_forced = gradients.FORCE_SHARING in os.environ
-        self.alone_s = 0.0  # The last step's time without members, measured or estimated.
+        self.alone_s = 0.0  # The last step took this long without members, or would have.
         self._contacts = BoundedDict[str, _Contact](MAX_LEARNERS)
         self._made_at = BoundedDict[Version, float](LOAD_TIME_HISTORY)
         self._last_began_at = -math.inf
-        self._norms = deque[float](maxlen=NORM_HISTORY)  # each over the root of its number of groups
+        # Each verified norm is divided by the square root of its number of groups.
+        self._norms = deque[float](maxlen=NORM_HISTORY)
         self._taken_over = BoundedDict[str, Unit](MAX_LEARNERS)
         self._sampled_at = BoundedDict[str, float](MAX_LEARNERS)
-        self._num_unsampled = 0  # shared steps
+        self._num_unsampled = 0  # This many shared steps have passed since the last spot check.
         self._open: _Gathering | None = None
         self._changed = asyncio.Event()
         for method, handler in ((WORK_UNIT, self._on_work_request), (PARTIAL, self._on_partial), (BUSY, self._on_busy)):
@@ -174,7 +178,7 @@ class SharedSteps:
         return gradients.with_samples(plan, sizes, me, sampled) if sampled else plan
 
     def _claims(self) -> dict[str, Claim]:
-        """Return the members whose trainers have lately asked for work, so none that is still starting."""
+        """Return the announced times of the members that have lately asked for work, whose trainers are thus running."""
         context = self._context
         since = min(self._last_began_at, context.now() - SILENT_S)
         head = self._versions.manifest(self._versions.head_id)
@@ -205,8 +209,9 @@ class SharedSteps:
                 if gathering.arrived:
                     peer, unit, path = gathering.arrived.popleft()
                     await self._add_arrival(gathering, peer, unit, path, request, check)
-                    await asyncio.to_thread(path.unlink, missing_ok=True)  # usually before it has reached the disk
-                elif unit := gathering.round.ask(self._context.me, self._context.now()):
+                    # The file is usually deleted before it has reached the disk.
+                    await asyncio.to_thread(path.unlink, missing_ok=True)
+                elif unit := gathering.round.assign(self._context.me, self._context.now()):
                     reply = await self._add_own(gathering, unit, request)
                     if not isinstance(reply, protocol.Added):
                         return unit_of(step, unit), (), reply
@@ -229,10 +234,10 @@ class SharedSteps:
         context = self._context
         reply = await request(lambda number: protocol.Add(number, unit_of(gathering.step, unit), not gathering.added))
         if isinstance(reply, protocol.Added):
-            gathering.round.offer(context.me, context.now())
-            gathering.round.arrive(context.me, context.now())
+            gathering.round.record_offer(context.me, context.now())
+            gathering.round.record_arrival(context.me, context.now())
             gathering.added[unit] = PartReceipt(context.me, codec.ZERO_HASH, len(unit))
-            self._vouch_for(reply.norm, len(unit))
+            self._record_verified_norm(reply.norm, len(unit))
         return reply
 
     async def _add_arrival(
@@ -260,15 +265,15 @@ class SharedSteps:
             case protocol.Added(_, norm):
                 gathering.added[group_ids] = PartReceipt(peer, bytes.fromhex(path.name), size, checked=is_checked)
                 if is_checked:
-                    self._vouch_for(norm, size)
+                    self._record_verified_norm(norm, size)
             case protocol.BadPartials(_, found):
                 self._committee.record_failure(peer, found[0])
                 gathering.round.drop(peer, group_ids)
-            case _:  # the sum may be half changed
+            case _:  # The sum may be partly changed, so the step can't go on.
                 self._timings.record_failure(peer)
                 raise LearnerError(f"a member's gradient can't be added: {reply}")
 
-    def _vouch_for(self, norm: float, num_groups: int) -> None:
+    def _record_verified_norm(self, norm: float, num_groups: int) -> None:
         if 0 < norm < math.inf:
             self._norms.append(norm / math.sqrt(num_groups))
 
@@ -294,22 +299,22 @@ class SharedSteps:
         return b""
 
     async def _on_work_request(self, peer: str, body: bytes) -> bytes:
-        """Answer with work, or after WAIT_S without."""
+        """Reply with a work unit, or with an empty one if there is none within WAIT_S."""
         now = self._context.now
         parent_id = codec.decode(body, LotRequest).parent_id
         ends_at = now() + WAIT_S
         self._peers.heard(peer)
         while self._leadership.leads and self._committee.may_work(peer):
-            self._note_request(peer, parent_id)
-            if (gathering := self._open_on(parent_id)) and (unit := gathering.round.ask(peer, now())):
+            self._record_request(peer, parent_id)
+            if (gathering := self._open_on(parent_id)) and (unit := gathering.round.assign(peer, now())):
                 return codec.encode(lot_of(gathering.step, unit))
             if parent_id != self._versions.head_id or now() >= ends_at:
                 break
             await self._wait()
         return codec.encode(Lot())
 
-    def _note_request(self, peer: str, parent_id: Hash) -> None:
-        """Members ask in lone steps too, so the time in which a version reaches them is known without a trial."""
+    def _record_request(self, peer: str, parent_id: Hash) -> None:
+        """Record a member's latency in loading a version. Members ask in lone steps too, so this needs no trial."""
         now = self._context.now()
         if peer in self._contacts and self._contacts[peer].parent_id != parent_id:
             manifest = self._versions.manifest(parent_id)
@@ -325,10 +330,10 @@ class SharedSteps:
         gathering = self._open_on(offer.parent_id)
         unit = gathering.round.units.get(peer) if gathering else None
         if not gathering or not unit or unit.offered_at is not None or unit_number(unit.group_ids) != offer.number:
-            return b""  # too late
+            return b""  # The offer came too late.
         if offer.num_bytes and offer.part_hash not in gathering.offered:
             gathering.offered.add(offer.part_hash)
-            gathering.round.offer(peer, self._context.now())
+            gathering.round.record_offer(peer, self._context.now())
             pull = self._pull(gathering, peer, offer)
             gathering.pulls[peer] = asyncio.create_task(pull, name=f"pull a partial gradient from {peer}")
         else:
@@ -342,7 +347,7 @@ class SharedSteps:
             self._context.log.blame(error, peer)
             gathering.round.drop(peer)
             return
-        if unit := gathering.round.units.get(peer):  # unless it was taken over meanwhile
-            gathering.round.arrive(peer, self._context.now())
+        if unit := gathering.round.units.get(peer):  # The leader may have taken the unit over meanwhile.
+            gathering.round.record_arrival(peer, self._context.now())
             gathering.arrived.append((peer, unit.group_ids, path))
             self._wake()

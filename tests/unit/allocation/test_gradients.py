@@ -52,11 +52,11 @@ def test_the_leader_steps_alone_where_sharing_does_not_pay(known):
 def test_a_check_is_planned_beside_the_others_work():
     timings = Timings("me")
     current = Round("me", with_samples(plan(SIZES, estimate(*[EQUAL] * 3)), SIZES, "me", "a"), SIZES, timings, 0.0)
-    first = {peer: len(current.ask(peer, 0.0)) for peer in ("me", "a", "b", "c")}
+    first = {peer: len(current.assign(peer, 0.0)) for peer in ("me", "a", "b", "c")}
     assert first["a"] == 1 and first["me"] < first["b"]
-    current.offer("a", 1.0)
-    current.arrive("a", 1.0)
-    assert len(current.ask("a", 1.0)) >= 4 and timings.token_s("a") == float("inf")
+    current.record_offer("a", 1.0)
+    current.record_arrival("a", 1.0)
+    assert len(current.assign("a", 1.0)) >= 4 and timings.token_s("a") == float("inf")
 
 
 def test_a_member_that_keeps_failing_is_tried_ever_more_rarely():
@@ -172,10 +172,10 @@ def test_each_group_counts_once_and_wrong_estimates_cost_at_most_half_a_lone_ste
         for peer, learner in true.items():
             if unit := current.units.get(peer):
                 if unit.offered_at is None and now >= unit.begun_at + unit.num_tokens * learner.token_s:
-                    current.offer(peer, now)
+                    current.record_offer(peer, now)
                 if unit.offered_at is not None and now >= unit.offered_at + learner.send_s:
-                    current.arrive(peer, now)
+                    current.record_arrival(peer, now)
                     done += unit.group_ids
             if peer not in current.units and now >= learner.ready_s:
-                assert current.ask(peer, now) == current.ask(peer, now)
+                assert current.assign(peer, now) == current.assign(peer, now)
     assert current.is_over and sorted(done) == list(SIZES)

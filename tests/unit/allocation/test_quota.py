@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from benchmarks.traffic.scale import LEARNING, NETWORK
 from p2prl.allocation.delays import Delays
-from p2prl.allocation.demand import Demand, Stock, after_step
+from p2prl.allocation.demand import Demand, QueueState, after_step
 from p2prl.allocation.quota import InFlightSlots, Quota, cap_from_versions, initial_quota, member_cap
 from p2prl.allocation.supply import Cycle
 from p2prl.recipe.sections import LearnerSection
@@ -46,7 +46,7 @@ def test_a_small_swarm_has_what_the_recipe_allows() -> None:
 
 @given(st.floats(-32, 5000), st.floats(-32, 5000), st.floats(0, 64), st.integers(1, 1000))
 def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, age: float, max_age: int) -> None:
-    after = after_step(1.0, Stock(spare, before, 32, age), max_age)
+    after = after_step(1.0, QueueState(spare, before, 32, age), max_age)
     assert 0.5 <= after <= 1.5
     assert after >= 1.0 or spare > 0
 
@@ -61,12 +61,16 @@ def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
 
 
 def test_expired_groups_lower_it_unless_the_learner_lacks_groups() -> None:
-    assert after_step(1.0, Stock(17, 17, 32, 3, expired=8), 16) < 0.95 < after_step(1.0, Stock(17, 17, 32, 3), 16)
-    assert after_step(1.0, Stock(-1, -1, 32, 3, expired=1000), 16) >= 1.0
+    assert (
+        after_step(1.0, QueueState(17, 17, 32, 3, expired=8), 16)
+        < 0.95
+        < after_step(1.0, QueueState(17, 17, 32, 3), 16)
+    )
+    assert after_step(1.0, QueueState(-1, -1, 32, 3, expired=1000), 16) >= 1.0
 
 
 def test_it_rises_fast_while_the_learner_waits_unless_groups_grow_too_old() -> None:
-    waits = Stock(-32, -32, 32, age=3, waited=2.0)
+    waits = QueueState(-32, -32, 32, age=3, waited=2.0)
     assert (
         after_step(1.0, waits, max_age=64) > 1.4 > after_step(1.0, msgspec.structs.replace(waits, waited=0.0), 64) > 1
     )

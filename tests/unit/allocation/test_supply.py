@@ -60,19 +60,19 @@ def test_a_cpu_samples_its_share_of_a_shared_step_unless_that_is_too_small_to_be
 
 
 def test_generation_is_the_limit_of_a_leader_that_stays_alone_for_lack_of_groups():
-    signs = bottleneck.Signs(**dict.fromkeys(bottleneck.Signs._fields, False) | {"may_share": True})
-    assert bottleneck.find(signs) == bottleneck.UNSHARED
-    assert bottleneck.find(signs._replace(is_starved=True)) == bottleneck.GENERATION
-    assert bottleneck.find(signs._replace(is_starved=True, is_shared=True)) == bottleneck.SHARED
+    signals = bottleneck.LoadSignals(**dict.fromkeys(bottleneck.LoadSignals._fields, False) | {"may_share": True})
+    assert bottleneck.find(signals) == bottleneck.UNSHARED
+    assert bottleneck.find(signals._replace(is_starved=True)) == bottleneck.GENERATION
+    assert bottleneck.find(signals._replace(is_starved=True, is_shared=True)) == bottleneck.SHARED
 
 
 @pytest.mark.parametrize("sign", ["idle_share", "own_share", "can_select_more"])
 def test_training_is_the_limit_while_several_batches_wait(sign):
-    calm = dict.fromkeys(bottleneck.Signs._fields, False)
-    signs = bottleneck.Signs(**calm | {"uses_surplus": True, sign: True})
-    assert bottleneck.find(signs._replace(ready=1.0)) == bottleneck.find(signs) != bottleneck.TRAINING
-    assert bottleneck.find(signs._replace(ready=3.0)) == bottleneck.TRAINING
-    assert bottleneck.find(signs._replace(ready=3.0, uses_surplus=False)) == bottleneck.NO_SELECTION
+    calm = dict.fromkeys(bottleneck.LoadSignals._fields, False)
+    signals = bottleneck.LoadSignals(**calm | {"uses_surplus": True, sign: True})
+    assert bottleneck.find(signals._replace(ready=1.0)) == bottleneck.find(signals) != bottleneck.TRAINING
+    assert bottleneck.find(signals._replace(ready=3.0)) == bottleneck.TRAINING
+    assert bottleneck.find(signals._replace(ready=3.0, uses_surplus=False)) == bottleneck.NO_SELECTION
 
 
 @pytest.mark.parametrize("code", [-1.0, 99.0, float("nan"), float("inf")])

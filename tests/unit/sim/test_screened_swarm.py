@@ -53,7 +53,7 @@ def test_a_surplus_buys_informative_batches_and_biases_no_reported_reward(monkey
 
 @pytest.mark.slow
 def test_screening_does_not_favour_a_fast_worker(monkeypatch):
-    monkeypatch.setattr("p2prl.allocation.demand.SLOWER", float("inf"))  # the slow worker would otherwise rest
+    monkeypatch.setattr("p2prl.allocation.demand.SLOW_TIER_RATIO", float("inf"))  # the slow worker would otherwise rest
 
     async def program(swarm: Swarm) -> None:
         await last_versions(swarm, 30, after=0)
