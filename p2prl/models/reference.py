@@ -1,6 +1,6 @@
 """The model as plain transformers runs it, to check engines and the trainer against.
 
-The reference makes one float32 pass over one unpadded row, without a cache. Its weights stay in the memory-mapped file and
+The reference makes one float32 pass without a cache or an attention mask. Its weights stay in the memory-mapped file and
 are upcast one tensor at a time, so such a check (a probe) of a large model needs little memory beside the engine's.
 """
 
@@ -23,6 +23,7 @@ from p2prl.models.tokenizer import FolderTokenizer
 
 PROMPT_LENGTHS = (24, 19)  # unequal, so that a batch is padded; long enough for the trainer to share a prompt
 NUM_NEW_TOKENS = 8
+Row = tuple[Sequence[int], Sequence[int]]  # a prompt and its completion
 _TEXTS = (
     "The river rose during the night, and by morning the lower fields were under water. The farmer counted his sheep",
     "To find the area of a circle, multiply the square of its radius by pi. So a circle with a radius of 3 has an area",
@@ -69,11 +70,27 @@ class PlainModel:
         """Return the log-prob of each token of the completion, at temperature 1."""
         return completion_logprobs(self._module, prompt, completion)
 
+    @torch.no_grad()
+    def all_logprobs(self, rows: Sequence[Row]) -> Tensor:
+        """Do the same for several rows in one pass, which reads and merges each weight once."""
+        return _logprobs(self._module, rows)
+
 
 def completion_logprobs(module: Any, prompt: Sequence[int], completion: Sequence[int]) -> Tensor:
     """Return the log-probs [T] of a completion from one pass of any causal language model on the CPU."""
-    logits = module(input_ids=torch.tensor([[*prompt, *completion]]), use_cache=False).logits[0, len(prompt) - 1 : -1]
-    return logits.float().log_softmax(-1).gather(1, torch.tensor(completion)[:, None])[:, 0]
+    return _logprobs(module, [(prompt, completion)])
+
+
+def _logprobs(module: Any, rows: Sequence[Row]) -> Tensor:
+    """Return the completions' log-probs, concatenated. Rows are filled up at their ends, which no earlier token sees."""
+    texts = [[*prompt, *completion] for prompt, completion in rows]
+    length = max(map(len, texts))
+    ids = torch.tensor([text + text[-1:] * (length - len(text)) for text in texts])
+    logprobs = []
+    for logits, (prompt, completion) in zip(module(input_ids=ids, use_cache=False).logits, rows, strict=True):
+        predicting = logits[len(prompt) - 1 :][: len(completion)]
+        logprobs.append(predicting.float().log_softmax(-1).gather(1, torch.tensor(completion)[:, None])[:, 0])
+    return torch.cat(logprobs)
 
 
 class _UpcastOnRead(nn.Module):

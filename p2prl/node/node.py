@@ -110,6 +110,7 @@ def make_children(
     learner = Child(module, (), learner_messages.Reply, environ=environ, stderr=log)
     for child in (*engines, learner):
         child.on_death = on_death
+        child.on_progress = context.log.info
     environment.on_death(on_death)
     engine = GpuEngines(engines) if len(engines) > 1 else engines[0]
     return Ports(engine, learner, environment), (*engines, learner)

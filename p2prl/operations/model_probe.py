@@ -70,7 +70,9 @@ async def probe_model(
     else:
         threads = child_threads(config)
         with open_log(home) as log:
-            engine = EngineClient(engine_child(threads, log), home, config, recipe, threads, result)
+            child = engine_child(threads, log)
+            child.on_progress = reporter.note
+            engine = EngineClient(child, home, config, recipe, threads, result)
             try:
                 await engine.start(stop_ids, pad_id)
                 await engine.load(model.weights, Version(0, 0, bytes.fromhex(model.hash)))

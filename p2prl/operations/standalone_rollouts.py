@@ -271,7 +271,9 @@ def standalone_rollouts(
     """Make the child processes, without starting them. Reward functions get groups of the size in `scored_as`."""
     environment = EnvironmentWithCode(scored_as or recipe, home, child_log, config.reward)
     environment.on_death(lambda why: say(f"{why}; it is started again"))
-    return StandaloneRollouts(recipe, home, config, engine_child(child_threads(config), child_log), environment, say)
+    engine = engine_child(child_threads(config), child_log)
+    engine.on_progress = say
+    return StandaloneRollouts(recipe, home, config, engine, environment, say)
 
 
 async def sample_groups(

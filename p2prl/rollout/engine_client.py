@@ -31,9 +31,10 @@ from p2prl.runtime.children import Child, ChildDied
 from p2prl.runtime.paths import Home
 
 MODULE = "p2prl.rollout.engine_process"
-START_TIMEOUT_S = 600.0  # a large model from a slow disk, GPU kernels that are compiled
-LOAD_TIMEOUT_S = 120.0
-PROBE_TIMEOUT_S = 1800.0  # a large model's reference runs on the CPU, and a GPU's decoding step is compiled
+# An engine that computes or uses the disk gets longer than these timeouts: see `runtime.progress`.
+START_TIMEOUT_S = 600.0
+LOAD_TIMEOUT_S = 180.0
+PROBE_TIMEOUT_S = 600.0
 NUM_PROBES = 2  # versions probed after each start
 SILENCE_TIMEOUT_S = 45.0  # a busy engine sends a heartbeat every few seconds
 

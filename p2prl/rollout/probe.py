@@ -41,11 +41,10 @@ class Prober:
     def gap(self, request: Probe, completions: Sequence[Sequence[Completion]]) -> float:
         """Return the mean difference from the reference's log-probs. Raises EngineError if rounding can't explain it."""
         reference = PlainModel(self._files, Path(request.path), self._lora if request.version.step else None)
-        gaps = []
-        for prompt, group in zip(self.prompts, completions, strict=True):
-            for completion in group:
-                wanted = reference.logprobs(prompt, completion.token_ids).tolist()
-                gaps += [abs(got - want) for got, want in zip(array("f", completion.logprobs), wanted, strict=True)]
+        rows = [(prompt, each) for prompt, group in zip(self.prompts, completions, strict=True) for each in group]
+        wanted = reference.all_logprobs([(prompt, completion.token_ids) for prompt, completion in rows]).tolist()
+        sampled = array("f", b"".join(completion.logprobs for _, completion in rows))
+        gaps = [abs(got - want) for got, want in zip(sampled, wanted, strict=True)]
         del reference
         gc.collect()  # the reference is part of a cycle, and keeps the weights file mapped
         gap = sum(gaps) / len(gaps)

@@ -14,7 +14,7 @@ import sys
 from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import psutil
 
@@ -24,6 +24,7 @@ from p2prl.runtime import fork_server
 from p2prl.runtime.fork_server import Forked
 from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
+from p2prl.runtime.progress import Silence, hangs, work_of
 from p2prl.runtime.waiting import wait_for
 
 KILLED = "killed: another program sent SIGKILL, or the machine ran out of memory"
@@ -59,8 +60,19 @@ NAMES = {  # for messages
 }
 NOTICES = ("Beat", "Planned")  # message types that aren't replies: a heartbeat, and the engine's memory plan
 MAX_LOG_BYTES = 8 * 2**20
-MAX_LATE = 10  # a child that is starved of CPU may take this many times its timeout
-BLOCKED_CPU_SHARE = 0.01  # below this CPU share, a child counts as blocked
+# These run a model, and are judged by their progress. The others run foreign code, which must not extend its own timeout.
+MODEL_MODULES = ("p2prl.rollout.engine_process", "p2prl.trainer.process")
+ACTIVITIES = {  # for messages, by the type of a request
+    "Setup": "starting",
+    "Load": "loading weights",
+    "Follow": "loading weights",
+    "Probe": "running its probe, which may compile the model",
+    "Generate": "generating",
+    "Sleep": "freeing the GPU",
+    "Checkpoint": "writing a checkpoint",
+}
+OBSERVE_S = 5.0  # between two observations of a silent child
+REPORT_S = 30.0  # between two lines about its progress
 START = -1  # the request id of a child's first reply, which says that it is ready
 START_PATIENCE_S = 0.5  # grace period during startup, when a child has no work to lose and may not read its pipe yet
 
@@ -72,6 +84,12 @@ class ChildDied(P2prlError):
         super().__init__(message)
         self.module = module
         self.killed = killed
+
+
+class _Pending(NamedTuple):
+    reply: asyncio.Future
+    timeout_s: float
+    activity: str
 
 
 class Child:
@@ -99,10 +117,12 @@ class Child:
         self._pipe: AsyncPipe | None = None
         self._reader: asyncio.Task | None = None
         self._ending: asyncio.Task[ChildDied] | None = None  # cleanup of the previous process
-        self._pending_replies: dict[int, asyncio.Future] = {}
+        self._pending_replies: dict[int, _Pending] = {}
         self._ids = itertools.count()
         self._last_message = 0.0, 0.0  # event loop time, and the child's CPU time
+        self._silence = Silence(0.0)
         self.num_starts = 0
+        self.on_progress: Callable[[str], None] = lambda line: None  # called during long, silent work
         self.on_death: Callable[[str], None] = lambda why: None  # called when no request was waiting
         self.on_notice: Callable[[Any], None] = lambda notice: None
 
@@ -158,8 +178,8 @@ class Child:
     async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
         """Send `make(id)`, return the reply with that id. Raises ChildDied, and P2prlError for a `Failed` reply.
 
-        The child is terminated if it sends nothing for `timeout_s`, or longer on a busy machine: see `hangs`. During long
-        work it must send heartbeats (`Beat`).
+        The child is terminated if it sends nothing for `timeout_s`, not even a heartbeat (`Beat`). One that is merely slow
+        gets longer: see `runtime.progress`.
         """
         if not self.alive:
             if self._pipe is None and self._ending is None:
@@ -182,16 +202,19 @@ class Child:
         assert pipe is not None
         future = loop.create_future()
         sent = (loop.time(), self._cpu_s())
-        self._pending_replies[request_id] = future
+        if not self._pending_replies:
+            self._silence = Silence(loop.time())
+        self._pending_replies[request_id] = _Pending(
+            future, timeout_s, ACTIVITIES.get(type(record).__name__, "working")
+        )
         try:
             if record is not None:
                 await pipe.send(record)
             while not future.done():
-                active_at, active_cpu_s = max(sent, self._last_message)
-                silent_s = loop.time() - active_at
-                if hangs(silent_s, self._cpu_s() - active_cpu_s, timeout_s):
-                    raise PipeClosed(f"did not answer within {silent_s:.0f} s")
-                await asyncio.wait([future], timeout=max(timeout_s - silent_s, timeout_s / 10))
+                wait_s = (
+                    self._check_progress() if self.module in MODEL_MODULES else self._check_timeout(sent, timeout_s)
+                )
+                await asyncio.wait([future], timeout=wait_s)
             return future.result()
         except PipeClosed as error:
             future.cancel()  # the reply will not be read
@@ -199,20 +222,48 @@ class Child:
         finally:
             self._pending_replies.pop(request_id, None)
 
+    def _check_timeout(self, sent: tuple[float, float], timeout_s: float) -> float:
+        """Return the time until the next check. Raises PipeClosed if the child hangs."""
+        active_at, active_cpu_s = max(sent, self._last_message)
+        silent_s = asyncio.get_running_loop().time() - active_at
+        if hangs(silent_s, self._cpu_s() - active_cpu_s, timeout_s):
+            raise PipeClosed(f"did not answer within {silent_s:.0f} s")
+        return max(timeout_s - silent_s, timeout_s / 10)
+
+    def _check_progress(self) -> float:
+        """Do the same for a child that runs a model. Its requests wait for each other, so the longest timeout holds."""
+        now = asyncio.get_running_loop().time()
+        silence = self._silence
+        longest = max(self._pending_replies.values(), key=lambda pending: pending.timeout_s)
+        period_s = min(OBSERVE_S, longest.timeout_s / 10)
+        if self.pid is None or now - silence.observed_at < period_s:
+            return period_s
+        silence.observe(now, work_of(self.pid))
+        if fault := silence.fault(longest.timeout_s):
+            raise PipeClosed(f"did not answer while {longest.activity}: {fault}")
+        if now - silence.reported_at >= REPORT_S:
+            silence.reported_at = now
+            self.on_progress(f"{self._name} is still {longest.activity}: {silence}")
+        return period_s
+
     async def _read(self) -> None:
         assert self._pipe is not None
         try:
             while True:
                 reply = await self._pipe.receive()
-                self._last_message = asyncio.get_running_loop().time(), self._cpu_s()
+                now = asyncio.get_running_loop().time()
+                self._last_message = now, self._cpu_s()
+                self._silence = Silence(now)
                 kind = type(reply).__name__
                 request_id = getattr(reply, "id", START)
                 if kind in NOTICES:
                     self.on_notice(reply)
                 elif kind == "Failed" and request_id == START:
                     raise PipeClosed(f"can't start: {reply.message}")
-                elif (future := self._pending_replies.get(request_id)) and not future.done():
-                    future.set_result(reply)
+                elif kind == "Failed" and getattr(reply, "fatal", False):
+                    raise PipeClosed(f"can't go on: {reply.message}")
+                elif (pending := self._pending_replies.get(request_id)) and not pending.reply.done():
+                    pending.reply.set_result(reply)
         except PipeClosed as error:
             if self._process is not None:  # `stop` and a timeout clear `_process` first
                 await self._end(str(error), unexpected=True)
@@ -258,20 +309,10 @@ class Child:
         )
         if unexpected and not self._pending_replies:  # a request that waits raises it
             self.on_death(str(died))
-        for future in self._pending_replies.values():
-            if not future.done():
-                future.set_exception(died)
+        for pending in self._pending_replies.values():
+            if not pending.reply.done():
+                pending.reply.set_exception(died)
         return died
-
-
-def hangs(silent_s: float, cpu_s: float, timeout_s: float) -> bool:
-    """Whether a child is stuck, given that it has sent nothing for `silent_s` and used `cpu_s` of CPU time meanwhile.
-
-    On a busy machine a working child is merely slow, and a restart would be slower still. So for a child that isn't blocked
-    the timeout applies to CPU time, up to `MAX_LATE` timeouts of wall time.
-    """
-    is_late = timeout_s <= silent_s < MAX_LATE * timeout_s and silent_s * BLOCKED_CPU_SHARE < cpu_s < timeout_s
-    return silent_s >= timeout_s and not is_late
 
 
 def open_log(home: Home) -> IO[bytes]:

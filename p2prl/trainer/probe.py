@@ -27,8 +27,7 @@ def probe_trainer(recipe: Recipe, cache: Path) -> tuple[float, list[str]]:
         actual = _logprobs(policy, prompt, completions)
         with no_weight_grads():
             actual.sum().backward()
-        reference = PlainModel(files)
-        expected = torch.cat([reference.logprobs(prompt, completion) for completion in completions])
+        expected = PlainModel(files).all_logprobs([(prompt, completion) for completion in completions])
     except P2prlError:
         raise
     except Exception as error:  # model code raises errors of every kind

@@ -37,7 +37,7 @@ from p2prl.trainer.trainer import NO_MEMORY, Trainer, checkpoint_in_background, 
 from p2prl.trainer.version_files import Folders
 
 _NICENESS = 5
-HEARTBEAT_S = 60.0
+HEARTBEAT_S = 10.0
 IDLE_S = 30.0  # after a step, until its memory goes back to the system
 
 

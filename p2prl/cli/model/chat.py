@@ -100,7 +100,9 @@ def _engine(
 
     threads = child_threads(settings)
     recipe = greedy(versions.recipe) if is_greedy else versions.recipe
-    return EngineClient(engine_child(threads, child_log), versions.home, settings, recipe, threads, _Log())
+    child = engine_child(threads, child_log)
+    child.on_progress = lambda line: echo(line, err=True)
+    return EngineClient(child, versions.home, settings, recipe, threads, _Log())
 
 
 class _Log:

@@ -7,7 +7,6 @@ weights are read in place, then generation goes on and makes keys and values aga
 
 import asyncio
 import contextlib
-import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
@@ -161,7 +160,6 @@ class VllmEngine:
         self._num_requests = 0
         self.version: Version | None = None
         self.num_tokens = 0  # sampled so far: rises while vLLM is at work
-        self.paused_at: float | None = None  # monotonic; no token comes while weights are read
 
     @classmethod
     def start(
@@ -213,24 +211,20 @@ class VllmEngine:
         async with self._loading:
             folder = await asyncio.to_thread(self._weights, weights, version)  # prepares the folder that vLLM reads
             if self._asleep is not None:
-                self.paused_at = time.monotonic()
                 await self._llm.wake_up(["weights"])
                 await self._weights.put(self._llm, folder)
                 self.version = version
                 await self._llm.wake_up(["kv_cache"])  # also resumes generation
-                self.paused_at = None
                 await self._asleep.aclose()
                 self._asleep = None
                 return
             await self._wait_below_version_limit()
             async with self._slots.pause():
-                self.paused_at = time.monotonic()
                 await self._llm.pause_generation(mode="keep", clear_cache=True)
                 await self._weights.put(self._llm, folder)
                 await self._drain_outputs()
                 self.version = version
                 await self._llm.resume_generation()
-                self.paused_at = None
 
     async def sleep(self) -> None:
         """Free the GPU's memory until the next `load`. Completions in flight are kept."""

@@ -25,7 +25,6 @@ from p2prl.rollout.vllm.settings import prune_compiled, set_environment
 from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
 
 HEARTBEAT_S = 5.0
-RELOAD_S = 100.0  # a large model from a slow disk; after that the engine counts as hung, and gives no more heartbeats
 
 
 def run(
@@ -81,7 +80,7 @@ class Server:
         self.engine = engine
         self._pipe = pipe
         self._num_completions = num_completions
-        self._working: dict[asyncio.Task, int] = {}  # with their requests' ids
+        self._working: dict[asyncio.Task, Request] = {}
         self._dead = asyncio.Event()
         self.prober: Prober | None = None  # compares log-probs with plain transformers
 
@@ -112,7 +111,7 @@ class Server:
         try:
             while not isinstance(request := await self._pipe.receive(), Stop):
                 task = asyncio.create_task(self._handle(request))
-                self._working[task] = getattr(request, "id", -1)
+                self._working[task] = request
                 task.add_done_callback(self._handled)
         except PipeClosed:
             return
@@ -164,12 +163,12 @@ class Server:
                 raise EngineError(f"a {type(request).__name__} is out of place here")
 
     async def _send_heartbeats(self) -> None:
-        """Send heartbeats while tokens are being generated, weights are being loaded, or the trainer has the GPU."""
+        """Send heartbeats while tokens are being generated, or the trainer has the GPU. A load may hang, and sends none."""
         before = 0
         while True:
             await asyncio.sleep(HEARTBEAT_S)
-            paused_at = self.engine.paused_at
-            is_reading = paused_at is not None and time.monotonic() - paused_at < RELOAD_S
-            if self.engine.is_asleep or (self._working and (self.engine.num_tokens != before or is_reading)):
+            requests = list(self._working.values())
+            is_resting = self.engine.is_asleep and not any(isinstance(request, Load) for request in requests)
+            if is_resting or (requests and self.engine.num_tokens != before):
                 before = self.engine.num_tokens
-                await self._pipe.send(messages.Beat(next(iter(self._working.values()), -1)))
+                await self._pipe.send(messages.Beat(getattr(requests[0], "id", -1) if requests else -1))

@@ -6,6 +6,7 @@ from transformers import DynamicCache
 
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, EngineError, P2prlError
+from p2prl.models import reference
 from p2prl.models.load import prepare
 from p2prl.operations.model_probe import ModelProbe
 from p2prl.planning.engine import Plan
@@ -83,6 +84,15 @@ def test_rounding_passes_and_wrong_weights_do_not(probed, dtype):
     if dtype != "int8":  # whose matrices are packed
         with pytest.raises(EngineError, match="differ from plain transformers"):
             probed(garble_a_layer, dtype)
+
+
+@pytest.mark.slow
+def test_a_probe_reads_and_merges_each_weight_once(probed, monkeypatch):
+    reads = []
+    read = reference._UpcastOnRead.forward
+    monkeypatch.setattr(reference._UpcastOnRead, "forward", lambda *args: reads.append(args[0]) or read(*args))
+    probed(lambda module: None)
+    assert len(reads) == len(set(reads)) > 0
 
 
 class Engines:

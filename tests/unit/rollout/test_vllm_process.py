@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,6 @@ class Engine:
     """Takes weights, or fails as it is told."""
 
     name, vocab_size, context, num_tokens, version = "fake", 16, 64, 0, None
-    paused_at: float | None = None
 
     def __init__(self, failure: BaseException | None = None) -> None:
         self._failure = failure
@@ -58,30 +56,27 @@ async def served(failure: BaseException | None, *requests: object) -> tuple[int,
 LOAD = Load(7, "weights", factories.version(1))
 
 
-async def test_while_weights_are_read_it_gives_signs_of_life_for_as_long_as_that_may_take(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_sleeping_engine_sends_heartbeats_and_one_that_hangs_on_waking_does_not(monkeypatch) -> None:
     monkeypatch.setattr(process, "HEARTBEAT_S", 0.01)
-    monkeypatch.setattr(process, "RELOAD_S", 0.2)
     ours, theirs = socket.socketpair()
     pipe: AsyncPipe[Any] = await AsyncPipe.open(ours, Reply)
     engine, read = Engine(), asyncio.Event()
 
     async def load(weights: Path, version: Version) -> float:
-        engine.paused_at = time.monotonic()
         await read.wait()
         return 0.0
 
+    engine.is_asleep = True
     monkeypatch.setattr(engine, "load", load)
     server = Server(engine, await AsyncPipe.open(theirs, Request), 4)  # pyright: ignore[reportArgumentType]
     serving = asyncio.create_task(server.serve())
     assert isinstance(await pipe.receive(), Ready)
-    await pipe.send(LOAD)
     said = [await asyncio.wait_for(pipe.receive(), 10)]
+    await pipe.send(LOAD)
     with suppress(TimeoutError):
         while len(said) < 1000:
             said.append(await asyncio.wait_for(pipe.receive(), 0.5))
-    assert set(said) == {Beat(7)} and len(said) < 1000, "then it counts as hung"
+    assert set(said) == {Beat()} and len(said) < 1000, "then it counts as hung"
     read.set()
     assert await asyncio.wait_for(pipe.receive(), 10) == Loaded(LOAD.id, LOAD.version)
     pipe.close()

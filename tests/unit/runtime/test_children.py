@@ -14,8 +14,9 @@ import pytest
 from p2prl.environments.messages import Reply
 from p2prl.pipes import AsyncPipe
 from p2prl.rollout import messages
-from p2prl.runtime.children import KILLED, Child, ChildDied, describe_exit, hangs, open_log
+from p2prl.runtime.children import KILLED, Child, ChildDied, describe_exit, open_log
 from p2prl.runtime.paths import Home
+from p2prl.runtime.progress import hangs
 from tests import factories
 
 
