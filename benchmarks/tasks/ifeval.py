@@ -1,4 +1,4 @@
-"""IFEval (Zhou et al. 2023, arXiv:2311.07911) as a reward file for `p2prl eval`; docs/benchmarks.md has the commands.
+"""IFEval (Zhou et al. 2023, arXiv:2311.07911) as a reward file for `p2prl eval`; ../learning/README.md has the command.
 
 It needs `pip install if-verifiable==0.1.2`, which packages the benchmark's own checkers. Sentences are split by an untrained
 Punkt tokenizer, since reward code can't download NLTK's trained one.

@@ -1,6 +1,6 @@
 """The brake on the learning rate: it falls while steps exceed the recipe's KL divergence, and recovers afterwards. Pure.
 
-The rate never rises above the recipe's, since no one divergence suits all tasks (docs/learning-rates.md). Each version
+The rate never rises above the recipe's, since no one divergence suits all tasks (docs/learning.md). Each version
 states its rate, so the next leader goes on from there. `divergence.py` makes the measurements.
 """
 

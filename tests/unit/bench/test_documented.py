@@ -26,7 +26,6 @@ def copy_of_results(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("command", "figure"),
     [
-        ("real-model --runs 0 --raw real-model.jsonl", "0: 0.223"),
         ("long-answers --raw long-answers.jsonl", "0.847"),
         ("learners --size 1 --mbit 100", "25.3"),
         ("thinning --seeds 2 --versions 1 --prompts 8 --out new.jsonl", "+-"),
@@ -37,6 +36,13 @@ def copy_of_results(tmp_path, monkeypatch):
 def test_a_benchmark_prints_its_figure(command, figure):
     result = CliRunner().invoke(bench, command.split(), catch_exceptions=False)
     assert result.exit_code == 0 and figure in result.output, result.output
+
+
+def test_finished_runs_of_a_real_model_are_shown(tmp_path):
+    run = {"trainer": "p2prl", "swarm": "ab", "seed": 0, "rewards": {0: [0.0, 0.5], 10: [0.5, 1.0]}, "cpu_s": 1.0}
+    (tmp_path / "runs").write_text(json.dumps(run) + "\n")
+    result = CliRunner().invoke(bench, ["real-model", "--runs", "0", "--raw", str(tmp_path / "runs")])
+    assert "0: 0.250, 10: 0.750" in result.output, result.output
 
 
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules")
