@@ -201,7 +201,7 @@ def _fit(
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
     position_bytes = model.position_bytes(dtype) // num_gpus
     device_limit = MAX_BATCH_TOKENS[device]
-    # A saved limit may stem from a passing shortage or a smaller recipe, and must never keep the engine from starting.
+    # A limit may stem from a passing shortage, and must never keep the engine from starting.
     learnt_limit = max(wish.max_batch_tokens or device_limit, _min_batch_tokens(wish, model.max_positions, needs.block))
     batch_tokens = min(device_limit, learnt_limit, usable // max(1, position_bytes))
     # An engine with a paged cache keeps one block for itself.

@@ -1,17 +1,18 @@
 """The daemon's client for the inference engine process.
 
-Where "auto" chose vLLM and it does not start, transformers takes its place until the node restarts. An engine is probed
-against plain transformers when it has loaded its first version, and again after its first weight update. One that fails is
-replaced by the other built-in engine, whoever chose it.
+A fast path that fails is left out until the node restarts: transformers replaces a vLLM that "auto" chose, and the eager
+decoding step replaces the compiled one. That takes a new process, since a CUDA error can spoil the old one. An engine is
+probed against plain transformers when it has loaded its first version, and again after its first weight update. One that
+fails is replaced by the other built-in engine, whoever chose it.
 
-When memory runs out, a smaller KV cache limit is saved for this model, engine, device and precision, and never raised. An
-engine that ran on a GPU is not restarted on the CPU: the node continues without one and reports why.
+What was given up for lack of memory is tried again later: see `shortage`. An engine that ran on a GPU is not restarted on
+the CPU: the node continues without one and reports why.
 """
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, Protocol
+from typing import IO, Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -26,8 +27,9 @@ from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Tokens, Version
 from p2prl.rollout import messages
-from p2prl.runtime.accelerator import VISIBLE, gpus
-from p2prl.runtime.children import Child, ChildDied
+from p2prl.rollout.shortage import Shortage
+from p2prl.runtime.accelerator import VISIBLE, gpus, is_out_of_memory
+from p2prl.runtime.children import MEANINGS, NO_MEMORY, Child, ChildDied
 from p2prl.runtime.paths import Home
 
 MODULE = "p2prl.rollout.engine_process"
@@ -71,6 +73,22 @@ def was_killed(error: P2prlError) -> bool:
     return isinstance(error, ChildDied) and error.module == MODULE and error.killed
 
 
+def _lacks_memory(error: P2prlError) -> bool:
+    return was_killed(error) or is_out_of_memory(error) or NO_MEMORY in str(error)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class _Choice(NamedTuple):
+    """The part of an engine's `Setup` that failures change."""
+
+    engine: str  # its name, or "auto"
+    compiles: bool = True
+    max_batch_tokens: int = 0
+
+
 class EngineClient:
     def __init__(
         self, child: ChildPort, home: Home, config: NodeConfig, recipe: Recipe, threads: int, log: Log
@@ -90,7 +108,12 @@ class EngineClient:
         self.ready = messages.Ready("")
         self.sleeps = False  # whether `sleep` will be called
         self.is_asleep = False
-        self._engine = config.rollout.engine  # its name, or "auto"
+        self._choice = _Choice(config.rollout.engine)  # for the next start
+        self._before_shortage: _Choice | None = None
+        self._plainer: _Choice | None = None  # without the fast path of the running process, if it has one
+        self._shortage = Shortage()
+        self._notes: set[str] = set()  # of probes, which have been logged
+        self.has_fallen_back = False  # a failure has been logged, and the next start avoids its cause
         self.version: Version | None = None  # loaded
         self.busy_s = 0.0  # total generation time
         self._replied_at = 0.0
@@ -104,6 +127,11 @@ class EngineClient:
     def on_gpu(self) -> bool:
         return self.plan.device not in ("", "cpu")
 
+    @property
+    def should_restart(self) -> bool:
+        """Whether it is time to find out if a shortage of memory is over."""
+        return _now() >= self._shortage.retry_at
+
     async def start(self, stop_ids: Sequence[int], pad_id: int) -> messages.Ready:
         """Start or restart the process. Raises ChildDied; if memory ran out, the next start uses a smaller cache."""
         config = self.config.rollout
@@ -112,20 +140,26 @@ class EngineClient:
         self.is_asleep = False
         self._special_ids = (stop_ids, pad_id)
         self._probed = set()
+        self._plainer = None
+        if self.should_restart or self._before_shortage is None:
+            self._choice = self._before_shortage or self._choice
+            self._before_shortage = None
+            self._shortage.restarted(_now())
         setup = self._setup = messages.Setup(
             source=recipe.model.source,
             models_cache=str(self._home.models),
             stop_ids=tuple(stop_ids),
             pad_id=pad_id,
             threads=self._threads,
-            engine=self._engine,
+            engine=self._choice.engine,
+            compiles=self._choice.compiles,
             lora=lora_of(recipe),
             adapters=config.adapters,
             device="cuda" if self.plan.device == "cuda" else "auto",
             dtype=config.dtype,
             group_size=recipe.sampling.max_group_size,
             max_new_tokens=recipe.max_completion_tokens,
-            max_batch_tokens=self._saved_cache_limit(),
+            max_batch_tokens=self._choice.max_batch_tokens,
             max_bytes=config.memory,
             stop=recipe.sampling.stop,
             sleeps=self.sleeps,
@@ -136,66 +170,103 @@ class EngineClient:
         try:
             self.ready = await self._child.start(setup, timeout_s=START_TIMEOUT_S)
         except P2prlError as error:
-            if self.failed(error) or self._engine != AUTO or self.plan.engine in ("", TRANSFORMERS.name):
+            self.has_fallen_back = False
+            if self.failed(error) or not self._fall_back(error):
                 raise
-            self._log.warning(
-                "the engine does not start", engine=self.plan.engine, why=str(error)[:300], instead=TRANSFORMERS.name
-            )
-            self._engine = TRANSFORMERS.name
             return await self.start(stop_ids, pad_id)
+        self.has_fallen_back = False
+        if self.ready.compiles:
+            self._plainer = self._choice._replace(compiles=False)
         return self.ready
 
     async def stop(self, patience_s: float | None = None) -> None:
+        self._plainer = None
         await self._child.stop(patience_s)
 
     async def load(self, weights: Path, version: Version) -> None:
         """Switch to other weights; rollouts in flight go on under them. Raises ConfigError if no engine passes the probe."""
-        fault = await self._load(weights, version)
-        if not fault:
-            return
-        first = self.plan.engine
-        faults = f"{first} fails the probe ({fault})"
-        configured = self._engine
-        for other in sorted(BUILT_IN.keys() & installed() - {first}):
-            self._log.warning("the engine fails the probe", engine=first, why=fault, instead=other)
-            self._engine = other
+        faults: dict[str, P2prlError] = {}  # by engine
+        choice = self._choice
+        while True:
             try:
-                await self.start(*self._special_ids)
-                fallback_fault = await self._load(weights, version)
+                if faults or self.has_fallen_back:
+                    await self.start(*self._special_ids)
+                fault = await self._load(weights, version)
             except P2prlError as error:
-                fallback_fault = str(error)
-            if not fallback_fault:
+                if not (faults or self.has_fallen_back):
+                    raise
+                fault = error
+            if fault is None:
                 return
-            faults += f", and so does {other} ({fallback_fault})"
-        self._engine = configured
+            engine = self.plan.engine if self._setup.engine == AUTO else self._setup.engine
+            faults[engine] = fault
+            if self.has_fallen_back or self._fall_back(fault):
+                continue
+            if not (others := sorted(BUILT_IN.keys() & installed() - faults.keys())):
+                break
+            self._log.warning("the engine fails the probe", engine=engine, why=str(fault)[:400], instead=others[0])
+            self._choose(self._choice._replace(engine=others[0]), fault)
+        self._choice = choice
         await self.stop()
-        raise ConfigError(f"no engine here runs this model correctly: {faults}; use another model")
+        reasons = " and ".join(f"{engine} fails ({str(fault)[:400]})" for engine, fault in faults.items())
+        if any(map(_lacks_memory, faults.values())) or isinstance(faults.get(TRANSFORMERS.name), ChildDied):
+            raise P2prlError(f"no engine completes the probe: {reasons}")
+        raise ConfigError(f"no engine here runs this model correctly: {reasons}; use another model")
 
-    async def _load(self, weights: Path, version: Version) -> str:
-        """Load a version, and probe the engine if that is due. Returns why it fails the probe, or ""."""
+    async def _load(self, weights: Path, version: Version) -> P2prlError | None:
+        """Load a version, and probe the engine if that is due. Returns why it fails the probe."""
         path = str(weights)
         is_due = self.ready.can_probe and len(self._probed) < NUM_PROBES and version not in self._probed
-        await self._child.request(lambda request_id: messages.Load(request_id, path, version), timeout_s=LOAD_TIMEOUT_S)
+        await self._request(lambda request_id: messages.Load(request_id, path, version), LOAD_TIMEOUT_S)
         self.version = version
         self.is_asleep = False
-        if is_due:
-            try:
-                probe = await self._child.request(
-                    lambda request_id: messages.Probe(request_id, path, version), timeout_s=PROBE_TIMEOUT_S
-                )
-            except P2prlError as error:
-                if was_killed(error):
-                    raise
-                return str(error)[:400]
-            self._probed.add(version)
-            self.probe = probe
-            if probe.note:
-                self._log.warning("a shortcut of the engine fails the probe", engine=self.plan.engine, why=probe.note)
-        return ""
+        if not is_due:
+            return None
+        try:
+            probe = await self._request(lambda request_id: messages.Probe(request_id, path, version), PROBE_TIMEOUT_S)
+        except P2prlError as error:
+            if was_killed(error):
+                raise
+            return error
+        self._probed.add(version)
+        self.probe = probe
+        if probe.note and self.ready.compiles:  # compiling is the first shortcut that a probe switches off
+            self._choose(self._choice._replace(compiles=False), P2prlError(probe.note))
+        if probe.note and probe.note not in self._notes:
+            self._notes.add(probe.note)
+            self._log.warning("a shortcut of the engine fails the probe", engine=self.plan.engine, why=probe.note)
+        return None
+
+    async def _request(self, make: Callable[[int], object], timeout_s: float) -> Any:
+        try:
+            return await self._child.request(make, timeout_s=timeout_s)
+        except ChildDied as error:
+            self._fall_back(error)
+            raise
+
+    def _fall_back(self, error: P2prlError) -> bool:
+        """Leave out the failed process's fast path from the next start on, and return whether it had one."""
+        plainer = self._plainer
+        if plainer is None or MEANINGS["SIGTERM"] in str(error):  # a service manager stops the children too
+            return False
+        instead = "uncompiled decoding" if plainer.engine == self._choice.engine else plainer.engine
+        self._log.warning("the engine fails", engine=self.plan.engine, why=str(error)[:400], instead=instead)
+        self._choose(plainer, error)
+        self.has_fallen_back = True
+        return True
+
+    def _choose(self, choice: _Choice, cause: P2prlError) -> None:
+        if _lacks_memory(cause):
+            self._before_shortage = self._before_shortage or self._choice
+            self._shortage.began(_now())
+        elif choice.engine != self._choice.engine:
+            self._shortage.forget_plans()
+        self._choice = choice
+        self._plainer = None
 
     async def sleep(self) -> None:
         """Free the GPU until the next `load`, which resumes the completions in flight."""
-        await self._child.request(messages.Sleep, timeout_s=LOAD_TIMEOUT_S)
+        await self._request(messages.Sleep, LOAD_TIMEOUT_S)
         self.is_asleep = True
 
     async def generate(
@@ -206,61 +277,32 @@ class EngineClient:
         seed: int,
         numbers: Sequence[Numbers] = (),
     ) -> messages.Generated | messages.Outdated:
-        clock = asyncio.get_running_loop().time
-        began = clock()
-        reply = await self._child.request(
+        began = _now()
+        reply = await self._request(
             lambda request_id: messages.Generate(
                 request_id, version, tuple(prompts), num_completions, self._sampling, seed, tuple(numbers)
             ),
             timeout_s=SILENCE_TIMEOUT_S,
         )
-        self.busy_s += clock() - max(began, self._replied_at)  # requests may overlap
-        self._replied_at = clock()
+        self.busy_s += _now() - max(began, self._replied_at)  # requests may overlap
+        self._replied_at = _now()
         return reply
 
     def failed(self, error: P2prlError) -> bool:
         """Plan for less memory at the next start if the system killed the engine; return whether that is possible."""
         smaller_limit = after_kill(self.plan, self._setup) if was_killed(error) else None
         if smaller_limit is not None:
-            self._save_cache_limit(
-                msgspec.structs.replace(self.plan, batch_tokens=smaller_limit, why="it was killed with more")
-            )
+            self._choose(self._choice._replace(max_batch_tokens=smaller_limit), error)
+            self._log.warning("the engine was killed, and uses smaller batches for a while", tokens=smaller_limit)
         return smaller_limit is not None
 
     def _on_notice(self, notice: Any) -> None:
         if isinstance(notice, messages.Planned):
-            before = self.plan
             self.plan = notice.plan
             self._log.info("engine", plan=str(self.plan))
-            if self._key(before) == self._key(self.plan) and self.plan.batch_tokens < before.batch_tokens:
-                self._save_cache_limit(self.plan)
-
-    def _key(self, plan: Plan) -> str:
-        return f"{self._recipe.model.source} {plan.engine} {plan.device} {plan.dtype}"
-
-    def _saved_cache_limit(self) -> int:
-        """Return the saved KV cache limit, or 0. Before the first plan, return the lowest one saved for this model."""
-        start = self._key(self.plan) if self.plan.engine else f"{self._recipe.model.source} "
-        return min((bound for key, bound in self._read_cache_limits().items() if key.startswith(start)), default=0)
-
-    def _read_cache_limits(self) -> dict[str, int]:
-        try:
-            return msgspec.json.decode((self._home.state / "engine.json").read_bytes(), type=dict[str, int])
-        except (OSError, msgspec.MsgspecError):  # none yet, or damaged: it is learnt again
-            return {}
-
-    def _save_cache_limit(self, plan: Plan) -> None:
-        self.plan = plan
-        bounds = self._read_cache_limits()
-        key = self._key(plan)
-        bounds[key] = min(plan.batch_tokens, bounds.get(key, plan.batch_tokens))
-        staged = self._home.state / "engine.staged"
-        try:
-            staged.write_bytes(msgspec.json.encode(bounds))
-            staged.replace(staged.with_suffix(".json"))
-        except OSError as error:
-            self._log.warning("the engine's memory bound was not saved", why=str(error)[:200])
-        self._log.warning("the engine uses smaller batches from now on", plan=str(plan))
+            self._shortage.planned(self.plan, _now())
+            if self._choice.engine == AUTO and self.plan.engine != TRANSFORMERS.name:
+                self._plainer = self._choice._replace(engine=TRANSFORMERS.name)
 
 
 class GpuEngines:

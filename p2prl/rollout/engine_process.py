@@ -2,10 +2,10 @@
 
     python -m p2prl.rollout.engine_process FD
 
-Requests are begun in order, and a `BatchingEngine` works on several at once. But
- a `Load` or `Sleep` is done at once: before the `Generate`s that still wait, and between
-two tokens of those in flight, so that tokens are sampled under the newest version. After a `Sleep` nothing is done until a
-`Load`. The process ends at a `Stop` or when the daemon closes the pipe, also in the middle of a completion.
+Requests are begun in order, and a `BatchingEngine` works on several at once. But a `Load` or `Sleep` is done at once:
+before the `Generate`s that still wait, and between two tokens of those in flight, so that tokens are sampled under the
+newest version. After a `Sleep` nothing is done until a `Load`. The process ends at a `Stop` or when the daemon closes the
+pipe, also in the middle of a completion.
 """
 
 import pkgutil
@@ -59,7 +59,12 @@ def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], Non
         server.probe = partial(Prober(setup, files, plan.dtype, engine.context).run, engine)
     capacity = engine.max_completions(setup.max_new_tokens) if isinstance(engine, BatchingEngine) else 0
     ready = messages.Ready(
-        engine.name, engine.vocab_size, capacity, context=engine.context, can_probe=server.probe is not None
+        engine.name,
+        engine.vocab_size,
+        capacity,
+        context=engine.context,
+        can_probe=server.probe is not None,
+        compiles=_compiles(engine),
     )
     return ready, server.serve
 
@@ -143,8 +148,10 @@ class Server:
             raise
         except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
             reason = _reason(error)
+            is_refusal = isinstance(error, EngineError) and error.__cause__ is None
+            is_fatal = _compiles(self.engine) and not is_refusal  # the daemon then starts one that does not compile
             while self._started_at:
-                self._pipe.send(messages.Failed(reason, self._started_at.popitem()[0]))
+                self._pipe.send(messages.Failed(reason, self._started_at.popitem()[0], fatal=is_fatal))
             return
         for id, sampled in ended.items():
             self._pipe.send(self._generated(id, sampled, self._started_at.pop(id)))
@@ -234,6 +241,10 @@ class Server:
             else:
                 self._pipe.send(messages.Beat())
         return True
+
+
+def _compiles(engine: Engine) -> bool:
+    return getattr(engine, "compiles", False)
 
 
 def _reason(error: Exception) -> str:

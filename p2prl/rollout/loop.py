@@ -102,7 +102,7 @@ class RolloutLoop:
         return self._versions.head if self._rests else self._engine.version
 
     async def run(self) -> None:
-        """Sample until the node is paused by its user's limits."""
+        """Sample until the node is paused by its user's limits, or the engine has to start anew."""
         ready = self._environment.ready or await self._environment.start()
         async with self._gpu_lock.generate():
             try:
@@ -112,9 +112,14 @@ class RolloutLoop:
                 self._background_tasks = [asyncio.create_task(loop()) for loop in (self._follow_head, self._yield_gpu)]
                 while self._context.pause.current is None or self._generating:
                     await self._step()
+                    if self._engine.should_restart and not self._context.pause.reason:
+                        await self._wait_for_batches_below(1)
+                        self._context.log.info("the engine restarts, since more memory may be free by now")
+                        return
             except P2prlError as error:
                 self._engine.failed(error)
-                raise
+                if not self._engine.has_fallen_back:
+                    raise
             finally:
                 await end_tasks([*self._background_tasks, *self._generating])
                 self._background_tasks = []

@@ -19,7 +19,7 @@ class Setup(Wish, frozen=True, tag=True, metaclass=SetupMeta):
 
     `lora`: set if versions are LoRA adapters, None if they are full weights. `adapters`: whether vLLM gets them "merged"
     into the weights or by "name", as a LoRA request. `device`: "cuda" fails if the GPU is gone. `stop`: the stop strings of
-    every request. `sleeps`: whether the daemon will send `Sleep`.
+    every request. `sleeps`: whether the daemon will send `Sleep`. `compiles`: whether transformers may compile its step.
     """
 
     source: str
@@ -32,6 +32,7 @@ class Setup(Wish, frozen=True, tag=True, metaclass=SetupMeta):
     device: str = "auto"
     stop: tuple[str, ...] = ()
     sleeps: bool = False
+    compiles: bool = True
 
     @property
     def most_batch_tokens(self) -> int:
@@ -104,7 +105,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
 
     `num_answers`: how many completions it generates concurrently across requests; 0 if it serves one request at a time.
     `context`: the maximum length of prompt plus completion. `num_engines`: the number of replicas. `can_probe`: whether it
-    supports `Probe`.
+    supports `Probe`. `compiles`: whether it makes use of `Setup.compiles`.
     """
 
     name: str
@@ -113,6 +114,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     context: int = ANY_LENGTH
     num_engines: int = 1
     can_probe: bool = False
+    compiles: bool = False
 
 
 class Loaded(msgspec.Struct, frozen=True, tag=True):

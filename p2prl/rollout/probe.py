@@ -17,6 +17,7 @@ from p2prl.models.reference import NUM_NEW_TOKENS, PlainModel, probe_prompts
 from p2prl.records import Completion, Sampling
 from p2prl.rollout.engine import Engine
 from p2prl.rollout.messages import Probe, Probed, Setup
+from p2prl.runtime.children import NO_MEMORY
 
 NUM_COMPLETIONS = 2  # per prompt, to exercise prefix sharing and forking
 # The mean difference of log-probs that rounding explains, by the engine's precision. SmolLM2-135M, whose size
@@ -60,6 +61,9 @@ class Prober:
             try:
                 sampled = engine.generate(self.prompts, NUM_COMPLETIONS, self.sampling, seed=0)
                 gap = self.gap(request, sampled.completions)
+            except MemoryError:
+                faults.append(NO_MEMORY)
+                continue
             except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
                 faults.append(str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}")
                 continue

@@ -94,6 +94,7 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
         batch_tokens=plan.batch_tokens,
         stops=stops,
         is_probed=files.folder is not None,
+        may_compile=setup.compiles,
     )
 
 
@@ -107,6 +108,7 @@ class TransformersEngine(Engine):
         batch_tokens: int = BATCH_TOKENS,
         stops: StopStrings | None = None,
         is_probed: bool = False,
+        may_compile: bool = True,
     ) -> None:
         """Only an engine that `is_probed` before its first request compiles its step or packs its weights."""
         self._weights = weights
@@ -132,13 +134,18 @@ class TransformersEngine(Engine):
         self.vocab_size = config.vocab_size
         self._max_rows = MAX_LOGITS // config.vocab_size
         slots = may_pack(self._module)
+        may_compile = may_compile and can_compile(self._device)
         self._shortcuts = Shortcuts(
             slots=slots,
-            compiles=is_probed and slots and can_compile(self._device) and can_capture(self._module, self._device),
+            compiles=is_probed and slots and may_compile and can_capture(self._module, self._device),
             packs=is_probed and slots and weights.pack(),
         )
         self._compiled = CompiledStep(self._module) if self._shortcuts.compiles else None
         self._is_probing = False
+
+    @property
+    def compiles(self) -> bool:
+        return self._shortcuts.compiles
 
     def configurations(self) -> Iterator[str]:
         """Offer the current shortcuts and then the slower CONFIGURATIONS, until the probe calls `keep_configuration`."""

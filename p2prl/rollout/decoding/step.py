@@ -5,6 +5,7 @@ with dynamic sizes. Its rows and lengths are rounded up to a few buckets, and a 
 """
 
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from importlib.util import find_spec
 from typing import Any
 
@@ -86,13 +87,18 @@ def bucket(size: int, unit: int) -> int:
 class CompiledStep:
     """`decode_step` of one model, compiled at its first call, which the probe makes.
 
-    Compiling takes longer than an engine may stay silent. So a later call that the compiled code does not cover runs eagerly.
+    Compiling takes minutes, in which nothing is sampled. So a later call that the compiled code does not cover runs eagerly.
     """
 
     def __init__(self, module: Any, backend: Any = "inductor") -> None:
         self._module = module
-        self._function = torch.compile(decode_step, fullgraph=True, backend=backend)
+        self._backend = backend
         self._stance = "default"
+
+    @cached_property
+    def _function(self) -> Callable[..., Tensor]:
+        """Made at the first call, so that a compiler that can't even be imported fails the probe and not the start."""
+        return torch.compile(decode_step, fullgraph=True, backend=self._backend)
 
     def __call__(self, layers: Layers, inputs: Tensor, key_columns: Tensor) -> Tensor:
         torch._dynamo.mark_dynamic(inputs, 1)

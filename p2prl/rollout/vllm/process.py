@@ -23,6 +23,7 @@ from p2prl.rollout.probe import NUM_COMPLETIONS, Prober
 from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
 from p2prl.rollout.vllm.settings import prune_compiled, set_environment
 from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
+from p2prl.runtime.children import NO_MEMORY
 
 HEARTBEAT_S = 5.0
 
@@ -134,6 +135,8 @@ class Server:
                 self._dead.set()
         except Exception as error:  # the process ends in `_handled`; the daemon gets the reason first
             reason = f"vLLM failed: {type(error).__name__}: {str(error)[:300]}"
+            if isinstance(error, MemoryError):
+                reason = NO_MEMORY
             await self._pipe.send(messages.Failed(reason, getattr(request, "id", -1), fatal=True))
             raise
         else:

@@ -1,4 +1,4 @@
-"""The engine is started as config and recipe say; what its memory allowed is remembered, and a lost GPU is not replaced."""
+"""The engine is started as config and recipe say; a shortage of memory passes, and a lost GPU is not replaced."""
 
 from pathlib import Path
 
@@ -10,8 +10,9 @@ from p2prl.config import NodeConfig
 from p2prl.errors import P2prlError
 from p2prl.planning.engine import GIB, Plan
 from p2prl.recipe import find
-from p2prl.rollout import messages
+from p2prl.rollout import engine_client, messages
 from p2prl.rollout.engine_client import MODULE, EngineClient
+from p2prl.rollout.shortage import FIRST_WAIT_S, Shortage
 from p2prl.runtime.children import KILLED, ChildDied
 from p2prl.runtime.paths import Home
 
@@ -40,9 +41,13 @@ def client_of(tmp_path: Path):
     return lambda engine: EngineClient(engine, home, NodeConfig(), find("addition")[0], 1, structlog.get_logger())
 
 
-def bounds(tmp_path) -> dict[str, int]:
-    path = Home.locate(tmp_path).state / "engine.json"
-    return msgspec.json.decode(path.read_bytes(), type=dict[str, int]) if path.exists() else {}
+@pytest.fixture
+def set_time(monkeypatch):
+    def set_time(now):
+        monkeypatch.setattr(engine_client, "_now", lambda: now)
+
+    set_time(0.0)
+    return set_time
 
 
 async def test_config_and_recipe_are_what_the_engine_is_started_with(client_of, tmp_path) -> None:
@@ -50,54 +55,76 @@ async def test_config_and_recipe_are_what_the_engine_is_started_with(client_of, 
     await client_of(engine).start((1,), 0)
     (setup,) = engine.setups
     assert (setup.engine, setup.dtype, setup.device, setup.group_size) == ("auto", "auto", "auto", 8)
-    assert setup.max_batch_tokens == 0 and bounds(tmp_path) == {}
+    assert setup.max_batch_tokens == 0
 
 
-async def test_a_bound_that_memory_forced_is_kept_over_restarts(client_of, tmp_path) -> None:
-    less = msgspec.structs.replace(PLAN, batch_tokens=8192)
-    await client_of(Starting(PLAN, less)).start((1,), 0)
-    assert bounds(tmp_path) == {"builtin:addition transformers cpu float32": 8192}
+CROWDED = msgspec.structs.replace(PLAN, batch_tokens=8192, free_bytes=3 * GIB)
+HALVED = msgspec.structs.replace(PLAN, batch_tokens=32768)
+QUANTISED = msgspec.structs.replace(PLAN, dtype="nf4", free_bytes=3 * GIB)
+
+
+@pytest.mark.parametrize("plans", [(CROWDED,), (PLAN, HALVED), (QUANTISED,)])
+async def test_a_reduced_engine_is_planned_anew_without_a_limit(client_of, set_time, plans) -> None:
     engine = Starting(PLAN)
-    await client_of(engine).start((1,), 0)
-    assert engine.setups[0].max_batch_tokens == 8192
-
-
-async def test_a_kill_by_the_system_asks_for_less_and_another_death_does_not(client_of, tmp_path) -> None:
-    for died in (
-        ChildDied("it died (exit code 1)", MODULE),
-        ChildDied("it did not start: no answer (it did not end by itself)", MODULE),
-    ):
-        with pytest.raises(ChildDied):
-            await client_of(Starting(PLAN, dies=died)).start((1,), 0)
-        assert bounds(tmp_path) == {}
-    with pytest.raises(ChildDied):
-        await client_of(Starting(PLAN, dies=ChildDied(KILLED, MODULE, killed=True))).start((1,), 0)
-    assert set(bounds(tmp_path).values()) == {32768}
-
-
-async def test_a_kill_of_another_child_says_nothing_of_the_engine(client_of, tmp_path) -> None:
-    client = client_of(Starting(PLAN))
-    await client.start((1,), 0)
-    client.failed(ChildDied(KILLED, "p2prl.environments.process", killed=True))
-    client.failed(P2prlError(f"a grader's process was {KILLED}"))
-    assert bounds(tmp_path) == {}
-    client.failed(ChildDied(KILLED, MODULE, killed=True))
-    assert set(bounds(tmp_path).values()) == {32768}
-
-
-async def test_vllm_that_does_not_start_is_replaced(client_of) -> None:
-    vllm = msgspec.structs.replace(PLAN, engine="vllm", device="cuda")
-
-    class Failing(Starting):
-        async def start(self, setup: messages.Setup, *, timeout_s: float = 0.0) -> messages.Ready:
-            self.dies = ChildDied("can't start: no C compiler", MODULE) if setup.engine == "auto" else None
-            return await super().start(setup, timeout_s=timeout_s)
-
-    engine = Failing(vllm)
     client = client_of(engine)
-    assert (await client.start((1,), 0)).name == "scripted"
     await client.start((1,), 0)
-    assert [setup.engine for setup in engine.setups] == ["auto", "transformers", "transformers"]
+    engine.plans = plans
+    await client.start((1,), 0)
+    assert not client.should_restart
+    set_time(FIRST_WAIT_S)
+    assert client.should_restart
+    engine.plans = (PLAN,)
+    await client.start((1,), 0)
+    set_time(1e9)
+    assert not client.should_restart
+    assert [setup.max_batch_tokens for setup in engine.setups] == [0, 0, 0]
+
+
+def test_a_lasting_shortage_costs_few_restarts_and_does_not_prolong_the_next() -> None:
+    shortage = Shortage()
+    shortage.planned(PLAN, 0)
+    now = 0
+    for _ in range(8):
+        shortage.planned(CROWDED, now)
+        now = shortage.retry_at
+        shortage.restarted(now)
+    assert now > 86400
+    shortage.planned(CROWDED, 10 * now)
+    assert shortage.retry_at == 10 * now + FIRST_WAIT_S
+
+
+@pytest.mark.parametrize(
+    ("error", "limit"),
+    [
+        (ChildDied(KILLED, MODULE, killed=True), 32768),
+        (ChildDied("it died (exit code 1)", MODULE), 0),
+        (ChildDied(KILLED, "p2prl.environments.process", killed=True), 0),
+        (P2prlError(f"a grader's process was {KILLED}"), 0),
+    ],
+)
+async def test_only_a_kill_of_the_engine_asks_for_less_and_only_for_a_while(client_of, set_time, error, limit) -> None:
+    engine = Starting(PLAN, dies=error)
+    client = client_of(engine)
+    with pytest.raises(P2prlError):
+        await client.start((1,), 0)
+    engine.dies = None
+    await client.start((1,), 0)
+    set_time(FIRST_WAIT_S)
+    assert client.should_restart == bool(limit)
+    await client.start((1,), 0)
+    assert [setup.max_batch_tokens for setup in engine.setups] == [0, limit, 0]
+
+
+async def test_a_start_without_room_for_any_plan_does_not_count_against_vllm(client_of) -> None:
+    engine = Starting(msgspec.structs.replace(PLAN, engine="vllm", device="cuda"))
+    client = client_of(engine)
+    await client.start((1,), 0)
+    engine.plans = ()
+    engine.dies = ChildDied("can't start: the model does not fit", MODULE)
+    for _ in range(2):
+        with pytest.raises(ChildDied):
+            await client.start((1,), 0)
+    assert {setup.engine for setup in engine.setups} == {"auto"}
 
 
 async def test_a_gpu_that_was_used_must_still_be_there(client_of) -> None:
@@ -108,10 +135,8 @@ async def test_a_gpu_that_was_used_must_still_be_there(client_of) -> None:
     assert [setup.device for setup in engine.setups] == ["auto", "cuda"]
 
 
-async def test_a_damaged_memory_is_no_obstacle(client_of, tmp_path) -> None:
-    path = Home.locate(tmp_path).state / "engine.json"
-    path.write_bytes(b"{")
-    engine = Starting(PLAN, msgspec.structs.replace(PLAN, batch_tokens=4096))
+async def test_a_limit_that_an_earlier_release_saved_no_longer_holds(client_of, tmp_path) -> None:
+    (Home.locate(tmp_path).state / "engine.json").write_text('{"builtin:addition transformers cpu float32": 8192}')
+    engine = Starting(PLAN)
     await client_of(engine).start((1,), 0)
     assert engine.setups[0].max_batch_tokens == 0
-    assert set(bounds(tmp_path).values()) == {4096}

@@ -312,6 +312,29 @@ async def test_a_failed_batch_ends_the_loop_and_the_others(tmp_path: Path) -> No
     await _end(running, stores)
 
 
+async def test_a_failed_fast_path_ends_the_loop_without_an_error(tmp_path: Path) -> None:
+    class Compiled(HeldEngine):
+        async def start(self, setup, *, timeout_s=0.0):
+            return messages.Ready("scripted", compiles=True)
+
+    engine = Compiled(batch_s=0.005)
+    loop, _ = await make_loop(tmp_path, engine, max_in_flight=64)
+    running = asyncio.create_task(loop.run())
+    await engine.until(lambda: engine.queue)
+    engine.queue[0].set_exception(ChildDied("a CUDA graph can't be captured"))
+    await asyncio.wait_for(running, PATIENCE_S)
+
+
+async def test_a_restart_after_a_shortage_loses_no_batch(tmp_path: Path, monkeypatch) -> None:
+    engine = HeldEngine(batch_s=0.005)
+    loop, stores = await make_loop(tmp_path, engine, max_in_flight=64)
+    monkeypatch.setattr("p2prl.rollout.engine_client.EngineClient.should_restart", True)
+    running = asyncio.create_task(loop.run())
+    await _first_batch(engine)
+    await asyncio.wait_for(running, PATIENCE_S)
+    assert len(stores.groups.own_waiting()) == len(engine.requests[0].prompts)
+
+
 async def test_a_group_that_nobody_may_take_for_its_size_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
