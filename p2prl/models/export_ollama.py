@@ -14,6 +14,17 @@ from p2prl.models.modelfile import modelfile
 from p2prl.models.tokenizer import FolderTokenizer
 
 SMALLEST_CONTEXT = 4096  # of Ollama's defaults
+# The text generators in Ollama's convert/convert.go, without the ends of their class names.
+IMPORTED = frozenset(
+    "Cohere DeepseekV3 Gemma Gemma2 Gemma3 Gemma3n Gemma4 Glm4MoeLite GptOss Laguna Lfm2 Lfm2Moe Lfm2Vl Llama Llama4 "
+    "Ministral3 Mistral3 Mixtral Mllama NemotronH Olmo3 Phi3 Qwen2 Qwen2_5_VL Qwen3Next Qwen3VL Qwen3VLMoe Qwen3_5 "
+    "Qwen3_5Moe".split()
+)
+PREFERRED_WORDS = (
+    "tools",
+    "tool_call",
+    "</think>",
+)  # with one of them, a model's own template wins over the Modelfile's
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -41,7 +52,25 @@ def write_modelfile(folder: Path, tokenizer: FolderTokenizer, usage: Usage, stop
     except ConfigError as error:
         return [f"there is no Modelfile, since {error}. For Ollama, write a TEMPLATE yourself"]
     (folder / "Modelfile").write_text(text, "utf-8")
-    return [f"the Modelfile has a limit: {note}" for note in notes]
+    return [*import_advice(folder), *(f"the Modelfile has a limit: {note}" for note in notes)]
+
+
+def import_advice(folder: Path) -> list[str]:
+    """Return what Ollama needs beyond `ollama create`, to run this folder with its Modelfile."""
+    advice = []
+    architecture = json.loads((folder / "config.json").read_bytes())["architectures"][0]
+    if architecture.partition("For")[0] not in IMPORTED:
+        advice.append(
+            f"Ollama 0.33 can't import {architecture} from a folder. For Ollama, convert the folder with "
+            "convert_hf_to_gguf.py of llama.cpp, and name that file after FROM in the Modelfile"
+        )
+    templates = [path.read_text("utf-8") for path in folder.glob("chat_template.*")]
+    templates.append(str(json.loads((folder / "tokenizer_config.json").read_bytes()).get("chat_template")))
+    if any(word in template for template in templates for word in PREFERRED_WORDS):
+        advice.append(
+            "Ollama 0.30 and later may ignore the Modelfile's prompt, unless the server has OLLAMA_GO_TEMPLATE=1"
+        )
+    return advice
 
 
 def _added_start(folder: Path) -> str:

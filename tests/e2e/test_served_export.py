@@ -93,7 +93,7 @@ class Ollama:
     def __init__(self, home: Path):
         self.port = free_port()
         self.environ = {"PATH": os.environ["PATH"], "HOME": str(home)}
-        self.environ |= {"OLLAMA_HOST": f"127.0.0.1:{self.port}", "OLLAMA_NO_CLOUD": "1"}
+        self.environ |= {"OLLAMA_HOST": f"127.0.0.1:{self.port}", "OLLAMA_NO_CLOUD": "1", "OLLAMA_GO_TEMPLATE": "1"}
 
     def create(self, name, folder):
         subprocess.run(["ollama", "create", name], cwd=folder, env=self.environ, check=True)

@@ -20,7 +20,7 @@ from p2prl.models.builtin import WEIGHTS
 from p2prl.models.card import Training, training_summary
 from p2prl.models.char_tokenizer import ALPHABET, CharTokenizer
 from p2prl.models.export import Request, Written, _adapter_base, export, licence_of, main
-from p2prl.models.export_ollama import Usage, write_older_forms
+from p2prl.models.export_ollama import Usage, import_advice, write_older_forms
 from p2prl.models.load import load_module, prepare
 from p2prl.models.lora import find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
@@ -310,6 +310,16 @@ def test_the_modelfile_has_the_recipes_texts_as_text(tmp_path: Path, system: str
     assert {'PARAMETER stop "end"', 'PARAMETER stop "</a>"', "PARAMETER temperature 0.7"} <= set(text.splitlines())
     assert ("\nSYSTEM" in text) == is_plain and text.count('"""') == 2 + 2 * is_plain
     assert "stop string" in said[-1]
+
+
+@pytest.mark.parametrize(("family", "needs_gguf"), [("Qwen2", False), ("Qwen3", True)])
+@pytest.mark.parametrize(("template", "is_preferred"), [("{{ messages }}", False), ("{{ tools }}", True)])
+def test_an_export_says_what_else_ollama_needs(tmp_path: Path, family, needs_gguf, template, is_preferred) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"architectures": [f"{family}ForCausalLM"]}))
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
+    advice = " ".join(import_advice(tmp_path))
+    assert ("llama.cpp" in advice) == needs_gguf
+    assert ("OLLAMA_GO_TEMPLATE=1" in advice) == is_preferred
 
 
 def test_a_template_that_a_modelfile_cannot_follow_is_named() -> None:
