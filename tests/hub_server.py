@@ -52,6 +52,7 @@ class Hub:
     folder: Path
     url: str = ""
     state: str = ""  # an X-Error-Code, like GatedRepo
+    refusal: Callable[[str, str], tuple[int, str] | None] = lambda method, path: None  # a status and its message
     cut_at: list[int] = field(default_factory=list)
     asked: list[tuple[str, str, str]] = field(default_factory=list)
     before_weights: Callable[[], object] = lambda: None  # may block, as a slow hub does
@@ -101,6 +102,8 @@ def _handler(hub: Hub) -> type[BaseHTTPRequestHandler]:
             resolve = f"/{NAME}/resolve/{COMMIT}/"
             if not path.startswith((resolve, f"/api/models/{NAME}")):
                 self._refuse(404, "RepoNotFound")
+            elif refusal := hub.refusal(self.command, path):
+                self._refuse(refusal[0], "", refusal[1])
             elif hub.state:
                 self._refuse(403, hub.state)
             elif path in (f"/api/models/{NAME}", f"/api/models/{NAME}/revision/main"):
@@ -116,8 +119,10 @@ def _handler(hub: Hub) -> type[BaseHTTPRequestHandler]:
             else:
                 self._refuse(404, "RevisionNotFound" if path.startswith("/api/") else "EntryNotFound")
 
-        def _refuse(self, status: int, code: str) -> None:
+        def _refuse(self, status: int, code: str, message: str = "") -> None:
             self.send_response(status)
+            if message:
+                self.send_header("X-Error-Message", message)
             self.send_header("X-Error-Code", code)
             self.send_header("Content-Length", "0")
             self.end_headers()

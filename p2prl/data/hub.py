@@ -17,6 +17,7 @@ from p2prl.data.encoding import MAX_BYTES
 from p2prl.data.files import HUB_PREFIX, METADATA, TEST, TRAIN, VALIDATION, DataFile, split_of
 from p2prl.data.readers import JSON_SUFFIXES, suffix_of
 from p2prl.errors import ConfigError, HubUnreachable
+from p2prl.runtime.program import hub_program
 
 CONVERTED = "refs/convert/parquet"  # the Hub's own copy of a data set, with a folder for each config
 _SOURCE = re.compile(
@@ -51,11 +52,11 @@ def download(source: str, *, is_test: bool = False) -> tuple[list[DataFile], str
         ]
     except errors.GatedRepoError:
         raise ConfigError(
-            f"the data set {name} is gated: accept its terms on the Hub, then run hf auth login"
+            f"the data set {name} is gated: accept its terms on the Hub, then run {hub_program()} auth login"
         ) from None
     except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError):
         raise ConfigError(
-            f"the Hub has no data set {source}, or it is private; check the name, or run hf auth login"
+            f"the Hub has no data set {source}, or it is private; check the name, or run {hub_program()} auth login"
         ) from None
     except (errors.HTTPError, OSError) as error:  # pyright: ignore[reportPrivateImportUsage]
         raise HubUnreachable(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from p2prl.errors import ConfigError, HubUnreachable
 from p2prl.models.hub import parse_repository
+from p2prl.runtime.program import hub_program
 
 PATTERNS = ["*.json", "*.safetensors", "*.txt", "*.model", "*.tiktoken", "*.jinja"]
 _OTHER_FORMATS = ["onnx/*", "openvino/*", "coreml/*"]
@@ -41,6 +42,6 @@ def _download(name: str, revision: str, cache: Path) -> Path:
     except (errors.HTTPError, OSError) as error:  # pyright: ignore[reportPrivateImportUsage]
         raise HubUnreachable(
             f"can't fetch the reward model {name}: {str(error)[:200]}. Check the connection, and for a gated model run "
-            "hf auth login"
+            f"{hub_program()} auth login"
         ) from None
     return cache / f"models--{name.replace('/', '--')}" / "snapshots" / revision

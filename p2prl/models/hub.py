@@ -11,14 +11,16 @@ import hashlib
 import json
 import os
 import re
+import urllib.parse
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 from filelock import FileLock
 
 from p2prl.errors import ConfigError, HubUnreachable
+from p2prl.runtime.program import hub_program
 from p2prl.runtime.text import quote
 
 Need = tuple[Path, int]  # a folder, and bytes that will be written to its disk
@@ -42,7 +44,6 @@ _REPOSITORY = re.compile(rf"(?:{_PART}/)?{_PART}")
 _REVISION = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,99}")
 _ETAG = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # of a git blob, or sha256 of a large file
 _COMMIT = re.compile(r"[0-9a-f]{40}")
-_LOGIN = "log in with `hf auth login` or set HF_TOKEN"
 
 
 class Repository(msgspec.Struct, frozen=True):
@@ -77,11 +78,17 @@ def pin(target: str) -> str:
     repository = parse_repository(name)
     if repository.is_pinned:
         return target
-    from huggingface_hub import HfApi
+    from huggingface_hub import constants
+    from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_backoff
 
-    with _explained(repository):
-        metadata = HfApi().model_info(repository.name, revision=repository.revision or None)
-    return f"{parse_repository(f'{repository.name}@{metadata.sha}')}{separator}{suffix}"
+    url = f"{constants.ENDPOINT}/api/models/{repository.name}"
+    if repository.revision:
+        url += f"/revision/{urllib.parse.quote(repository.revision, safe='')}"
+    with _explained(repository):  # `HfApi.model_info` asks the same, but gives up at a rate limit
+        response = http_backoff("GET", url, headers=build_hf_headers(), retry_on_exceptions=())
+        hf_raise_for_status(response)
+    commit = response.json().get("sha")
+    return f"{parse_repository(f'{repository.name}@{commit}')}{separator}{suffix}"
 
 
 def fetch(
@@ -156,14 +163,40 @@ def cached_folder(target: str) -> Path | None:
     return Path(config).parent if isinstance(config, str) else None
 
 
+def _file_sizes(repository: Repository) -> dict[str, int]:
+    """Return the size of each file. Without the Hub, a pinned model's come from the listing of an earlier download.
+
+    The cached files alone would not do: transformers leaves out some that count in the hash of a model's files.
+    """
+    import huggingface_hub.errors
+    from huggingface_hub.constants import HF_HUB_CACHE
+    from huggingface_hub.file_download import repo_folder_name
+    from huggingface_hub.hf_api import HfApi, RepoFile
+
+    folder = Path(HF_HUB_CACHE, repo_folder_name(repo_id=repository.name, repo_type="model"))
+    listing = folder / f"{repository.revision}.p2prl"
+    try:
+        with _explained(repository):  # mirrors know the tree of a commit, and not always the commit itself
+            tree = list(HfApi().list_repo_tree(repository.name, revision=repository.revision or None))
+    except HubUnreachable:
+        with suppress(OSError, msgspec.MsgspecError):
+            return msgspec.json.decode(listing.read_bytes(), type=dict[str, int])
+        if hasattr(huggingface_hub, "get_cached_repo_tree"):  # early releases keep no listing of their own
+            with suppress(huggingface_hub.errors.CachedRepoTreeNotFoundError):
+                cached = huggingface_hub.get_cached_repo_tree(repository.name, revision=repository.revision or None)
+                return {entry.path: entry.size for entry in cached}
+        raise
+    sizes = {entry.path: entry.size for entry in tree if isinstance(entry, RepoFile)}
+    if repository.is_pinned:
+        with suppress(OSError):  # the cache may be read-only
+            (folder / "snapshots").mkdir(parents=True, exist_ok=True)  # without it, `hf cache` calls the folder corrupt
+            listing.write_bytes(msgspec.json.encode(sizes))
+    return sizes
+
+
 def _list_files(repository: Repository, *more: str) -> dict[str, int]:
     """Return the sizes of the small files to fetch, and of all safetensors files."""
-    from huggingface_hub import HfApi
-    from huggingface_hub.hf_api import RepoFile
-
-    with _explained(repository):  # mirrors know the tree of a commit, and not always the commit itself
-        tree = list(HfApi().list_repo_tree(repository.name, revision=repository.revision or None))
-    sizes = {entry.path: entry.size for entry in tree if isinstance(entry, RepoFile)}
+    sizes = _file_sizes(repository)
     small = {name: size for name, size in sizes.items() if name in (*SMALL_FILES, *PROCESSOR_FILES, CARD, INDEX, *more)}
     if too_large := [name for name, size in small.items() if size > MAX_SMALL_BYTES]:
         raise ConfigError(f"{too_large[0]} of {repository} has {small[too_large[0]]} bytes; use another model")
@@ -221,7 +254,7 @@ def _fetch_blob(repository: Repository, name: str) -> None:
         return
     with _explained(repository):
         url = hf_hub_url(repository.name, name, revision=repository.revision)
-        metadata = get_hf_file_metadata(url)
+        metadata = get_hf_file_metadata(url, retry_on_errors=True)
         headers = build_hf_headers()
         local_path = hf_hub_download(repository.name, name, revision=repository.revision, dry_run=True).local_path
     is_too_large = (metadata.size or 0) > MAX_HTTP_DOWNLOAD_SIZE
@@ -254,24 +287,34 @@ def _explained(repository: Repository) -> Iterator[None]:
     from huggingface_hub import constants, errors
 
     hub = constants.ENDPOINT
+    login = f"log in with `{hub_program()} auth login` or set HF_TOKEN"
     try:
         yield
     except errors.GatedRepoError as error:
         raise ConfigError(
-            f"{repository.name} is gated: accept its terms at {hub}/{repository.name}, then {_LOGIN}"
+            f"{repository.name} is gated: accept its terms at {hub}/{repository.name}, then {login}"
         ) from error
     except errors.RevisionNotFoundError as error:
         raise ConfigError(f"{repository.name} has no revision {repository.revision}; check it at {hub}") from error
     except errors.RepositoryNotFoundError as error:
         raise ConfigError(
-            f"{hub} has no model {repository.name}, or it is private; check the name, or {_LOGIN}"
+            f"{hub} has no model {repository.name}, or it is private; check the name, or {login}"
         ) from error
-    except errors.OfflineModeIsEnabled as error:
-        raise HubUnreachable(f"can't fetch {repository.name}: HF_HUB_OFFLINE is set; unset it") from error
     except (errors.HTTPError, OSError) as error:  # pyright: ignore[reportPrivateImportUsage]
         if getattr(error, "errno", None) is not None:
             raise  # a local disk error
+        # huggingface_hub reports most failures as a file that its cache lacks.
+        cause = (error.__cause__ or error) if isinstance(error, errors.LocalEntryNotFoundError) else error
+        if isinstance(cause, errors.OfflineModeIsEnabled):
+            raise HubUnreachable(f"can't fetch {repository.name}: HF_HUB_OFFLINE is set; unset it") from error
+        status = cause.response.status_code if isinstance(cause, errors.HfHubHTTPError) else 0
+        reason = " ".join(str(getattr(cause, "server_message", "") or cause).split())[:200] or type(cause).__name__
+        remedies = {
+            401: login,
+            403: f"check at {hub}/settings/tokens that your token may read it",
+            429: f"wait for the rate limit to end, or {login}",
+        }
         raise HubUnreachable(
-            f"can't fetch {repository.name} from {hub}: {str(error)[:200] or type(error).__name__}; check the "
-            "connection, then run this again: it continues where it stopped"
+            f"can't fetch {repository.name} from {hub}: {reason}; {remedies.get(status, 'check the connection')}, "
+            "then run this again: it continues where it stopped"
         ) from error

@@ -30,6 +30,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.failure import raise_failure
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import hub_program
 from p2prl.versions import dropped
 
 MAX_REPLY_BYTES = 2**20
@@ -138,7 +139,7 @@ def push(folder: Path, repository: str, message: str, private: bool) -> str:
     from huggingface_hub import HfApi, errors
 
     api = HfApi()
-    again = f"The folder is complete. To upload it later: hf upload {repository} {folder}"
+    again = f"The folder is complete. To upload it later: {hub_program()} upload {repository} {folder}"
     try:
         url = api.create_repo(repository, private=private or None, exist_ok=True)
         api.upload_folder(repo_id=url.repo_id, folder_path=folder, commit_message=message)
@@ -147,7 +148,7 @@ def push(folder: Path, repository: str, message: str, private: bool) -> str:
         raise ConfigError(f"{repository} is not a valid name on the Hub: {error}. {again}") from None
     except (errors.HTTPError, OSError) as error:  # pyright: ignore[reportPrivateImportUsage]
         status = getattr(getattr(error, "response", None), "status_code", 0)
-        login = "Log in with a token that may write: hf auth login. " if status in (401, 403) else ""
+        login = f"Log in with a token that may write: {hub_program()} auth login. " if status in (401, 403) else ""
         why = str(error).strip().partition("\n")[0] or type(error).__name__
         raise P2prlError(f"the hub did not take it: {why}. {login}{again}") from None
 

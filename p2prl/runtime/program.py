@@ -40,3 +40,9 @@ def install_command(extra: str) -> str:
     if os.environ.get("P2PRL_COMMAND") or is_on_path or not script.exists():
         return f"{shlex.quote(program())} --install {extra}"
     return f"{shlex.quote(str(script))} --install {extra}"
+
+
+def hub_program() -> str:
+    """Return what the user types for the Hub's `hf`, which is not on the PATH unless the environment is activated."""
+    script = Path(sys.executable).with_name("hf")
+    return "hf" if shutil.which("hf") or not script.exists() else shlex.quote(str(script))

@@ -20,6 +20,7 @@ from p2prl.cli.options import home_of
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, NoDaemon, P2prlError
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import hub_program
 from p2prl.runtime.wsl import keep_alive_advice, wsl_version
 
 PERMANENT_FAILURES = "2 5 7"  # exit codes that a restart can't fix: wrong settings, refused, another node is running
@@ -86,7 +87,7 @@ def install(ctx: click.Context) -> None:
     if secrets:
         echo(f"For the reward code it keeps {', '.join(secrets)}, in a file that only you can read.")
     if any(map(SECRET.fullmatch, os.environ.keys() - secrets.keys())):
-        echo("It does not get the Hub's token of this shell. For gated models, run: hf auth login")
+        echo(f"It does not get the Hub's token of this shell. For gated models, run: {hub_program()} auth login")
     echo(
         f"  what it does:   {home.command} status\n"
         f"  when it works:  {home.command} limits\n"

@@ -2,13 +2,14 @@
 
 import json
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from huggingface_hub import constants
+from huggingface_hub import constants, hf_hub_download, scan_cache_dir, snapshot_download
 from safetensors.torch import load_file
 from transformers import Qwen3ForCausalLM
 
@@ -112,6 +113,51 @@ def test_a_hub_that_is_down_is_no_mistake_of_the_user(hub: Hub, tmp_path: Path, 
     with pytest.raises(HubUnreachable, match="check the connection") as caught:
         prepare(SOURCE, tmp_path / "models", silent)
     assert caught.value.exit_code == 75
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(HubUnreachable, match="HF_HUB_OFFLINE is set"):
+        prepare(SOURCE, tmp_path / "models", silent)
+
+
+def test_a_token_without_access_gets_the_hubs_reason(hub: Hub, tmp_path: Path) -> None:
+    reason = "Please enable access to public gated repositories in your fine-grained token settings"
+    hub.refusal = lambda method, path: (403, reason) if "/resolve/" in path else None
+    with pytest.raises(HubUnreachable, match=f"{reason}.*settings/tokens") as caught:
+        prepare(SOURCE, tmp_path / "models", silent)
+    assert "connection" not in str(caught.value)
+
+
+def test_every_request_outlasts_a_rate_limit(hub: Hub, tmp_path: Path) -> None:
+    hub.refusal = lambda method, path: (429, "") if len(hub.asked) % 2 else None
+    assert prepare(f"hf:{pin(NAME)}", tmp_path / "models", silent).weights.exists()
+
+
+def test_the_advice_to_log_in_names_a_program_that_exists(hub: Hub, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(ConfigError) as caught:
+        pin("people/other")
+    assert str(Path(sys.executable).with_name("hf")) in str(caught.value)
+
+
+@pytest.mark.parametrize("fetched_by", ["p2prl", "hf"])
+def test_a_cached_model_is_prepared_offline(hub: Hub, tmp_path: Path, monkeypatch, fetched_by: str) -> None:
+    if fetched_by == "hf":
+        snapshot_download(NAME, revision=COMMIT)
+    else:
+        prepare(SOURCE, tmp_path / "other home", silent)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert (prepare(SOURCE, tmp_path / "models", silent).folder / "tokenizer.json").exists()
+    assert not scan_cache_dir(tmp_path / "hf").warnings
+
+
+@pytest.mark.parametrize("has_listing", [False, True])
+def test_a_cache_that_lacks_a_hashed_file_is_refused_offline(
+    hub: Hub, tmp_path: Path, monkeypatch, has_listing
+) -> None:
+    for file in hub.folder.iterdir():
+        hf_hub_download(NAME, file.name, revision=COMMIT)
+    (hub.folder / "LICENSE").write_text("MIT")
+    if has_listing:
+        snapshot_download(NAME, revision=COMMIT, ignore_patterns="LICENSE")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(HubUnreachable, match="HF_HUB_OFFLINE is set"):
         prepare(SOURCE, tmp_path / "models", silent)
