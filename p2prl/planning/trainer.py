@@ -234,6 +234,9 @@ class MicroBatchSize:
         if self.tokens < self._max_tokens and self._num_worked >= self._patience:
             # The longer wait is saved in advance, because the process may not survive the attempt.
             self._set(min(2 * self.tokens, self._max_tokens), min(2 * self._patience, MAX_PATIENCE))
+        elif self._num_worked == 4 * self._patience and self._read_saved().get(self._patience_key, 0) > PATIENCE:
+            self._patience = PATIENCE  # the shortage is over
+            self._set(self.tokens, PATIENCE)
 
     def _set(self, tokens: int, patience: int) -> None:
         self.tokens = tokens

@@ -16,7 +16,7 @@ import torch
 from p2prl.errors import StoreError
 from p2prl.models.state import state_hash
 from p2prl.pipes import BlockingPipe
-from p2prl.planning.trainer import MicroBatchSize
+from p2prl.planning.trainer import PATIENCE, MicroBatchSize
 from p2prl.records import Version
 from p2prl.runtime.children import NOTICES
 from p2prl.step_records import DeltaBase, StepInput
@@ -319,3 +319,14 @@ def test_a_long_step_sends_a_heartbeat_for_its_micro_batches(policy, recipe, too
         learner_process.serve(pipe, setup, None)
     assert isinstance(sent[-1], protocol.Trained)
     assert sum(type(each).__name__ in NOTICES for each in sent) >= 4
+
+
+def test_shortages_that_are_over_do_not_prolong_the_next(tmp_path) -> None:
+    size = MicroBatchSize(tmp_path, "cuda", 4096)
+    for _ in range(3):
+        size.halve()
+        for _ in range(PATIENCE):
+            size.worked()
+        assert size.tokens == 4096
+        for _ in range(4 * PATIENCE):
+            size.worked()
