@@ -25,12 +25,16 @@ DEVICE = torch.ops.prim.device.default
 
 
 class FakeCuda(TorchDispatchMode):
-    """`now` and `peak` are the bytes of live tensors, on "cuda" and on "cpu". `operations` counts what ran on "cuda"."""
+    """`now` and `peak` are the bytes of live tensors, on "cuda" and on "cpu". `operations` counts what ran on "cuda".
+
+    `moved` has the bytes that were copied between the two devices, by their destination.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.now = Counter[str]()
         self.peak = Counter[str]()
+        self.moved = Counter[str]()
         self._max_values = MAX_VALUES
         self._layouts: dict[Any, Any] = {}  # of results, by the signature of a call
         self._in_place = set[Any]()
@@ -74,11 +78,13 @@ class FakeCuda(TorchDispatchMode):
                 earlier = self.peak
                 self.peak = self.now.copy()
                 before = self.now.copy()
+                moved = self.moved.copy()
                 result = function(*args)
-                known[key] = self.peak - before, result.shape, result.dtype, result.device
+                known[key] = self.peak - before, self.moved - moved, result.shape, result.dtype, result.device
                 self.peak |= earlier
                 return result
-            growth, shape, dtype, device = known[key]
+            growth, moved, shape, dtype, device = known[key]
+            self.moved += moved
             self.peak |= self.now + growth
             return torch.empty(shape, dtype=dtype, device=device)
 
@@ -92,6 +98,10 @@ class FakeCuda(TorchDispatchMode):
         if operation is DEVICE:
             return args[0].fake_device
         given = (args, kwargs or {})
+        if operation is aten.copy_.default:
+            self._count_copy(args[1], args[0].device, args[0].dtype)
+        if operation is aten._to_copy.default:
+            self._count_copy(args[0], given[1].get("device") or args[0].device, given[1].get("dtype") or args[0].dtype)
         if operation is aten.equal.default and args[0].numel() > MAX_VALUES:
             return True
         if operation is aten.copy_.default and args[0] is not args[1]:
@@ -151,6 +161,11 @@ class FakeCuda(TorchDispatchMode):
             fake = torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device=device)
         fake.known = value
         return fake
+
+    def _count_copy(self, source: Tensor, device: torch.device, dtype: torch.dtype) -> None:
+        """torch converts a blocking copy on the CPU, so the bus carries the dtype of the card's side."""
+        if {source.device.type, device.type} == {"cpu", "cuda"}:
+            self.moved[device.type] += source.numel() * (dtype if device.type == "cuda" else source.dtype).itemsize
 
     def _count(self, tensor: Tensor) -> None:
         storage = tensor.untyped_storage()

@@ -1,7 +1,7 @@
 """`bin/bench fake-gpu`: each cell of the table in docs/scaling.md on torch's fake tensors, with its memory beside the plan.
 
 Engine and trainer are measured apart, as the two processes that they are. They fit together if each stays within its own
-plan, and leaves the card empty at the end of its turn.
+plan, and leaves only its planned copy of the base model on the card at the end of its turn.
 """
 
 import ctypes
@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from importlib.metadata import distribution
 from multiprocessing import get_context
 from pathlib import Path
@@ -23,21 +24,29 @@ from p2prl.cli.recipe.plan import table_rows
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.shape import Shape
 from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.planning import transfers
 from p2prl.planning.engine import Wish
 from p2prl.planning.machine import CPU_OVERHEAD, KNOWN_GPUS, MachinePlan, make_plan
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 
+SMALL_BYTES = 32 * 10**6  # The plan leaves out tokens, attention masks, log-probs and the float32 of vectors.
 PROCESSES = {"full": ("engine", "trainer"), "rollout": ("engine",), "learner": ("trainer",), "relay": ()}
 
 
 class Stage(NamedTuple):
-    """The peaks of live tensors during a stage, and what is left on the card afterwards."""
+    """The peaks of live tensors during a stage, what is left on the card afterwards, and the bytes that crossed."""
 
     name: str
     card_bytes: int
     ram_bytes: int
     left_bytes: int
     uses_tensor_cores: bool
+    up_bytes: int
+    down_bytes: int
+
+    @property
+    def moved_bytes(self) -> int:
+        return self.up_bytes + self.down_bytes
 
 
 class Cell(NamedTuple):
@@ -53,21 +62,29 @@ class Cell(NamedTuple):
     def limits(self, process: str) -> tuple[int, int]:
         """Return the planned bytes on the card, and those in RAM that Python and torch leave for tensors."""
         plan = self.plan
-        if process == "engine":
+        if process != "trainer":
             return plan.engine_memory.total, plan.engine_ram_bytes - CPU_OVERHEAD
         return plan.learner_memory.total, plan.learner_ram_bytes - CPU_OVERHEAD
+
+    def planned_transfers(self) -> dict[str, int]:
+        """Return the bytes that the plan counts, by stage."""
+        learner = self.recipe.learner
+        turn = partial(transfers.trainer_bytes, self.shape, learner, keeps_base=bool(self.plan.kept_bytes))
+        load = transfers.engine_bytes(self.shape, learner, self.plan.engine)
+        return {"wake": load, "update": load, "step": turn(), "shared step": turn(is_shared=True)}
 
     def settings(self, process: str) -> tuple[object, ...]:
         """Return what the process depends on. Cells with equal settings share a run."""
         plan = self.plan
-        own = plan.engine if process == "engine" else (plan.role, plan.pass_tokens, self.shape.is_rounded)
-        return plan.num_parameters, plan.training, own
+        of_trainer = (plan.role, plan.pass_tokens, plan.pass_limit, plan.kept_bytes, self.shape.is_rounded)
+        own = of_trainer if process == "trainer" else plan.engine
+        return process, plan.num_parameters, plan.training, own
 
 
 def cells() -> dict[str, Cell]:
     return {
         f"{title}, {gpu.memory_bytes / 1e9:.0f} GB": Cell(recipe, shape, gpu.memory_bytes)
-        for title, (recipe, shape) in table_rows(find("qwen-five-tasks")[0]).items()
+        for title, (recipe, shape) in table_rows().items()
         for gpu in KNOWN_GPUS
     }
 
@@ -92,13 +109,12 @@ def fake_gpu(report: Report, only: str) -> None:
                     runs[settings] = pool.submit(measure, cell, process).result()
                 stages = runs[settings]
                 found += [f"{name}, {process}: {fault}" for fault in faults(cell, process, stages)]
-                peaks = (max(stage.card_bytes for stage in stages), max(stage.ram_bytes for stage in stages))
-                for place, peak, limit in zip(("card", "RAM"), peaks, cell.limits(process), strict=True):
+                for place, (peak, limit) in _beside_plan(cell, process, stages).items():
                     title = f"{name}, {process}, {place}"
                     report.say(f"{title}: {peak / 1e9:.2f} of {limit / 1e9:.2f} GB")
                     figures.append(
                         Figure(
-                            name=title, value=peak / 1e9, unit="GB", how="the peak of live tensors", target=limit / 1e9
+                            name=title, value=peak / 1e9, unit="GB", how="counted on fake tensors", target=limit / 1e9
                         )
                     )
     if found:
@@ -106,15 +122,33 @@ def fake_gpu(report: Report, only: str) -> None:
     report.finish(figures)
 
 
+def _beside_plan(cell: Cell, process: str, stages: Sequence[Stage]) -> dict[str, tuple[int, int]]:
+    """Return counted and planned bytes, by what they are."""
+    card_bytes, ram_bytes = cell.limits(process)
+    planned = cell.planned_transfers()
+    moved = {
+        f"moved in {stage.name}": (stage.moved_bytes, planned[stage.name] + SMALL_BYTES)
+        for stage in stages
+        if stage.name in planned
+    }
+    return {
+        "card": (max(stage.card_bytes for stage in stages), card_bytes),
+        "RAM": (max(stage.ram_bytes for stage in stages), ram_bytes),
+    } | moved
+
+
 def faults(cell: Cell, process: str, stages: Sequence[Stage]) -> Iterator[str]:
     card_bytes, ram_bytes = cell.limits(process)
+    kept_bytes = cell.plan.kept_bytes if process == "trainer" else cell.plan.engine.base_bytes
     for stage in stages:
+        if (planned := cell.planned_transfers().get(stage.name)) and stage.moved_bytes > planned + SMALL_BYTES:
+            yield f"{stage.name} moves {stage.moved_bytes / 1e9:.2f} GB, not {planned / 1e9:.2f}"
         if stage.card_bytes > card_bytes:
             yield f"{stage.name} takes {stage.card_bytes / 1e9:.2f} GB of the card, not {card_bytes / 1e9:.2f}"
         if stage.ram_bytes > ram_bytes:
             yield f"{stage.name} takes {stage.ram_bytes / 1e9:.2f} GB of RAM, not {ram_bytes / 1e9:.2f}"
         ends_turn = stage.name == "sleep" or (process == "trainer" and cell.plan.role == "full")
-        if ends_turn and stage.left_bytes:
+        if ends_turn and stage.left_bytes > 1.001 * kept_bytes:
             yield f"{stage.name} leaves {stage.left_bytes} bytes on the card"
 
 

@@ -4,9 +4,11 @@ import contextlib
 import gc
 import random
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+from unittest import mock
 
 import torch
 
@@ -14,13 +16,15 @@ from benchmarks.gpu import fake_files
 from benchmarks.gpu.fake_cuda import FakeCuda
 from benchmarks.gpu.fake_gpu import Cell, Stage
 from p2prl.errors import EngineError
-from p2prl.models.load import ROUNDED
+from p2prl.models.load import ROUNDED, ModelFiles
 from p2prl.models.lora import HALVES, find_targets, merge
 from p2prl.models.lora_rule import lora_of
+from p2prl.models.tensors import map_state
 from p2prl.records import Completion, Group, Sampling, Segment, Trajectory, Version
 from p2prl.rollout import module_weights
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.transformers_engine import open_engine
+from p2prl.rollout.vllm import weights as vllm_weights
 from p2prl.step_records import StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model import adapters, lm_head
@@ -41,17 +45,22 @@ def device() -> FakeCuda:
 
     def step_each_shape(optimiser: Optimiser, gradients: dict[str, torch.Tensor], rate: Rate) -> None:
         names = {gradient.shape: name for name, gradient in gradients.items()}
-        step(optimiser, {name: gradients[name] for name in names.values()}, rate)
+        for shape, count in Counter(gradient.shape for gradient in gradients.values()).items():
+            before = gpu.moved.copy()
+            step(optimiser, {names[shape]: gradients[names[shape]]}, rate)
+            optimiser.num_steps -= 1
+            gpu.moved.update({device: (count - 1) * moved for device, moved in (gpu.moved - before).items()})
+        optimiser.num_steps += 1
 
     Optimiser.step = gpu.without_values()(step_each_shape)
     lm_head._all_logits = gpu.once_per_shape(lm_head._all_logits)
-    module_weights.merge = adapters.merge = gpu.once_per_shape(merge)
+    module_weights.merge = vllm_weights.merge = adapters.merge = gpu.once_per_shape(merge)
     gc.freeze()
     return gpu
 
 
 def run(cell: Cell, process: str, until: str = "") -> list[Stage]:
-    """Measure the stages of "engine" or "trainer", up to the one named `until`."""
+    """Measure the stages of "engine", "vllm" or "trainer", up to the one named `until`."""
     gpu = device()
     torch.set_num_threads(1)
     torch.cuda.mem_get_info = lambda: (cell.card_bytes, cell.card_bytes)
@@ -62,10 +71,21 @@ def run(cell: Cell, process: str, until: str = "") -> list[Stage]:
     with tempfile.TemporaryDirectory() as folder:
         base = fake_files.install(gpu, cell.shape, Path(folder)).weights
         with gpu:
-            for name in {"engine": engine_stages, "trainer": trainer_stages}[process](cell, base):
+            for name in {"engine": engine_stages, "vllm": vllm_stages, "trainer": trainer_stages}[process](cell, base):
                 peak = gpu.peak - before
                 left_bytes = gpu.now["cuda"] - before["cuda"]
-                stages.append(Stage(name, peak["cuda"], peak["cpu"], left_bytes, "mm.dtype" in gpu.operations))
+                stages.append(
+                    Stage(
+                        name,
+                        peak["cuda"],
+                        peak["cpu"],
+                        left_bytes,
+                        "mm.dtype" in gpu.operations,
+                        gpu.moved["cuda"],
+                        gpu.moved["cpu"],
+                    )
+                )
+                gpu.moved.clear()
                 gpu.peak = gpu.now.copy()
                 gpu.operations.clear()
                 if name == until:
@@ -98,6 +118,24 @@ def engine_stages(cell: Cell, base: Path) -> Iterator[str]:
     engine.submit(1, [prompt], num_rows, Sampling(1.0, 0.9, 0, length - len(prompt)), 0)
     engine.step(lambda _: None)
     yield "wake"
+    engine.load(version_file(cell, base), factories.version(2))
+    yield "update"
+
+
+def vllm_stages(cell: Cell, base: Path) -> Iterator[str]:
+    """vLLM can't run here. This is our part of its reloads, and its copy of each tensor to the card."""
+    files = ModelFiles(base.parent, base, fake_files.HASH)
+    keeps_base = bool(cell.plan.engine.base_bytes)
+    folders = vllm_weights.Folders(files, base.parent / "scratch", lora_of(cell.recipe), keeps_base=keeps_base)
+    folders._module = fake_files.skeleton(cell.shape)
+    folders.first()
+    for step, stage in enumerate(("load", "update"), 1):
+        with device().without_values():
+            folder = folders(version_file(cell, base), factories.version(step))
+        with mock.patch.object(vllm_weights, "_device", return_value="cuda"):
+            for _, tensor in vllm_weights.version_tensors(folder, map_state(base).items(), folders._repeated):
+                tensor.to("cuda")
+        yield stage
 
 
 def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
@@ -110,6 +148,12 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
         assert not policy.notes, policy.notes
         trainer = Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=plan.pass_limit)
     yield "load"
+    end_turn = protocol.EndTurn(0, keeps_base=bool(plan.kept_bytes))
+    if end_turn.keeps_base:
+        with policy.on_compute_device(), policy.computing():
+            pass
+        trainer.handle(end_turn)
+        yield "first turn"
     with device().without_values():  # the optimiser's state, as every step but the first finds it
         optimiser = policy.optimiser
         optimiser._averages = {name: (optimiser._zeros(name), optimiser._zeros(name)) for name in optimiser._residuals}
@@ -121,8 +165,14 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
     snapshot.touch()
     reply = trainer.handle(protocol.Train(0, step, snapshot=str(snapshot)))
     assert not reply.report.metrics["skipped"], reply.notes
-    trainer.release_gpu()
+    trainer.handle(end_turn)
     yield "step"
+    if recipe.plans_sharing:  # The brake's probe runs too, in a request of its own.
+        step = StepInput((group(8, 8, policy.version),), (b"c" * 32,), ((0,),), policy.version, 1, 1.0)
+        trainer.handle(protocol.Add(0, step, True))
+        trainer.handle(protocol.Train(0, step, snapshot=str(snapshot), is_summed=True))
+        trainer.handle(end_turn)
+        yield "shared step"
     with device().without_values():
         trainer.handle(protocol.Checkpoint(1))
     yield "checkpoint"

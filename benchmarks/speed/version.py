@@ -1,7 +1,9 @@
 """`bin/bench version`: the CPU time of a whole version, beside TRL's for the same prompts and beside the hardware's bound.
 
 The bound is 8 FLOP per parameter and distinct token (2 to generate, 6 for the gradient; a group's prompt counts once), at the
-best matmul rate of the same run. All processes have one thread. Starting them, and one small version, are not timed.
+best matmul rate of the same run. LoRA's gradient needs only 4.
+
+All processes have one thread. Starting them, and one small version, are not timed.
 """
 
 import asyncio
@@ -21,15 +23,19 @@ from benchmarks.harness.report import Figure, benchmark
 from p2prl import engines
 from p2prl import recipe as recipes
 from p2prl.config import NodeConfig
-from p2prl.models.shape import find_shape
+from p2prl.models.lora_rule import lora_of
+from p2prl.models.shape import SMOLLM2, find_shape
+from p2prl.operations.typical_recipe import typical_recipe
 from p2prl.planning.machine import plan_node
 from p2prl.recipe.presets import COMPUTE, HUB_OBJECTIVE
 from p2prl.runtime.accelerator import cpu_dtypes
 from p2prl.trainer.protocol import ENVIRON
 
+LORA = "short-lora"
 CASES = {  # changes to smollm2-chain-sum
     "small": {"sampling": {"group_size": 4}, "learner": {"groups_per_step": 2}},  # mostly a step's fixed costs
     "short": {},
+    LORA: {},  # with all the settings of a new recipe
     "long": {
         "environment": {"name": "reasoning_gym:gsm_symbolic", "params": {"score": "last_integer"}},
         "sampling": {"max_new_tokens": 256},
@@ -47,6 +53,7 @@ TARGETS = {"share_of_bound": 0.5, "times_trl": 3.0, "share_of_vllm": 0.75}
 TARGETS_BY_CASE = {
     "small": dict.fromkeys(TARGETS),
     "short": TARGETS | {"share_of_bound": 0.6},
+    LORA: TARGETS | {"times_trl": 2.5},
     "long": TARGETS | {"share_of_bound": 0.55},
 }
 HOW = {
@@ -99,6 +106,8 @@ def version(report, cases, versions, trl_python, configurations, alone):
 
 def recipe_of(case):
     """Return the case with the objective and arithmetic that `recipe new` writes."""
+    if case == LORA:
+        return typical_recipe(SMOLLM2, {})
     document = tomlkit.parse(recipes.find("smollm2-chain-sum")[1]).unwrap()
     document["objective"] = HUB_OBJECTIVE
     document["learner"]["compute"] = COMPUTE
@@ -169,7 +178,7 @@ async def measure(report, recipe, num_versions):
         "distinct_tokens": num_tokens,
         "completion_tokens": {"min": min(lengths), "mean": sum(lengths) / len(lengths), "max": max(lengths)},
         "tokens_per_s": sum(lengths) / node.cpu_s["generate and score"],
-        "bound_flop": 8 * shape.size * num_tokens,
+        "bound_flop": (6 if recipe.learner.training == "lora" else 8) * shape.size * num_tokens,
         "peak_bytes": peak_bytes,
     }
     return result, [prompt.token_ids for prompt in prompts]
@@ -183,10 +192,12 @@ async def vllm_speed(report, recipe, num_versions):
 
 def run_trl(report, python, configuration, recipe, prompts, num_steps):
     """Return what `version_trl` measured, or its error. It gets the allocator's settings of our trainer, and huge pages."""
+    lora = lora_of(recipe)
     plan = {
         "source": recipe.model.source,
         "cache": str(report.home.models),
         "prompts": prompts,
+        "lora": lora and {"r": lora.rank, "lora_alpha": lora.alpha, "target_modules": lora.targets},
         "options": TRL_CONFIGURATIONS[configuration]
         | {
             "max_steps": num_steps,

@@ -21,7 +21,7 @@ from p2prl.models.load import prepare
 class Timer(TrainerCallback):
     def on_train_begin(self, args, state, control, model, optimizer, **_):
         for parameter in model.parameters():  # allocate the optimiser's state before the clock starts
-            parameter.grad = torch.zeros_like(parameter)
+            parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
         optimizer.step()
         model.zero_grad()
         self.started = cpu_seconds()
@@ -63,7 +63,10 @@ def main(plan, scratch):
         **options,
     )
     timer = Timer()
-    trl.GRPOTrainer(str(folder), reward, config, data, processing_class=tokenizer, callbacks=[timer]).train()
+    adapter = plan["lora"] and importlib.import_module("peft").LoraConfig(task_type="CAUSAL_LM", **plan["lora"])
+    trl.GRPOTrainer(
+        str(folder), reward, config, data, processing_class=tokenizer, callbacks=[timer], peft_config=adapter
+    ).train()
     print(json.dumps({"release": trl.__version__, "cpu_s": timer.step_s, "mean_completion_tokens": fmean(lengths)}))
 
 

@@ -17,11 +17,9 @@ import msgspec
 from benchmarks.harness.report import Report, add_line, benchmark, read_lines
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
-from p2prl.operations import document
 from p2prl.operations.gpus import hypothetical_hardware
-from p2prl.operations.presets import FOR_HUB, write_presets
 from p2prl.operations.speed_up import predict
-from p2prl.operations.training_choice import choose_training, prefer_adapter
+from p2prl.operations.typical_recipe import typical_recipe
 from p2prl.planning import machine
 from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import PIECE_BYTES
@@ -37,7 +35,6 @@ PART_SHARE = 0.171  # of a version's bytes, as measured with addition-lora
 # A desktop is assumed to be three times as fast as the slow core on which `dense.py` took 0.17 and 0.43 s.
 ENCODE_S = 0.06
 ADD_S = 0.15
-MERGE_S = 0.5  # assumed: the base weights cross the bus once more
 DOWN_MBIT = 100
 ONE_WAY_S = 0.05
 SMALLER = 16
@@ -92,18 +89,7 @@ class Result(msgspec.Struct, frozen=True):
 
 @functools.cache
 def recipe_of(case: Case) -> recipes.Recipe:
-    """Make the choices of `recipe new` on the first machine, from the model's shape alone."""
-    starter, draft = document.editable_copy(recipes.find(FOR_HUB))
-    write_presets(draft, starter)
-    settings = {"sampling.max_new_tokens": case.max_tokens}
-    document.set_values(draft, settings)
-
-    def with_learner(values: document.Settings) -> recipes.Recipe:
-        document.set_values(draft, {f"learner.{key}": value for key, value in values.items()})
-        return document.recipe_of(draft, FOR_HUB)
-
-    recipe = with_learner(prefer_adapter(with_learner({}), SHAPE, settings))
-    return with_learner(choose_training(recipe, SHAPE, hypothetical_hardware(GPUS[case.gpus[0]]), settings).values)
+    return typical_recipe(SHAPE, {"sampling.max_new_tokens": case.max_tokens})
 
 
 def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
@@ -116,7 +102,6 @@ def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
     rows = machine._num_rows(recipe, SHAPE, engine, 1)
     cache_bytes = engine.cache_bytes / engine.batch_tokens * rows * (32 + case.max_tokens / 2)
     num_cached = rows * machine.USUAL_LENGTH * case.max_tokens / 2
-    move_s = 2 * plan.model_bytes / machine.BUS_BYTES
     gradient_s = (plan.learn_s - plan.turn_s) / case.trainer_speed
     card = Card(
         gradient_s=gradient_s / (GROUP_SIZE * recipe.learner.groups_per_step),
@@ -124,9 +109,8 @@ def pace_of(case: Case, gpu: str) -> tuple[Pace, float]:
         room=rows / machine.USUAL_LENGTH,
         weights_share=engine.weights_bytes / (engine.weights_bytes + cache_bytes),
         refill_s=num_cached * 2 * SHAPE.size / (machine.SAMPLING_SHARE * hardware.speed.flops),
-        move_s=move_s,
-        optimiser_s=plan.turn_s - 2 * move_s,
-        merge_s=MERGE_S,
+        load_s=plan.load_s,
+        optimiser_s=plan.turn_s - 2 * plan.load_s,
         encode_s=ENCODE_S,
         add_s=ADD_S,
     )

@@ -4,7 +4,7 @@ More groups at once make a GPU efficient, but on a CPU they only delay each othe
 process all of them again. They also arrive in bursts, which the leader mistakes for a surplus: it rests its engine, and then
 has to wait. So the limit is steered towards batches that take about as long as a version.
 
-A GPU may always sample the completions of `max_in_flight` plain groups, and a CPU as many of them as one step has. Where
+A GPU is limited only by its engine's capacity and the quota. A CPU may always sample as many groups as one step has. Where
 steps are shared, they get shorter with each node, so a CPU has only its share of a step, as long as it stays efficient.
 """
 
@@ -19,16 +19,15 @@ class SamplingWindow:
         learner = recipe.learner
         self._shares_steps = recipe.plans_sharing
         self._is_limited = learner.surplus > 1 or recipe.plans_sharing
-        self._least_on_gpu = learner.max_in_flight * recipe.sampling.group_size
-        self._least = min(self._least_on_gpu, learner.groups_per_step * recipe.sampling.group_size)
-        self._most = self._least_on_gpu
+        self._most = learner.max_in_flight * recipe.sampling.group_size
+        self._least = min(self._most, learner.groups_per_step * recipe.sampling.group_size)
         self._num_completions = 0.0
 
     def max_groups(self, group_size: int, num_nodes: int = 1, *, on_gpu: bool) -> int | None:
         """Return how many groups of this size may be sampled at once; None if only the quota limits them."""
-        if not self._is_limited:
+        if on_gpu or not self._is_limited:
             return None
-        num_completions = max(self._num_completions, self._least_on_gpu if on_gpu else self._least_on_cpu(num_nodes))
+        num_completions = max(self._num_completions, self._least_on_cpu(num_nodes))
         return max(1, int(num_completions / group_size))
 
     def finished(self, num_versions: int, num_nodes: int = 1) -> None:

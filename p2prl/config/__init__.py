@@ -132,7 +132,8 @@ class LearnerSection(Section):
     lead: bool = True
     """false: only compute gradients in a leader's committee, which needs a third of a leader's memory."""
     pass_tokens: Annotated[int, Field(ge=0)] = 0
-    """The most tokens of a micro-batch; fewer need less memory. 0: as `p2prl plan` says."""
+    """The most tokens of a micro-batch; fewer need less memory. If a sequence is longer, a GPU uses gradient checkpointing,
+    with more tokens in about that memory. 0: as `p2prl plan` says."""
     keep: Literal["sample", "all"] = "sample"
     """all: the groups of each training step of this node go into an archive, for `p2prl data export`."""
 

@@ -4,31 +4,68 @@ The engine normally holds the lock. Before an optimiser step the trainer sets `t
 offloads the engine and calls `yield_to_trainer`. Completions in progress are suspended, and resume after the step.
 
 The trainer gets the lock only after the engine has freed its GPU memory, even if the engine failed.
+
+With LoRA, both may keep a copy of the base model on the GPU. The engine decides that at each start, from the memory that is
+free then. After any failure beside such copies, the node does without them.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
+
+from p2prl.errors import P2prlError
+
+
+async def _no_trainer(keeps_base: bool) -> None:
+    """A node without a trainer has nothing to free."""
 
 
 class GpuLock:
-    """`shared`: whether engine and trainer use the same GPU. If they don't, `learn` and `generate` never block."""
+    """`shared`: whether engine and trainer use the same GPU. If they don't, `learn` and `generate` never block.
 
-    def __init__(self, shared: bool = False) -> None:
+    `kept_bytes` is the size of the trainer's copy of the base model, or 0 if the plan has no room for one. `on_fallback` gets
+    the failure that ends the use of such copies.
+    """
+
+    def __init__(
+        self, shared: bool = False, kept_bytes: int = 0, on_fallback: Callable[[P2prlError], None] = lambda _: None
+    ) -> None:
         self.shared = shared
+        self.kept_bytes = kept_bytes
+        self.may_keep_base = bool(kept_bytes) or not shared
+        self.end_turn: Callable[[bool], Awaitable[None]] = _no_trainer  # The flag is `EndTurn.keeps_base`.
         self.trainer_waiting = asyncio.Event()  # set when the trainer requests the GPU
+        self._on_fallback = on_fallback
         self._lock = asyncio.Lock()  # first in, first out, so the engine can't overtake a waiting trainer
         self._held_by_engine = False
+        self._engine_has_base = False
 
     @asynccontextmanager
     async def learn(self) -> AsyncIterator[None]:
-        """Hold the GPU for an optimiser step."""
-        if not self.shared:
-            yield
-            return
-        self.trainer_waiting.set()
-        async with self._lock:
-            yield
+        """Hold the GPU for an optimiser step, and have the trainer free it afterwards."""
+        if self.shared:
+            self.trainer_waiting.set()
+        async with self._lock if self.shared else nullcontext():
+            keeps_base = self.may_keep_base and (self._engine_has_base if self.shared else bool(self.kept_bytes))
+            try:
+                yield
+                if self.shared or keeps_base:
+                    await self.end_turn(keeps_base)
+            except Exception as error:
+                if keeps_base and isinstance(error, P2prlError):
+                    self.fall_back(error)
+                await self._empty_trainer()
+                raise
+
+    def fall_back(self, error: P2prlError) -> None:
+        """Keep no copies of the base model on the GPU from now on."""
+        if self.may_keep_base:
+            self.may_keep_base = False
+            self._on_fallback(error)
+
+    async def _empty_trainer(self) -> None:
+        with suppress(P2prlError):  # A trainer that has died holds no memory.
+            await self.end_turn(False)
 
     @asynccontextmanager
     async def generate(self) -> AsyncIterator[None]:
@@ -38,13 +75,16 @@ class GpuLock:
             return
         await self._acquire_for_engine()
         try:
+            await self._empty_trainer()  # so that the engine plans with all of the memory
             yield
         finally:
+            self._engine_has_base = False
             if self._held_by_engine:
                 self.release_engine()
 
-    async def yield_to_trainer(self) -> None:
+    async def yield_to_trainer(self, *, has_base: bool = False) -> None:
         """Release the lock and reacquire it after the trainer's step. The engine must have freed its GPU memory."""
+        self._engine_has_base = has_base
         self.release_engine()
         await self._acquire_for_engine()
 

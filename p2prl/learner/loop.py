@@ -100,6 +100,8 @@ class LearnerLoop:
         self._member = member
         self._standby = standby
         self._gpu_lock = gpu_lock
+        gpu_lock.end_turn = self._end_turn
+        self._is_on_gpu = False  # whether the trainer has started, and computes on a GPU
         self._loaded_id: bytes | None = None  # the manifest whose weights the trainer has, or has made a step from
         self._was_killed = False  # by the system
         self._suspects = Suspects()
@@ -210,6 +212,7 @@ class LearnerLoop:
         versions = self._versions
         if not self._trainer.alive:
             self._loaded_id = None
+            self._is_on_gpu = False
             self._checkpoints.optimiser_lost()
             if warning := targets_warning(context.recipe.learner):
                 context.log.warning(warning)
@@ -231,6 +234,7 @@ class LearnerLoop:
                 timeout_s=STEP_TIMEOUT_S,  # a large model, a slow disk, a busy machine
             )
             self._was_killed = False
+            self._is_on_gpu = ready.device == "cuda"
             self._log_notes(ready.notes)
         if self._loaded_id != versions.head_id:
             await self._publisher.finish()
@@ -252,6 +256,10 @@ class LearnerLoop:
         except ChildDied as error:
             self._was_killed = error.killed
             raise
+
+    async def _end_turn(self, keeps_base: bool) -> None:
+        if self._is_on_gpu and self._trainer.alive:
+            await self._request(lambda number: protocol.EndTurn(number, keeps_base))
 
     async def _step_when_full(self) -> None:
         choice = await self._batches.choose()
@@ -385,7 +393,9 @@ class LearnerLoop:
     async def _after_step(self, made: MadeStep) -> None:
         step = made.step
         report = made.report
-        await self._publisher.finish(OVERLAP_FROM * report.wall_s)
+        # An adapter is published sooner than the engine could wake with the old version, only to load the new one next.
+        wakes_engine = self._gpu_lock.shared and self._context.recipe.learner.training == "lora"
+        await self._publisher.finish(None if wakes_engine else OVERLAP_FROM * report.wall_s)
         if self._batches.parent != report.version:
             return  # it was discarded
         await self._archive.keep(report, step)

@@ -67,7 +67,9 @@ class Loops:
         has_gpu: bool = False,
         *,
         needs_consent: Callable[[Recipe, Recipe], str],
+        kept_bytes: int = 0,
     ) -> None:
+        """`kept_bytes` is that of the machine's plan."""
         self._stores = stores
         self._ports = ports
         self._threads = threads
@@ -75,7 +77,8 @@ class Loops:
         context = stores.context
         versions = stores.versions
         # `offers_to_learn`: it may become the leader. `offers_to_help`: it may join the committee.
-        self._gpu_lock = GpuLock(has_gpu and context.generates and (context.offers_to_learn or context.offers_to_help))
+        trains = has_gpu and (context.offers_to_learn or context.offers_to_help)
+        self._gpu_lock = GpuLock(trains and context.generates, kept_bytes if trains else 0, self._warn_of_uploads)
         self.supervisor = Supervisor(context.clock, context.log)
         self.records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(context, stores.peers, self.records, on_fatal)
@@ -179,6 +182,10 @@ class Loops:
             supervisor.start("cards", CardExchange(context, peers).run)  # signed listings of public swarms
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
+
+    def _warn_of_uploads(self, error: P2prlError) -> None:
+        event = "after a failure, the base model no longer stays on the GPU, so versions take a little longer"
+        self._stores.context.log.warning(event, why=str(error)[:200])
 
     async def _check_network(self) -> None:
         """Raises PreflightFailed when the bootstraps are in another swarm, unless that may be a successor of ours."""

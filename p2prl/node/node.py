@@ -167,7 +167,15 @@ class Node:
         self._throttle = Throttle(stores.context.pause, children)
         needs_consent = partial(extra_resources, self._context.config, self._context.home)
         self.loops = Loops(
-            stores, ports, threads, vocab_size, self._probe, self._on_fatal, has_gpu, needs_consent=needs_consent
+            stores,
+            ports,
+            threads,
+            vocab_size,
+            self._probe,
+            self._on_fatal,
+            has_gpu,
+            needs_consent=needs_consent,
+            kept_bytes=plan.kept_bytes if plan else 0,
         )
         self._status = StatusLoop(stores, self.loops, plan)
         self._storage = StorageKeeper(stores.context, stores.versions)

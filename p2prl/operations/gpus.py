@@ -11,7 +11,7 @@ from p2prl.engines import BUILT_IN, TRANSFORMERS
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning.engine import Machine
-from p2prl.planning.machine import Hardware, MachinePlan, make_plan
+from p2prl.planning.machine import Hardware, MachinePlan, plan_for_choice
 from p2prl.recipe import Recipe
 
 MAX_KINDS = 16
@@ -120,7 +120,7 @@ def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> 
         for gpu in gpus:
             quantises = is_rounded and gpu.hardware.machine.device == "cuda"
             quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
-            plans.append((gpu, make_plan(candidate, quantised, gpu.hardware)))
+            plans.append((gpu, plan_for_choice(candidate, quantised, gpu.hardware)))
         fitted = Fit(changes, is_rounded, plans)
         # One computer must be able to train, and one to generate. `no_engine` is the reason why it can't, or "".
         if fitted.num_learners and any(not plan.no_engine for _, plan in plans):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from p2prl.config import NodeConfig
 from p2prl.models.shape import Shape
 from p2prl.operations.document import Settings
-from p2prl.planning.machine import Hardware, make_plan, measure_machine
+from p2prl.planning.machine import IDLE_GPU_SHARE, Hardware, measure_machine, plan_for_choice
 from p2prl.recipe import LearnerSection, Recipe
 from p2prl.recipe.rates import LARGE, learning_rate, max_step_kl
 from p2prl.runtime.accelerator import first_gpu
@@ -21,7 +21,6 @@ LARGE_BATCH = 128  # completions. With fewer, a GPU's step is mostly fixed costs
 FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.weight_decay", "learner.part_share")
 WARMUP_STEPS = 4
 SHARING = {"committee": 16, "part_share": 1.0, "batch_growth": 4}
-IDLE_GPU_SHARE = 0.9  # of a card's memory, beside a desktop
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
     {},
     {"gradient_checkpointing": True},
@@ -146,11 +145,11 @@ def idle_machine() -> Hardware:
     """Return this machine as if nothing ran on it, so that the same request gives the same recipe at any time."""
     hardware = measure_machine(NodeConfig())
     free_bytes = int(IDLE_GPU_SHARE * first_gpu().total_bytes) or hardware.ram_bytes
-    return replace(hardware, machine=replace(hardware.machine, free_bytes=free_bytes))
+    return hardware.with_free(free_bytes)
 
 
 def _fits(recipe: Recipe, mode: Settings, shape: Shape, hardware: Hardware) -> bool:
     candidate = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=mode)})
     stays_quantised = shape.is_rounded and hardware.machine.device == "cuda"
-    plan = make_plan(candidate, replace(shape, is_rounded=stays_quantised), hardware)
+    plan = plan_for_choice(candidate, replace(shape, is_rounded=stays_quantised), hardware)
     return not plan.no_learner and not plan.only_helps

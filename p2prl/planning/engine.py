@@ -30,6 +30,7 @@ MIN_PROMPT = 32  # tokens that must fit before a completion of full length
 LARGE_FROM = 20_000_000  # parameters; a smaller model gains nothing from bfloat16
 CPU_STEP_FLOPS = 2**35  # of a decoding step; more rows than this allows only make each completion staler
 ROWS = (64, 512)  # bounds of the completions that the transformers engine asks to have in flight
+LONG_PROMPT = 4096  # A copy of the base model always leaves the cache room for a group with a prompt of this length.
 FALLBACK = "int8"  # where the usual precision is too large
 
 
@@ -40,6 +41,9 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     limit; 0 for its default share of free memory. `splits`: whether a model too large for one GPU may use tensor
     parallelism. `dictated`: whether the recipe prescribes each token's random number. `precisions`: those that the recipe
     allows. `named_adapters`: whether vLLM applies LoRA versions as adapters, and so keeps its weights in RAM while it sleeps.
+
+    `may_keep_base`: whether to keep a copy of a LoRA recipe's base model on the GPU. That happens if the cache still holds
+    `num_groups` groups, beside the `trainer_bytes` that a trainer then keeps there too.
     """
 
     engine: str = AUTO
@@ -52,6 +56,9 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     dictated: bool = False  # verifiable sampling
     precisions: tuple[str, ...] = (*WIDE, FALLBACK)
     named_adapters: bool = False
+    may_keep_base: bool = False
+    num_groups: int = 1
+    trainer_bytes: int = 0
 
 
 class Machine(msgspec.Struct, frozen=True):
@@ -98,7 +105,8 @@ class Plan(msgspec.Struct, frozen=True):
     """The chosen engine and its memory budget. With several GPUs, byte counts are per GPU.
 
     `batch_tokens`: the KV cache's capacity. `context`: the maximum length of prompt plus completion. `device_share`: the
-    fraction of the device's total memory that the engine needs; 0.0 if unknown.
+    fraction of the device's total memory that the engine needs; 0.0 if unknown. `base_bytes`: the size of the base model's
+    copy that stays on the GPU; 0 without one.
     """
 
     engine: str = ""  # "": nothing is planned yet
@@ -112,6 +120,7 @@ class Plan(msgspec.Struct, frozen=True):
     why: str = ""
     device_share: float = 0.0
     num_gpus: int = 1
+    base_bytes: int = 0
 
     def __str__(self) -> str:
         if not self.dtype:  # nothing is planned, or the engine loads no model
@@ -120,6 +129,7 @@ class Plan(msgspec.Struct, frozen=True):
         return (
             f"{self.engine} on {where} in {self.dtype}: weights {self.weights_bytes / GIB:.2f} GiB, cache "
             f"{self.cache_bytes / GIB:.2f} GiB for {self.batch_tokens} tokens at once, context {self.context}"
+            + (f", and {self.base_bytes / GIB:.2f} GiB for a copy of the base model" if self.base_bytes else "")
             + (f" ({self.why})" if self.why else "")
         )
 
@@ -200,6 +210,9 @@ def _fit(
     share_bytes = int(SHARE[device] * machine.free_bytes)
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
     position_bytes = model.position_bytes(dtype) // num_gpus
+    base_bytes = _base_bytes(kind, wish, model, usable, position_bytes) if device == "cuda" and num_gpus == 1 else 0
+    if base_bytes:
+        usable -= base_bytes + wish.trainer_bytes
     device_limit = MAX_BATCH_TOKENS[device]
     # A limit may stem from a passing shortage, and must never keep the engine from starting.
     learnt_limit = max(wish.max_batch_tokens or device_limit, _min_batch_tokens(wish, model.max_positions, needs.block))
@@ -214,7 +227,7 @@ def _fit(
         step = 2 ** max(0, context.bit_length() - 3)  # round down to three significant bits
         context = max(context // step * step, wish.max_new_tokens + MIN_PROMPT)
     cache_bytes = batch_tokens * position_bytes
-    needed_bytes = weights_bytes + cache_bytes + needs.overhead_bytes
+    needed_bytes = weights_bytes + base_bytes + cache_bytes + needs.overhead_bytes
     total_bytes = machine.total_bytes
     share = needed_bytes / total_bytes if total_bytes else 0.0
     return Plan(
@@ -229,7 +242,18 @@ def _fit(
         why=why,
         device_share=share,
         num_gpus=num_gpus,
+        base_bytes=base_bytes,
     )
+
+
+def _base_bytes(kind: EngineKind, wish: Wish, model: Model, usable: int, position_bytes: int) -> int:
+    """Return the size of the base model's copy, or 0. Generating a batch in two parts would cost more than the copy saves."""
+    merges = kind.name == TRANSFORMERS.name or (kind.name in BUILT_IN and not wish.named_adapters)
+    base_bytes = model.weights_bytes("bfloat16")
+    length = max(wish.num_groups * (wish.max_new_tokens + MIN_PROMPT), wish.max_new_tokens + LONG_PROMPT)
+    batch_bytes = wish.group_size * length * position_bytes
+    fits = base_bytes + wish.trainer_bytes + batch_bytes <= usable
+    return base_bytes if wish.may_keep_base and merges and fits else 0
 
 
 def _min_batch_tokens(wish: Wish, context: int, block: int) -> int:

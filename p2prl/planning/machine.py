@@ -1,14 +1,18 @@
 """Plan what a machine can do for a recipe: its roles, the memory of engine and learner, times, disk and traffic.
 
-On a GPU, engine and learner alternate, so each may fill it; the learner's state is offloaded to RAM in between. On a CPU
-both are in memory at once. Times are estimated from a GPU's published peak figures, so trust only their order of magnitude.
+On a GPU, engine and learner alternate, so each may fill it; the learner's state is offloaded to RAM in between. With LoRA,
+each keeps a copy of the base model there if that leaves enough room. On a CPU both are in memory at once.
+
+Times are estimated from a GPU's published peak figures, so trust only their order of magnitude.
 A version is the weights after one training step. Several learners (a committee) may share a step's gradient; only their
 leader holds the optimiser.
 """
 
 import math
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import psutil
@@ -17,6 +21,7 @@ from p2prl.config import NodeConfig
 from p2prl.engines import GIB, TRANSFORMERS, VLLM, WIDE, installed
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
+from p2prl.planning import transfers
 from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide, saturating_rows
 from p2prl.planning.hardware import free_memory, model_of
 from p2prl.planning.resources import child_threads, delta_share, min_free_bytes, torchrun_world_size
@@ -24,13 +29,17 @@ from p2prl.planning.trainer import (
     GRADIENT_BYTES,
     WEIGHT_BYTES,
     MemoryUse,
+    checkpointed_tokens,
     fastest_tokens,
     learner_memory_use,
+    model_bytes,
     needs_norms,
+    num_in_layers,
     num_trained,
     runs_split_groups_twice,
     saturating_tokens,
 )
+from p2prl.planning.transfers import BUS_BYTES
 from p2prl.recipe import Recipe
 from p2prl.runtime import memory_files
 from p2prl.runtime.accelerator import cpu_dtypes, first_gpu, gpus
@@ -46,13 +55,25 @@ KEPT_CHECKPOINTS = 3
 # Beside a GPU, tensors pass through RAM one at a time. These are bytes for each value of the largest, the embeddings.
 LOADING_BYTES = 5  # two bf16 copies while a version is read, or one in float32 for the probe, and smaller tensors
 SAVING_BYTES = 16  # three 32-bit tensors while a checkpoint's master weight is put together, and the one before it
-BUS_BYTES = 10e9  # per second, between RAM and GPU
+IDLE_GPU_SHARE = 0.9  # of a card's memory, beside a desktop
 SNAPSHOT_S = 1.0  # for each GB of a version, in which the trainer copies and hashes it
 PUBLISH_S = 4.0  # the same for its delta, with two threads, while the trainer goes on
 USUAL_LEARNER_BYTES = 24 * 10**9  # an RTX 4090, whose pace the daily figures assume
 MIN_VERSION_S = 5.0
 CODED_SHARE = 0.75  # of the bits of a partial gradient's values, that is left after entropy coding
-Fitted = tuple[int, MemoryUse, MemoryUse, str]  # the result of `_fit_learner`
+SHRINKING = {"cpu": 0.5, "cuda": 0.8, "mps": 0.5}  # The factor between two micro-batch sizes that the plan tries.
+
+
+class LearnerFit(NamedTuple):
+    limit: int  # The activations of so many tokens fit.
+    checkpointed: int  # The micro-batch size if this machine adds gradient checkpointing, and otherwise 0.
+    memory: MemoryUse
+    offloaded: MemoryUse
+    why_not: str
+
+    @property
+    def tokens(self) -> int:
+        return self.checkpointed or self.limit
 
 
 class Speed(msgspec.Struct, frozen=True):
@@ -92,12 +113,16 @@ class Hardware(msgspec.Struct, frozen=True):
     num_gpus: int = 1
     has_memory_files: bool = True
 
+    def with_free(self, free_bytes: int) -> "Hardware":
+        return msgspec.structs.replace(self, machine=msgspec.structs.replace(self.machine, free_bytes=free_bytes))
+
     @property
     def speed(self) -> Speed:
         if self.machine.device == "cpu":
             return Speed(THREAD.name, 0, self.threads * THREAD.flops, self.threads * THREAD.bytes_per_s)
         # Guess the GPU from its memory: the largest known one that fits, with 5% slack.
-        return [KNOWN_GPUS[0], *(gpu for gpu in KNOWN_GPUS if gpu.memory_bytes <= 1.05 * self.machine.free_bytes)][-1]
+        total_bytes = self.machine.total_bytes or self.machine.free_bytes
+        return [KNOWN_GPUS[0], *(gpu for gpu in KNOWN_GPUS if gpu.memory_bytes <= 1.05 * total_bytes)][-1]
 
 
 class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,7 +139,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     engine_memory: MemoryUse
     learner_memory: MemoryUse
     pass_tokens: int  # micro-batch size
-    pass_limit: int  # equals `pass_tokens` if memory limits it, else 0
+    pass_limit: int  # The activations of so many tokens fit; 0 if memory does not limit the micro-batches.
     resting: MemoryUse  # learner state offloaded to RAM while the engine has the GPU
     draw_s: float  # to generate one step's completions, on this machine alone
     learn_s: float
@@ -134,12 +159,22 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     learner_ram_bytes: int = 0  # the same
     gradient_bytes: int = 0  # that a member uploads for a shared step; 0 without a committee
     optimiser_s: float = 0.0  # the part of `learn_s` from the gradient to the snapshot of the new weights
+    adds_checkpointing: bool = False  # Completions of full length need gradient checkpointing on this GPU.
+    kept_bytes: int = 0  # The trainer keeps a base model of this size on the GPU, beside the engine's.
+    moved_bytes: int = 0  # So much crosses between RAM and GPU when engine and trainer take one turn each.
+    load_s: float = 0.0  # the part of `turn_s` in which the engine loads a version
 
     def ram_bytes(self, role: str) -> int:
         """Return the RAM that the engine and the trainer of a node in this role need."""
         generates = role in ("full", "rollout") and not self.no_engine
         learns = role in ("full", "learner") and not self.no_learner
         return generates * self.engine_ram_bytes + learns * self.learner_ram_bytes
+
+    def ram_with_base_bytes(self, role: str) -> int:
+        """Add the cached file from which LoRA's base model is uploaded. Without it, each version reads the disk."""
+        is_uploaded = self.training == "lora" and self.engine.device == "cuda" and not self.engine.base_bytes
+        is_counted = role != "rollout" and not self.no_learner and self.resting.weights >= self.model_bytes
+        return self.ram_bytes(role) + (is_uploaded and not is_counted) * self.model_bytes
 
     @property
     def alone_s(self) -> float:
@@ -162,7 +197,7 @@ def measure_machine(config: NodeConfig) -> Hardware:
     machine = Machine("cpu", free_bytes, installed(), cpu_dtypes=cpu_dtypes())
     if gpu.total_bytes:
         num_engines = num_gpus if config.rollout.gpus == "all" else 1
-        machine = Machine("cuda", gpu.free_bytes, installed(), num_gpus=num_engines, dtypes=gpu.dtypes)
+        machine = Machine("cuda", gpu.free_bytes, installed(), gpu.total_bytes, num_gpus=num_engines, dtypes=gpu.dtypes)
     if (world_size := torchrun_world_size()) > 1:
         num_gpus = world_size
     elif config.learner.gpus != "all":
@@ -190,9 +225,14 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     )
     # A model whose weights are rounded to 4 bits (`is_rounded`) saves memory only where they can stay quantised.
     supports_nf4 = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
-    return make_plan(
-        recipe, msgspec.structs.replace(shape, is_rounded=shape.is_rounded and supports_nf4), hardware, wish
-    )
+    shape = msgspec.structs.replace(shape, is_rounded=shape.is_rounded and supports_nf4)
+    plan = make_plan(recipe, shape, hardware, wish)
+    idle_bytes = int(IDLE_GPU_SHARE * hardware.machine.total_bytes)
+    if idle_bytes <= hardware.machine.free_bytes:
+        return plan
+    # These limits hold until the node restarts. Engine and trainer cope with a passing shortage by themselves.
+    idle = make_plan(recipe, shape, hardware.with_free(idle_bytes), wish)
+    return msgspec.structs.replace(plan, pass_limit=idle.pass_limit, kept_bytes=idle.kept_bytes)
 
 
 def apply_plan(plan: MachinePlan, config: NodeConfig) -> NodeConfig:
@@ -228,35 +268,47 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         max_new_tokens=recipe.max_completion_tokens,
         dictated=recipe.sampling.is_verifiable,
         precisions=recipe.sampling.precisions,
+        num_groups=recipe.learner.groups_per_step,
     )
+    if recipe.learner.compute == "auto" and hardware.machine.device == "cuda" and "bfloat16" in hardware.machine.dtypes:
+        recipe = _with_learner(recipe, compute="bfloat16")
     model = model_of(shape)
     engine, no_engine = _fit_engine(wish, model, hardware)
     needed = learner_memory_use(
         shape, recipe.learner, _min_micro_batch(recipe, shape), norms=needs_norms(recipe.objective)
     ).total + _sum_bytes(recipe, shape)
     engine_limit = 0
-    pass_tokens, learner_memory, offloaded, no_learner = _fit_learner(recipe, shape, hardware, engine, wish)
-    if no_learner and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
+    fit = _fit_learner(recipe, shape, hardware, engine, wish)
+    if fit.why_not and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
         limit = max(1, hardware.ram_bytes - needed - 2 * overhead(hardware))
         smaller, too_small = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model, hardware)
-        fitted = _fit_learner(recipe, shape, hardware, smaller, wish)
-        still_no_learner = fitted[3]
-        if not too_small and not still_no_learner:
+        beside_smaller = _fit_learner(recipe, shape, hardware, smaller, wish)
+        if not too_small and not beside_smaller.why_not:
             engine = smaller
             engine_limit = limit
-            (pass_tokens, learner_memory, offloaded, no_learner) = fitted
+            fit = beside_smaller
     as_member = _fit_learner(recipe, shape, hardware, engine, wish, leads=False)
-    why_not_member = as_member[3]
-    only_helps = bool(no_learner) and recipe.learner.committee > 1 and not why_not_member
+    only_helps = bool(fit.why_not) and recipe.learner.committee > 1 and not as_member.why_not
     if only_helps:
-        pass_tokens, learner_memory, offloaded, no_learner = as_member
+        fit = as_member
+    kept_bytes = 0
+    if recipe.learner.training == "lora" and hardware.machine.device == "cuda":
+        engine, fit, kept_bytes = _keep_base(recipe, shape, hardware, wish, engine, fit)
     trained = num_trained(shape, recipe.learner)
     version_bytes = WEIGHT_BYTES * trained
-    turn_s = 2 * (offloaded.total + engine.weights_bytes) / BUS_BYTES if offloaded.total else 0.0
-    learn_s = 0.0 if no_learner else _learn_s(recipe, shape, hardware, pass_tokens) + turn_s
+    moved_bytes = 0
+    turn_s = load_s = 0.0
+    if fit.offloaded.total:
+        loaded_bytes = transfers.engine_bytes(shape, recipe.learner, engine)
+        moved_bytes = loaded_bytes + transfers.trainer_bytes(shape, recipe.learner, keeps_base=bool(kept_bytes))
+        merge_s = transfers.merge_s(shape, recipe.learner, hardware.speed.bytes_per_s)
+        load_s = loaded_bytes / BUS_BYTES + merge_s
+        turn_s = moved_bytes / BUS_BYTES + 2 * merge_s
+    as_run = _with_learner(recipe, gradient_checkpointing=True) if fit.checkpointed else recipe
+    learn_s = 0.0 if fit.why_not else _learn_s(as_run, shape, hardware, fit.tokens) + turn_s
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
     publish_s = PUBLISH_S * version_bytes / 1e9
-    version_s = max(MIN_VERSION_S, publish_s, _learn_s(recipe, shape, reference_hardware, pass_tokens))
+    version_s = max(MIN_VERSION_S, publish_s, _learn_s(recipe, shape, reference_hardware, fit.tokens))
     delta_bytes = int(delta_share(recipe.learner.training, recipe.learner.learning_rate) * version_bytes)
     return MachinePlan(
         recipe=recipe.name,
@@ -264,14 +316,14 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         training=recipe.learner.training,
         hardware=hardware,
         no_engine=no_engine,
-        no_learner=no_learner,
+        no_learner=fit.why_not,
         engine=engine,
         engine_limit=engine_limit,
         engine_memory=_engine_memory(engine, hardware),
-        learner_memory=learner_memory,
-        pass_tokens=pass_tokens,
-        pass_limit=pass_tokens if pass_tokens < _best_micro_batch(recipe, shape, hardware) else 0,
-        resting=offloaded,
+        learner_memory=fit.memory,
+        pass_tokens=fit.tokens,
+        pass_limit=fit.limit if fit.limit < _best_micro_batch(recipe, shape, hardware) else 0,
+        resting=fit.offloaded,
         draw_s=0.0 if no_engine else _sampling_s(recipe, shape, engine, hardware),
         learn_s=learn_s,
         turn_s=turn_s,
@@ -289,10 +341,48 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         pool_learn_s=learn_s,
         gradient_bytes=usual_gradient_bytes(recipe, trained),
         optimiser_s=_optimiser_s(trained, hardware),
-        engine_ram_bytes=_engine_ram(shape, hardware, engine, wish, sleeps=not no_learner),
-        learner_ram_bytes=_learner_ram(recipe, shape, hardware, learner_memory, offloaded, leads=not only_helps),
+        engine_ram_bytes=_engine_ram(shape, hardware, engine, wish, sleeps=not fit.why_not),
+        learner_ram_bytes=_learner_ram(recipe, shape, hardware, fit.memory, fit.offloaded, leads=not only_helps),
         daily_download_bytes=int(86400 / version_s * delta_bytes),
+        adds_checkpointing=bool(fit.checkpointed),
+        kept_bytes=kept_bytes,
+        moved_bytes=moved_bytes,
+        load_s=load_s,
     )
+
+
+def plan_for_choice(recipe: Recipe, shape: Shape, hardware: Hardware) -> MachinePlan:
+    """Plan in order to choose a new recipe's settings.
+
+    A script must find its swarm again, so older revisions choose as they did before GPUs sized their own work.
+    """
+    if recipe.revision >= 3:
+        return make_plan(recipe, shape, hardware)
+    compute = "float32" if recipe.learner.compute == "auto" else recipe.learner.compute
+    plan = make_plan(_with_learner(recipe, compute=compute), shape, hardware)
+    return (
+        msgspec.structs.replace(plan, no_learner="it needs gradient checkpointing") if plan.adds_checkpointing else plan
+    )
+
+
+def _with_learner(recipe: Recipe, **values: object) -> Recipe:
+    return recipe.model_copy(update={"learner": recipe.learner.model_copy(update=values)})
+
+
+def _keep_base(
+    recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish, engine: Plan, fit: LearnerFit
+) -> tuple[Plan, LearnerFit, int]:
+    """Return the plans with copies of the base model on the GPU and the size of the trainer's, unless they slow the work."""
+    kept_bytes = 0 if fit.why_not else model_bytes(shape, recipe.learner)
+    wish = msgspec.structs.replace(wish, may_keep_base=True, trainer_bytes=kept_bytes)
+    keeping, _ = _fit_engine(wish, model_of(shape), hardware)
+    if fit.why_not:
+        return keeping, fit, 0
+    beside = _fit_learner(recipe, shape, hardware, keeping, wish)
+    splits_groups = beside.limit < min(fit.limit, _usual_tokens(recipe) / recipe.learner.groups_per_step)
+    if not keeping.base_bytes or beside.why_not or splits_groups or hardware.num_gpus > 1:
+        return engine, fit, 0
+    return keeping, beside, kept_bytes
 
 
 def _fit_engine(wish: Wish, model: Model, hardware: Hardware) -> tuple[Plan, str]:
@@ -305,7 +395,7 @@ def _fit_engine(wish: Wish, model: Model, hardware: Hardware) -> tuple[Plan, str
 
 def _engine_memory(engine: Plan, hardware: Hardware) -> MemoryUse:
     other = overhead(hardware) * bool(engine.engine)
-    return MemoryUse(weights=engine.weights_bytes, cache=engine.cache_bytes, other=other)
+    return MemoryUse(weights=engine.weights_bytes + engine.base_bytes, cache=engine.cache_bytes, other=other)
 
 
 def _loading_bytes(shape: Shape) -> int:
@@ -340,8 +430,8 @@ def overhead(hardware: Hardware) -> int:
 
 def _fit_learner(
     recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan, wish: Wish, leads: bool = True
-) -> Fitted:
-    """Return the micro-batch size in tokens, the device memory, the offloaded memory, and why it doesn't fit (or "")."""
+) -> LearnerFit:
+    """Find the largest micro-batches that fit. A GPU that has no room for one completion adds gradient checkpointing."""
     learner = recipe.learner
     device = hardware.machine.device
     other = overhead(hardware)
@@ -349,22 +439,32 @@ def _fit_learner(
     takes_turns = device != "cpu" and engine_bytes > 0
     available_bytes = hardware.ram_bytes if device == "cpu" else hardware.machine.free_bytes
     if engine_bytes:
-        available_bytes -= other if takes_turns else engine_bytes  # an engine that sleeps leaves its context on the GPU
+        # An engine that sleeps leaves its context on the GPU, and any copy of the base model.
+        available_bytes -= other + engine.base_bytes if takes_turns else engine_bytes
     min_tokens = _min_micro_batch(recipe, shape)
-    tokens = _best_micro_batch(recipe, shape, hardware)
+    tokens = best = _best_micro_batch(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
     saturating = max(min_tokens, saturating_tokens(device, shape.size, needs_norms(recipe.objective)))
     if tokens > saturating and learner_memory_use(shape, learner, tokens).total > GROWTH_SHARE * available_bytes:
         tokens = saturating
     sum_bytes = _sum_bytes(recipe, shape) // num_gpus if leads and not takes_turns else 0
+    copy_bytes = WEIGHT_BYTES * num_in_layers(shape) if engine.base_bytes and not shape.is_rounded else 0
+    may_checkpoint = device == "cuda" and not learner.gradient_checkpointing
+    checkpointing = learner.model_copy(update={"gradient_checkpointing": True})
+    memory_use = partial(learner_memory_use, shape, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus)
     while True:
-        needed = learner_memory_use(
-            shape, learner, tokens, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus
+        needed = memory_use(learner, tokens)
+        if checkpointed := checkpointed_tokens(tokens, best, min_tokens):
+            checkpointed = max(checkpointed, min_tokens)
+            needed = max(needed, memory_use(checkpointing, checkpointed), key=lambda each: each.total)
+        optimiser = 0 if takes_turns else needed.optimiser
+        use = msgspec.structs.replace(
+            needed, weights=needed.weights + copy_bytes, optimiser=optimiser, other=other + sum_bytes
         )
-        use = msgspec.structs.replace(needed, optimiser=0 if takes_turns else needed.optimiser, other=other + sum_bytes)
-        if use.total <= available_bytes or tokens == min_tokens:
+        floor = MIN_MICRO_BATCH if may_checkpoint and tokens <= min_tokens else min_tokens
+        if use.total <= available_bytes or tokens == floor:
             break
-        tokens = max(min_tokens, tokens // 2)
+        tokens = max(floor, int(tokens * SHRINKING[device]))
     unsharded = learner_memory_use(shape, learner, tokens, leads=leads)  # what all GPUs hold together
     offloaded = MemoryUse(weights=unsharded.weights, optimiser=unsharded.optimiser) if takes_turns else MemoryUse()
     ram_bytes = _learner_ram(recipe, shape, hardware, use, offloaded, leads=leads)
@@ -375,7 +475,7 @@ def _fit_learner(
     elif ram_bytes > hardware.ram_bytes:
         have = f"{hardware.ram_bytes / 1e9:.1f} GB"
         why = f"{ram_bytes / 1e9:.1f} GB of RAM are needed beside the GPU, and {have} are free"
-    return tokens, use, offloaded, why
+    return LearnerFit(tokens, checkpointed, use, offloaded, why)
 
 
 def _best_micro_batch(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
@@ -403,7 +503,9 @@ def _usual_tokens(recipe: Recipe) -> float:
 
 def _num_rows(recipe: Recipe, shape: Shape, engine: Plan, num_engines: int) -> float:
     """Return the mean number of completions in a decoding step."""
-    num_groups = min(recipe.learner.groups_per_step, recipe.learner.max_in_flight)
+    num_groups = recipe.learner.groups_per_step
+    if engine.device == "cpu":
+        num_groups = min(num_groups, recipe.learner.max_in_flight)
     unfinished = USUAL_LENGTH * num_groups * recipe.sampling.group_size / num_engines
     room = engine.batch_tokens // (recipe.max_completion_tokens + MIN_PROMPT)
     return max(1, min(unfinished, room, saturating_rows(engine.device, shape.size)))

@@ -81,6 +81,23 @@ def needs_norms(objective: ObjectiveSection) -> bool:
     return objective.name == "vcpo" or (objective.name == "gepo_vcpo" and baseline == "min_variance")
 
 
+def num_in_layers(shape: Shape) -> int:
+    """Return the number of weights that LoRA can adapt: all but those of embeddings, output layer and experts."""
+    return shape.size - shape.num_outside - shape.num_in_experts
+
+
+def model_bytes(shape: Shape, learner: LearnerSection, num_gpus: int = 1) -> int:
+    """Return the bytes of a trainer's model on each GPU, without adapters."""
+    weights = WEIGHT_BYTES * shape.size
+    in_layers = num_in_layers(shape)
+    if learner.training == "lora" and shape.is_rounded:  # the base model is in 4 bits
+        weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
+    elif num_gpus > 1:
+        unsharded = shape.num_outside + 2 * in_layers // shape.num_layers + shape.num_in_experts
+        weights = (weights - WEIGHT_BYTES * shape.num_in_experts) // num_gpus + WEIGHT_BYTES * unsharded
+    return weights + WEIGHT_BYTES * shape.num_in_experts  # they are held in float32, and whole on each GPU
+
+
 def learner_memory_use(
     shape: Shape,
     learner: LearnerSection,
@@ -99,14 +116,7 @@ def learner_memory_use(
     trained = num_trained(shape, learner)
     retained, transient = _activation_bytes(shape, learner, norms)
     logits = _logit_bytes(shape, learner, num_sampled or num_tokens)
-    weights = WEIGHT_BYTES * shape.size
-    in_layers = shape.size - shape.num_outside - shape.num_in_experts  # `num_outside`: embeddings, output layer
-    if learner.training == "lora" and shape.is_rounded:  # the base model is in 4 bits
-        weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
-    elif num_gpus > 1:
-        unsharded = shape.num_outside + 2 * in_layers // shape.num_layers + shape.num_in_experts
-        weights = (weights - WEIGHT_BYTES * shape.num_in_experts) // num_gpus + WEIGHT_BYTES * unsharded
-    weights += WEIGHT_BYTES * shape.num_in_experts  # they are held in float32, and whole on each GPU
+    weights = model_bytes(shape, learner, num_gpus)
     if learner.training == "lora":
         weights += WEIGHT_BYTES * trained
     # The logits are freed before the layers' backward pass.
@@ -167,6 +177,7 @@ NAME = "pass-size"  # the file in which `MicroBatchSize` is saved
 MIN_TOKENS = 64
 PATIENCE = 16  # gradients that must fit before a reduced micro-batch doubles
 MAX_PATIENCE = 4096
+CHECKPOINTED_GROWTH = 6  # With gradient checkpointing, a token of Qwen3 needs at most a sixth of the memory.
 MAX_GROWTH = 4  # of a micro-batch beyond its saturating size; see `fastest_tokens`
 FLOPS = {"cpu": 520 * 10**9, "cuda": 2**46}  # per micro-batch, enough to saturate the device
 
@@ -198,6 +209,14 @@ def fastest_tokens(device: str, saturating: int, recipe: Recipe) -> int:
         return saturating
     group_tokens = MIN_PROMPT + recipe.sampling.group_size * recipe.max_completion_tokens
     return group_tokens if saturating < group_tokens <= MAX_GROWTH * saturating else saturating
+
+
+def checkpointed_tokens(limit: int, best: int, longest: int) -> int:
+    """Return a GPU's micro-batch size with gradient checkpointing, or 0 if it needs none.
+
+    It needs that while memory holds its `limit` below the `best` size, and below the `longest` sequence.
+    """
+    return min(best, CHECKPOINTED_GROWTH * limit) if limit < min(best, longest) else 0
 
 
 class MicroBatchSize:

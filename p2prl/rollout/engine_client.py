@@ -107,6 +107,8 @@ class EngineClient:
         self.plan = Plan()  # the engine, precision and memory budget that the process chose
         self.ready = messages.Ready("")
         self.sleeps = False  # whether `sleep` will be called
+        self.may_keep_base = False  # This and the next are described in `Wish`.
+        self.trainer_bytes = 0
         self.is_asleep = False
         self._choice = _Choice(config.rollout.engine)  # for the next start
         self._before_shortage: _Choice | None = None
@@ -166,6 +168,10 @@ class EngineClient:
             dictated=recipe.sampling.is_verifiable,
             precisions=recipe.sampling.precisions,
             splits=config.gpus == "all",  # allow tensor parallelism
+            named_adapters=config.adapters == "name",
+            may_keep_base=self.may_keep_base and recipe.learner.training == "lora",
+            num_groups=recipe.learner.groups_per_step,
+            trainer_bytes=self.trainer_bytes,
         )
         try:
             self.ready = await self._child.start(setup, timeout_s=START_TIMEOUT_S)

@@ -38,14 +38,20 @@ from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
 from p2prl.rollout.held_out import HeldOutScorer
+from p2prl.runtime.waiting import wait_for
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.store import Versions
 
 IDLE_S = 0.2
+TURN_WAIT_S = 1.0  # After a new version, a member's trainer usually asks for the GPU within this time.
 NUM_TIMED = 64
 MAX_UNAUDITED_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
 MAX_LOGGED_SKIPS = 100  # distinct skipped prompts that get a warning
 MAX_SKIPPED_IN_A_ROW = 256  # at the end of an epoch, most of the open rows may be those that are too long
+
+
+class _Replan(Exception):
+    """The engine must start again, without its copy of the base model."""
 
 
 class RolloutLoop:
@@ -74,6 +80,8 @@ class RolloutLoop:
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._gpu_lock = gpu_lock
         self._engine.sleeps = gpu_lock.shared
+        self._engine.trainer_bytes = gpu_lock.kept_bytes
+        self._expects_turn = False  # The trainer's last turn made no version, so it was probably that of a member.
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip, self._on_lost)
         self._held_out = HeldOutScorer(context, self._sampler, environment, evaluator)
         self._skipped = set[int]()  # indices of skipped prompts already logged
@@ -106,6 +114,7 @@ class RolloutLoop:
         ready = self._environment.ready or await self._environment.start()
         async with self._gpu_lock.generate():
             try:
+                self._engine.may_keep_base = self._gpu_lock.may_keep_base
                 await self._engine.start(ready.stop_ids, ready.pad_id)
                 if self._gpu_lock.shared and not self._engine.on_gpu:
                     self._gpu_lock.release_engine()
@@ -116,7 +125,11 @@ class RolloutLoop:
                         await self._wait_for_batches_below(1)
                         self._context.log.info("the engine restarts, since more memory may be free by now")
                         return
+            except _Replan:
+                return
             except P2prlError as error:
+                if self._engine.plan.base_bytes:
+                    self._gpu_lock.fall_back(error)
                 self._engine.failed(error)
                 if not self._engine.has_fallen_back:
                     raise
@@ -266,7 +279,12 @@ class RolloutLoop:
             async with self._loading:
                 if not self._engine.is_asleep:
                     await self._engine.sleep()
-                await self._gpu_lock.yield_to_trainer()
+                head = self._versions.head
+                has_base = bool(self._engine.plan.base_bytes)
+                await self._gpu_lock.yield_to_trainer(has_base=has_base)
+                if has_base and not self._gpu_lock.may_keep_base:
+                    raise _Replan
+                self._expects_turn = self._versions.head == head and not self._leadership.leads
                 if self._rests:
                     continue
                 await self._versions.wait_for_weights()
@@ -282,6 +300,12 @@ class RolloutLoop:
 
     async def _load_head(self) -> bool:
         """Return False where the head has to wait for the batches in progress."""
+        if self._expects_turn and self._engine.version != self._versions.head and not self._loading.locked():
+            # The engine would discard the version for the trainer's turn, and load it again on waking.
+            try:
+                await wait_for(self._gpu_lock.trainer_waiting.wait(), TURN_WAIT_S)
+            except TimeoutError:
+                self._expects_turn = False
         async with self._loading:
             if self._engine.alive and self._engine.version is not None and not self._engine.is_asleep:
                 if self._engine.version == self._versions.head:

@@ -1,6 +1,6 @@
 """Loads policy versions (full weights or LoRA adapters) into an engine's torch module, which may be quantised.
 
-A file is validated before the first tensor is copied. Adapters are merged with the memory-mapped base weights, not with the
+A file is validated before the first tensor is copied. Adapters are merged with the base weights, not with the
 current ones, so versions can be loaded in any order.
 """
 
@@ -23,11 +23,19 @@ from p2prl.rollout.packed_weights import PackedWeight, pack_layers
 
 class ModuleWeights:
     def __init__(
-        self, module: Any, lora: Lora | None = None, base: Path | None = None, *, precision: str = "", device: str = ""
+        self,
+        module: Any,
+        lora: Lora | None = None,
+        base: Path | None = None,
+        *,
+        precision: str = "",
+        device: str = "",
+        keeps_base: bool = False,
     ) -> None:
         """`base`: the base model's weights file, needed with `lora`. Raises ConfigError if a LoRA target doesn't exist.
 
-        `precision` and `device` default to the module's.
+        `precision` and `device` default to the module's. `keeps_base`: copy the base model to the device, where it stays
+        during sleep too, so that a version uploads only its adapters.
         """
         self.module = module
         self._lora = lora
@@ -36,6 +44,8 @@ class ModuleWeights:
         self._quantised: dict[str, QuantisedWeight] = {}
         self._packed: dict[str, PackedWeight] = {}
         self.device = torch.device(device or next(module.parameters()).device)
+        if keeps_base:
+            self._bases = {name: tensor.to(self.device) for name, tensor in self._bases.items()}
         self.is_discarded = False
         if precision and precision not in WIDE:  # WIDE: float32 and bfloat16
             self._quantised = quantise_layers(module, precision, self.device)
@@ -59,7 +69,7 @@ class ModuleWeights:
         self.module.to(device)
 
     def discard(self) -> None:
-        """Free the GPU until the next `load`. No copy is kept, because the trainer's state may fill the RAM."""
+        """Free the weights until the next `load`. They are not copied to RAM, which the trainer's state may fill."""
         if self.device.type != "cpu":
             self.is_discarded = True
             self._replace(lambda old: torch.empty((), dtype=old.dtype).expand(old.shape), torch.device("cpu"))

@@ -85,7 +85,9 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
     module = load_module(setup.source, cache, torch.float32 if plan.dtype == "float32" else torch.bfloat16)
     files = prepare(setup.source, cache, lambda _: None)
     base = files.weights if setup.lora else None
-    weights = ModuleWeights(module, setup.lora, base, precision=plan.dtype, device=plan.device)
+    weights = ModuleWeights(
+        module, setup.lora, base, precision=plan.dtype, device=plan.device, keeps_base=bool(plan.base_bytes)
+    )
     stops = load_stop_strings(setup.stop, setup.source, cache, setup.stop_ids)
     return TransformersEngine(
         weights,

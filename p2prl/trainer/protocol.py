@@ -133,6 +133,17 @@ class Checkpoint(msgspec.Struct, frozen=True, tag=True):
     path: str = ""
 
 
+class EndTurn(msgspec.Struct, frozen=True, tag=True):
+    """Free the GPU's memory for the engine. With `keeps_base`, a LoRA trainer leaves the base model there."""
+
+    id: int
+    keeps_base: bool = False
+
+
+class TurnEnded(msgspec.Struct, frozen=True, tag=True):
+    id: int
+
+
 class Stop(msgspec.Struct, frozen=True, tag=True):
     """End the process; there is no reply."""
 
@@ -236,10 +247,11 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 
 OnGroups = Train | Add | Compute | Check | Audit
-Request = Setup | Follow | OnGroups | Checkpoint | Stop
+Request = Setup | Follow | OnGroups | Checkpoint | EndTurn | Stop
 Reply = (
     Ready
     | Followed
+    | TurnEnded
     | Trained
     | UntrainableBatch
     | Added

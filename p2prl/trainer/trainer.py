@@ -26,7 +26,13 @@ import torch
 from p2prl.errors import LearnerError, P2prlError
 from p2prl.models.state import fill_state, reserve
 from p2prl.models.tensors import map_state
-from p2prl.planning.trainer import WEIGHT_BYTES, MicroBatchSize, fastest_tokens, saturating_tokens_for
+from p2prl.planning.trainer import (
+    WEIGHT_BYTES,
+    MicroBatchSize,
+    checkpointed_tokens,
+    fastest_tokens,
+    saturating_tokens_for,
+)
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.accelerator import is_out_of_memory
@@ -75,7 +81,8 @@ class Trainer:
         self._threads = threads
         device = policy.work_device.type
         saturating = saturating_tokens_for(policy.module, device, recipe_objective(recipe).needs_score_norms)
-        max_tokens = min(recipe.learner.micro_batch_tokens, pass_tokens or fastest_tokens(device, saturating, recipe))
+        self._best_tokens = min(recipe.learner.micro_batch_tokens, fastest_tokens(device, saturating, recipe))
+        max_tokens = min(recipe.learner.micro_batch_tokens, pass_tokens or self._best_tokens)
         self.ranks = policy.ranks
         self.micro_batch_size = MicroBatchSize(checkpoints, device, max_tokens)
         self._has_followed = False
@@ -91,11 +98,11 @@ class Trainer:
         """Call `progressed` before each forward pass."""
         self._policy.module.register_forward_pre_hook(lambda module, inputs: progressed())
 
-    def release_gpu(self) -> None:
-        """Give a shared GPU's memory back to the driver. torch keeps whatever is freed after this."""
-        if self._policy.is_offloaded:
-            gc.collect()  # a traceback and its frames, which hold activations, may form a cycle
-            torch.cuda.empty_cache()
+    def _end_turn(self, *, keeps_base: bool) -> None:
+        """Give the GPU's memory back to the driver. torch keeps whatever is freed after this."""
+        gc.collect()  # a traceback and its frames, which hold activations, may form a cycle
+        self._policy.end_turn(keeps_base=keeps_base)
+        torch.cuda.empty_cache()
 
     def handle(self, request: protocol.Request) -> protocol.Reply:
         if not _continues_sum(request):
@@ -116,6 +123,9 @@ class Trainer:
                 return self._audit(id, step, OldWeights(self._policy, states))
             case protocol.Checkpoint():
                 return self.begin_checkpoint(request)()
+            case protocol.EndTurn(id, keeps_base):
+                self._end_turn(keeps_base=keeps_base)
+                return protocol.TurnEnded(id)
             case _:
                 raise LearnerError(f"the learner can't be asked for {type(request).__name__} now")
 
@@ -235,8 +245,8 @@ class Trainer:
                 older = ()
                 partial_grad = self._whole_gradient(rows)
             else:
-                older = self._probe(unit, before) if before else ()
                 partial_grad = self._as_rounded(rows, partials.claimed_ratios(path, unit, rows))
+                older = self._probe(unit, before) if before else ()  # This comes last, which spares LoRA a merge.
             if self.ranks.number:
                 return protocol.Checked(number, ())
             floor = partials.noise_floor(partial_grad, self._recipe)
@@ -361,9 +371,17 @@ class Trainer:
         return stored
 
     def _gradient(self, rows: Rows) -> PartialGradient:
-        partial_grad = self._retry_on_oom(partial(compute_gradient, self._policy, rows))
+        partial_grad = self._retry_on_oom(partial(self._gradient_within_limit, rows))
         self.micro_batch_size.worked()
         return partial_grad
+
+    def _gradient_within_limit(self, rows: Rows, recipe: Recipe) -> PartialGradient:
+        policy = self._policy
+        num_tokens = checkpointed_tokens(recipe.learner.micro_batch_tokens, self._best_tokens, rows.ids.shape[1])
+        if not num_tokens or not policy.may_checkpoint:
+            return compute_gradient(policy, rows, recipe)
+        with policy.checkpointing():
+            return compute_gradient(policy, rows, _with_micro_batches(recipe, num_tokens))
 
     def _whole_gradient(self, rows: Rows) -> PartialGradient:
         """Return the partial gradient of some rows; of several processes only the first gets its tensors."""
@@ -383,8 +401,7 @@ class Trainer:
             self._policy.shares_prompts = False
         tokens_before = self.micro_batch_size.tokens
         while True:
-            size = {"micro_batch_tokens": min(self.ranks.all_gather(self.micro_batch_size.tokens))}
-            recipe = self._recipe.model_copy(update={"learner": self._recipe.learner.model_copy(update=size)})
+            recipe = _with_micro_batches(self._recipe, min(self.ranks.all_gather(self.micro_batch_size.tokens)))
             with self.ranks.in_lockstep():
                 try:
                     return run(recipe)
@@ -411,6 +428,10 @@ class Trainer:
         )
 
 
+def _with_micro_batches(recipe: Recipe, num_tokens: int) -> Recipe:
+    return recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"micro_batch_tokens": num_tokens})})
+
+
 def _continues_sum(request: protocol.Request) -> bool:
     """Whether a request may belong to the shared step under way. Any other frees the sum of one that was given up."""
     match request:
@@ -418,14 +439,12 @@ def _continues_sum(request: protocol.Request) -> bool:
             return not request.is_first
         case protocol.Train():
             return request.is_summed
-    return not isinstance(request, protocol.Follow | protocol.Audit)
+    return not isinstance(request, protocol.Follow | protocol.Audit | protocol.EndTurn)
 
 
 def reply_to(learner: Trainer, request: protocol.Request) -> protocol.Reply:
     """Handle a request; a failure is a reply too."""
-    reply = _reply_or_failure(request, partial(learner.handle, request))
-    learner.release_gpu()  # only now, when the request's gradient and a failure's traceback are gone
-    return reply
+    return _reply_or_failure(request, partial(learner.handle, request))
 
 
 def checkpoint_in_background(

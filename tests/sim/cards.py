@@ -49,9 +49,10 @@ class CardEngine(EngineScript):
         self._advance()
         card = self._card
         cached = sum(job.num_completions * job.progress for job in self._jobs.values() if job.progress < 1)
+        load_s = card.load_s * isinstance(request, drawing.Load)
         # A full engine's completions are half done on average.
-        self._stalled_until = self._advanced_at + card.move_s / 2 + 2 * card.refill_s * cached / card.room
-        return card.move_s / 2
+        self._stalled_until = self._advanced_at + load_s + 2 * card.refill_s * cached / card.room
+        return load_s
 
     def _advance(self) -> None:
         card = self._card
@@ -68,20 +69,26 @@ class CardEngine(EngineScript):
 
 
 class CardLearner(LearnerScript):
+    _is_merged = False
+
     def takes_s(self, request: protocol.Request) -> float:
         card = self._pace.card
         assert card is not None
 
         def gradient_s(step: StepInput) -> float:
-            return card.gradient_s * sum(len(group.trajectories) for group in step.groups)
+            load_s = 0.0 if self._is_merged else card.load_s
+            self._is_merged = True
+            return load_s + card.gradient_s * sum(len(group.trajectories) for group in step.groups)
 
         match request:
+            case protocol.EndTurn():
+                self._is_merged = False
             case protocol.Compute(unit=unit):
-                return card.move_s + card.merge_s + gradient_s(unit) + card.encode_s
+                return gradient_s(unit) + card.encode_s
             case protocol.Add(unit=unit):
-                return card.add_s if unit.parts else card.move_s + gradient_s(unit)
+                return card.add_s if unit.parts else gradient_s(unit)
             case protocol.Check(unit=unit):
-                return card.move_s + 2 * card.merge_s + (1 + 2 * FORWARD_SHARE) * gradient_s(unit) + card.add_s
+                return 2 * card.load_s + (1 + 2 * FORWARD_SHARE) * gradient_s(unit) + card.add_s
             case protocol.Train(step=step, is_summed=is_summed):
-                return card.move_s + card.optimiser_s + (0.0 if is_summed else gradient_s(step))
+                return card.optimiser_s + (0.0 if is_summed else gradient_s(step))
         return super().takes_s(request)

@@ -186,7 +186,15 @@ class Life:
         self.environment.own_faults = self.learner.own_faults = place.own_faults
         ports = Ports(self.engine, self.learner, self.environment)
         self.loops = Loops(
-            self.stores, ports, 1, None, self._probe, self._on_fatal, pace.has_gpu, needs_consent=lambda *_: ""
+            self.stores,
+            ports,
+            1,
+            None,
+            self._probe,
+            self._on_fatal,
+            pace.has_gpu,
+            needs_consent=lambda *_: "",
+            kept_bytes=pace.kept_bytes,
         )
         if pace.encode_s:
             self._slow_down_publishing(pace.encode_s)

@@ -208,9 +208,8 @@ class Card(msgspec.Struct, frozen=True):
     room: float  # completions that the engine has in flight
     weights_share: float  # of a full decoding step, which fewer completions don't shorten
     refill_s: float  # to rebuild a full engine's KV cache
-    move_s: float  # one copy of the model goes to the card and back
+    load_s: float  # Engine or trainer merge a version, and upload the base model unless the card keeps it.
     optimiser_s: float
-    merge_s: float  # a version's adapters, which a member merges before it computes
     encode_s: float  # a partial gradient
     add_s: float
 
@@ -227,6 +226,7 @@ class Pace(msgspec.Struct, frozen=True):
     follow_s: float = 0.1
     judge_s: float = 0.005
     has_gpu: bool = False  # which engine and learner of a node share
+    kept_bytes: int = 0  # as in a machine's plan
     speeds: tuple[float, ...] = ()  # at which nodes 0, 1 and so on again compute work units; they announce it
     liars: tuple[int, ...] = ()  # nodes whose partial gradients are false
     part_bytes: int = 0

@@ -161,7 +161,8 @@ class EngineScript:
     def __init__(self, setup: drawing.Setup, pace: Pace, gpu: Gpu, engine: ScriptedEngine | None = None) -> None:
         self._engine, self._pace, self._gpu = engine or ScriptedEngine(), pace, gpu
         gpu.engine_awake = pace.has_gpu
-        self.notice = drawing.Planned(Plan(self._engine.name, "cuda")) if pace.has_gpu else None
+        base_bytes = pace.kept_bytes * setup.may_keep_base
+        self.notice = drawing.Planned(Plan(self._engine.name, "cuda", base_bytes=base_bytes)) if pace.has_gpu else None
         self.start_s = pace.engine_start_s
         self._free_at = 0.0
         self.ready = drawing.Ready(self._engine.name, VOCAB_SIZE)
@@ -220,9 +221,11 @@ class LearnerScript:
         self._folders, self._pace, self._held = Folders(Path(setup.states), Path(setup.blobs)), pace, base
         self._weights = base_weights(pace)
         self.start_s = pace.learner_start_s
-        self.ready = learning.Ready(base, "none")
+        self.ready = learning.Ready(base, "cuda" if pace.has_gpu else "none")
 
     def takes_s(self, request: learning.Request) -> float:
+        if isinstance(request, learning.EndTurn):
+            return 0.0
         if isinstance(request, learning.Add):
             return 0.0 if request.unit.parts else self._pace.lot_group_s * len(request.unit.groups)
         if isinstance(request, learning.Train) and self._recipe.plans_sharing and not request.is_summed:
@@ -309,6 +312,8 @@ class LearnerScript:
                 missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}
                 evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
                 return learning.Audited(id, tuple(evidence), tuple(missing))
+            case learning.EndTurn(id):
+                return learning.TurnEnded(id)
             case learning.Checkpoint():
                 return self._save(request, self._held, self._num_steps)
             case _:

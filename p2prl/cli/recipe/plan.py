@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from p2prl.planning.machine import MachinePlan
     from p2prl.recipe import Recipe
 
+TABLE_TOKENS = 256  # The limit of a completion in the table of new recipes.
 SMALL = 3e9  # parameters, up to which 4 bits change nothing in the table
 
 
@@ -38,7 +39,9 @@ SMALL = 3e9  # parameters, up to which 4 bits change nothing in the table
 @click.option("--gpus", default=1, type=click.IntRange(1, 64), help="Plan for this number of GPUs.")
 @click.option("--model", metavar="SOURCE", help="Plan for another model than the recipe's, like hf:Qwen/Qwen3-4B.")
 @click.option("--workers", type=click.IntRange(1, 10**6), help="Predict the speed-up from so many more such machines.")
-@click.option("--table", "as_table", is_flag=True, help="Compare models and GPUs, for a recipe's settings.")
+@click.option(
+    "--table", "as_table", is_flag=True, help="Compare models and GPUs, for new recipes or with RECIPE's settings."
+)
 @json_command
 def plan(
     ctx: click.Context, recipe: str | None, gpu_memory: str | None, gpus: int, model: str | None, workers: int | None,
@@ -58,10 +61,10 @@ def plan(
 
     home = home_of(ctx)
     settings, _ = configs.load(home.config_file, os.environ)
-    chosen, _ = choose_recipe(home, recipe or settings.node.recipe)
     if as_table:
-        echo(gpus_table(chosen))
+        echo(gpus_table(choose_recipe(home, recipe)[0] if recipe else None))
         return
+    chosen, _ = choose_recipe(home, recipe or settings.node.recipe)
     if model is None and not int(chosen.model.hash, 16):  # a template's hash is all zeros
         raise ConfigError(f"{chosen.name} is a template without a model. Name one: --model hf:Qwen/Qwen3-0.6B")
     shape = find_shape(model or chosen.model.source, home.models)
@@ -119,6 +122,7 @@ def plan_text(plan: "MachinePlan") -> str:
     generates = f"yes, with {engine.engine}: {engine.batch_tokens:,} tokens at once, context {engine.context:,}"
     generates += f", on {engine.num_gpus} GPUs together" if engine.num_gpus > 1 else ""
     learns = f"yes, in micro-batches of {plan.pass_tokens:,} tokens"
+    learns += ", with gradient checkpointing" * plan.adds_checkpointing
     millions = plan.num_parameters / 1e6
     lines = [
         f"{plan.recipe}: {millions:,.{0 if millions > 10 else 1}f}M parameters, {plan.training} training, on {where}",
@@ -139,9 +143,12 @@ def plan_text(plan: "MachinePlan") -> str:
     lines.append(table(("memory", *columns), rows, right=(1, 2, 3)))
     if plan.resting.total:
         lines.append(
-            f"engine and learner take turns on the GPU, which takes about {format_duration(plan.turn_s)} a version"
+            f"engine and learner take turns on the GPU, which takes about {format_duration(plan.turn_s)} a version, and "
+            f"moves {size(plan.moved_bytes)} between it and the RAM"
         )
-    if machine.device == "cuda" and (ram_bytes := plan.ram_bytes(plan.role)):
+    if engine.base_bytes:
+        lines.append("the base model stays on the GPU, so a version uploads only its adapter")
+    if machine.device == "cuda" and (ram_bytes := plan.ram_with_base_bytes(plan.role)):
         lines.append(f"beside the GPU, this role needs up to {size(ram_bytes)} of RAM, without versions")
     lines.append("")
     if plan.draw_s:
@@ -242,22 +249,27 @@ def rough_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
 
 
-def table_rows(recipe: "Recipe") -> dict[str, tuple["Recipe", "Shape"]]:
-    """Return the models and ways of training that `gpus_table` compares, by their title."""
+def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Shape"]]:
+    """Return the models and ways of training that `gpus_table` compares, by their title. By default, recipes are new."""
     from p2prl.models.shape import MODELS
+    from p2prl.operations.typical_recipe import typical_recipe
 
     rows = {}
     for name, shape in MODELS.items():
         # Title, training mode, and whether the base model is quantised.
         modes = (("full", "full", False), ("LoRA", "lora", False), ("LoRA, 4 bits", "lora", True))
         for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2]:
-            learner = recipe.learner.model_copy(update={"training": training})
-            variant = recipe.model_copy(update={"learner": learner})
+            if recipe is None:
+                variant = typical_recipe(shape, {"learner.training": training, "sampling.max_new_tokens": TABLE_TOKENS})
+            else:
+                variant = recipe.model_copy(
+                    update={"learner": recipe.learner.model_copy(update={"training": training})}
+                )
             rows[f"{name}, {title}"] = variant, msgspec.structs.replace(shape, is_rounded=is_rounded)
     return rows
 
 
-def gpus_table(recipe: "Recipe") -> str:
+def gpus_table(recipe: "Recipe | None") -> str:
     """Compare models and GPUs in Markdown."""
     from p2prl.planning.machine import KNOWN_GPUS, make_plan
 
@@ -273,4 +285,6 @@ def _cell_text(plan: "MachinePlan") -> str:
     if plan.role == "relay":
         return "no"
     work = {"full": f"all, {rough_duration(plan.alone_s)}", "rollout": "rollouts", "learner": "learns"}
-    return f"{work[plan.role]}, {math.ceil(plan.ram_bytes(plan.role) / 1e9)} GB RAM"
+    return f"{work[plan.role]}, {math.ceil(plan.ram_with_base_bytes(plan.role) / 1e9)} GB RAM" + ", resident" * bool(
+        plan.engine.base_bytes
+    )

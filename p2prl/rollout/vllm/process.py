@@ -41,18 +41,26 @@ def run(
     prune_compiled(Path(setup.models_cache))
     with scratch_folder(Path(setup.models_cache), files.hash.hex()[:16]) as scratch:
         code = asyncio.run(
-            _run(sock, setup, plan, files, weights_of(setup, files, scratch), server or Server, requests)
+            _run(
+                sock,
+                setup,
+                plan,
+                files,
+                weights_of(setup, files, scratch, keeps_base=bool(plan.base_bytes)),
+                server or Server,
+                requests,
+            )
         )
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)  # nothing is left to clear up, and Python takes seconds to unload vLLM's modules
 
 
-def weights_of(setup: Setup, files: ModelFiles, scratch: Path) -> Folders:
+def weights_of(setup: Setup, files: ModelFiles, scratch: Path, *, keeps_base: bool = False) -> Folders:
     """Return what hands versions to vLLM: as its own LoRA adapters ("name"), or as full or merged weights."""
     if setup.lora is not None and setup.adapters == "name":
         return Adapters(files, scratch, setup.lora)
-    return Folders(files, scratch, setup.lora)
+    return Folders(files, scratch, setup.lora, keeps_base=keeps_base)
 
 
 async def _run(

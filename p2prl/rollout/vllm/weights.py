@@ -17,7 +17,7 @@ average, against 6e-6 when merged (ESS ratio 0.9995 and 1.0000 over 16 tokens). 
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -74,6 +74,18 @@ class Merge(msgspec.Struct, frozen=True):
     adapters: str
     lora: Lora
     transposed: dict[str, bool]  # by the name of each adapted weight
+    keeps_base: bool = False
+
+
+def _device() -> str:
+    return "cuda" if torch.cuda.is_available() else "cpu"
+
+
+@cache
+def _kept_base(path: Path, device: str) -> dict[str, torch.Tensor]:
+    """Copy the base model to the device for good. That happens in a reload, and so outside the pools that sleep frees."""
+    torch.cuda.empty_cache()  # A copy that lay within a freed block would keep all of that block reserved.
+    return {name: tensor.to(device) for name, tensor in sorted(map_state(path).items())}
 
 
 def version_tensors(
@@ -83,14 +95,17 @@ def version_tensors(
     file = folder / MERGE_NAME
     spec = msgspec.msgpack.decode(file.read_bytes(), type=Merge) if file.exists() else None
     factors = map_state(Path(spec.adapters)) if spec else {}
-    device = "cuda" if torch.cuda.is_available() else "cpu"
+    device = _device()
+    if spec and spec.keeps_base:
+        kept = _kept_base((folder / WEIGHTS_NAME).resolve(), device)
+        stored = ((name, tensor.clone()) for name, tensor in kept.items())  # A model's loader may change what it gets.
     shared = {}
     for name, tensor in stored:
         if spec and name in spec.transposed:
             pair = factors[name + HALVES[0]], factors[name + HALVES[1]]  # LoRA's A and B
-            tensor = merge(tensor.to(device), pair, spec.lora, spec.transposed[name]).cpu()
+            tensor = merge(tensor.to(device), pair, spec.lora, spec.transposed[name])
         if name in repeated.values():
-            shared[name] = tensor
+            tensor = shared[name] = tensor.to(device) if spec else tensor  # It then crosses the bus once.
         yield name, tensor
     for name, source in repeated.items():
         yield name, shared[source]
@@ -101,8 +116,9 @@ class Folders:
 
     sleep_level = 2  # vLLM discards its weights, and reloads them on waking
 
-    def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None) -> None:
+    def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None, *, keeps_base: bool = False) -> None:
         assert files.folder is not None
+        self._keeps_base = keeps_base
         self._base = files.weights
         self._folder = files.folder
         self._scratch = scratch
@@ -162,7 +178,9 @@ class Folders:
             targets = find_targets(self._module, lora.targets)
             read_pairs(weights, targets, lora.rank)  # refuses a wrong file here, not halfway through vLLM's reload
             transposed = {name: target.transposed for name, target in targets.items()}
-            spec = Merge(adapters=str(weights.absolute()), lora=lora, transposed=transposed)
+            spec = Merge(
+                adapters=str(weights.absolute()), lora=lora, transposed=transposed, keeps_base=self._keeps_base
+            )
             spec_file.write_bytes(msgspec.msgpack.encode(spec))
         link.unlink(missing_ok=True)
         link.symlink_to((weights if lora is None else self._base).absolute())

@@ -91,19 +91,24 @@ def narrow(module: nn.Module) -> None:
             layer.forward = MethodType(forward, layer)
 
 
-def checkpoint_layers(module: nn.Module) -> None:
+def can_checkpoint(module: nn.Module) -> bool:
+    return getattr(module, "supports_gradient_checkpointing", False)
+
+
+def checkpoint_layers(module: nn.Module, *, is_on: bool = True) -> None:
     """Make layers keep only their input and run again in the backward pass.
 
     transformers does so only in training mode; the mode is set on the layers that checkpoint and on nothing inside
     them, so that dropout stays off: the policy that is trained is the one that was sampled from.
     """
     model: Any = module
-    if not getattr(model, "supports_gradient_checkpointing", False):
+    if not can_checkpoint(module):
         raise LearnerError("this model has no gradient checkpointing; set learner.gradient_checkpointing = false")
-    model.gradient_checkpointing_enable({"use_reentrant": False})
+    if not model.is_gradient_checkpointing:  # Each call adds a hook.
+        model.gradient_checkpointing_enable({"use_reentrant": False})
     for layer in module.modules():
         if getattr(layer, "gradient_checkpointing", False):
-            layer.training = True
+            layer.training = is_on
 
 
 def upcast_weight(weight: Tensor, value: Tensor) -> Tensor:

@@ -37,7 +37,8 @@ from p2prl.runtime.accelerator import cpu_dtypes
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.model.adapters import Adapter, adapt, load_adapters, read_adapters
 from p2prl.trainer.model.fast_path_checks import load_for_training, why_no_packing, why_no_prompt_sharing
-from p2prl.trainer.model.layers import checkpoint_layers
+from p2prl.trainer.model.frozen_weights import FrozenWeights
+from p2prl.trainer.model.layers import can_checkpoint, checkpoint_layers
 from p2prl.trainer.model.lm_head import LmHead
 from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate
 from p2prl.trainer.packing import SharedPrefix, packed_states
@@ -127,7 +128,13 @@ class Policy:
         self._halves = torch.nn.ParameterList(halves.values())  # LoRA's A and B, which are not in the module
         self.shards.train(self._trained)
         if self.ranks.count > 1:
+            module.to(home or "cpu")
             self._move(torch.device(home or "cpu"))
+        # Whether the weights wait in the host's memory, while an engine uses the GPU.
+        self.is_offloaded = self.device.type != self.work_device.type
+        self._frozen = None
+        if lora is not None:
+            self._frozen = FrozenWeights(module, self.adapters, self.work_device, takes_turns=self.is_offloaded)
         self.optimiser = self._new_optimiser(version)
         if lora is not None:
             self._reset_adapters()
@@ -243,31 +250,31 @@ class Policy:
 
     @contextlib.contextmanager
     def on_compute_device(self) -> Iterator[None]:
-        """Move the weights to the compute device for the block. The optimiser's state stays where it is."""
+        """Move the trained weights to the compute device for the block. The optimiser's state stays where it is.
+
+        Frozen weights follow at the first forward pass, and stay until `end_turn`.
+        """
         home = self.device
-        is_offloaded = self.is_offloaded  # a move that fails leaves weights on both devices
         try:
-            if is_offloaded:
+            if self.is_offloaded:
                 self._move(self.work_device)
-            if self._is_merge_due:
-                self.merge_adapters()
             yield
         except Exception as error:
             traceback.clear_frames(error.__traceback__)  # they hold the activations, and through those the weights
             raise
         finally:
             self.shards.release()
-            if is_offloaded:
+            if self.is_offloaded:
                 self._move(home)
 
-    @property
-    def is_offloaded(self) -> bool:
-        """Whether the weights wait in the host's memory, while an engine uses the GPU."""
-        return self.device.type != self.work_device.type
+    def end_turn(self, *, keeps_base: bool) -> None:
+        """Take the frozen weights off a shared GPU. `keeps_base`: leave a copy of the base model on the GPU."""
+        if self._frozen is not None:
+            self._is_merge_due |= self.is_offloaded
+            self._frozen.release(keeps_base=keeps_base)
 
     def _move(self, device: torch.device) -> None:
-        self.module.to(device)
-        self._halves.to(device)
+        (self._halves if self.adapters else self.module).to(device)
         self.shards.train(self._trained)
 
     def write_weights(self, path: Path, write: Callable[[Path, Sequence[Payload]], bytes] = write_payloads) -> bytes:
@@ -298,9 +305,28 @@ class Policy:
             return rows.packed_micro_batches(budget)
         return rows.micro_batches(budget, self.shares_prompts)
 
+    @property
+    def may_checkpoint(self) -> bool:
+        """Whether `checkpointing` can save memory. On a CPU, a limit on micro-batches is usually one for speed."""
+        is_on_gpu = self.work_device.type != "cpu"
+        return is_on_gpu and can_checkpoint(self.module) and not self._learner.gradient_checkpointing
+
+    @contextlib.contextmanager
+    def checkpointing(self) -> Iterator[None]:
+        """Use gradient checkpointing within the block, although the recipe does not ask for it."""
+        shares_prompts = self.shares_prompts
+        self.shares_prompts &= self.packs_sequences  # Checkpointed layers keep no KV cache.
+        checkpoint_layers(self.module)
+        try:
+            yield
+        finally:
+            checkpoint_layers(self.module, is_on=False)
+            self.shares_prompts = shares_prompts
+
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
         """Within, the module computes in the recipe's precision, and returns the inputs of `head`."""
+        self._merge_if_due()
         autocast = torch.autocast(self.device.type, torch.bfloat16) if self.compute == "bfloat16" else None
         with self.head.cut(), autocast or contextlib.nullcontext():
             yield
@@ -365,12 +391,17 @@ class Policy:
     def merge_adapters(self) -> None:
         """Make the module run on the trained parameters, after these have changed.
 
-        An offloaded policy does that when it next computes, since the CPU would need many seconds for each version.
+        An offloaded policy does that only before its next forward pass, since each merge may have to upload the base model.
         """
         self.shards.release()
         self._is_merge_due = True
-        if self.is_offloaded:
+        if not self.is_offloaded:
+            self._merge_if_due()
+
+    def _merge_if_due(self) -> None:
+        if self._frozen is None or not self._is_merge_due:
             return
+        self._frozen.upload()
         for adapter in self.adapters.values():
             adapter.update()
         self._is_merge_due = False

@@ -1,0 +1,40 @@
+"""Count the bytes that cross between RAM and a GPU in a step, and estimate the time of that and of merging. Pure.
+
+`bin/bench fake-gpu` compares these counts with those of the real code.
+"""
+
+from p2prl.models.shape import Shape
+from p2prl.planning.engine import Plan
+from p2prl.planning.trainer import (
+    GRADIENT_BYTES,
+    OPTIMISER_BYTES,
+    WEIGHT_BYTES,
+    model_bytes,
+    num_in_layers,
+    num_trained,
+)
+from p2prl.recipe.sections import LearnerSection
+
+BUS_BYTES = 10e9  # per second, between RAM and GPU
+ADAPTER_BYTES = 4  # A trainer holds its adapters in float32.
+MERGE_BYTES = 80  # The passes of `models.lora.merge` read and write so many bytes of the GPU's memory for each weight.
+
+
+def engine_bytes(shape: Shape, learner: LearnerSection, engine: Plan) -> int:
+    """Return the bytes of loading a version."""
+    is_base_uploaded = learner.training == "lora" and not engine.base_bytes
+    return WEIGHT_BYTES * (num_trained(shape, learner) + is_base_uploaded * shape.size)
+
+
+def trainer_bytes(shape: Shape, learner: LearnerSection, *, keeps_base: bool, is_shared: bool = False) -> int:
+    """Return the bytes of a turn. A step that `is_shared` has two requests, between which its gradient lies in RAM."""
+    is_lora = learner.training == "lora"
+    value_bytes = ADAPTER_BYTES if is_lora else WEIGHT_BYTES
+    round_trips = value_bytes + OPTIMISER_BYTES + is_shared * (value_bytes + GRADIENT_BYTES)
+    uploaded = model_bytes(shape, learner) if is_lora and not keeps_base else 0
+    return uploaded + (2 * round_trips + value_bytes) * num_trained(shape, learner)
+
+
+def merge_s(shape: Shape, learner: LearnerSection, bytes_per_s: float) -> float:
+    """Return the time in which a GPU with this memory bandwidth merges a version's adapters."""
+    return MERGE_BYTES * num_in_layers(shape) / bytes_per_s if learner.training == "lora" else 0.0
