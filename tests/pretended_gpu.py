@@ -42,6 +42,7 @@ def process() -> ProcessPoolExecutor:
 
 def install() -> None:
     _setup_privateuseone_for_python_backend(NAME)
+    getattr(torch, NAME).get_amp_supported_dtype = lambda: [torch.float16]  # Gradient checkpointing asks for it.
     # module.to() keeps tied weights tied, as with a real GPU.
     torch.__future__.set_swap_module_params_on_conversion(True)
     torch.Generator = Generator

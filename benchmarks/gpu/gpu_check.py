@@ -24,7 +24,7 @@ import torch
 import transformers
 
 from benchmarks.gpu.gpu_assumptions import check_assumptions
-from benchmarks.gpu.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case, Turn
+from benchmarks.gpu.gpu_turn import CHECKPOINTS, CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, UPLOADS, Case, Turn
 from p2prl.cli.node.doctor import check_gpu
 from p2prl.engines import GIB, TRANSFORMERS, VLLM, installed
 from p2prl.runtime.accelerator import gpus
@@ -41,7 +41,9 @@ COLUMNS = {
     "engine_planned": ("engine's plan, GiB", GIB), "engine_used": ("used", GIB),
     "learner_planned": ("learner's plan, GiB", GIB), "learner_used": ("used", GIB), "pass_tokens": ("pass, tokens", 1),
     "step_planned_s": ("step's plan, s", 1), "step_s": ("took", 1), "optim_s": ("optimiser", 1),
-    "publish_s": ("publishing", 1), "sleep_s": ("sleeps, s", 1), "wake_s": ("wakes, s", 1),
+    "publish_s": ("publishing", 1), "end_turn_s": ("frees the card, s", 1), "sleep_s": ("sleeps, s", 1),
+    "wake_planned_s": ("waking's plan, s", 1), "wake_s": ("took", 1), "kept_bytes": ("resident, GiB", GIB),
+    "draw_planned_s": ("generation's plan, s", 1), "draw_s": ("took", 1),
     "log_ratio": ("log-probs differ", 1),
 }  # fmt: skip
 
@@ -101,9 +103,10 @@ def trials(shapes: Sequence[Shape], engines: Collection[str], num_gpus: int) -> 
     plain, best = TRANSFORMERS.name, VLLM.name if VLLM.name in engines else TRANSFORMERS.name
     small = [Case(plain, "full"), Case(plain, "lora")] if best != plain else []
     small += [Case(plain, "lora", SMALL), Case(best, "full", CROWDED), Case(best, "lora", OPTIONS)]
+    small += [Case(best, "lora", UPLOADS), Case(best, "lora", CHECKPOINTS)]
     if num_gpus > 1:
         small += [Case(best, "full", SEVERAL), *([Case(best, "lora", SPLIT)] if best != plain else [])]
-    first = [(shape, Case(best, training)) for shape in shapes for training in ("full", "lora")]
+    first = [(shape, Case(best, training)) for shape in shapes for training in ("lora", "full")]
     if num_gpus > 1 and len(shapes) > 1:  # which may fit only because they divide it
         first.append((shapes[-1], Case(best, "full", SEVERAL)))
     return first + [(shapes[0], case) for case in small]

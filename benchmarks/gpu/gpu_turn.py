@@ -11,6 +11,7 @@ import contextlib
 import os
 import time
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -22,10 +23,11 @@ from p2prl.models.load import ROUNDED, ModelFiles, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import find_shape
 from p2prl.planning.engine import SHARE, Plan
-from p2prl.planning.machine import GPU_OVERHEAD, plan_node
+from p2prl.planning.machine import GPU_OVERHEAD, USUAL_LENGTH, plan_node
 from p2prl.planning.trainer import MicroBatchSize, learner_memory_use
-from p2prl.recipe import Recipe, find
-from p2prl.recipe.sections import ModelSection, SamplingSection
+from p2prl.recipe import REVISION, Recipe, find
+from p2prl.recipe.presets import HUB_OBJECTIVE
+from p2prl.recipe.sections import ModelSection, ObjectiveSection, SamplingSection
 from p2prl.records import Group, Trajectory, Version
 from p2prl.rollout import messages
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_child
@@ -45,6 +47,8 @@ MAKER = "12D3KooW" + "A" * 44
 SMALL = "small card"  # the engine in int8, the learner's base in 4 bits
 CROWDED = "crowded"  # another program has half of the GPU when the engine starts, and most of it in the learner's turn
 OPTIONS = "options"  # dictated draws, adapters by name, exact score norms
+UPLOADS = "uploads"  # LoRA's base model does not stay on the card, although it would fit
+CHECKPOINTS = "checkpointing"  # The trainer has no room for a whole completion.
 SEVERAL = "several GPUs"  # each has an engine, and all learn together
 SPLIT = "split engine"  # the model lies on several GPUs, since none has room for it
 
@@ -88,13 +92,14 @@ class Turn:
             found["sleep_s"], _ = await timed(self._engine.request(messages.Sleep, timeout_s=STEP_S))
             with crowded(self._quarter_pass_bytes()) if self._case.special == CROWDED else contextlib.nullcontext():
                 first = await self._step(drawn, 0, DeltaBase(base, str(self._files.weights)))
-            found["wake_s"], _ = await timed(self._load(Path(first.path), first.version))
+            await self._load(Path(first.path), first.version)
             kept = await waiting
             if isinstance(kept, messages.Outdated):  # it had not begun
                 kept = await self._draw(first.version, 1)
             await self._engine.request(messages.Sleep, timeout_s=STEP_S)
             async with watched(before, found, "learner_used"):
                 second = await self._step(kept, 1, DeltaBase(first.version, first.path))
+            found["wake_s"], _ = await timed(self._load(Path(second.path), second.version))
         finally:
             await asyncio.gather(self._engine.stop(), self._learner.stop())
         return found | self._of_step(second) | {"versions_in_answers": len(kept.versions)}
@@ -106,6 +111,8 @@ class Turn:
             lora=lora_of(recipe), group_size=GROUP_SIZE, max_new_tokens=recipe.max_completion_tokens,
             dtype="int8" if case.special == SMALL else "auto", splits=case.special == SPLIT,
             dictated=case.special == OPTIONS, adapters="name" if case.special == OPTIONS else "merged",
+            may_keep_base=bool(self.plan.kept_bytes) and not case.special, trainer_bytes=self.plan.kept_bytes,
+            num_groups=GROUPS,
         )  # fmt: skip
         rooms = {
             CROWDED: self.plan.hardware.machine.free_bytes // 2,
@@ -129,7 +136,7 @@ class Turn:
         plan, tokens = self._engine_plan, GROUPS * GROUP_SIZE * (PROMPT_TOKENS + self._recipe.max_completion_tokens)
         filled = min(1.0, tokens / plan.batch_tokens) if plan.engine == engines.TRANSFORMERS.name else 1.0
         overhead = engines.find(plan.engine).on[plan.device].overhead_bytes
-        return plan.weights_bytes + int(filled * plan.cache_bytes) + overhead
+        return plan.weights_bytes + plan.base_bytes + int(filled * plan.cache_bytes) + overhead
 
     def _quarter_pass_bytes(self) -> int:
         parts = learner_memory_use(self._shape, self._recipe.learner, PASS_TOKENS // 4)
@@ -153,7 +160,8 @@ class Turn:
         recipe, cache = self._recipe.model_dump_json(by_alias=True), str(self._cache)
         folders = [str(self._folder / name) for name in ("states", "blobs", "checkpoints")]
         num_ranks = 0 if self._case.special == SEVERAL else 1
-        limits = {"pass_tokens": self.plan.pass_limit, "num_ranks": num_ranks}
+        pass_tokens = PROMPT_TOKENS if self._case.special == CHECKPOINTS else self.plan.pass_limit
+        limits = {"pass_tokens": pass_tokens, "num_ranks": num_ranks}
         setup = learning.Setup(recipe, cache, *folders, self._threads, shares_gpu=True, **limits)
         self._found["learner_device"] = (await self._learner.start(setup, timeout_s=START_S)).device
 
@@ -167,6 +175,8 @@ class Turn:
         reply = await self._learner.request(lambda number: learning.Train(number, given), timeout_s=STEP_S)
         if not isinstance(reply, learning.Trained):
             raise Wrong(f"the step failed: {reply.message}")
+        end_turn = partial(learning.EndTurn, keeps_base=bool(self._engine_plan.base_bytes))
+        self._found["end_turn_s"], _ = await timed(self._learner.request(end_turn, timeout_s=STEP_S))
         check_step(reply.report, self._recipe.max_completion_tokens)
         for content in reply.report.contents:
             if content.kind == DELTA:  # of changes that were found on the GPU; raises unless it gives the version
@@ -180,8 +190,15 @@ class Turn:
         passes = MicroBatchSize(self._folder / "checkpoints", self._found["learner_device"], self.plan.pass_tokens)
         return {name: report.metrics[name] for name in ("gradient_s", "optim_s", "publish_s", "loss", "ess_ratio")} | {
             "learned_tokens_s": report.num_tokens / report.metrics["gradient_s"],
-            "learner_planned": self.plan.learner_memory.total + GPU_OVERHEAD,  # with what a sleeping engine leaves
-            "step_planned_s": self.plan.learn_s,
+            # The last two terms are what a sleeping engine leaves.
+            "learner_planned": self.plan.learner_memory.total + GPU_OVERHEAD + self._engine_plan.base_bytes,
+            "kept_bytes": self._engine_plan.base_bytes,
+            # These completions have their full length.
+            "draw_planned_s": self.plan.draw_s / USUAL_LENGTH,
+            "step_planned_s": (self.plan.learn_s - self.plan.turn_s) / USUAL_LENGTH
+            + self.plan.turn_s
+            - self.plan.load_s,
+            "wake_planned_s": self.plan.load_s,
             "step_s": report.wall_s,
             "pass_tokens": passes.tokens,
             "log_ratio": mean_log_ratio(report),
@@ -192,15 +209,15 @@ def recipe_of(source: str, files: ModelFiles, case: Case, answer_tokens: int) ->
     recipe, _ = find("addition")
     learner = {
         "training": case.training, "compute": "bfloat16", "micro_batch_tokens": PASS_TOKENS, "learning_rate": 1e-6,
-        "groups_per_step": GROUPS,
+        "groups_per_step": GROUPS, "lora": recipe.learner.lora.model_copy(update={"rank": 4}),
     }  # fmt: skip
+    with_norms = recipe.objective.model_copy(update={"baseline": "min_variance"})
     return recipe.model_copy(
         update={
+            "revision": REVISION,
             "model": ModelSection(source=source, hash=files.hash.hex()),
             "sampling": SamplingSection(group_size=GROUP_SIZE, max_new_tokens=answer_tokens),
-            "objective": recipe.objective.model_copy(
-                update={"baseline": "min_variance"} if case.special == OPTIONS else {}
-            ),
+            "objective": with_norms if case.special == OPTIONS else ObjectiveSection.model_validate(HUB_OBJECTIVE),
             "learner": recipe.learner.model_copy(update=learner),
         }
     )

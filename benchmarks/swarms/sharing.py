@@ -46,6 +46,7 @@ SIMULATED_KEYS = (
     "part_share",
     "surplus",
     "batch_growth",
+    "training",
 )
 WARM_UP = 4  # versions
 

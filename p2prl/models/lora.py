@@ -146,11 +146,12 @@ def merge(base: Tensor, pair: Pair, lora: Lora, transposed: bool = False) -> Ten
     right = right.contiguous()
     row_keys, column_keys = _residual_keys(result)
     for part, rows, keys in zip(result.split(height), left.split(height), row_keys.split(height), strict=True):
-        merged = (rows @ right).mul_(lora.scale).add_(part.double()).float()
         if lora.random_residuals:
-            residuals = (keys * column_keys).bitwise_and_(_LOW_BITS)
-            merged.view(torch.int32).add_(residuals).bitwise_and_(~_LOW_BITS)
-        part.copy_(merged)
+            bits = part.double().addmm_(rows, right, alpha=lora.scale).float().view(torch.int32)
+            bits.add_((keys * column_keys).bitwise_and_(_LOW_BITS))
+            part.view(torch.int16).copy_(bits.bitwise_right_shift_(16))
+        else:
+            part.copy_((rows @ right).mul_(lora.scale).add_(part.double()).float())
     return result
 
 

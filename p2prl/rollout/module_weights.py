@@ -55,9 +55,9 @@ class ModuleWeights:
         self.num_values = sum(map(math.prod, shapes))
         self.move(self.device)
 
-    def pack(self) -> bool:
-        """Hold float32 matrices in packed float16 from now on, and return whether any can be held so."""
-        self._packed = pack_layers(self.module)
+    def pack(self, *, is_short: bool = False) -> bool:
+        """Hold float32 matrices packed from now on, for short completions or others. Return whether any can be."""
+        self._packed = pack_layers(self.module, is_short=is_short)
         return bool(self._packed)
 
     def unpack(self) -> None:

@@ -47,6 +47,7 @@ from p2prl.rollout.engine import (
 )
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
+from p2prl.rollout.packed_weights import SHORT_TOKENS
 from p2prl.runtime.accelerator import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
@@ -63,7 +64,7 @@ class Shortcuts(NamedTuple):
     splits: bool = True  # a long prompt fills the cache in several passes
     caches: bool = True  # else each token takes a pass over the whole text
     compiles: bool = False  # the decoding step, on a GPU
-    packs: bool = False  # weights into float16, on a CPU
+    packs: bool = False  # the weights, on a CPU
 
 
 CONFIGURATIONS = {  # what the probe falls back to, fastest first, with what each switches off
@@ -97,6 +98,7 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
         stops=stops,
         is_probed=files.folder is not None,
         may_compile=setup.compiles,
+        has_short_completions=setup.max_new_tokens <= SHORT_TOKENS,
     )
 
 
@@ -111,6 +113,7 @@ class TransformersEngine(Engine):
         stops: StopStrings | None = None,
         is_probed: bool = False,
         may_compile: bool = True,
+        has_short_completions: bool = False,
     ) -> None:
         """Only an engine that `is_probed` before its first request compiles its step or packs its weights."""
         self._weights = weights
@@ -140,7 +143,7 @@ class TransformersEngine(Engine):
         self._shortcuts = Shortcuts(
             slots=slots,
             compiles=is_probed and slots and may_compile and can_capture(self._module, self._device),
-            packs=is_probed and slots and weights.pack(),
+            packs=is_probed and slots and weights.pack(is_short=has_short_completions),
         )
         self._compiled = CompiledStep(self._module) if self._shortcuts.compiles else None
         self._is_probing = False

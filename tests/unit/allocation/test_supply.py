@@ -40,13 +40,13 @@ def test_scoring_takes_at_most_a_third_of_the_leaders_cores():
     assert controller.supply.batches_per_step >= NEARLY * controller.supply.affordable
 
 
-@pytest.mark.parametrize(("on_gpu", "least"), [(False, [2, 1, 1]), (True, [8, 4, 1])])
-def test_a_worker_samples_more_groups_at_once_only_while_they_are_quick(on_gpu, least):
+@pytest.mark.parametrize(("on_gpu", "least", "most"), [(False, [2, 1, 1], 8), (True, [None] * 3, None)])
+def test_a_cpu_samples_more_groups_at_once_only_while_they_are_quick(on_gpu, least, most):
     window = SamplingWindow(RECIPE)
     assert [window.max_groups(size, on_gpu=on_gpu) for size in (8, 16, 64)] == least
     for _ in range(30):
         window.finished(num_versions=0)
-    assert window.max_groups(8, on_gpu=on_gpu) == 8
+    assert window.max_groups(8, on_gpu=on_gpu) == most
     for _ in range(30):
         window.finished(num_versions=2)
     assert [window.max_groups(size, on_gpu=on_gpu) for size in (8, 16, 64)] == least

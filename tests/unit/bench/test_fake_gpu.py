@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from benchmarks.gpu.fake_gpu import PROCESSES, cells, fake_process, faults, measure
+from benchmarks.gpu.fake_gpu import PROCESSES, SMALL_BYTES, cells, fake_process, faults, measure
 from p2prl.errors import ConfigError
 from p2prl.operations.gpus import hypothetical_hardware
 from p2prl.planning.machine import GPU_OVERHEAD, make_plan
@@ -24,9 +24,17 @@ def gpu():
 
 
 @pytest.fixture(scope="module")
-def runs():
-    """The measured stages by their settings, which many cells share."""
-    return {}
+def stages_of(gpu):
+    """Measures a process once for the settings that many cells share."""
+    runs = {}
+
+    def measured(cell, process):
+        settings = cell.settings(process)
+        if settings not in runs:
+            runs[settings] = gpu.submit(measure, cell, process).result()
+        return runs[settings]
+
+    return measured
 
 
 @pytest.mark.parametrize(
@@ -37,20 +45,40 @@ def runs():
         if CELLS[name].plan.role != "relay"
     ],
 )
-def test_a_cell_stays_within_its_plan(gpu, runs, name):
+def test_a_cell_stays_within_its_plan(stages_of, name):
     cell = CELLS[name]
     for process in PROCESSES[cell.plan.role]:
-        settings = cell.settings(process)
-        if settings not in runs:
-            runs[settings] = gpu.submit(measure, cell, process).result()
-        stages = runs[settings]
+        stages = stages_of(cell, process)
         assert not list(faults(cell, process, stages))
         for stage in stages:
             if stage.name in ("generate", "step", "wake"):
                 assert stage.card_bytes > 0.7 * (cell.limits(process)[0] - GPU_OVERHEAD)
                 assert stage.uses_tensor_cores
-        if process == "trainer":
+        if process == "trainer" and cell.plan.training == "full":  # A frozen base model only maps its file.
             assert stages[-1].ram_bytes > 0.9 * cell.plan.resting.total
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("name", "limit"),
+    [
+        ("Qwen3 1.7B, LoRA, 24 GB", 1 / 5),
+        ("Qwen3 1.7B, LoRA, 12 GB", 3),
+        pytest.param("Qwen3 4B, LoRA, 12 GB", 3, marks=pytest.mark.long),
+    ],
+)
+def test_a_lora_step_moves_little_and_no_frozen_weight_comes_back(stages_of, name, limit):
+    cell = CELLS[name]
+    plan = cell.plan
+    turns = [stage for stage in stages_of(cell, "trainer") if stage.name in ("step", "shared step")]
+    stages = [*stages_of(cell, "engine"), *stages_of(cell, "vllm")]
+    loads = [stage.moved_bytes for stage in stages if stage.name in ("wake", "update")]
+    assert plan.role == "full" and (len(turns), len(loads)) == (2, 3)
+    assert max(turn.moved_bytes for turn in turns) + max(loads) <= limit * plan.model_bytes
+    assert turns[0].moved_bytes + max(loads) == pytest.approx(plan.moved_bytes, abs=SMALL_BYTES)
+    assert max(stage.down_bytes for stage in stages) < 10**6
+    # Adapters, their gradient and their optimiser come back, with 26 bytes for each of a version's two.
+    assert max(turn.down_bytes for turn in turns) < 14 * plan.version_bytes
 
 
 def test_cells_have_the_role_and_ram_of_the_table_which_assumes_vllm():

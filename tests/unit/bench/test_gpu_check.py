@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from benchmarks.gpu import gpu_check, gpu_turn
-from benchmarks.gpu.gpu_turn import CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, Case
+from benchmarks.gpu.gpu_turn import CHECKPOINTS, CROWDED, OPTIONS, SEVERAL, SMALL, SPLIT, UPLOADS, Case
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.rollout import engine_process, messages
 from p2prl.rollout.module_weights import ModuleWeights
@@ -77,12 +77,12 @@ def test_a_turn_of_one_gpu_for_both(in_threads: None, tmp_path: Path) -> None:
     found = json.loads((tmp_path / "gpu-check.json").read_text())["found"]
     assumptions = json.loads((tmp_path / "gpu-check.json").read_text())["machine"]["assumptions"]
     assert code == 0 and list(assumptions.values()) == ["holds"] * 7, (found, assumptions)
-    assert [each["special"] for each in found] == ["", "", SMALL, CROWDED, OPTIONS]
+    assert [each["special"] for each in found] == ["", "", SMALL, CROWDED, OPTIONS, UPLOADS, CHECKPOINTS]
     for each in found:
         assert each["learned_tokens_s"] > 0 and 0.5 < each["ess_ratio"] <= 1.001
     assert found[0]["learner_planned"] != found[1]["learner_planned"]
     assert "in int8" in found[2]["engine_plan"]
-    assert (tmp_path / "gpu-check.md").read_text().count("| tiny | transformers |") == 5
+    assert (tmp_path / "gpu-check.md").read_text().count("| tiny | transformers |") == 7
 
 
 async def test_an_engine_that_wakes_with_other_weights_is_found(
@@ -112,7 +112,7 @@ def begun_after_the_turn(draw: Any) -> Any:
 
 def test_what_there_was_no_time_for_is_listed(tmp_path: Path) -> None:
     wanted = gpu_check.trials(gpu_check.QWEN3, {"transformers", "vllm"}, 2)
-    assert {case.special for _, case in wanted} == {"", SMALL, CROWDED, OPTIONS, SEVERAL, SPLIT}
+    assert {case.special for _, case in wanted} == {"", SMALL, CROWDED, OPTIONS, UPLOADS, CHECKPOINTS, SEVERAL, SPLIT}
     assert (gpu_check.QWEN3[-1], ("vllm", "full", SEVERAL)) in wanted
     assert asyncio.run(gpu_check.report(wanted, -1, 12, tmp_path)) == 0
     assert (tmp_path / "gpu-check.md").read_text().count("no time was left") == len(wanted)

@@ -1,4 +1,4 @@
-"""Packed float16 weights give the log-probs of float32, under every version."""
+"""Packed weights give the log-probs of float32, under every version."""
 
 import numpy as np
 import pytest
@@ -27,9 +27,10 @@ def random_gpt2(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [random_llama, random_gpt2])
-def test_packed_weights_follow_versions_and_can_be_switched_off(monkeypatch, tmp_path, make):
+@pytest.mark.parametrize(("is_short", "kernel"), [(False, "linear_dynamic_fp16"), (True, "_linear_pointwise")])
+def test_packed_weights_follow_versions_and_can_be_switched_off(monkeypatch, tmp_path, make, is_short, kernel):
     monkeypatch.setattr(packed_weights, "MIN_VALUES", 1)
-    engine = TransformersEngine(ModuleWeights(make(0)), (), 0, is_probed=True)
+    engine = TransformersEngine(ModuleWeights(make(0)), (), 0, is_probed=True, has_short_completions=is_short)
     for step in (1, 2, 3):
         plain = make(step)
         write_state(plain, tmp_path / "weights")
@@ -39,7 +40,7 @@ def test_packed_weights_follow_versions_and_can_be_switched_off(monkeypatch, tmp
             next(filter(None, engine.configurations()))
         with torch.autograd.profiler.profile() as profile:
             ((completion,),) = engine.generate([[5, 6, 7]], 1, FREE, 0).completions
-        assert any("linear_dynamic_fp16" in event.name for event in profile.function_events) == (step < 3)
+        assert any(kernel in event.name for event in profile.function_events) == (step < 3)
         expected = plain_logprobs(plain, [5, 6, 7], completion, FREE)
         np.testing.assert_allclose(np.frombuffer(completion.logprobs, "<f4"), expected, atol=1e-4, rtol=0)
 

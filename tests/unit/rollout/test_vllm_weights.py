@@ -55,8 +55,9 @@ def test_it_holds_all_weights_of_the_version_and_the_output_head_beside_the_embe
         assert torch.equal(value, source), name
 
 
-def test_adapters_become_whole_weights_by_the_learners_rule(files: ModelFiles, tmp_path: Path) -> None:
-    folders = Folders(files, tmp_path / "scratch", LORA)
+@pytest.mark.parametrize("keeps_base", [False, True])
+def test_adapters_become_whole_weights_by_the_learners_rule(files: ModelFiles, tmp_path: Path, keeps_base) -> None:
+    folders = Folders(files, tmp_path / "scratch", LORA, keeps_base=keeps_base)
     folders.first()
     module = LlamaForCausalLM.from_pretrained(files.folder)
     ((name, target),) = find_targets(module, LORA.targets).items()

@@ -1,6 +1,7 @@
-"""A trainer that shares its GPU gives all of the memory back, after every kind of request and failure."""
+"""A trainer that shares its GPU gives all of the memory back, at the end of every kind of turn."""
 
 import gc
+import itertools
 from unittest.mock import patch
 
 import pytest
@@ -33,7 +34,7 @@ def run_out_of_memory(*_, **__):
 
 def held_when_emptied(case, folder):
     """Return the kind of reply, and the values on the GPU when torch's cache was last emptied."""
-    recipe = find("addition-lora" if case == "failed move" else "addition")[0]
+    recipe = find("addition-lora" if case in ("failed move", "adapters") else "addition")[0]
     policy = Policy.load(recipe, folder, pretended_gpu.NAME, offloads=True)
     trainer = Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=64)
     completions = torch.arange(12).view(1, 4, 3)
@@ -55,6 +56,7 @@ def held_when_emptied(case, folder):
     request = protocol.Add(0, step, True) if case == "sum" else request
     with patch.multiple(torch.cuda, empty_cache=count, is_available=lambda: True):
         reply = reply_to(trainer, request)
+        assert reply_to(trainer, protocol.EndTurn(1)) == protocol.TurnEnded(1)
     assert not isinstance(reply, protocol.UntrainableBatch), reply.message
     return type(reply), held[-1]
 
@@ -63,6 +65,7 @@ def held_when_emptied(case, folder):
     ("case", "reply"),
     [
         ("step", protocol.Trained),
+        ("adapters", protocol.Trained),
         ("gradient", protocol.Computed),
         ("sum", protocol.Added),
         ("failed step", protocol.Failed),
@@ -73,30 +76,68 @@ def test_nothing_is_left_on_the_gpu(gpu, tmp_path, case, reply):
     assert gpu.submit(held_when_emptied, case, tmp_path).result() == (reply, 0)
 
 
-def shared_adapter_step(folder, offloads):
-    """Return the version after a shared step on followed adapters, and the devices on which they were merged."""
+def adapter_trainer(folder, offloads=True, pass_tokens=64):
     recipe = find("addition-lora")[0]
     learner = recipe.learner.model_copy(update={"committee": 2, "part_share": 1.0})
-    recipe = recipe.model_copy(update={"revision": 2, "learner": learner})
-    policies = [Policy.load(recipe, folder, pretended_gpu.NAME, offloads=offloads) for _ in range(2)]
-    first, second = (Trainer(recipe, each, Folders(folder, folder), folder / "checkpoints", 1, 64) for each in policies)
-    completions = torch.arange(24).view(2, 4, 3) % 11
-    given = torch.arange(8).view(2, 4), completions, -torch.ones(completions.shape)
-    report = first.handle(protocol.Train(0, step_run.step_of(policies[0], *given))).report
-    devices = set()
-    update = Adapter.update
-    with patch.object(Adapter, "update", lambda self: (devices.add(self.a.device.type), update(self))):
-        second.handle(protocol.Follow(0, report.path, report.version))
-        step = step_run.step_of(policies[1], *given)
-        own, theirs = (unit_of(step, [name]) for name in step.group_ids)
-        first.handle(protocol.Compute(0, theirs, str(folder / "part")))
-        second.handle(protocol.Add(0, own, True))
-        second.handle(protocol.Add(0, replace(theirs, parts=(PartFile(str(folder / "part"), 1),)), False))
-        report = second.handle(protocol.Train(0, step, is_summed=True)).report
+    recipe = recipe.model_copy(update={"revision": 3, "learner": learner})
+    policy = Policy.load(recipe, folder, pretended_gpu.NAME, offloads=offloads)
+    return policy, Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", 1, pass_tokens)
+
+
+def step_for(policy, length=3):
+    completions = torch.arange(8 * length).view(2, 4, length) % 11
+    return step_run.step_of(policy, torch.arange(8).view(2, 4), completions, -torch.ones(completions.shape))
+
+
+def shared_adapter_step(folder, offloads, keeps_base):
+    """Return the report of a checked, shared step, and where the base lay in each of the leader's merges."""
+    policy, leader = adapter_trainer(folder, offloads)
+    _, member = adapter_trainer(folder, offloads)
+    report = leader.handle(protocol.Train(0, step_for(policy))).report
+    leader.handle(protocol.EndTurn(0, keeps_base))
+    member.handle(protocol.Follow(0, report.path, report.version))
+    step = step_for(policy)
+    own, theirs = (unit_of(step, [name]) for name in step.group_ids)
+    path = str(folder / "part")
+    member.handle(protocol.Compute(0, theirs, path))
+    merges = []
+    adapter = next(iter(policy.adapters.values()))
+    adapter.update = lambda: (merges.append((adapter.base.device.type, adapter.a.device.type)), Adapter.update(adapter))
+    theirs = replace(theirs, parts=(PartFile(path, 1),))
+    leader.handle(protocol.Add(0, own, True))
+    leader.handle(protocol.Check(0, theirs, path))
+    leader.handle(protocol.Add(0, theirs, False))
+    report = leader.handle(protocol.Train(0, step, is_summed=True)).report
     assert report.metrics["grad_norm"] > 0
-    return report.version, report.log_ratios, devices
+    leader.handle(protocol.EndTurn(0))
+    assert adapter.base.is_cpu and all(weight.is_cpu == offloads for weight in policy.module.parameters())
+    return (report.version, report.log_ratios), merges
 
 
-def test_offloaded_adapters_are_merged_on_the_gpu_with_the_same_result(gpu, tmp_path):
-    resident, offloaded = (gpu.submit(shared_adapter_step, tmp_path, offloads).result() for offloads in (False, True))
-    assert offloaded == resident and "cpu" not in offloaded[-1]
+def test_a_shared_step_merges_once_on_the_gpu_and_has_one_result_wherever_the_base_lies(gpu, tmp_path):
+    results = set()
+    for offloads, keeps_base in itertools.product((False, True), repeat=2):
+        result, merges = gpu.submit(shared_adapter_step, tmp_path, offloads, keeps_base).result()
+        assert merges == [(pretended_gpu.NAME if keeps_base else "cpu", pretended_gpu.NAME)]
+        results.add(result)
+    assert len(results) == 1
+
+
+def long_and_short_step(folder, pass_tokens):
+    """Return each step's gradient norm, and whether its layers were checkpointed."""
+    policy, trainer = adapter_trainer(folder, pass_tokens=pass_tokens)
+    layer = policy.module.model.layers[0]
+    results = []
+    seen = []
+    layer.register_forward_pre_hook(lambda *_: seen.append(layer.training and layer.gradient_checkpointing))
+    for length in (12, 3):
+        seen.clear()
+        report = trainer.handle(protocol.Train(0, step_for(policy, length))).report
+        results.append((report.metrics["grad_norm"], any(seen)))
+    return tuple(zip(*results, strict=True))
+
+
+def test_layers_are_checkpointed_only_while_a_sequence_does_not_fit(gpu, tmp_path):
+    roomy, tight = (gpu.submit(long_and_short_step, tmp_path, tokens).result() for tokens in (256, 12))
+    assert (roomy[1], tight[1]) == ((False, False), (True, False))
+    assert tight[0] == pytest.approx(roomy[0], rel=1e-3)

@@ -1,0 +1,77 @@
+"""Plans of home GPUs for what `recipe new` writes."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2prl.config import NodeConfig
+from p2prl.engines import BUILT_IN
+from p2prl.models.shape import MODELS
+from p2prl.operations.training_choice import choose_training
+from p2prl.operations.typical_recipe import typical_recipe
+from p2prl.planning import machine
+from p2prl.planning.engine import Machine, Wish
+from p2prl.planning.machine import GPU_OVERHEAD, Hardware, make_plan, plan_node
+
+RECIPES = {name: typical_recipe(shape, {"sampling.max_new_tokens": 256}) for name, shape in MODELS.items()}
+
+
+def card(free_gb, **values):
+    return Hardware(Machine("cuda", int(free_gb * 1e9), frozenset(BUILT_IN), **values), 2**40)
+
+
+def planned(model, hardware, **wish):
+    return make_plan(RECIPES[model], MODELS[model], hardware, Wish(**wish))
+
+
+@given(st.floats(4, 100), st.sampled_from(list(MODELS)), st.sampled_from(list(BUILT_IN)))
+def test_each_turn_fits_beside_what_the_other_process_leaves(free_gb, model, engine):
+    plan = planned(model, card(free_gb), engine=engine)
+    if plan.role == "full":
+        assert plan.learner_memory.total + plan.engine.base_bytes + GPU_OVERHEAD <= free_gb * 1e9
+        assert plan.engine_memory.total + plan.kept_bytes <= 0.85 * free_gb * 1e9
+        assert bool(plan.kept_bytes) == bool(plan.engine.base_bytes)
+        assert plan.moved_bytes <= (1 / 5 if plan.kept_bytes else 3) * plan.model_bytes
+
+
+def test_the_base_stays_only_where_a_batch_is_still_generated_at_once():
+    model = "Qwen3 1.7B"
+    assert all(planned(model, card(22.8), engine=engine).kept_bytes for engine in BUILT_IN)
+    assert not planned(model, card(24), named_adapters=True).kept_bytes
+    long = typical_recipe(MODELS[model], {"sampling.max_new_tokens": 1024})
+    assert not make_plan(long, MODELS[model], card(24)).kept_bytes
+
+
+@pytest.mark.parametrize("free_gb", [11.2, 12])
+def test_a_card_of_12_gb_trains_4b_with_checkpointing_that_a_larger_one_does_without(free_gb):
+    small, large = (planned("Qwen3 4B", card(size)) for size in (free_gb, 24))
+    assert small.role == "full" and small.adds_checkpointing and not small.only_helps
+    assert not large.adds_checkpointing and large.pass_tokens > 1400
+
+
+def test_a_card_without_bfloat16_gets_smaller_micro_batches():
+    assert planned("Qwen3 4B", card(24, dtypes=("float32",))).pass_tokens < planned("Qwen3 4B", card(24)).pass_tokens
+
+
+def test_only_older_revisions_write_a_cards_checkpointing_into_the_recipe():
+    for revision in (2, 3):
+        recipe = RECIPES["Qwen3 4B"].model_copy(update={"revision": revision})
+        values = choose_training(recipe, MODELS["Qwen3 4B"], card(13), {}).values
+        assert values.get("gradient_checkpointing", False) == (revision == 2)
+
+
+def test_a_game_during_the_nodes_start_sets_no_lasting_limit(monkeypatch):
+    plans = []
+    for free_gb in (0.9 * 25, 10):
+        monkeypatch.setattr(
+            machine, "measure_machine", lambda _, free_gb=free_gb: card(free_gb, total_bytes=25 * 10**9)
+        )
+        plan = plan_node(NodeConfig(), RECIPES["Qwen3 1.7B"], MODELS["Qwen3 1.7B"])
+        plans.append((plan.hardware.speed.name, plan.pass_limit, plan.kept_bytes))
+    assert plans[0] == plans[1] and plans[0][0] == "RTX 4090"
+
+
+def test_the_ram_counts_the_base_models_file_once():
+    plan = planned("Qwen3 4B", card(12))
+    assert plan.ram_with_base_bytes("rollout") == plan.ram_bytes("rollout") + plan.model_bytes
+    assert plan.ram_with_base_bytes("full") == plan.ram_bytes("full") > plan.model_bytes
