@@ -46,7 +46,6 @@ SIMULATED_KEYS = (
     "part_share",
     "surplus",
     "batch_growth",
-    "training",
 )
 WARM_UP = 4  # versions
 

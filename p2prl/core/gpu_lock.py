@@ -6,7 +6,7 @@ offloads the engine and calls `yield_to_trainer`. Completions in progress are su
 The trainer gets the lock only after the engine has freed its GPU memory, even if the engine failed.
 
 With LoRA, both may keep a copy of the base model on the GPU. The engine decides that at each start, from the memory that is
-free then. After any failure beside such copies, the node does without them.
+free then. If the trainer fails beside such copies, the node does without them until it restarts.
 """
 
 import asyncio
@@ -53,19 +53,17 @@ class GpuLock:
                     await self.end_turn(keeps_base)
             except Exception as error:
                 if keeps_base and isinstance(error, P2prlError):
-                    self.fall_back(error)
-                await self._empty_trainer()
+                    self.may_keep_base = False
+                    self._on_fallback(error)
+                with suppress(P2prlError):  # A trainer that has died holds no memory.
+                    await self.end_turn(False)
                 raise
 
-    def fall_back(self, error: P2prlError) -> None:
-        """Keep no copies of the base model on the GPU from now on."""
-        if self.may_keep_base:
-            self.may_keep_base = False
-            self._on_fallback(error)
-
-    async def _empty_trainer(self) -> None:
-        with suppress(P2prlError):  # A trainer that has died holds no memory.
-            await self.end_turn(False)
+    async def empty_trainer(self) -> None:
+        """Have the trainer free its copy of the base model, while the engine holds the lock."""
+        if self._held_by_engine:
+            with suppress(P2prlError):
+                await self.end_turn(False)
 
     @asynccontextmanager
     async def generate(self) -> AsyncIterator[None]:
@@ -75,7 +73,6 @@ class GpuLock:
             return
         await self._acquire_for_engine()
         try:
-            await self._empty_trainer()  # so that the engine plans with all of the memory
             yield
         finally:
             self._engine_has_base = False

@@ -66,6 +66,7 @@ PROGRESS_S = 60.0  # between two lines of progress in the log
 POLL_S = 0.1
 SKIPPED_NOTICE = "steps_skipped"
 MIN_S = 1e-3
+SMALL_VERSION_BYTES = 250e6  # Such a version, usually an adapter, is published in about a second.
 OVERLAP_FROM = 0.01  # of a step's time: a publication that is quicker is awaited, which keeps the next batch fresher
 
 
@@ -393,8 +394,8 @@ class LearnerLoop:
     async def _after_step(self, made: MadeStep) -> None:
         step = made.step
         report = made.report
-        # An adapter is published sooner than the engine could wake with the old version, only to load the new one next.
-        wakes_engine = self._gpu_lock.shared and self._context.recipe.learner.training == "lora"
+        # Without this wait, the engine would wake with the old version, only to load the new one next.
+        wakes_engine = self._gpu_lock.shared and self._versions.max_bytes <= SMALL_VERSION_BYTES
         await self._publisher.finish(None if wakes_engine else OVERLAP_FROM * report.wall_s)
         if self._batches.parent != report.version:
             return  # it was discarded

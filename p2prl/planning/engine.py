@@ -121,6 +121,7 @@ class Plan(msgspec.Struct, frozen=True):
     device_share: float = 0.0
     num_gpus: int = 1
     base_bytes: int = 0
+    total_bytes: int = 0
 
     def __str__(self) -> str:
         if not self.dtype:  # nothing is planned, or the engine loads no model
@@ -243,6 +244,7 @@ def _fit(
         device_share=share,
         num_gpus=num_gpus,
         base_bytes=base_bytes,
+        total_bytes=total_bytes,
     )
 
 

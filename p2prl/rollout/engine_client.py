@@ -3,7 +3,8 @@
 A fast path that fails is left out until the node restarts: transformers replaces a vLLM that "auto" chose, and the eager
 decoding step replaces the compiled one. That takes a new process, since a CUDA error can spoil the old one. An engine is
 probed against plain transformers when it has loaded its first version, and again after its first weight update. One that
-fails is replaced by the other built-in engine, whoever chose it.
+fails is replaced by the other built-in engine, whoever chose it. A copy of the base model on the GPU is given up first, if
+memory runs out or a load crashes.
 
 What was given up for lack of memory is tried again later: see `shortage`. An engine that ran on a GPU is not restarted on
 the CPU: the node continues without one and reports why.
@@ -17,6 +18,7 @@ from typing import IO, Any, NamedTuple, Protocol
 import msgspec
 
 from p2prl.config import NodeConfig
+from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.engines import AUTO, BUILT_IN, TRANSFORMERS, installed
 from p2prl.errors import ConfigError, P2prlError
@@ -87,6 +89,7 @@ class _Choice(NamedTuple):
     engine: str  # its name, or "auto"
     compiles: bool = True
     max_batch_tokens: int = 0
+    may_keep_base: bool = True
 
 
 class EngineClient:
@@ -107,13 +110,13 @@ class EngineClient:
         self.plan = Plan()  # the engine, precision and memory budget that the process chose
         self.ready = messages.Ready("")
         self.sleeps = False  # whether `sleep` will be called
-        self.may_keep_base = False  # This and the next are described in `Wish`.
-        self.trainer_bytes = 0
+        self.gpu_lock: GpuLock | None = None  # Only a node has one, and loads enough versions to keep the base model.
         self.is_asleep = False
         self._choice = _Choice(config.rollout.engine)  # for the next start
         self._before_shortage: _Choice | None = None
         self._plainer: _Choice | None = None  # without the fast path of the running process, if it has one
         self._shortage = Shortage()
+        self._is_loading = False
         self._notes: set[str] = set()  # of probes, which have been logged
         self.has_fallen_back = False  # a failure has been logged, and the next start avoids its cause
         self.version: Version | None = None  # loaded
@@ -147,6 +150,12 @@ class EngineClient:
             self._choice = self._before_shortage or self._choice
             self._before_shortage = None
             self._shortage.restarted(_now())
+        lock = self.gpu_lock
+        if lock is not None:
+            await lock.empty_trainer()  # so that the engine plans with all of the memory
+        may_keep_base = lock is not None and lock.may_keep_base and self._choice.may_keep_base
+        if not self.sleeps:  # Beside a trainer, the machine's plan has already asked this.
+            may_keep_base &= recipe.learner.training == "lora"
         setup = self._setup = messages.Setup(
             source=recipe.model.source,
             models_cache=str(self._home.models),
@@ -169,9 +178,9 @@ class EngineClient:
             precisions=recipe.sampling.precisions,
             splits=config.gpus == "all",  # allow tensor parallelism
             named_adapters=config.adapters == "name",
-            may_keep_base=self.may_keep_base and recipe.learner.training == "lora",
+            may_keep_base=may_keep_base,
             num_groups=recipe.learner.groups_per_step,
-            trainer_bytes=self.trainer_bytes,
+            trainer_bytes=lock.kept_bytes if lock else 0,
         )
         try:
             self.ready = await self._child.start(setup, timeout_s=START_TIMEOUT_S)
@@ -223,7 +232,11 @@ class EngineClient:
         """Load a version, and probe the engine if that is due. Returns why it fails the probe."""
         path = str(weights)
         is_due = self.ready.can_probe and len(self._probed) < NUM_PROBES and version not in self._probed
-        await self._request(lambda request_id: messages.Load(request_id, path, version), LOAD_TIMEOUT_S)
+        self._is_loading = True
+        try:
+            await self._request(lambda request_id: messages.Load(request_id, path, version), LOAD_TIMEOUT_S)
+        finally:
+            self._is_loading = False
         self.version = version
         self.is_asleep = False
         if not is_due:
@@ -246,16 +259,24 @@ class EngineClient:
     async def _request(self, make: Callable[[int], object], timeout_s: float) -> Any:
         try:
             return await self._child.request(make, timeout_s=timeout_s)
-        except ChildDied as error:
-            self._fall_back(error)
+        except P2prlError as error:
+            has_died = isinstance(error, ChildDied)
+            if self.plan.base_bytes and (_lacks_memory(error) or (has_died and self._is_loading)):
+                self._fall_back(error, blames_base=True)
+            elif has_died:
+                self._fall_back(error)
             raise
 
-    def _fall_back(self, error: P2prlError) -> bool:
+    def _fall_back(self, error: P2prlError, *, blames_base: bool = False) -> bool:
         """Leave out the failed process's fast path from the next start on, and return whether it had one."""
         plainer = self._plainer
+        if blames_base and self._choice.may_keep_base:
+            plainer = self._choice._replace(may_keep_base=False)
         if plainer is None or MEANINGS["SIGTERM"] in str(error):  # a service manager stops the children too
             return False
         instead = "uncompiled decoding" if plainer.engine == self._choice.engine else plainer.engine
+        if blames_base:
+            instead = "a base model that no longer stays on the GPU"
         self._log.warning("the engine fails", engine=self.plan.engine, why=str(error)[:400], instead=instead)
         self._choose(plainer, error)
         self.has_fallen_back = True

@@ -80,7 +80,7 @@ class RolloutLoop:
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._gpu_lock = gpu_lock
         self._engine.sleeps = gpu_lock.shared
-        self._engine.trainer_bytes = gpu_lock.kept_bytes
+        self._engine.gpu_lock = gpu_lock
         self._expects_turn = False  # The trainer's last turn made no version, so it was probably that of a member.
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip, self._on_lost)
         self._held_out = HeldOutScorer(context, self._sampler, environment, evaluator)
@@ -114,7 +114,6 @@ class RolloutLoop:
         ready = self._environment.ready or await self._environment.start()
         async with self._gpu_lock.generate():
             try:
-                self._engine.may_keep_base = self._gpu_lock.may_keep_base
                 await self._engine.start(ready.stop_ids, ready.pad_id)
                 if self._gpu_lock.shared and not self._engine.on_gpu:
                     self._gpu_lock.release_engine()
@@ -128,8 +127,6 @@ class RolloutLoop:
             except _Replan:
                 return
             except P2prlError as error:
-                if self._engine.plan.base_bytes:
-                    self._gpu_lock.fall_back(error)
                 self._engine.failed(error)
                 if not self._engine.has_fallen_back:
                     raise

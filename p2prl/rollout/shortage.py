@@ -10,6 +10,7 @@ from p2prl.planning.engine import Plan
 
 FIRST_WAIT_S = 600.0
 REDUCED_SHARE = 0.75  # of the roomiest plan's cache; a smaller loss is not worth a restart
+CROWDED_SHARE = 0.6  # A desktop and an idle trainer leave more than this share of a GPU free.
 STEADY_WAITS = 4  # without a shortage, after which a restart counts as having helped
 
 
@@ -21,10 +22,12 @@ class Shortage:
         self.retry_at = math.inf
 
     def planned(self, plan: Plan, now: float) -> None:
-        """Note a shortage if `plan` is worse than the one for which most memory was free."""
+        """Note a shortage if `plan` is worse than the one for which most memory was free, or its GPU is crowded."""
         best = self._roomiest = self._roomiest or plan
         is_other_kind = (plan.engine, plan.dtype) != (best.engine, best.dtype)
-        if plan.free_bytes > best.free_bytes:
+        if plan.free_bytes < CROWDED_SHARE * plan.total_bytes:  # There may be no better plan yet to compare it with.
+            self.began(now)
+        if plan.free_bytes > best.free_bytes or plan.base_bytes > best.base_bytes:
             self._roomiest = plan
         elif is_other_kind or plan.batch_tokens < REDUCED_SHARE * best.batch_tokens:
             self.began(now)

@@ -20,7 +20,7 @@ async def test_log_probs_agree_under_eight_versions(tmp_path, monkeypatch):
     settings = {"sampling.max_new_tokens": 8, "sampling.group_size": 4, "learner.groups_per_step": 1}
     recipe = typical_recipe(SMOLLM2, settings | {"learner.compute": "float32", "sampling.precisions": ["float32"]})
     fresh = []
-    async with Lockstep(recipe, Home.at(tmp_path), print, engine="vllm") as node:
+    async with Lockstep(recipe, Home.locate(tmp_path), print, engine="vllm") as node:
         await node.start_trainer(recipe)
         for step in range(9):
             groups = [*map(with_signal, await node.generate([step]))]

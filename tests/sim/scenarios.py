@@ -266,7 +266,6 @@ class Learning(msgspec.Struct, frozen=True):
     revision: int = 1
     batch_growth: int = 1
     counts_rows: bool = False
-    training: Literal["full", "lora"] = "full"
 
 
 class Scenario(msgspec.Struct, frozen=True):

@@ -156,7 +156,6 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             longest_wait_s=numbers.longest_wait_s,
             max_age=numbers.max_age,
             max_in_flight=numbers.max_in_flight,
-            training=numbers.training,
             committee=numbers.committee,
             members=numbers.members,
             part_share=numbers.part_share,

@@ -140,3 +140,10 @@ async def test_a_limit_that_an_earlier_release_saved_no_longer_holds(client_of, 
     engine = Starting(PLAN)
     await client_of(engine).start((1,), 0)
     assert engine.setups[0].max_batch_tokens == 0
+
+
+@pytest.mark.parametrize(("free_gib", "is_retried"), [(5, True), (10, False)])
+def test_a_first_start_during_a_game_is_planned_anew_too(free_gib, is_retried) -> None:
+    shortage = Shortage()
+    shortage.planned(msgspec.structs.replace(PLAN, free_bytes=free_gib * GIB, total_bytes=12 * GIB), 0)
+    assert (shortage.retry_at == FIRST_WAIT_S) == is_retried

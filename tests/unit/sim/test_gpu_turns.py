@@ -18,7 +18,7 @@ PACE = Pace(has_gpu=True, kept_bytes=10**9, speeds=(1.0,), lot_group_s=1.0, step
 
 def swarm_of(num_nodes):
     values = {"committee": 3, "revision": 3, "groups_per_step": 8, "group_size": 16, "polls_rarely": False}
-    return scenario(num_nodes, 0, PACE, training="lora", **values)
+    return scenario(num_nodes, 0, PACE, **values)
 
 
 def watch(monkeypatch, fails=lambda script, request: False):
@@ -65,15 +65,17 @@ def keeping_fails(script, request):
     return isinstance(request, protocol.EndTurn) and request.keeps_base
 
 
-@pytest.mark.parametrize("fails", [waking_fails, keeping_fails])
-def test_after_a_failure_the_node_goes_on_without_resident_weights_and_says_so_once(monkeypatch, fails):
+@pytest.mark.parametrize(
+    ("fails", "warning"), [(waking_fails, "the engine fails"), (keeping_fails, "stays on the GPU")]
+)
+def test_after_a_failure_the_node_goes_on_without_resident_weights_and_says_so_once(monkeypatch, fails, warning):
     async def program(swarm):
         assert len(await versions_in(swarm, 75)) > 4
-        assert [count for text, count in swarm.recorder.warnings.items() if "stays on the GPU" in text] == [1]
+        assert [count for text, count in swarm.recorder.warnings.items() if warning in text] == [1]
 
     seen = watch(monkeypatch, fails)
     play(swarm_of(1), program)
-    first, *later = (request.keeps_base for _, request in seen if isinstance(request, protocol.EndTurn))
+    keeps = [request.keeps_base for _, request in seen if isinstance(request, protocol.EndTurn)]
     engines = dict.fromkeys(script for script, _ in seen if isinstance(script, EngineScript))
-    assert first and not any(later)
+    assert sum(keeps) == 1 and not keeps[-1]
     assert [bool(engine.notice.plan.base_bytes) for engine in engines] == [True, False]
