@@ -121,9 +121,10 @@ class VirtualSwarm:
         node = self._node
         timings = self._controller.timings
         began_at = self.now
-        members_at = max(began_at, self._versions[-1][0] + self._load_s)
+        loaded_at = self._versions[-1][0] + self._load_s
+        members_at = max(began_at, loaded_at)
         sizes = {group_id: work_of(group, node.recipe) for group_id, group in groups.items()}
-        claim = Claim(1.0, members_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1))
+        claim = Claim(1.0, loaded_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1))
         plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s)
         if plan and (unchecked := plan.learners.keys() - self._checked):
             plan = gradients.with_samples(plan, sizes, LEADER, unchecked)
@@ -153,7 +154,8 @@ class VirtualSwarm:
                 self._occupy(peer, members_at, cost.compute_s)
         if plan:
             timings.record_optimiser_time(sum(sizes.values()), finish_s)
-            timings.record_overrun(self.now - began_at - plan.summed_s)
+            if not plan.sampled:
+                timings.record_overrun(self.now - began_at - plan.summed_s)
         else:
             timings.record_lone_step(sum(sizes.values()), self.now - began_at)
         self._speeds.appendleft({peer: 1 / timings.token_s(peer) for peer in members})

@@ -39,9 +39,8 @@ class Controller:
         self._defers_screening = recipe.learner.committee > 1
         self._had_gradient = deque[bool](maxlen=GROUP_HISTORY)  # Each entry says whether a recent group had a gradient.
         self._num_challengers = 0.0  # Screening could use this many groups beyond a batch.
-        self._batch_sizes = deque[int](
-            maxlen=TIMING_HISTORY
-        )  # The median of these proposed sizes smooths noisy timings.
+        # The median of these proposed sizes smooths noisy timings.
+        self._batch_sizes = deque[int](maxlen=TIMING_HISTORY)
         self._supplied_batch = self.batch_size  # The current quota was computed for this batch size.
 
     @property

@@ -11,6 +11,9 @@ from p2prl.records import MAX_UNIT_GROUPS, Hash
 
 MIN_GAIN = 1.1  # A shared step must be this much faster than a lone one, since members also lose time for generation.
 MEMBER_GAIN = 1.02  # A larger team must be this much faster than a smaller one.
+# While generation is the bottleneck, the leader trains alone if that takes at most this share of the time between batches.
+# That time includes its own lone steps, so a share near 1 would keep it from ever sharing again.
+LONE_SHARE = 0.75
 CHECK_COST = 2.0  # A check costs as much as two gradients, since it has two more forward passes.
 # The demo sets this environment variable for its nodes, since the built-in model's steps are too short to be worth sharing.
 FORCE_SHARING = "P2PRL_FORCE_SHARING"
@@ -91,7 +94,7 @@ def plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
             plans.append(Plan(team, end_s + estimate.add_s * len(members)))
     best_s = min((each.summed_s for each in plans), default=math.inf)
     alone_s = estimate.alone_token_s * total
-    if alone_s <= max(MIN_GAIN * (best_s + estimate.finish_s), estimate.supply_s):
+    if alone_s <= max(MIN_GAIN * (best_s + estimate.finish_s), LONE_SHARE * estimate.supply_s):
         return None
     return next(each for each in plans if each.summed_s <= MEMBER_GAIN * best_s)
 

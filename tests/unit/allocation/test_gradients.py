@@ -41,12 +41,17 @@ def test_shares_follow_speeds_and_links_and_a_useless_member_gets_none():
         estimate(Learner(1.0, 12.0, 9.0)),
         estimate(EQUAL, add_s=10.0),
         estimate(EQUAL, finish_s=10.0),
-        estimate(EQUAL, supply_s=25.0),
+        estimate(EQUAL, supply_s=33.0),
     ],
     ids=["nobody", "slow card", "slow line", "slow decoding", "overruns", "few groups"],
 )
 def test_the_leader_steps_alone_where_sharing_does_not_pay(known):
     assert plan(SIZES, known) is None
+
+
+def test_a_leader_that_barely_keeps_up_with_its_workers_shares():
+    """Its own lone steps are most of the time between batches then."""
+    assert plan(SIZES, estimate(EQUAL, supply_s=1.2 * sum(SIZES.values()))) is not None
 
 
 def test_a_check_is_planned_beside_the_others_work():
