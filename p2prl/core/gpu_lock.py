@@ -6,7 +6,7 @@ offloads the engine and calls `yield_to_trainer`. Completions in progress are su
 The trainer gets the lock only after the engine has freed its GPU memory, even if the engine failed.
 
 With LoRA, both may keep a copy of the base model on the GPU. The engine decides that at each start, from the memory that is
-free then. If the trainer fails beside such copies, the node does without them until it restarts.
+free then. If the trainer crashes or runs out of memory beside such copies, both are given up.
 """
 
 import asyncio
@@ -14,17 +14,22 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 
 from p2prl.errors import P2prlError
+from p2prl.runtime.children import ChildDied
 
 
 async def _no_trainer(keeps_base: bool) -> None:
     """A node without a trainer has nothing to free."""
 
 
+def _may_be_due_to_copies(error: P2prlError) -> bool:
+    return isinstance(error, ChildDied) or any(word in str(error).lower() for word in ("memory", "cuda"))
+
+
 class GpuLock:
     """`shared`: whether engine and trainer use the same GPU. If they don't, `learn` and `generate` never block.
 
     `kept_bytes` is the size of the trainer's copy of the base model, or 0 if the plan has no room for one. `on_fallback` gets
-    the failure that ends the use of such copies.
+    the failure that ends the use of that copy on a node without an engine.
     """
 
     def __init__(
@@ -39,6 +44,7 @@ class GpuLock:
         self._lock = asyncio.Lock()  # first in, first out, so the engine can't overtake a waiting trainer
         self._held_by_engine = False
         self._engine_has_base = False
+        self._failure: P2prlError | None = None
 
     @asynccontextmanager
     async def learn(self) -> AsyncIterator[None]:
@@ -52,12 +58,18 @@ class GpuLock:
                 if self.shared or keeps_base:
                     await self.end_turn(keeps_base)
             except Exception as error:
-                if keeps_base and isinstance(error, P2prlError):
-                    self.may_keep_base = False
-                    self._on_fallback(error)
+                if keeps_base and isinstance(error, P2prlError) and _may_be_due_to_copies(error):
+                    self._give_up_base(error)
                 with suppress(P2prlError):  # A trainer that has died holds no memory.
                     await self.end_turn(False)
                 raise
+
+    def _give_up_base(self, error: P2prlError) -> None:
+        if self.shared:
+            self._failure = error
+        else:
+            self.may_keep_base = False
+            self._on_fallback(error)
 
     async def empty_trainer(self) -> None:
         """Have the trainer free its copy of the base model, while the engine holds the lock."""
@@ -79,11 +91,16 @@ class GpuLock:
             if self._held_by_engine:
                 self.release_engine()
 
-    async def yield_to_trainer(self, *, has_base: bool = False) -> None:
-        """Release the lock and reacquire it after the trainer's step. The engine must have freed its GPU memory."""
+    async def yield_to_trainer(self, *, has_base: bool = False) -> P2prlError | None:
+        """Release the lock and reacquire it after the trainer's step. The engine must have freed its GPU memory.
+
+        Returns a failure of the trainer, if the engine should give up its copy of the base model for that.
+        """
         self._engine_has_base = has_base
+        self._failure = None
         self.release_engine()
         await self._acquire_for_engine()
+        return self._failure
 
     async def _acquire_for_engine(self) -> None:
         await self._lock.acquire()

@@ -28,6 +28,7 @@ GIGABYTES = {  # memory of common GPUs; the smaller of two variants, except for 
     "t4": 16, "l4": 24, "l40s": 48, "a10": 24, "a40": 48, "a6000": 48, "a100": 40, "h100": 80, "h200": 141,
 }  # fmt: skip
 BRANDS = re.compile(r"nvidia|geforce|tesla|rtx|gtx")
+WITHOUT_BFLOAT16 = re.compile(r"(?<!\d)(?:1660|20[678]0)(?!\d)|\bt4\b", re.IGNORECASE)
 MEMORY = re.compile(r"(?:^|(?<=[\s(])|(?<=\w-))\d+(?:\.\d+)? ?g(?:i?b)?\b", re.IGNORECASE)
 # A name with an optional count before or after it: "2x RTX 4090", "RTX 4090 x2".
 COUNTED = re.compile(
@@ -120,7 +121,11 @@ def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> 
         for gpu in gpus:
             quantises = is_rounded and gpu.hardware.machine.device == "cuda"
             quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
-            plans.append((gpu, plan_for_choice(candidate, quantised, gpu.hardware)))
+            hardware = gpu.hardware
+            if recipe.revision >= 3 and WITHOUT_BFLOAT16.search(gpu.name):
+                machine = msgspec.structs.replace(hardware.machine, dtypes=("float32",))
+                hardware = msgspec.structs.replace(hardware, machine=machine)
+            plans.append((gpu, plan_for_choice(candidate, quantised, hardware)))
         fitted = Fit(changes, is_rounded, plans)
         # One computer must be able to train, and one to generate. `no_engine` is the reason why it can't, or "".
         if fitted.num_learners and any(not plan.no_engine for _, plan in plans):

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from p2prl.config import NodeConfig
 from p2prl.models.shape import Shape
 from p2prl.operations.document import Settings
-from p2prl.planning.machine import IDLE_GPU_SHARE, Hardware, measure_machine, plan_for_choice
+from p2prl.planning.engine import IDLE_GPU_SHARE
+from p2prl.planning.machine import Hardware, measure_machine, plan_for_choice
 from p2prl.recipe import LearnerSection, Recipe
 from p2prl.recipe.rates import LARGE, learning_rate, max_step_kl
 from p2prl.runtime.accelerator import first_gpu

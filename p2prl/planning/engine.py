@@ -25,6 +25,8 @@ from p2prl.errors import ConfigError
 # Beyond this KV cache size, completions only wait for each other.
 MAX_BATCH_TOKENS = {"cpu": 2**16, "cuda": 2**20, "mps": 2**18}
 SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the learner and other programs need some too
+IDLE_GPU_SHARE = 0.9  # of a card's memory, beside a desktop
+REDUCED_SHARE = 0.75  # A cache of at least this share of a roomier one is not worth a restart.
 KILL_SHARE = 0.2  # an engine that used a smaller share of free memory wasn't killed for lack of memory
 MIN_PROMPT = 32  # tokens that must fit before a completion of full length
 LARGE_FROM = 20_000_000  # parameters; a smaller model gains nothing from bfloat16
@@ -121,7 +123,12 @@ class Plan(msgspec.Struct, frozen=True):
     device_share: float = 0.0
     num_gpus: int = 1
     base_bytes: int = 0
-    total_bytes: int = 0
+    is_reduced: bool = False  # Other programs on the GPU have made this plan worse than that of an idle one.
+
+    def is_worse_than(self, other: "Plan") -> bool:
+        """Compare with a plan for more free memory."""
+        is_other_kind = (self.engine, self.dtype, self.base_bytes) != (other.engine, other.dtype, other.base_bytes)
+        return is_other_kind or self.batch_tokens < REDUCED_SHARE * other.batch_tokens
 
     def __str__(self) -> str:
         if not self.dtype:  # nothing is planned, or the engine loads no model
@@ -137,6 +144,15 @@ class Plan(msgspec.Struct, frozen=True):
 
 def decide(wish: Wish, machine: Machine, model: Model) -> Plan:
     """Choose the configured engine, or the best built-in one. Raises ConfigError with the reason when none can run."""
+    plan = _best_plan(wish, machine, model)
+    idle_bytes = int(IDLE_GPU_SHARE * machine.total_bytes) - GIB  # An idle trainer has a CUDA context.
+    if idle_bytes <= machine.free_bytes:
+        return plan
+    idle = _best_plan(wish, msgspec.structs.replace(machine, free_bytes=idle_bytes), model)
+    return msgspec.structs.replace(plan, is_reduced=plan.is_worse_than(idle))
+
+
+def _best_plan(wish: Wish, machine: Machine, model: Model) -> Plan:
     if wish.engine != AUTO:
         choices = [find(wish.engine)]
         why = "asked for"
@@ -244,7 +260,6 @@ def _fit(
         device_share=share,
         num_gpus=num_gpus,
         base_bytes=base_bytes,
-        total_bytes=total_bytes,
     )
 
 

@@ -205,7 +205,7 @@ def worker_footprint(recipe: Recipe, plan: MachinePlan, pace: Pace | None, cache
         daily_write_bytes=_daily_version_writes(plan, pace, per_copy),
         traffic=daily_traffic(recipe, pace),
         version_ram_bytes=version_ram_bytes,
-        engine_ram_bytes=plan.engine_ram_bytes,
+        engine_ram_bytes=plan.ram_with_base_bytes("rollout"),
     )
 
 

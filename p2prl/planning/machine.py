@@ -22,7 +22,7 @@ from p2prl.engines import GIB, TRANSFORMERS, VLLM, WIDE, installed
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning import transfers
-from p2prl.planning.engine import MIN_PROMPT, Machine, Model, Plan, Wish, decide, saturating_rows
+from p2prl.planning.engine import IDLE_GPU_SHARE, MIN_PROMPT, Machine, Model, Plan, Wish, decide, saturating_rows
 from p2prl.planning.hardware import free_memory, model_of
 from p2prl.planning.resources import child_threads, delta_share, min_free_bytes, torchrun_world_size
 from p2prl.planning.trainer import (
@@ -55,7 +55,6 @@ KEPT_CHECKPOINTS = 3
 # Beside a GPU, tensors pass through RAM one at a time. These are bytes for each value of the largest, the embeddings.
 LOADING_BYTES = 5  # two bf16 copies while a version is read, or one in float32 for the probe, and smaller tensors
 SAVING_BYTES = 16  # three 32-bit tensors while a checkpoint's master weight is put together, and the one before it
-IDLE_GPU_SHARE = 0.9  # of a card's memory, beside a desktop
 SNAPSHOT_S = 1.0  # for each GB of a version, in which the trainer copies and hashes it
 PUBLISH_S = 4.0  # the same for its delta, with two threads, while the trainer goes on
 USUAL_LEARNER_BYTES = 24 * 10**9  # an RTX 4090, whose pace the daily figures assume
@@ -303,7 +302,11 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         moved_bytes = loaded_bytes + transfers.trainer_bytes(shape, recipe.learner, keeps_base=bool(kept_bytes))
         merge_s = transfers.merge_s(shape, recipe.learner, hardware.speed.bytes_per_s)
         load_s = loaded_bytes / BUS_BYTES + merge_s
-        turn_s = moved_bytes / BUS_BYTES + 2 * merge_s
+        num_extra = int(
+            recipe.learner.training == "lora" and bool(recipe.objective.kl_base)
+        )  # The base model runs too.
+        moved_bytes += 0 if kept_bytes or shape.is_rounded else num_extra * WEIGHT_BYTES * num_in_layers(shape)
+        turn_s = moved_bytes / BUS_BYTES + (2 + num_extra) * merge_s
     as_run = _with_learner(recipe, gradient_checkpointing=True) if fit.checkpointed else recipe
     learn_s = 0.0 if fit.why_not else _learn_s(as_run, shape, hardware, fit.tokens) + turn_s
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)

@@ -31,7 +31,7 @@ from p2prl.records import Tokens, Version
 from p2prl.rollout import messages
 from p2prl.rollout.shortage import Shortage
 from p2prl.runtime.accelerator import VISIBLE, gpus, is_out_of_memory
-from p2prl.runtime.children import MEANINGS, NO_MEMORY, Child, ChildDied
+from p2prl.runtime.children import MEANINGS, Child, ChildDied
 from p2prl.runtime.paths import Home
 
 MODULE = "p2prl.rollout.engine_process"
@@ -39,6 +39,8 @@ MODULE = "p2prl.rollout.engine_process"
 START_TIMEOUT_S = 600.0
 LOAD_TIMEOUT_S = 180.0
 PROBE_TIMEOUT_S = 600.0
+# When vLLM's core fails at work, its error does not say why. The usual cause on a home GPU is another program's memory.
+SHORTAGE_WORDS = ("memory ran out; free some", "EngineCore encountered an issue")
 NUM_PROBES = 2  # versions probed after each start
 SILENCE_TIMEOUT_S = 45.0  # a busy engine sends a heartbeat every few seconds
 
@@ -76,7 +78,7 @@ def was_killed(error: P2prlError) -> bool:
 
 
 def _lacks_memory(error: P2prlError) -> bool:
-    return was_killed(error) or is_out_of_memory(error) or NO_MEMORY in str(error)
+    return was_killed(error) or is_out_of_memory(error) or any(words in str(error) for words in SHORTAGE_WORDS)
 
 
 def _now() -> float:
@@ -200,6 +202,9 @@ class EngineClient:
 
     async def load(self, weights: Path, version: Version) -> None:
         """Switch to other weights; rollouts in flight go on under them. Raises ConfigError if no engine passes the probe."""
+        may_restart = self.gpu_lock is None  # A node's loop does that itself, once it has ended its batches.
+        if self.has_fallen_back and not may_restart:
+            raise P2prlError("the engine must start again after its failure")
         faults: dict[str, P2prlError] = {}  # by engine
         choice = self._choice
         while True:
@@ -208,7 +213,7 @@ class EngineClient:
                     await self.start(*self._special_ids)
                 fault = await self._load(weights, version)
             except P2prlError as error:
-                if not (faults or self.has_fallen_back):
+                if not (faults or (self.has_fallen_back and may_restart)):
                     raise
                 fault = error
             if fault is None:
@@ -267,6 +272,10 @@ class EngineClient:
                 self._fall_back(error)
             raise
 
+    def give_up_base(self, error: P2prlError) -> None:
+        """Take a failure of the trainer, after which the next start keeps no copy of the base model."""
+        self._fall_back(error, blames_base=True)
+
     def _fall_back(self, error: P2prlError, *, blames_base: bool = False) -> bool:
         """Leave out the failed process's fast path from the next start on, and return whether it had one."""
         plainer = self._plainer
@@ -276,8 +285,9 @@ class EngineClient:
             return False
         instead = "uncompiled decoding" if plainer.engine == self._choice.engine else plainer.engine
         if blames_base:
-            instead = "a base model that no longer stays on the GPU"
-        self._log.warning("the engine fails", engine=self.plan.engine, why=str(error)[:400], instead=instead)
+            instead = "uploading it for each version"
+        event = "the GPU fails beside a resident base model" if blames_base else "the engine fails"
+        self._log.warning(event, engine=self.plan.engine, why=str(error)[:400], instead=instead)
         self._choose(plainer, error)
         self.has_fallen_back = True
         return True
@@ -286,7 +296,7 @@ class EngineClient:
         if _lacks_memory(cause):
             self._before_shortage = self._before_shortage or self._choice
             self._shortage.began(_now())
-        elif choice.engine != self._choice.engine:
+        elif (choice.engine, choice.may_keep_base) != (self._choice.engine, self._choice.may_keep_base):
             self._shortage.forget_plans()
         self._choice = choice
         self._plainer = None

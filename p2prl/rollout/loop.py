@@ -25,7 +25,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
-from p2prl.errors import P2prlError
+from p2prl.errors import EngineError, P2prlError
 from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
 from p2prl.groups.batch_selection import num_slots
 from p2prl.groups.episodes.remote import Hosts
@@ -48,10 +48,6 @@ NUM_TIMED = 64
 MAX_UNAUDITED_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
 MAX_LOGGED_SKIPS = 100  # distinct skipped prompts that get a warning
 MAX_SKIPPED_IN_A_ROW = 256  # at the end of an epoch, most of the open rows may be those that are too long
-
-
-class _Replan(Exception):
-    """The engine must start again, without its copy of the base model."""
 
 
 class RolloutLoop:
@@ -124,8 +120,6 @@ class RolloutLoop:
                         await self._wait_for_batches_below(1)
                         self._context.log.info("the engine restarts, since more memory may be free by now")
                         return
-            except _Replan:
-                return
             except P2prlError as error:
                 self._engine.failed(error)
                 if not self._engine.has_fallen_back:
@@ -277,10 +271,9 @@ class RolloutLoop:
                 if not self._engine.is_asleep:
                     await self._engine.sleep()
                 head = self._versions.head
-                has_base = bool(self._engine.plan.base_bytes)
-                await self._gpu_lock.yield_to_trainer(has_base=has_base)
-                if has_base and not self._gpu_lock.may_keep_base:
-                    raise _Replan
+                if failure := await self._gpu_lock.yield_to_trainer(has_base=bool(self._engine.plan.base_bytes)):
+                    self._engine.give_up_base(failure)
+                    raise EngineError(f"the trainer needs the engine's memory: {failure}")
                 self._expects_turn = self._versions.head == head and not self._leadership.leads
                 if self._rests:
                     continue

@@ -6,11 +6,10 @@ each one that does not help doubles the wait for the next.
 
 import math
 
+from p2prl.engines import GIB
 from p2prl.planning.engine import Plan
 
 FIRST_WAIT_S = 600.0
-REDUCED_SHARE = 0.75  # of the roomiest plan's cache; a smaller loss is not worth a restart
-CROWDED_SHARE = 0.6  # A desktop and an idle trainer leave more than this share of a GPU free.
 STEADY_WAITS = 4  # without a shortage, after which a restart counts as having helped
 
 
@@ -22,15 +21,14 @@ class Shortage:
         self.retry_at = math.inf
 
     def planned(self, plan: Plan, now: float) -> None:
-        """Note a shortage if `plan` is worse than the one for which most memory was free, or its GPU is crowded."""
+        """Note a shortage if `plan` is worse than the one for which most memory was free, or than an idle GPU's."""
         best = self._roomiest = self._roomiest or plan
-        is_other_kind = (plan.engine, plan.dtype) != (best.engine, best.dtype)
-        if plan.free_bytes < CROWDED_SHARE * plan.total_bytes:  # There may be no better plan yet to compare it with.
+        lost_bytes = best.free_bytes - plan.free_bytes
+        # With the same free memory, the engine has halved its own cache. A small loss is the trainer's CUDA context.
+        if plan.is_reduced or (plan.is_worse_than(best) and (lost_bytes == 0 or lost_bytes > GIB)):
             self.began(now)
-        if plan.free_bytes > best.free_bytes or plan.base_bytes > best.base_bytes:
+        if lost_bytes < 0:
             self._roomiest = plan
-        elif is_other_kind or plan.batch_tokens < REDUCED_SHARE * best.batch_tokens:
-            self.began(now)
 
     def began(self, now: float) -> None:
         if now - self._retried_at > STEADY_WAITS * self._wait_s:
@@ -45,5 +43,5 @@ class Shortage:
         self.retry_at = math.inf
 
     def forget_plans(self) -> None:
-        """Call when another engine takes over, whose plans can't be compared with the earlier ones."""
+        """Call when another engine or setting takes over, whose plans can't be compared with the earlier ones."""
         self._roomiest = None

@@ -35,7 +35,7 @@ from p2prl.planning.trainer import (
 )
 from p2prl.recipe import Recipe
 from p2prl.records import Version
-from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.runtime.accelerator import forbid_spilling, is_out_of_memory
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
@@ -79,6 +79,7 @@ class Trainer:
         self._checkpoints = checkpoints
         self._keep_checkpoints = keep_checkpoints
         self._threads = threads
+        self._has_memory_limit = bool(pass_tokens)
         device = policy.work_device.type
         saturating = saturating_tokens_for(policy.module, device, recipe_objective(recipe).needs_score_norms)
         self._best_tokens = min(recipe.learner.micro_batch_tokens, fastest_tokens(device, saturating, recipe))
@@ -103,6 +104,8 @@ class Trainer:
         gc.collect()  # a traceback and its frames, which hold activations, may form a cycle
         self._policy.end_turn(keeps_base=keeps_base)
         torch.cuda.empty_cache()
+        has_engines_copy = keeps_base and self._policy.is_offloaded
+        forbid_spilling(has_engines_copy * sum(tensor.nbytes for tensor in self._policy.bases.values()))
 
     def handle(self, request: protocol.Request) -> protocol.Reply:
         if not _continues_sum(request):
@@ -377,7 +380,9 @@ class Trainer:
 
     def _gradient_within_limit(self, rows: Rows, recipe: Recipe) -> PartialGradient:
         policy = self._policy
-        num_tokens = checkpointed_tokens(recipe.learner.micro_batch_tokens, self._best_tokens, rows.ids.shape[1])
+        longest = rows.ids.shape[1]
+        best = max(self._best_tokens, longest) if self._has_memory_limit else self._best_tokens
+        num_tokens = checkpointed_tokens(recipe.learner.micro_batch_tokens, best, longest)
         if not num_tokens or not policy.may_checkpoint:
             return compute_gradient(policy, rows, recipe)
         with policy.checkpointing():

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
 from p2prl.models.shape import MODELS
+from p2prl.operations.gpus import fit, parse_gpus
 from p2prl.operations.training_choice import choose_training
 from p2prl.operations.typical_recipe import typical_recipe
 from p2prl.planning import machine
@@ -75,3 +76,8 @@ def test_the_ram_counts_the_base_models_file_once():
     plan = planned("Qwen3 4B", card(12))
     assert plan.ram_with_base_bytes("rollout") == plan.ram_bytes("rollout") + plan.model_bytes
     assert plan.ram_with_base_bytes("full") == plan.ram_bytes("full") > plan.model_bytes
+
+
+def test_a_named_card_without_bfloat16_is_planned_without_it():
+    fitted = fit(RECIPES["Qwen3 0.6B"], MODELS["Qwen3 0.6B"], parse_gpus("RTX 2070, T4, RTX 3070"))
+    assert [plan.engine.dtype for _, plan in fitted.plans] == ["float32", "float32", "bfloat16"]

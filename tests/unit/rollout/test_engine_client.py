@@ -7,8 +7,11 @@ import pytest
 import structlog
 
 from p2prl.config import NodeConfig
+from p2prl.engines import BUILT_IN
 from p2prl.errors import P2prlError
-from p2prl.planning.engine import GIB, Plan
+from p2prl.models.shape import MODELS
+from p2prl.planning.engine import GIB, Machine, Plan, Wish, decide
+from p2prl.planning.hardware import model_of
 from p2prl.recipe import find
 from p2prl.rollout import engine_client, messages
 from p2prl.rollout.engine_client import MODULE, EngineClient
@@ -142,8 +145,22 @@ async def test_a_limit_that_an_earlier_release_saved_no_longer_holds(client_of, 
     assert engine.setups[0].max_batch_tokens == 0
 
 
-@pytest.mark.parametrize(("free_gib", "is_retried"), [(5, True), (10, False)])
-def test_a_first_start_during_a_game_is_planned_anew_too(free_gib, is_retried) -> None:
+@pytest.mark.parametrize(
+    ("model", "total_gb", "free_gb", "is_retried"),
+    [
+        ("1.7B", 12.9, [7.8], True),
+        ("4B", 17.2, [10.5], True),
+        ("1.7B", 25.7, [24, 19], True),
+        ("1.7B", 12.9, [11], False),
+        ("4B", 12.9, [12, 11.6], False),
+    ],
+    ids=["small cache", "quantised", "not resident", "a desktop", "the trainer's context"],
+)
+def test_a_start_during_a_game_is_planned_anew(model, total_gb, free_gb, is_retried) -> None:
     shortage = Shortage()
-    shortage.planned(msgspec.structs.replace(PLAN, free_bytes=free_gib * GIB, total_bytes=12 * GIB), 0)
+    shape = MODELS[f"Qwen3 {model}"]
+    wish = Wish(may_keep_base=True, num_groups=16, trainer_bytes=2 * shape.size)
+    for free in free_gb:
+        machine = Machine("cuda", int(free * 1e9), frozenset(BUILT_IN), int(total_gb * 1e9))
+        shortage.planned(decide(wish, machine, model_of(shape)), 0)
     assert (shortage.retry_at == FIRST_WAIT_S) == is_retried

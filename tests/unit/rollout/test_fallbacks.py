@@ -81,8 +81,11 @@ async def test_each_failed_fast_path_is_left_out_with_one_line(tmp_path, monkeyp
     assert ["a planted failure" in line for line in lines] == [True] * num_broken
 
 
-async def test_vllm_returns_after_a_shortage_of_memory(tmp_path, monkeypatch):
-    card = Card(["vllm"], "waking", ChildDied("CUDA Error: out of memory", MODULE))
+@pytest.mark.parametrize(
+    ("moment", "text"), [("waking", "CUDA Error: out of memory"), ("Generate", "EngineCore encountered an issue.")]
+)
+async def test_vllm_returns_after_a_shortage_of_memory(tmp_path, monkeypatch, moment, text):
+    card = Card(["vllm"], moment, ChildDied(text, MODULE))
     client, _ = client_of(card, tmp_path)
     await work(client, tmp_path)
     card.broken = []

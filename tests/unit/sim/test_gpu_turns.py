@@ -65,13 +65,12 @@ def keeping_fails(script, request):
     return isinstance(request, protocol.EndTurn) and request.keeps_base
 
 
-@pytest.mark.parametrize(
-    ("fails", "warning"), [(waking_fails, "the engine fails"), (keeping_fails, "stays on the GPU")]
-)
-def test_after_a_failure_the_node_goes_on_without_resident_weights_and_says_so_once(monkeypatch, fails, warning):
+@pytest.mark.parametrize("fails", [waking_fails, keeping_fails])
+def test_after_a_failure_the_node_goes_on_without_resident_weights_and_says_so_once(monkeypatch, fails):
     async def program(swarm):
         assert len(await versions_in(swarm, 75)) > 4
-        assert [count for text, count in swarm.recorder.warnings.items() if warning in text] == [1]
+        assert not [fault for fault in swarm.recorder.faults if "rollout" in fault.event]
+        assert [count for text, count in swarm.recorder.warnings.items() if "resident base model" in text] == [1]
 
     seen = watch(monkeypatch, fails)
     play(swarm_of(1), program)
