@@ -29,7 +29,9 @@ def copy_of_results(tmp_path, monkeypatch):
         ("long-answers --raw long-answers.jsonl", "0.847"),
         ("learners --size 1 --mbit 100", "25.3"),
         ("thinning --seeds 2 --versions 1 --prompts 8 --out new.jsonl", "+-"),
-        pytest.param("sharing --case short --versions 1 --no-unshared", "| `short` | 1 | 11 |  | ", marks=pytest.mark.long),
+        pytest.param(
+            "sharing --case short --versions 1 --no-unshared", "| `short` | 1 | 11 |  | ", marks=pytest.mark.long
+        ),
         pytest.param("learners --size 1 --mbit 100 --simulate 1", "25.3 / ", marks=pytest.mark.long),
     ],
 )
