@@ -26,6 +26,12 @@ from p2prl.errors import ConfigError
 from p2prl.operations.consent import require_consent
 
 LINE_KEYS = ("latency_s", "up_mbit")
+PLAIN_WORDS = {  # for the labels of a plot
+    r"^alone": "1 machine",
+    r"committee=1\b": "no shared training",
+    r"groups_per_step=(\d+)": r"\1 groups a step",
+    r"learning_rate=([^,]+), max_step_kl=0(?!\.)": r"a fixed learning rate of \1",
+}
 
 
 class Arm(NamedTuple):
@@ -57,7 +63,10 @@ class Arm(NamedTuple):
         name, *details = str(self).split(", ")
         if self.machines.isdecimal():
             name = f"{int(self.machines) + 1} machines"
-        return ", ".join([name, *("no shared training" if each == "committee=1" else each for each in details)])
+        text = ", ".join([name, *details])
+        for setting, words in PLAIN_WORDS.items():
+            text = re.sub(setting, words, text)
+        return text
 
     def __str__(self) -> str:
         names = {ALONE: "alone", TRL: "TRL alone", "1": "1 worker"}
@@ -281,6 +290,6 @@ def draw(runs: dict[Arm, list[Run]], targets: Sequence[float], task: str, path: 
             axes.plot(times, rewards, style, marker=".", linewidth=1, label=arm.label if run is of_arm[0] else None)
     for target in targets:
         axes.axhline(target, color="grey", linestyle=":", linewidth=1)
-    axes.set(xlabel="seconds, on machines with one core each", ylabel="held-out reward", title=task)
+    axes.set(xlabel="seconds, on machines with one core each", ylabel="reward on unseen prompts", title=task)
     figure.legend(frameon=False, loc="outside lower center")
     figure.savefig(path, dpi=110)
