@@ -166,7 +166,7 @@ def speed_up(
     runs = {arm: of_arm for arm in variants if (of_arm := [saved[arm, seed] for seed in seeds if (arm, seed) in saved])}
     if not runs:
         raise ConfigError(f"{raw} has no such run of {chosen.name}; leave out --finished")
-    target, rows = summary(runs, target_step)
+    target, rows = (0.0, []) if targets else summary(runs, target_step)  # Runs end at their target, in any step.
     if plot:
         draw({arm: runs[arm] for arm in runs if arm not in on_other_cpus(runs)}, targets or [target], chosen.name, plot)
     if targets:
