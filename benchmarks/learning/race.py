@@ -1,41 +1,41 @@
-"""`bin/bench race`: real nodes on the wall clock. A founder trains alone, and then with friends for a third of that time."""
+"""`bin/bench race`: real nodes on the wall clock. A founder trains with friends, and then alone."""
 
 import contextlib
+import math
 import os
-import signal
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import msgspec
-import psutil
 
 import p2prl
 from benchmarks.harness.homes import CONFIG, new_home
 from benchmarks.harness.report import Report, add_line, benchmark, read_lines
+from benchmarks.harness.turns import on_core, taking_turns
 from benchmarks.learning.speed_up import time_to
-from benchmarks.learning.speed_up_run import Point
+from benchmarks.learning.speed_up_run import Point, smoothed_rewards
 from p2prl import recipe as recipes
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
-from p2prl.errors import ConfigError
+from p2prl.errors import ConfigError, P2prlError
 from p2prl.node.stored_versions import read_versions
 from p2prl.operations.consent import require_consent
+from p2prl.records import Manifest
+from p2prl.runtime.paths import Home
 from p2prl.versions.chain.credit import groups_by_learner
 
-TURN_S = 0.1  # for which one machine has the core
-NUM_ROUNDS = 20  # of turns, after which new processes are looked for
+POLL_S = 3.0  # of a machine's time
+MAX_START_S = 1800.0  # until the first version
 TIME_RATIO = 3
-NUM_PROMPTS = 24  # held out
-METRICS = ("reward", "age_mean", "pool_size")
 
 
 class Lap(msgspec.Struct, frozen=True):
-    """Times are each machine's seconds on the core. They count from the first version, whose step the first point has."""
+    """Times are each machine's seconds on the core. They count from the first version, and so omit the start."""
 
     held_out: list[Point]
     trained: dict[str, int]  # groups, by node
@@ -44,6 +44,23 @@ class Lap(msgspec.Struct, frozen=True):
     staleness: float = 0.0
     num_learners: float = 0.0  # of a step
     shown_speed_up: float | None = None  # by the status, at the end
+    version_s: list[float] = []
+
+    @property
+    def curve(self) -> list[Point]:
+        """The smoothed training reward, or the held-out one if the times of the versions were not recorded."""
+        if not self.version_s:
+            return self.held_out
+        by_step = (self.metrics[name] for name in ("reward", "batch", "age_mean"))
+        return [Point(0, 0.0, self.metrics["reward"][0]), *smoothed_rewards(self.version_s, *by_step)]
+
+
+class Course(NamedTuple):
+    seconds: float  # at most
+    target: float  # the smoothed training reward at which a lap ends
+    num_points: int
+    num_prompts: int
+    num_samples: int
 
 
 class Race(msgspec.Struct, frozen=True):
@@ -57,6 +74,11 @@ class Race(msgspec.Struct, frozen=True):
 @click.argument("recipe")
 @click.option("--minutes", default=30.0, show_default=True, type=click.FloatRange(0.1), help="Of the founder alone.")
 @click.option("--machines", default=4, show_default=True, type=click.IntRange(1, 16), help="With the founder's.")
+@click.option(
+    "--target", "targets", multiple=True, type=float, help="Training rewards to time. The highest ends a run."
+)
+@click.option("--rival", help="Another recipe for the lone machine, such as one with its best batch and rate.")
+@click.option("--prompts", default=24, show_default=True, type=click.IntRange(1), help="Held-out prompts to evaluate.")
 @click.option("--points", default=4, show_default=True, type=click.IntRange(1), help="Evaluations of each side.")
 @click.option("--samples", default=2, show_default=True, type=click.IntRange(1), help="For each held-out prompt.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="The race is added to this file.")
@@ -68,6 +90,9 @@ def race(
     recipe: str,
     minutes: float,
     machines: int,
+    targets: Sequence[float],
+    rival: str | None,
+    prompts: int,
     points: int,
     samples: int,
     raw: Path,
@@ -75,16 +100,21 @@ def race(
     plot: Path | None,
     trust_code: Any,
 ) -> None:
-    """Train RECIPE with a founder's node alone, and with friends for a third of that time. It needs a quiet core.
+    """Train RECIPE with a founder's node alone, and with friends. It needs a quiet core.
 
     The machines take turns on that core, with all their processes, and a turn that a machine doesn't use is lost. Only a
     machine's own turns count as its time. Friends don't agree to the reward code. Versions are evaluated after the race.
+    Without a target, the swarm gets a third of the lone machine's time.
     """
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
     if not finished:
         require_consent(report.home, chosen, recipe, trust_code, Terminal())
-        together = _lap(report, recipe, 60 * minutes / TIME_RATIO, machines, points, samples)
-        alone = _lap(report, recipe, 60 * minutes, 1, points, samples)
+        if rival:
+            require_consent(report.home, recipes.find(rival, (report.home.recipes,))[0], rival, trust_code, Terminal())
+        course = Course(60 * minutes, max(targets, default=math.inf), points, prompts, samples)
+        swarm_s = course.seconds if targets else course.seconds / TIME_RATIO
+        together = _lap(report, recipe, machines, course._replace(seconds=swarm_s))
+        alone = _lap(report, rival or recipe, 1, course)
         add_line(raw, Race(chosen.name, machines, alone, together))
     races = [each for each in read_lines(raw, Race) if (each.task, each.num_machines) == (chosen.name, machines)]
     if not races:
@@ -92,85 +122,97 @@ def race(
     if plot:
         _draw(races, plot)
     if report.as_json:
-        report.print_json({"races": races})
+        report.print_json({"races": races, "targets": [_times(each, target) for each in races for target in targets]})
         return
     for each in races:
         click.echo(_text(each))
+        for target in targets:
+            times = _times(each, target)
+            click.echo(
+                f"  to {target:g}: {_seconds(times['alone_s'])} alone, {_seconds(times['together_s'])} with friends"
+            )
 
 
-def _lap(report: Report, recipe: str, seconds: float, machines: int, num_points: int, samples: int) -> Lap:
+def _lap(report: Report, recipe: str, machines: int, course: Course) -> Lap:
     report.home.create()
     with tempfile.TemporaryDirectory() as scratch:
         with contextlib.ExitStack() as stack:
-            with _on_core(min(os.sched_getaffinity(0))):
-                home = new_home(Path(scratch) / "founder", report.home)
-                founder = stack.enter_context(p2prl.start(recipe, home=home, trust_code=True, config=CONFIG))
-                nodes = {"founder": founder}
+
+            def start(name: str, source: str, trust_code: bool | None = None) -> p2prl.Node:
+                home = new_home(Path(scratch) / name, report.home)
+                with on_core(min(os.sched_getaffinity(0))):
+                    return stack.enter_context(p2prl.start(source, home=home, trust_code=trust_code, config=CONFIG))
+
+            founder = start("founder", recipe, trust_code=True)
+            invite = founder.invite()
+            nodes = {"founder": founder}
+            with taking_turns(machines) as daemons:
+                daemons.append(founder.pid)
                 for name in (f"friend{number}" for number in range(1, machines)):
-                    home = new_home(Path(scratch) / name, report.home)
-                    nodes[name] = stack.enter_context(p2prl.start(founder.invite(), home=home, config=CONFIG))
-            steps = {0.0: founder.wait_for_version(1, progress=False).training.step}
-            began_at = time.time()
-            for number in range(1, num_points + 1):
-                _take_turns([node.pid for node in nodes.values()], began_at + machines * seconds * number / num_points)
-                step = steps[round((time.time() - began_at) / machines, 1)] = founder.status().training.step
-                report.say(f"{machines} machine(s): version {step}")
+                    nodes[name] = start(name, invite)
+                    daemons.append(nodes[name].pid)
+                lap = _follow(report, founder.home, machines, course)
             shown = founder.status().training.speed_up
             trained = {name: node.status().given.trained for name, node in nodes.items()}
-        rows = [row for row in founder.metrics() if row["step"] > 0]
-        made = [
-            each
-            for each in read_versions(founder.home).history()
-            if steps[0.0] < each.version.step <= max(steps.values())
-        ]
-        held_out = [
-            Point(step, time_s, round(founder.evaluate(step, samples=samples, limit=NUM_PROMPTS).reward, 4))
-            for time_s, step in steps.items()
-        ]
-    lap = Lap(held_out, trained, {name: [round(row.get(name, 0.0), 2) for row in rows] for name in METRICS})
-    if len(made) < 2:
+        last = len(lap.version_s) - 1
+        held_out = []
+        for index in sorted({last * number // course.num_points for number in range(course.num_points + 1)}):
+            score = founder.evaluate(index + 1, samples=course.num_samples, limit=course.num_prompts)
+            held_out.append(Point(index + 1, lap.version_s[index], round(score.reward, 4)))
+    return msgspec.structs.replace(lap, held_out=held_out, trained=trained, shown_speed_up=shown)
+
+
+def _follow(report: Report, home: Home, machines: int, course: Course) -> Lap:
+    """Wait for the target or the time limit. This reads files, since a node can't answer between its turns."""
+    first_due_at = time.time() + MAX_START_S * machines
+    num_shown = 0
+    while True:
+        time.sleep(POLL_S * machines)
+        made = read_versions(home).history()
+        if not made:
+            if time.time() > first_due_at:
+                raise P2prlError("the founder has made no version. Try the recipe with `p2prl recipe check`")
+            continue
+        lap = _lap_of(made, machines)
+        if len(made) > num_shown:
+            num_shown = len(made)
+            last_step = ", ".join(f"{name} {values[-1]:g}" for name, values in lap.metrics.items())
+            report.say(f"{machines} machine(s): version {len(made)} after {lap.version_s[-1]:.0f} s; {last_step}")
+        is_late = time.time() - made[0].published_at >= course.seconds * machines
+        if is_late or time_to(lap.curve, course.target) is not None:
+            return lap
+
+
+def _lap_of(made: Sequence[Manifest], machines: int) -> Lap:
+    """Return what the manifests of all versions say about a lap."""
+    version_s = [round((each.published_at - made[0].published_at) / machines, 2) for each in made]
+    metrics: dict[str, list[float]] = {
+        "reward": [round(each.metrics["reward_mean"], 3) for each in made],
+        "age_mean": [round(each.metrics["age_mean"], 2) for each in made],
+        "batch": [len(each.group_ids) for each in made],
+        "learners": [len(groups_by_learner(each)) for each in made],
+    }
+    lap = Lap([], {}, metrics, version_s=version_s)
+    if len(made) < 3:
         return lap
-    first, *timed = made
-    minutes = (timed[-1].published_at - first.published_at) / machines / 60
     return msgspec.structs.replace(
         lap,
-        groups_per_minute=sum(len(each.group_ids) for each in timed) / minutes,
-        staleness=fmean(each.metrics["age_mean"] for each in timed),
-        num_learners=fmean(len(groups_by_learner(each)) for each in timed),
-        shown_speed_up=shown,
+        groups_per_minute=60 * sum(metrics["batch"][2:]) / (version_s[-1] - version_s[1]),
+        staleness=fmean(metrics["age_mean"][2:]),
+        num_learners=fmean(metrics["learners"][2:]),
     )
 
 
-@contextlib.contextmanager
-def _on_core(core: int) -> Iterator[None]:
-    """Processes that start within the block stay on this core."""
-    before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, {core})
-    try:
-        yield
-    finally:
-        os.sched_setaffinity(0, before)
+def _times(race: Race, target: float) -> dict[str, float | None]:
+    return {
+        "target": target,
+        "alone_s": time_to(race.alone.curve, target),
+        "together_s": time_to(race.together.curve, target),
+    }
 
 
-def _take_turns(daemons: Sequence[int], until: float) -> None:
-    """Let one daemon after the other run with its descendants, until a unix time."""
-    while time.time() < until:
-        machines = [[daemon, *daemon.children(recursive=True)] for daemon in map(psutil.Process, daemons)]
-        everyone = [process for machine in machines for process in machine]
-        try:
-            _send(everyone, signal.SIGSTOP)
-            for machine in machines * NUM_ROUNDS:
-                _send(machine, signal.SIGCONT)
-                time.sleep(TURN_S)
-                _send(machine, signal.SIGSTOP)
-        finally:
-            _send(everyone, signal.SIGCONT)
-
-
-def _send(processes: Sequence[psutil.Process], number: int) -> None:
-    for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            process.send_signal(number)
+def _seconds(time_s: float | None) -> str:
+    return "never" if time_s is None else f"{time_s:.0f} s"
 
 
 def _text(race: Race) -> str:

@@ -44,22 +44,27 @@ class Run(msgspec.Struct):
 
     @property
     def curve(self) -> list[Point]:
-        return smoothed_rewards(self) if self.version_s else self.held_out
+        if not self.version_s:
+            return self.held_out
+        by_step = (self.metrics[name] for name in ("reward_mean", "batch", "age_mean"))
+        return [self.held_out[0], *smoothed_rewards(self.version_s, *by_step)]
 
 
-def smoothed_rewards(run: Run) -> list[Point]:
+def smoothed_rewards(
+    version_s: list[float], rewards: list[float], batches: list[float], ages: list[float]
+) -> list[Point]:
     """Return moving means of the reward before screening, at the times of the versions that sampled the groups.
 
     While prompts are new, that estimates the held-out reward without any evaluation.
     """
-    sizes = numpy.array(run.metrics["batch"], int)
-    versions = numpy.arange(len(sizes)) - numpy.array(run.metrics["age_mean"])
-    times = numpy.interp(versions, range(len(sizes) + 1), [0.0, *run.version_s])
-    by_group = numpy.repeat(numpy.stack([versions, times, run.metrics["reward_mean"]], axis=1), sizes, axis=0)
+    sizes = numpy.array(batches, int)
+    versions = numpy.arange(len(sizes)) - numpy.array(ages)
+    times = numpy.interp(versions, range(len(sizes) + 1), [0.0, *version_s])
+    by_group = numpy.repeat(numpy.stack([versions, times, rewards], axis=1), sizes, axis=0)
     means = [
         by_group[end - SMOOTHED_GROUPS : end].mean(axis=0).tolist() for end in sizes.cumsum() if end >= SMOOTHED_GROUPS
     ]
-    return [run.held_out[0], *(Point(round(version), time_s, reward) for version, time_s, reward in means)]
+    return [Point(round(version), time_s, reward) for version, time_s, reward in means]
 
 
 class Schedule(NamedTuple):

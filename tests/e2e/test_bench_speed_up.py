@@ -5,8 +5,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from benchmarks.harness.report import read_lines
-from benchmarks.learning.race import race
+from benchmarks.harness.report import add_line, read_lines
+from benchmarks.learning.race import Lap, Race, race
 from benchmarks.learning.speed_up import Arm, speed_up, summary, time_to
 from benchmarks.learning.speed_up_run import Point, Run
 from p2prl.recipe import find
@@ -91,6 +91,21 @@ def test_virtual_machines_share_steps_only_over_lines_that_allow_it(shared, tmp_
 @pytest.mark.timeout(900)
 def test_each_real_friend_contributes_to_a_race(shared, tmp_path):
     words = [shared, "--minutes", 1, "--points", 1, "--raw", tmp_path / "races.jsonl", "--home", tmp_path / "home"]
-    (result,) = run(race, *words, "--plot", tmp_path / "plot.png")["races"]
+    (result,) = run(race, *words, "--rival", "addition", "--plot", tmp_path / "plot.png")["races"]
+    assert max(result["alone"]["metrics"]["batch"]) == 32 < max(result["together"]["metrics"]["batch"])
     assert all(result["together"]["trained"][f"friend{number}"] for number in (1, 2, 3))
     assert result["together"]["groups_per_minute"] > 0 and result["alone"]["num_learners"] == 1
+
+
+def test_a_race_times_a_reward_by_the_version_that_earned_it(tmp_path):
+    def lap(step_s, ages):
+        metrics = {"reward": [0.2, 0.2, 0.4, 0.8], "batch": [96] * 4, "age_mean": ages}
+        return Lap([Point(4, 3 * step_s, 0.8)], {}, metrics, version_s=[step * step_s for step in range(4)])
+
+    raw = tmp_path / "races.jsonl"
+    add_line(raw, Race("addition", 4, alone=lap(10, [0, 0, 0, 0]), together=lap(4, [0, 1, 1, 1])))
+    words = ["addition", "--finished", "--target", 0.6, "--target", 0.9, "--raw", raw, "--home", tmp_path / "home"]
+    assert run(race, *words)["targets"] == [
+        {"target": 0.6, "alone_s": pytest.approx(15), "together_s": pytest.approx(2)},
+        {"target": 0.9, "alone_s": None, "together_s": None},
+    ]
