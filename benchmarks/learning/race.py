@@ -54,6 +54,13 @@ class Lap(msgspec.Struct, frozen=True):
         by_step = (self.metrics[name] for name in ("reward", "batch", "age_mean"))
         return [Point(0, 0.0, self.metrics["reward"][0]), *smoothed_rewards(self.version_s, *by_step)]
 
+    def time_to(self, reward: float) -> float | None:
+        """Return when the curve reached a reward. One lucky first batch does not count."""
+        curve = self.curve
+        if len(curve) > 1 and min(curve[0].reward, curve[1].reward) >= reward:
+            return 0.0
+        return time_to(curve, reward)
+
 
 class Course(NamedTuple):
     seconds: float  # at most
@@ -68,6 +75,7 @@ class Race(msgspec.Struct, frozen=True):
     num_machines: int
     alone: Lap
     together: Lap
+    rival: str = ""  # the name of the lone machine's recipe, if it had its own
 
 
 @benchmark
@@ -109,13 +117,13 @@ def race(
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
     if not finished:
         require_consent(report.home, chosen, recipe, trust_code, Terminal())
-        if rival:
-            require_consent(report.home, recipes.find(rival, (report.home.recipes,))[0], rival, trust_code, Terminal())
+        lone_recipe = recipes.find(rival or recipe, (report.home.recipes,))[0]
+        require_consent(report.home, lone_recipe, rival or recipe, trust_code, Terminal())
         course = Course(60 * minutes, max(targets, default=math.inf), points, prompts, samples)
         swarm_s = course.seconds if targets else course.seconds / TIME_RATIO
         together = _lap(report, recipe, machines, course._replace(seconds=swarm_s))
         alone = _lap(report, rival or recipe, 1, course)
-        add_line(raw, Race(chosen.name, machines, alone, together))
+        add_line(raw, Race(chosen.name, machines, alone, together, lone_recipe.name if rival else ""))
     races = [each for each in read_lines(raw, Race) if (each.task, each.num_machines) == (chosen.name, machines)]
     if not races:
         raise ConfigError(f"{raw} has no race of {chosen.name}; leave out --finished")
@@ -179,7 +187,7 @@ def _follow(report: Report, home: Home, machines: int, course: Course) -> Lap:
             last_step = ", ".join(f"{name} {values[-1]:g}" for name, values in lap.metrics.items())
             report.say(f"{machines} machine(s): version {len(made)} after {lap.version_s[-1]:.0f} s; {last_step}")
         is_late = time.time() - made[0].published_at >= course.seconds * machines
-        if is_late or time_to(lap.curve, course.target) is not None:
+        if is_late or lap.time_to(course.target) is not None:
             return lap
 
 
@@ -206,8 +214,8 @@ def _lap_of(made: Sequence[Manifest], machines: int) -> Lap:
 def _times(race: Race, target: float) -> dict[str, float | None]:
     return {
         "target": target,
-        "alone_s": time_to(race.alone.curve, target),
-        "together_s": time_to(race.together.curve, target),
+        "alone_s": race.alone.time_to(target),
+        "together_s": race.together.time_to(target),
     }
 
 
@@ -216,21 +224,21 @@ def _seconds(time_s: float | None) -> str:
 
 
 def _text(race: Race) -> str:
-    alone = race.alone.held_out[-1]
-    together = race.together.held_out[-1]
-    reached_s = time_to(race.together.held_out, alone.reward)
-    outcome = f"reach that after {reached_s / 60:.1f}" if reached_s else "don't reach that"
-    pace = ""
-    if race.alone.groups_per_minute:
-        lap = race.together
-        pace = (
-            f". They train on {lap.groups_per_minute / race.alone.groups_per_minute:.2f} times as many groups a minute, "
-            f"with {lap.num_learners:.1f} learners a step and at a staleness of {lap.staleness:.1f}"
+    lone_name = f"alone with {race.rival}" if race.rival else "alone"
+    return f"{lone_name}: {_lap_text(race.alone)}\n{race.num_machines} machines: {_lap_text(race.together)}"
+
+
+def _lap_text(lap: Lap) -> str:
+    parts = [
+        f"a held-out reward of {last.reward:.3f} after {last.time_s / 60:.1f} minutes and {last.step} versions"
+        for last in lap.held_out[-1:]
+    ]
+    if lap.groups_per_minute:
+        parts.append(
+            f"{lap.groups_per_minute:.0f} groups a minute, with {lap.num_learners:.1f} learners a step and at a "
+            f"staleness of {lap.staleness:.1f}"
         )
-    return (
-        f"alone: {alone.reward:.3f} after {alone.time_s / 60:.1f} minutes and {alone.step} versions; friends {outcome}, "
-        f"and have {together.reward:.3f} after {together.time_s / 60:.1f} minutes and {together.step} versions{pace}"
-    )
+    return "; ".join(parts)
 
 
 def _draw(races: list[Race], path: Path) -> None:

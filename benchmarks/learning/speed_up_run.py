@@ -16,7 +16,18 @@ from benchmarks.learning.virtual_swarm import VirtualSwarm
 from p2prl.recipe import Recipe
 
 NUM_SAMPLES = 8  # completions that a run keeps for reading
-METRICS = ("reward_mean", "entropy", "completion_length", "age_mean", "lr", "groups", "supply", "batch", "learners")
+METRICS = (
+    "reward_mean",
+    "entropy",
+    "completion_length",
+    "age_mean",
+    "lr",
+    "step_kl",
+    "groups",
+    "supply",
+    "batch",
+    "learners",
+)
 SMOOTHED_GROUPS = 96  # The mean reward of so many groups has a standard error of about 0.025.
 ALONE = "alone"
 TRL = "trl"

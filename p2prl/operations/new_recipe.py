@@ -499,7 +499,7 @@ def _set_training(
         for note in choice.notes:
             reporter.note(note)
     elif recipe.learner.max_step_kl and recipe.batch_scale != origin.batch_scale:
-        for key, value in follow_batch(recipe, origin, shape_of(recipe.model.source, home)).items():
+        for key, value in follow_batch(recipe, origin, shape_of(recipe.model.source, home).size).items():
             if f"learner.{key}" not in request.settings and value != getattr(recipe.learner, key):
                 set_values(document, {f"learner.{key}": value})
                 reporter.note(f"learner.{key} = {value}: it follows the size of the batch")

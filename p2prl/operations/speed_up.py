@@ -34,6 +34,7 @@ class SpeedUp(NamedTuple):
     step_factor: float = 1.0
     joining_s: float = 0.0  # until friends have the model and help
     run_s: tuple[float, float] | None = None  # of a run with an end: alone, and with the workers
+    unshared_factor: float = 1.0  # if the workers only generate
 
 
 def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float = UP_MBIT) -> SpeedUp:
@@ -47,6 +48,7 @@ def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float 
     return best._replace(
         step_factor=plan.alone_s / best.version_s,
         joining_s=joining_s,
+        unshared_factor=unshared.factor,
         run_s=(alone_s, together_s) if alone_s > 0 else None,
     )
 

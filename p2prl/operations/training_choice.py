@@ -103,7 +103,7 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     if recipe.revision >= 3 and misses_adapter and (keys := _keys_for_full_training(settings)):
         notes.append(
             f"All weights are trained because you set {' and '.join(keys)}. Without that, the recipe gets LoRA: it needs "
-            "less memory, writes far less to the disk, and lets friends share its steps over home connections."
+            "less memory, writes far less to the disk, and has far smaller gradients for friends to send."
         )
     return Choice(values, tuple(notes))
 
@@ -128,15 +128,15 @@ def _sharing_note(learner: LearnerSection, shape: Shape) -> str:
         )
     growth = f", in steps of up to {learner.max_batch} groups" * (learner.max_batch > learner.groups_per_step)
     is_large = learner.training == "full" and shape.size > SENDABLE
-    advice = " Over home connections, that usually takes learner.training=lora." * is_large
+    advice = " With GPUs on home connections, that usually takes LoRA." * is_large
     return f"Other machines share the training wherever that saves time{growth}.{advice}"
 
 
-def follow_batch(recipe: Recipe, origin: Recipe, shape: Shape) -> Settings:
+def follow_batch(recipe: Recipe, origin: Recipe, num_parameters: int) -> Settings:
     """Return the rate and the brake for a changed batch, unless the founder has changed either of them. Pure."""
 
     def chosen(of: Recipe) -> Settings:
-        return {"learning_rate": learning_rate(of, shape.size), "max_step_kl": max_step_kl(of, shape.size)}
+        return {"learning_rate": learning_rate(of, num_parameters), "max_step_kl": max_step_kl(of, num_parameters)}
 
     is_unchanged = all(getattr(recipe.learner, key) == value for key, value in chosen(origin).items())
     return chosen(recipe) if is_unchanged else {}

@@ -25,6 +25,7 @@ from p2prl.operations.document import set_values
 from p2prl.operations.presets import LORA_RATE, SMALL_RATE
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
+from p2prl.operations.training_choice import follow_batch
 from p2prl.recipe import Recipe
 from p2prl.recipe.rates import SMALL, learning_rate
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
@@ -37,7 +38,9 @@ GOOD = 0.5  # a good share of groups with signal, that is, with rewards that var
 WEAK = 0.1  # below this share, the model can't learn
 SOLVED = 0.5  # of the highest reward; above it, tasks without signal are too easy rather than too hard
 MANY_CUT = 0.05  # share of truncated completions above which the length limit is doubled
-PROPOSED_KEYS = frozenset({"sampling.group_size", "sampling.max_new_tokens", "learner.learning_rate"})
+PROPOSED_KEYS = frozenset(
+    {"sampling.group_size", "sampling.max_new_tokens", "learner.learning_rate", "learner.max_step_kl"}
+)
 NUM_TASKS = 64
 MIN_TASKS = 4
 LOWEST_SHARE = 1 / 30  # in revision 1, larger models scale the rate down, but not below this fraction
@@ -198,11 +201,18 @@ def propose(
             length = 2 * p99_length
             why = f"{why}, and room for more costs memory"
         proposals.append(Proposal("sampling.max_new_tokens", length, why))
+    is_resized = recipe.revision >= 3 and size != recipe.sampling.group_size
+    if is_resized and (values := follow_batch(with_sampling(recipe, group_size=size), recipe, num_parameters)):
+        why = "it follows the size of the batch"
+        return proposals + [Proposal(f"learner.{key}", value, why) for key, value in values.items()]
     return [*proposals, rate_for(recipe, num_parameters)]
 
 
 def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
-    """Propose a learning rate by model size. The recipe's own is kept if it is within a factor of 4 of that."""
+    """Propose a learning rate by model size. The recipe's own is kept if it is within a factor of 4 of that.
+
+    From revision 3 on it is always kept, since any other rate than the usual one is the founder's choice.
+    """
     key = "learner.learning_rate"
     rate = recipe.learner.learning_rate
     if recipe.model.source.startswith("builtin:"):
@@ -211,6 +221,8 @@ def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
     suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
     if recipe.revision > 1:
         suggested = learning_rate(recipe, num_parameters)
+    if recipe.revision >= 3 and rate != suggested:
+        return Proposal(key, rate, f"this recipe's own choice; a new recipe with its batch would get {suggested:g}")
     with_lora = " with LoRA" if is_lora else ""
     why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
     return Proposal(key, rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why)

@@ -105,7 +105,8 @@ def test_a_race_times_a_reward_by_the_version_that_earned_it(tmp_path):
     raw = tmp_path / "races.jsonl"
     add_line(raw, Race("addition", 4, alone=lap(10, [0, 0, 0, 0]), together=lap(4, [0, 1, 1, 1])))
     words = ["addition", "--finished", "--target", 0.6, "--target", 0.9, "--raw", raw, "--home", tmp_path / "home"]
-    assert run(race, *words)["targets"] == [
+    assert run(race, *words, "--target", 0.1)["targets"] == [
         {"target": 0.6, "alone_s": pytest.approx(15), "together_s": pytest.approx(2)},
         {"target": 0.9, "alone_s": None, "together_s": None},
+        {"target": 0.1, "alone_s": 0, "together_s": 0},
     ]

@@ -192,10 +192,15 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
         shared = f"{speed_up.num_learners} machines share each step of {speed_up.num_groups} groups"
         outcome = shared if speed_up.num_learners > 1 else "sharing the steps would not pay"
         lines.append(f"with connections of {UP_MBIT} Mbit/s up and {DOWN_MBIT} down, {outcome}")
+    if speed_up.num_learners > 1 and recipe.learner.founder and recipe.learner.members == "roster":
+        lines.append(
+            "only the roster shares steps, so add them with `swarm roster --add`; as volunteers, they would give "
+            f"{speed_up.unshared_factor:.1f} times as many groups"
+        )
     if speed_up.num_groups > recipe.learner.groups_per_step:
         lines.append(
-            f"a reward comes at best {speed_up.factor:.1f} times as soon, and only {speed_up.step_factor:.1f} times if the "
-            "larger batch saves no steps, as on an easy task"
+            f"a reward comes at best {speed_up.factor:.1f} times as soon, and at best {speed_up.step_factor:.1f} times "
+            "if the larger batch saves no steps, as on an easy task"
         )
     else:
         lines.append(f"a reward comes at best {speed_up.factor:.1f} times as soon, since stale rollouts can teach less")

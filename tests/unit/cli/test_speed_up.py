@@ -12,6 +12,7 @@ from benchmarks.swarms import sharing
 from p2prl import recipe as recipes
 from p2prl.allocation import bottleneck
 from p2prl.cli.main import group
+from p2prl.cli.recipe.plan import _speed_up_text
 from p2prl.cli.render import status_text
 from p2prl.models.shape import MODELS
 from p2prl.operations.gpus import hypothetical_hardware
@@ -89,6 +90,18 @@ def test_plan_and_status_tell_more_rollouts_from_more_steps():
     assert four.factor == pytest.approx(2 * four.step_factor)
     text = status_text(Status(training=TrainingStatus(speed_up=2.6, step_speed_up=1.3)), datetime.now(UTC))
     assert "2.6 times the rollouts" in text and "1.3 times as many steps" in text
+
+
+@pytest.mark.parametrize(
+    ("founder", "members", "is_told"), [("", "roster", False), ("F", "roster", True), ("F", "any", False)]
+)
+def test_plan_says_that_a_public_swarms_volunteers_share_no_steps(founder, members, is_told):
+    recipe = sharing.recipe_of(sharing.CASES["4x4090"])
+    four = predict(recipe, make_plan(recipe, sharing.SHAPE, hypothetical_hardware("24GB")), 3)
+    learner = recipe.learner.model_copy(update={"founder": founder, "members": members})
+    text = _speed_up_text(recipe.model_copy(update={"learner": learner}), four)
+    assert 1 < four.unshared_factor < four.factor
+    assert (f"as volunteers, they would give {four.unshared_factor:.1f} times" in text) == is_told
 
 
 def test_the_status_asks_for_no_workers_shortly_before_the_end():

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from p2prl.environments.display import DecodedCompletion, DecodedGroup
 from p2prl.evaluation.summary import score_of
-from p2prl.operations.trial import SIZES, changes, propose, signal_share, verdict_on, write_into
+from p2prl.operations.trial import SIZES, Proposal, changes, propose, signal_share, verdict_on, write_into
 from p2prl.recipe import Recipe, find, load
 from tests.successors import successor_of
 
@@ -52,6 +52,19 @@ def test_group_size_length_and_learning_rate_have_reasons() -> None:
     assert judged(*[group(0, tokens=20), group(1, tokens=20)] * 4, recipe=recipe)[1] == {"sampling.group_size": 16}
     large = judged(*[group(1, tokens=20)] * 8, recipe=recipe, size=7_000_000_000)[1]
     assert large == {"learner.learning_rate": 1e-6}
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"), [((6e-5, 0.04), (8.5e-5, 0.08)), ((1e-6, 0.0), (1e-6, 0.0)), ((1e-3, 0.04), (1e-3, 0.04))]
+)
+def test_an_automatic_rate_follows_larger_groups_and_a_founders_rate_stays(tmp_path, given, expected):
+    file = tmp_path / "sums.toml"
+    file.write_text("revision = 3\n" + find("smollm2-chain-sum")[1])
+    write_into(file, [Proposal("learner.learning_rate", given[0], ""), Proposal("learner.max_step_kl", given[1], "")])
+    write_into(file, propose(load(file), [group(0), group(1)], {8: 0.25, 16: 0.5}, 135_000_000))
+    changed = load(file)
+    assert changed.sampling.group_size == 16
+    assert (changed.learner.learning_rate, changed.learner.max_step_kl) == expected
 
 
 def test_proposals_go_into_the_file_and_comments_stay(tmp_path: Path) -> None:
