@@ -13,7 +13,7 @@ from p2prl.recipe.presets import USUAL_RATES
 Curve = Sequence[tuple[float, float]]  # A number of parameters and its value, for a `Recipe.batch_scale` of 1.
 
 RATES: dict[str, Curve] = {
-    "full": ((1e6, 2.8e-4), (40e6, 1e-4), (135e6, 3e-5), (600e6, 1e-6), (1.7e9, 5e-7)),
+    "full": ((1e6, 2e-4), (40e6, 1e-4), (135e6, 3e-5), (600e6, 1e-6), (1.7e9, 5e-7)),
     "lora": ((80e6, 1e-3), (135e6, 6e-4), (600e6, 2.5e-5), (1.7e9, 1.25e-5)),
 }
 MAX_STEP_KL = 0.01

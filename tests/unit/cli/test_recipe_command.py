@@ -233,7 +233,7 @@ def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "rate"), [("eval.every=9", 5.6e-4), ("objective.name=grpo", 5.6e-4), ("learner.training=lora", 2e-3)]
+    ("given", "rate"), [("eval.every=9", 4e-4), ("objective.name=grpo", 4e-4), ("learner.training=lora", 2e-3)]
 )
 def test_another_model_does_not_get_the_rate_of_the_tiny_model(tmp_path: Path, given: str, rate: float) -> None:
     for number, origin in enumerate(("addition", str(made_from(tmp_path, "addition")))):
