@@ -4,6 +4,7 @@ The socket is inherited and has no path, so no other process can connect to it. 
 misbehaves. Large data is passed as files.
 """
 
+import _thread
 import asyncio
 import ctypes
 import os
@@ -43,7 +44,8 @@ def on_hangup(sock: socket.socket | int, act: Callable[[], None]) -> None:
         waiter.poll()
         act()
 
-    threading.Thread(target=wait, daemon=True).start()
+    # `Thread.start` would wait for ever if the new thread ran out of memory before it could report its start.
+    _thread.start_new_thread(wait, ())
 
 
 def exit_when_orphaned(fd: int) -> None:

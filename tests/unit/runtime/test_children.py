@@ -241,3 +241,21 @@ async def test_torch_compiles_no_kernels_without_a_compiler(tmp_path, monkeypatc
     with (tmp_path / "log").open("wb") as log, pytest.raises(ChildDied):
         await Child("shows", (), Reply, environ={"PYTHONPATH": str(tmp_path)}, stderr=log).start(None)
     assert (tmp_path / "log").read_text().strip() == value
+
+
+def test_a_child_without_memory_for_a_thread_does_not_hang() -> None:
+    """The stack of an ended thread is reused, so the new one starts, and then finds no memory for its first frame."""
+    program = """
+import contextlib, os, resource, threading, psutil
+from p2prl.pipes import exit_when_orphaned
+
+process = psutil.Process()
+threading.Thread().start()
+while process.num_threads() > 1:
+    os.sched_yield()
+resource.setrlimit(resource.RLIMIT_AS, (process.memory_info().vms, resource.RLIM_INFINITY))
+with contextlib.suppress(MemoryError, RuntimeError):
+    exit_when_orphaned(os.pipe()[0])
+os._exit(7)
+"""
+    assert subprocess.run([sys.executable, "-c", program], timeout=60).returncode == 7
