@@ -115,7 +115,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _set_presets(document, origin, request, reporter)
     if task is not None:
         _set_task(home, document, origin, request, task, reporter)
-    _set_settings(document, request)
+    _set_settings(document, request, reporter)
     strings = strings_of(home, document, task)
     fitting = None
     if request.gpus is not None:
@@ -452,11 +452,16 @@ def _set_turns(home: Home, document: TOMLDocument, origin: Recipe, request: Reci
     set_values(document, dict(zip(keys, limits, strict=True)))
 
 
-def _set_settings(document: TOMLDocument, request: RecipeRequest) -> None:
+def _set_settings(document: TOMLDocument, request: RecipeRequest, reporter: Reporter) -> None:
     if request.system is not None:
         set_values(document, {"environment.system": request.system})
-    if "learner.learning_rate" in request.settings or request.settings.get("learner.optimiser", "adamw") != "adamw":
-        document.get("learner", {}).pop("max_step_kl", None)  # a founder's rate is used as given
+    can_brake = request.settings.get("learner.optimiser", "adamw") == "adamw"
+    if "learner.learning_rate" in request.settings or not can_brake:
+        limit = document.get("learner", {}).pop("max_step_kl", None)
+        if limit and can_brake and "learner.max_step_kl" not in request.settings:
+            reporter.note(
+                f"the learning rate is used as given. To keep its brake, add --set learner.max_step_kl={limit}"
+            )
     set_values(document, request.settings)
     for key, default in (("screening", 1), ("steady", False), ("surplus", 1)):
         if isinstance(learner := document.get("learner"), dict) and learner.get(key) == default:
