@@ -1,4 +1,4 @@
-"""`bin/bench race`: real nodes on the wall clock. A founder trains with friends, and then alone."""
+"""`bin/bench race`: real nodes on the wall clock. A founder trains alone, and then with friends."""
 
 import contextlib
 import math
@@ -62,7 +62,7 @@ class Lap(msgspec.Struct, frozen=True):
         return time_to(curve, reward)
 
 
-class Course(NamedTuple):
+class LapSettings(NamedTuple):
     seconds: float  # at most
     target: float  # the smoothed training reward at which a lap ends
     num_points: int
@@ -119,10 +119,10 @@ def race(
         require_consent(report.home, chosen, recipe, trust_code, Terminal())
         lone_recipe = recipes.find(rival or recipe, (report.home.recipes,))[0]
         require_consent(report.home, lone_recipe, rival or recipe, trust_code, Terminal())
-        course = Course(60 * minutes, max(targets, default=math.inf), points, prompts, samples)
-        swarm_s = course.seconds if targets else course.seconds / TIME_RATIO
-        together = _lap(report, recipe, machines, course._replace(seconds=swarm_s))
-        alone = _lap(report, rival or recipe, 1, course)
+        settings = LapSettings(60 * minutes, max(targets, default=math.inf), points, prompts, samples)
+        alone = _lap(report, rival or recipe, 1, settings)  # first, so that a fault shows in the cheaper lap
+        swarm_s = settings.seconds if targets else settings.seconds / TIME_RATIO
+        together = _lap(report, recipe, machines, settings._replace(seconds=swarm_s))
         add_line(raw, Race(chosen.name, machines, alone, together, lone_recipe.name if rival else ""))
     races = [each for each in read_lines(raw, Race) if (each.task, each.num_machines) == (chosen.name, machines)]
     if not races:
@@ -141,7 +141,7 @@ def race(
             )
 
 
-def _lap(report: Report, recipe: str, machines: int, course: Course) -> Lap:
+def _lap(report: Report, recipe: str, machines: int, settings: LapSettings) -> Lap:
     report.home.create()
     with tempfile.TemporaryDirectory() as scratch:
         with contextlib.ExitStack() as stack:
@@ -159,18 +159,18 @@ def _lap(report: Report, recipe: str, machines: int, course: Course) -> Lap:
                 for name in (f"friend{number}" for number in range(1, machines)):
                     nodes[name] = start(name, invite)
                     daemons.append(nodes[name].pid)
-                lap = _follow(report, founder.home, machines, course)
+                lap = _follow(report, founder.home, machines, settings)
             shown = founder.status().training.speed_up
             trained = {name: node.status().given.trained for name, node in nodes.items()}
         last = len(lap.version_s) - 1
         held_out = []
-        for index in sorted({last * number // course.num_points for number in range(course.num_points + 1)}):
-            score = founder.evaluate(index + 1, samples=course.num_samples, limit=course.num_prompts)
+        for index in sorted({last * number // settings.num_points for number in range(settings.num_points + 1)}):
+            score = founder.evaluate(index + 1, samples=settings.num_samples, limit=settings.num_prompts)
             held_out.append(Point(index + 1, lap.version_s[index], round(score.reward, 4)))
     return msgspec.structs.replace(lap, held_out=held_out, trained=trained, shown_speed_up=shown)
 
 
-def _follow(report: Report, home: Home, machines: int, course: Course) -> Lap:
+def _follow(report: Report, home: Home, machines: int, settings: LapSettings) -> Lap:
     """Wait for the target or the time limit. This reads files, since a node can't answer between its turns."""
     first_due_at = time.time() + MAX_START_S * machines
     num_shown = 0
@@ -186,8 +186,8 @@ def _follow(report: Report, home: Home, machines: int, course: Course) -> Lap:
             num_shown = len(made)
             last_step = ", ".join(f"{name} {values[-1]:g}" for name, values in lap.metrics.items())
             report.say(f"{machines} machine(s): version {len(made)} after {lap.version_s[-1]:.0f} s; {last_step}")
-        is_late = time.time() - made[0].published_at >= course.seconds * machines
-        if is_late or lap.time_to(course.target) is not None:
+        is_late = time.time() - made[0].published_at >= settings.seconds * machines
+        if is_late or lap.time_to(settings.target) is not None:
             return lap
 
 
