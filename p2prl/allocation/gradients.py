@@ -107,15 +107,17 @@ def forced_plan(sizes: Mapping[Hash, float], estimate: Estimate) -> Plan | None:
 
 
 def batch_size(group_size: float, estimate: Estimate, smallest: int, largest: int) -> int:
-    """Return the recipe's batch times the square root of the learners' capacity, if they could share such a batch.
+    """Return the recipe's batch, grown with the learners' capacity, if they could share such a batch.
 
-    The capacity is their throughput in multiples of the fastest one's. Half of its gain thus goes into more steps, and
-    half into less noisy ones.
+    The capacity is their throughput in multiples of the fastest one's. Up to four machines, the batch follows its square
+    root, so that half of the gain goes into more steps. Beyond that, all of it goes into the batch: a completion takes no
+    less time in a larger swarm, so still shorter steps would only add staleness.
     """
 
     def grown(team: Mapping[str, Learner]) -> int:
         speeds = [1 / learner.token_s for learner in team.values()]
-        return min(round(smallest * math.sqrt(sum(speeds) / max(speeds))), largest)
+        capacity = sum(speeds) / max(speeds)
+        return min(round(smallest * max(math.sqrt(capacity), capacity / 2)), largest)
 
     if largest == smallest:
         return smallest

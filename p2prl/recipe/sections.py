@@ -329,7 +329,7 @@ class LearnerSection(Section):
     groups_per_step: Annotated[int, Field(ge=1, le=1024)] = 32
     """The batch size, in groups."""
     batch_growth: Annotated[int, Field(ge=1, le=16)] = 1
-    """While a committee shares the steps, the batch grows with the square root of its capacity, up to this many times
+    """While a committee shares the steps, the batch grows with its capacity, up to this many times
     `groups_per_step`. It has no effect with `fill_step`, nor with a `last_version` without `counts_rows`.
     `p2prl recipe new` writes 4 beside a committee, unless you set the batch size."""
     fill_step: bool = False

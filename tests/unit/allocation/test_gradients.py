@@ -142,14 +142,15 @@ def test_a_shortage_lasts_until_workers_fill_the_batches(surplus, num_arriving, 
     [
         (0, EQUAL, 0, 8),
         (3, EQUAL, 0, 16),
+        (5, EQUAL, 0, 24),
         (2, Learner(2), 0, 11),
         (24, EQUAL, 0, 32),
         (3, EQUAL, 99, 16),
         (15, Learner(1, 40), 0, 8),
     ],
-    ids=["alone", "four machines", "slow members", "the cap", "few groups", "very slow lines"],
+    ids=["alone", "four machines", "six machines", "slow members", "the cap", "few groups", "very slow lines"],
 )
-def test_a_shared_batch_grows_with_the_root_of_the_capacity(num_members, member, supply_s, size):
+def test_a_shared_batch_grows_with_the_capacity(num_members, member, supply_s, size):
     learners = {"me": EQUAL} | dict.fromkeys(map(str, range(num_members)), member)
     assert batch_size(1.0, Estimate("me", learners, 1.0, supply_s=supply_s), 8, 32) == size
 

@@ -96,8 +96,8 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
     [
         (4, 5000.0, {}, 1.0),
         (1, 5000.0, {}, 0.5),
-        (9, 5000.0, {"batch_growth": 4}, 1.5),
-        (64, 1e6, {"batch_growth": 16}, 2.0),
+        (8, 5000.0, {"batch_growth": 4}, math.sqrt(2)),
+        (64, 1e6, {"batch_growth": 16}, 1.5),
         (16, 64.0, {"batch_growth": 4}, 0.25),
         (16, 5000.0, {"batch_growth": 4, "max_step_kl": 0.0}, 1.0),
         (16, 5000.0, {"fill_step": True}, 1.0),
