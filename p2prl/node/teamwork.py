@@ -1,6 +1,6 @@
 """Tell from the last versions what each machine does, and how the swarm's pace compares with its leader's alone. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from statistics import fmean
 
@@ -36,4 +36,15 @@ class Teamwork:
         pace = measured_pace(timed[::-1])
         if pace is None or len({*self._workers, *map(short_peer_hash, self._learners)}) < 2:
             return None
-        return fmean(each.alone_ms for each in timed[:-1]) / 1000 / pace.version_s
+        estimate = fmean(each.alone_ms for each in timed[:-1]) / 1000 / pace.version_s
+        # An engine with only a part of each batch may never show its full speed, which makes that estimate too high.
+        # Alone, the leader would still do as much as it does now.
+        share = _leaders_share(timed)
+        return min(estimate, 1 / share) if share else estimate
+
+
+def _leaders_share(manifests: Sequence[Manifest]) -> float:
+    """Return the smaller of the leader's shares of the rollouts and of the gradients."""
+    generated = sum(each.makers.count(short_peer_hash(each.learner)) for each in manifests)
+    trained = sum(groups_by_learner(each)[each.learner] for each in manifests)
+    return min(generated, trained) / max(1, sum(len(each.group_ids) for each in manifests))

@@ -102,7 +102,7 @@ export function peers(state, actions) {
       ${tile('Leader', swarm.no_leader ? html`<span class="warn">none online</span>` : leader)}
       ${tile('Nodes online', number(swarm.num_nodes))} ${tile('Step', number(training.step))}
       ${tile('Median latency', seconds(medianLatency(state.peers)))}
-      ${training.speed_up ? tile('Against the leader alone', `${training.speed_up.toFixed(1)}× the rollouts`) : nothing}
+      ${training.speed_up ? tile('Against the leader alone', `≤ ${training.speed_up.toFixed(1)}× the rollouts`) : nothing}
     </div>
     <section>
       <table id="peers">

@@ -13,6 +13,7 @@ from p2prl.cli.render import status_text
 from p2prl.learner.committee import shared_step
 from p2prl.node.peer_rows import peer_rows
 from p2prl.node.status import Rates, make_status
+from p2prl.node.teamwork import Teamwork
 from p2prl.runtime import codec
 from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import PartOffer
@@ -176,6 +177,8 @@ def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(
             assert "usually gains less; this node contributes" in status_text(shown, datetime.now(UTC))
             work = {row.peer_id: row.work for row in peer_rows(life.stores)}
             assert work[swarm.places[1].peer] == "rollouts and gradients"
+        overstated = [replace(each, alone_ms=100 * each.alone_ms) for _, each in life.stores.versions.history()]
+        assert shown.training.speed_up <= Teamwork(overstated).speed_up < 6
 
     pace = replace(PACE, generate_s=0.05, group_s=0.3, has_gpu=has_gpu)
     play(three(pace, surplus=4, scorers=(0,), polls_rarely=True), program)
