@@ -17,6 +17,7 @@ from p2prl.node.teamwork import Teamwork
 from p2prl.runtime import codec
 from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import PartOffer
+from p2prl.trust.reputation import short_peer_hash
 from tests.sim import scripted_ports
 from tests.sim.memory_transport import Link
 from tests.sim.programs import scenario, versions_in
@@ -177,8 +178,12 @@ def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(
             assert "usually gains less; this node contributes" in status_text(shown, datetime.now(UTC))
             work = {row.peer_id: row.work for row in peer_rows(life.stores)}
             assert work[swarm.places[1].peer] == "rollouts and gradients"
-        overstated = [replace(each, alone_ms=100 * each.alone_ms) for _, each in life.stores.versions.history()]
-        assert shown.training.speed_up <= Teamwork(overstated).speed_up < 6
+        _, newest = next(iter(life.stores.versions.history()))
+        a_quarter = (short_peer_hash(newest.learner),) * 2 + (short_peer_hash("a friend"),) * 6
+        overstated = [
+            replace(each, alone_ms=10**7, makers=a_quarter, parts=()) for _, each in life.stores.versions.history()
+        ]
+        assert Teamwork(overstated).speed_up == 4
 
     pace = replace(PACE, generate_s=0.05, group_s=0.3, has_gpu=has_gpu)
     play(three(pace, surplus=4, scorers=(0,), polls_rarely=True), program)
