@@ -460,7 +460,8 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest, reporter: Repo
         limit = document.get("learner", {}).pop("max_step_kl", None)
         if limit and can_brake and "learner.max_step_kl" not in request.settings:
             reporter.note(
-                f"the learning rate is used as given. To keep its brake, add --set learner.max_step_kl={limit}"
+                f"Your learning rate is used as given. The copy lacks learner.max_step_kl = {limit}, which lowers the "
+                "rate when steps change the model too much."
             )
     set_values(document, request.settings)
     for key, default in (("screening", 1), ("steady", False), ("surplus", 1)):

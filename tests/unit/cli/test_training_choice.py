@@ -147,7 +147,7 @@ def test_a_later_rate_is_used_as_given_and_one_for_full_training_gets_a_warning(
     learner = recipes.load(tmp_path / "mine.toml").learner
     assert (learner.learning_rate, learner.max_step_kl) == (rate, 0.0)
     assert ("meant for full training" in result.output) == is_warned
-    assert f"learner.max_step_kl={recipes.load(origin).learner.max_step_kl}" in result.output
+    assert f"learner.max_step_kl = {recipes.load(origin).learner.max_step_kl}" in result.output
 
 
 def new(tmp_path, *words):
