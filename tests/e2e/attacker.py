@@ -10,17 +10,20 @@ from pathlib import Path
 
 import msgspec
 
+from p2prl.core.gate import Gate
+from p2prl.core.members import Members, file_secret
 from p2prl.errors import PeerError
 from p2prl.groups.exchange import DigestReply, DigestRequest, GroupsRequest
 from p2prl.network.libp2p import pubsub
 from p2prl.network.libp2p.session import peer_bytes
 from p2prl.network.libp2p.transport import Libp2pTransport
-from p2prl.recipe import find
+from p2prl.peers.file_admission import Applicant, ask_for_ticket
+from p2prl.recipe import find_key, load
 from p2prl.records import Version
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
 
-SWARM = find("addition")[0].swarm_id
 OTHER_SWARM = bytes(32)
 BASE = Version(0, 0, bytes(32))
 
@@ -28,10 +31,11 @@ BASE = Version(0, 0, bytes(32))
 class Attacker:
     """A peer with a real p2pd, joined to the victim's swarm, that keeps to none of its rules."""
 
-    def __init__(self, folder: Path, name: str, swarm: bytes = SWARM) -> None:
+    def __init__(self, folder: Path, name: str, swarm: bytes) -> None:
         file, self.swarm = folder / f"{name}.key", swarm
         self.key = Identity.create(file)
-        self.transport = Libp2pTransport(self.key, file, host="127.0.0.1", prefix=swarm.hex())
+        self.libp2p = Libp2pTransport(self.key, file, host="127.0.0.1", prefix=swarm.hex())
+        self.transport = self.libp2p
         self.heard: dict[str, list[bytes]] = {"announce": [], "lease": []}
         self.bodies: dict[bytes, bytes] = {}  # what it serves under which group id
         self.asked = 0
@@ -59,7 +63,7 @@ class Attacker:
 
     async def publish(self, topic: str, data: bytes) -> None:
         """Past our own size check."""
-        session = self.transport._session
+        session = self.libp2p._session
         assert session is not None
         name = f"{self.swarm.hex()}/{topic}"
         request = pubsub.p2pd_pb2.PSRequest(type=pubsub.p2pd_pb2.PSRequest.PUBLISH, topic=name, data=data)
@@ -83,7 +87,7 @@ class Attacker:
 
     async def raw_stream(self, peer: str, data: bytes) -> None:
         """Bytes that are no frames, then silence, then gone."""
-        session = self.transport._session
+        session = self.libp2p._session
         assert session is not None
         protocol = f"/p2prl/1/{self.swarm.hex()}/stream"
         _, _, writer = await session.p2p.call_binary_stream_handler(peer_bytes(peer), protocol)
@@ -93,6 +97,28 @@ class Attacker:
 
     def sign_record(self, record, swarm: bytes = b"") -> bytes:
         return codec.sign_record(record, self.key, swarm or self.swarm)
+
+
+class Insider(Attacker):
+    """An attacker that holds the file of a private recipe, and so becomes a member."""
+
+    def __init__(self, folder: Path, file: str) -> None:
+        self.recipe = load(Path(file))
+        super().__init__(folder, "attacker", self.recipe.swarm_id)
+        self._secret = file_secret(find_key(file), self.recipe.root_id)
+        self._members = Members(Home.locate(folder / "attacker"), self.recipe.root_id)
+        self.transport = Gate(self.libp2p, self._members)
+
+    async def join(self, address: str) -> str:
+        peer = await super().join(address)
+        applicant = Applicant(peer_id=self.key.peer_id, recipe=self.recipe, secret=self._secret, waits=True)
+        ticket = await ask_for_ticket(self.libp2p, applicant, [address], print)
+        assert ticket
+        self._members.accept(ticket)
+        return peer
+
+    async def publish(self, topic: str, data: bytes) -> None:
+        await super().publish(topic, self.transport._encrypt(topic, data))
 
 
 def variants(attacker: Attacker, record, victim: str) -> dict[str, bytes]:
@@ -113,7 +139,7 @@ def variants(attacker: Attacker, record, victim: str) -> dict[str, bytes]:
         "of an unknown kind": codec.encode(replace(envelope, kind="Zebra")),
         "of another swarm": attacker.sign_record(record, OTHER_SWARM),
         "moved to this swarm": codec.encode(
-            replace(codec.decode(attacker.sign_record(record, OTHER_SWARM), codec.Envelope), swarm=SWARM)
+            replace(codec.decode(attacker.sign_record(record, OTHER_SWARM), codec.Envelope), swarm=attacker.swarm)
         ),
         "signer is no peer": codec.encode(replace(envelope, signer="1" * 46)),
     }

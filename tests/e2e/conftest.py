@@ -19,6 +19,7 @@ from benchmarks.harness.processes import is_gone
 from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
 from p2prl.runtime.paths import Home
+from tests.e2e.recipe_files import default_recipe
 
 DEADLINE_S = 150.0  # a busy machine needs a minute for the first version
 GONE_S = 30.0
@@ -33,9 +34,11 @@ class Running:
         self.process: subprocess.Popen | None = None
 
     def start(
-        self, *args: str, recipe: str = "addition", launcher: Sequence[str] = (sys.executable, "-m", "p2prl")
+        self, *args: str, recipe: str | None = None, launcher: Sequence[str] = (sys.executable, "-m", "p2prl")
     ) -> "Running":
         """`launcher` comes before the arguments of `p2prl`: a skewed clock, another network namespace."""
+        if recipe is None:
+            recipe = default_recipe(self._log_file.parent)
         command = [*launcher, "--home", str(self.home), "run", recipe]
         for value in LOCAL:
             command += ["--set", value]

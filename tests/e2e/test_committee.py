@@ -4,14 +4,11 @@ import time
 
 import psutil
 import pytest
-import tomlkit
 
-from p2prl import recipe
 from p2prl.allocation.gradients import FORCE_SHARING
-from p2prl.cli.demo.command import with_committee
 from p2prl.node.stored_versions import read_versions
-from p2prl.recipe import presets
 from p2prl.runtime.paths import Home
+from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_chaos import address, agree, check_chains
 
 
@@ -27,11 +24,10 @@ def goes_on(node, after: str) -> None:
 @pytest.mark.timeout(900)
 def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_gone, tmp_path) -> None:
     monkeypatch.setenv(FORCE_SHARING, "1")
-    path = tmp_path / "three.toml"
-    path.write_text(with_committee(recipe.find("addition")[1], 3))
-    leader = make_node("leader").start(recipe=str(path))
+    path = write_recipe(tmp_path, {"learner.committee": 3})
+    leader = make_node("leader").start(recipe=path)
     leader.wait(leader.step, "first version")
-    members = [make_node(name).start("--join", address(leader), recipe=str(path)) for name in ("one", "other")]
+    members = [make_node(name).start("--join", address(leader), recipe=path) for name in ("one", "other")]
     leader.wait(lambda: len(leader.status().get("training", {}).get("learners", ())) == 3, "parts of three learners")
     goes_on(leader, "nothing")
 
@@ -52,7 +48,7 @@ def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_g
 
     before, step = num_copies(), leader.step()
     for node in members:
-        node.start("--join", address(leader), recipe=str(path))
+        node.start("--join", address(leader), recipe=path)
     leader.wait(lambda: num_copies() > before and agree(members, step), "standby with the optimiser")
     goes_on(leader, "they are back")
     left += leader.kill()
@@ -70,9 +66,9 @@ def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_g
 
 @pytest.mark.slow
 def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, wait_gone) -> None:
-    leader = make_node("leader").start(recipe="addition")
+    leader = make_node("leader").start()
     leader.wait(leader.step, "first version")
-    standby = make_node("standby").start("--join", address(leader), recipe="addition")
+    standby = make_node("standby").start("--join", address(leader))
     standby.wait(lambda: standby.log.count("copied the leader's optimiser") > 2, "third copy")
     print(*(line for line in standby.log.splitlines() if "copied the" in line), sep="\n")
     before = standby.log.count("optimiser taken from the checkpoint")
@@ -88,17 +84,12 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
 
 @pytest.mark.long  # it needs an idle machine, since the leader decides by measured times
 def test_a_leader_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
-    values = tomlkit.parse(recipe.find("addition-lora")[1]).unwrap() | {
-        "revision": 2,
-        "objective": presets.HUB_OBJECTIVE,
-    }
     # With tiny micro-batches, training sets the pace.
-    values["learner"] |= {"committee": 2, "part_share": 1.0, "micro_batch_tokens": 64, "max_in_flight": 64}
-    path = tmp_path / "two.toml"
-    path.write_text(tomlkit.dumps(values))
-    leader = make_node("leader").start(recipe=str(path))
+    learner = {"training": "lora", "committee": 2, "micro_batch_tokens": 64, "max_in_flight": 64}
+    path = write_recipe(tmp_path, {"learner": learner})
+    leader = make_node("leader").start(recipe=path)
     leader.wait(leader.step, "first version")
-    member = make_node("member").start("--join", address(leader), recipe=str(path))
+    member = make_node("member").start("--join", address(leader), recipe=path)
     leader.wait(lambda: len(leader.status().get("training", {}).get("learners", ())) == 2, "shared step")
     goes_on(leader, "nothing")
     left = member.kill()

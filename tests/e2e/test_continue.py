@@ -9,9 +9,9 @@ import pytest
 from p2prl.api.client import Daemon
 from p2prl.models.state import state_hash
 from p2prl.node.stored_versions import read_versions
-from p2prl.recipe import find
 from p2prl.runtime.paths import Home
 from tests import hub_server
+from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_own_task import IMPORTED, p2prl, ran_the_file
 
 pytestmark = pytest.mark.slow
@@ -34,8 +34,7 @@ def edit(path: Path, old: str, new: str) -> None:
 
 def test_three_nodes_end_on_the_last_successor_with_the_trained_weights(make_node, tmp_path):
     founder, member, away = (make_node(name) for name in ("founder", "member", "away"))
-    mine = tmp_path / "mine.toml"
-    mine.write_text(find("addition")[1].replace("max_age = 16", "max_age = 64\ncheckpoint_every = 2"))
+    mine = Path(write_recipe(tmp_path, {"learner.checkpoint_every": 2}, "mine"))
     p2prl(founder.home, "swarm", "create", "mine.toml", "--name", "sums")
     founder.start("--role", "learner", recipe="sums")
     founder.wait(lambda: founder.status().get("swarm", {}).get("addresses"), "addresses")
@@ -46,9 +45,9 @@ def test_three_nodes_end_on_the_last_successor_with_the_trained_weights(make_nod
     keys = [node.status()["node"]["peer_id"] for node in (founder, member, away)]
     assert away.end() == 0
 
-    edit(mine, "learning_rate = 2e-4", "learning_rate = 5e-5")
+    edit(mine, "learning_rate = 0.0015", "learning_rate = 5e-5")
     first = json.loads(p2prl(founder.home, "recipe", "continue", "mine.toml", "--json"))
-    assert first["changes"] == ["learner.learning_rate: 0.0002 → 5e-05"]
+    assert first["changes"] == ["learner.learning_rate: 0.0015 → 5e-05"]
     assert first["step"] >= 3 and first["optimiser_step"] is not None
     member.wait(
         lambda: swarm_of(member) == first["swarm"] and member.step() > first["step"], "a version of the successor"

@@ -13,6 +13,7 @@ import pytest
 
 from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
+from tests.e2e.recipe_files import write_recipe
 
 # The whole CLI with this machine's clock moved by argv[1] seconds while the path argv[2] exists; nothing else of the
 # process is touched.
@@ -117,14 +118,18 @@ def test_a_clock_that_two_peers_dispute_is_only_told_of(make_node) -> None:
 
 
 @pytest.mark.slow
-def test_a_bootstrap_of_another_network_stops_the_start(make_node, tmp_path) -> None:
-    other = tmp_path / "other.toml"
-    from p2prl import recipe as recipes
-
-    text = recipes.find("addition")[1]
-    other.write_text(text.replace("max_age = 16", "max_age = 15"))
-    host = make_node("host").start("--role", "relay", recipe=str(other))
+def test_a_bootstrap_of_another_private_swarm_stops_the_start(make_node, tmp_path) -> None:
+    host = make_node("host").start("--role", "relay", recipe=write_recipe(tmp_path, {"learner.max_age": 15}))
     guest = make_node("guest").start("--role", "relay", "--join", address(host))
+    assert guest.process.wait(60) == 2, guest.log
+    assert "not a copy of the file that its founder ran" in guest.log
+
+
+@pytest.mark.slow
+def test_a_bootstrap_of_another_network_stops_the_start(make_node) -> None:
+    """Only an open swarm tells a stranger which recipe it runs."""
+    host = make_node("host").start("--role", "relay", recipe="addition-lora")
+    guest = make_node("guest").start("--role", "relay", "--join", address(host), recipe="addition")
     assert guest.process is not None
     assert guest.process.wait(60) == 6, guest.log
     assert "wrong network: the bootstrap is in another swarm" in guest.log
@@ -132,7 +137,7 @@ def test_a_bootstrap_of_another_network_stops_the_start(make_node, tmp_path) -> 
     assert not (guest.home / "state" / "node.json").exists()
     # With a second bootstrap that is merely down, the right network may come back: told, and dialled on.
     nobody = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
-    guest.start("--role", "relay", "--join", address(host), "--join", nobody)
+    guest.start("--role", "relay", "--join", address(host), "--join", nobody, recipe="addition")
     guest.wait(lambda: "wrong_network" in guest.health(), "a warning about the network")
     assert "wrong_network" not in host.health()  # who was dialled by a stranger has nothing to repair
     assert guest.end() == 0
@@ -180,12 +185,8 @@ def test_a_stop_that_reaches_its_children_too_is_no_fault(make_node) -> None:
 
 @pytest.mark.slow
 def test_ctrl_c_twice_stops_at_once(make_node, tmp_path) -> None:
-    from p2prl import recipe as recipes
-
     # With the usual limit the engine may be waiting for a slow learner, and the first Ctrl-C would end the node at once.
-    busy = tmp_path / "busy.toml"
-    busy.write_text(recipes.find("addition")[1].replace("max_in_flight = 32", "max_in_flight = 100000"))
-    node = make_node("one").start(recipe=str(busy))
+    node = make_node("one").start(recipe=write_recipe(tmp_path, {"learner.max_in_flight": 100_000}))
     node.wait(lambda: node.step() >= 1, "first version")
     left = node.descendants()
     (engine,) = (child for child in left if any("engine_process" in part for part in child.cmdline()))

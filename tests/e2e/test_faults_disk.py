@@ -9,6 +9,7 @@ import pytest
 from p2prl.cli.swarm.join import remember_run, set_up
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
+from tests.e2e.recipe_files import default_recipe
 from tests.unit.cli import homes
 from tests.unit.cli.test_weights import p2prl
 
@@ -65,7 +66,7 @@ def test_a_node_that_is_killed_on_a_full_disk_goes_on_from_its_home(make_node, s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fresh", [True, False])
-def test_a_start_on_a_full_disk_is_refused(small_disk, fresh: bool) -> None:
+def test_a_start_on_a_full_disk_is_refused(small_disk, tmp_path, fresh: bool) -> None:
     disk = small_disk(64)
     home = disk.path / "home"
     if not fresh:
@@ -73,7 +74,7 @@ def test_a_start_on_a_full_disk_is_refused(small_disk, fresh: bool) -> None:
         place.create()
         Identity.create(place.identity)
     disk.fill()
-    done = _run("--home", str(home), "run", "addition")
+    done = _run("--home", str(home), "run", default_recipe(tmp_path))
     assert done.returncode == 6, done.stderr
     assert "the disk is full" in done.stderr
     assert "--home" in done.stderr

@@ -1,12 +1,13 @@
 """Files that rotted while a node was stopped: said, set aside, and the node goes on."""
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from p2prl.models.state import state_hash
+from p2prl.node.stored_versions import read_versions
+from p2prl.runtime.paths import Home
+from tests.e2e.recipe_files import write_recipe
 
 
 def spoil(path: Path) -> None:
@@ -17,13 +18,7 @@ def spoil(path: Path) -> None:
 
 @pytest.fixture
 def quick(tmp_path: Path) -> str:
-    """The recipe of the demo with a checkpoint every second version."""
-    from p2prl import recipe as recipes
-
-    text = recipes.find("addition")[1].replace("[learner]\n", "[learner]\ncheckpoint_every = 2\n")
-    path = tmp_path / "quick.toml"
-    path.write_text(text)
-    return str(path)
+    return write_recipe(tmp_path, {"learner.checkpoint_every": 2})
 
 
 @pytest.mark.slow
@@ -54,14 +49,8 @@ def test_corrupt_weights_and_checkpoints_are_found_before_they_are_used(make_nod
     node.wait(lambda: node.step() >= 6, "sixth version")
     assert node.end() == 0
     before = node.step_at_rest()
-    with closing(sqlite3.connect(node.home / "state" / "node.db")) as database:
-        (head,) = database.execute("SELECT sealed FROM manifests WHERE step = ?", (before,)).fetchone()
-    states = (node.home / "state" / "weights" / "states").glob(
-        "*/*/" + "[0-9a-f]" * 64
-    )  # a stop may leave an unpublished one
-    weights = max(
-        (path for path in states if bytes.fromhex(path.name) in head), key=lambda path: path.stat().st_mtime_ns
-    )
+    head = read_versions(Home.locate(node.home)).head
+    (weights,) = (node.home / "state" / "weights" / "states").glob(f"*/*/{head.hash.hex()}")
     folder = node.home / "state" / "checkpoints"
     newest, previous = sorted(folder.rglob("*.json"), reverse=True)[:2]
     spoil(weights)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2prl.recipe import find
+from tests.e2e.recipe_files import write_recipe
 
 pytestmark = pytest.mark.slow
 
@@ -20,9 +20,8 @@ def p2prl(home: Path, *args: str) -> str:
 
 def test_10_learners_change_with_the_roster_and_the_swarm_goes_on_from_its_version(make_node, tmp_path) -> None:
     host, guest = make_node("host"), make_node("guest")
-    recipe = tmp_path / "patient.toml"  # keeps version 2, however many versions come while the commands start
-    recipe.write_text(find("addition")[1].replace("max_age = 16", "max_age = 256"))
-    assert "nobody trains" in p2prl(host.home, "swarm", "create", str(recipe), "--name", "sums")
+    recipe = write_recipe(tmp_path, {"learner.max_age": 256})  # keeps version 2 while the commands start
+    assert "nobody trains" in p2prl(host.home, "swarm", "create", recipe, "--name", "sums")
     host.start(recipe="sums")
     host.wait(lambda: host.step() >= 1, "first version")
     guest.start(recipe=json.loads(p2prl(host.home, "--json", "invite"))["invite"])

@@ -9,8 +9,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2prl import recipe as recipes
 from p2prl.recipe import find, load
+from tests.e2e.recipe_files import default_recipe, write_recipe
 from tests.plugins import install
 from tests.unit.cli.homes import make_home
 
@@ -40,11 +40,8 @@ def test_stop_strings_end_answers_and_an_exported_model_answers_too(tmp_path: Pa
     home = make_home(tmp_path / "home")
     exported = p2prl(home.state.parent, "export", str(tmp_path / "exported"), "--version", "0")
     assert exported.returncode == 0, exported.stderr
-    _, text = recipes.find("addition")
-    changed = text.replace("[sampling]\n", '[sampling]\nstop = ["1", "22"]\n')
-    assert changed != text
-    (tmp_path / "own.toml").write_text(changed)
-    args = ("generate", str(tmp_path / "own.toml"), "--json", "--count", "4", "--weights", str(tmp_path / "exported"))
+    recipe = write_recipe(tmp_path, {"sampling.stop": ["1", "22"]})
+    args = ("generate", recipe, "--json", "--count", "4", "--weights", str(tmp_path / "exported"))
     result = p2prl(home.state.parent, *args)
     assert result.returncode == 0, result.stderr
     found = json.loads(result.stdout)
@@ -60,8 +57,7 @@ def test_stop_strings_end_answers_and_an_exported_model_answers_too(tmp_path: Pa
 
 @pytest.mark.slow
 def test_a_trial_says_whether_there_is_something_to_learn(tmp_path: Path) -> None:
-    recipe = tmp_path / "sums.toml"
-    recipe.write_text(find("addition")[1].replace("group_size = 8", "group_size = 2"))
+    recipe = Path(write_recipe(tmp_path, {"sampling.group_size": 2}))
     result = p2prl(tmp_path / "home", "recipe", "try", str(recipe), "--prompts", "8", "--write", "--json")
     assert result.returncode == 0, result.stderr
     said = json.loads(result.stdout)
@@ -79,7 +75,7 @@ def test_a_task_that_raises_is_shown_and_no_answer_at_all_is_a_failure(tmp_path:
         "        if index: raise ValueError('no prompt')\n        return '1+1='\n"
     )
     site = install(tmp_path / "site", "odd", {"odd": source}, odd="odd:Odd", mute="odd:Mute")
-    _, text = recipes.find("addition")
+    _, text = find(default_recipe(tmp_path))
     head, _, tail = text.partition("[environment]")
     for name, code in (("odd", 0), ("mute", 1)):
         environment = f'[environment]\nname = "odd:{name}"\nversion = "odd==1.0"\n\n'
@@ -99,7 +95,7 @@ def test_a_task_that_raises_is_shown_and_no_answer_at_all_is_a_failure(tmp_path:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_it_with_its_children(tmp_path: Path, number: int) -> None:
-    args = command(tmp_path / "home", "generate", "addition", "--count", "1000")
+    args = command(tmp_path / "home", "generate", default_recipe(tmp_path), "--count", "1000")
     process = subprocess.Popen(args, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None
     said = next(line for line in process.stderr if "engine: " in line)

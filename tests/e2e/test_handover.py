@@ -3,12 +3,11 @@
 import sys
 
 import pytest
-import tomlkit
 
 from p2prl.api.client import Daemon
 from p2prl.node.stored_versions import read_versions
-from p2prl.recipe import find, presets
 from p2prl.runtime.paths import Home
+from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_chaos import address
 
 IMPATIENT = "import runpy, p2prl.leadership.heirs as h; h.STEADY_S = 3; runpy.run_module('p2prl', run_name='__main__')"
@@ -41,13 +40,10 @@ def test_a_throttled_leader_hands_back_after_a_pause(make_node) -> None:
 
 @pytest.mark.long
 def test_a_manifest_with_many_metrics_keeps_those_of_speed(make_node, tmp_path) -> None:
-    recipe = tomlkit.parse(find("addition")[1]).unwrap()
     sets = [{"name": "addition", "params": {"digits": digits}} for digits in (1, 2, 3, 4)]
-    recipe |= {"objective": presets.HUB_OBJECTIVE | {"kl_base": 0.04}, "eval": {"prompts": 4, "every": 4, "sets": sets}}
-    recipe["learner"] |= {"committee": 2, "surplus": 32, "groups_per_step": 4, "last_version": 12}
-    path = tmp_path / "many.toml"
-    path.write_text(tomlkit.dumps(recipe))
-    node = make_node("one").start(recipe=str(path))
+    settings = {"objective.kl_base": 0.04, "eval": {"prompts": 4, "every": 4, "sets": sets}}
+    settings["learner"] = {"committee": 2, "surplus": 32, "groups_per_step": 4, "last_version": 12}
+    node = make_node("one").start(recipe=write_recipe(tmp_path, settings))
     node.wait(lambda: node.step() == 12, "last version")
     assert node.end() == 0
     for manifest in read_versions(Home.locate(node.home)).chain:

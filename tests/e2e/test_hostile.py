@@ -1,4 +1,4 @@
-"""Peers that mean harm, over real libp2p, against a real node that must go on learning and say who did what."""
+"""Members that mean harm, over real libp2p, against a real node that must go on learning and say who did what."""
 
 # hivemind's protobuf modules are made at import.
 # pyright: reportAttributeAccessIssue=false
@@ -38,7 +38,8 @@ from p2prl.records import (
     VoteRequest,
 )
 from p2prl.runtime import codec
-from tests.e2e.attacker import BASE, SWARM, Attacker, variants
+from tests.e2e.attacker import BASE, Attacker, Insider, variants
+from tests.e2e.recipe_files import default_recipe
 
 pytestmark = pytest.mark.slow
 CALLS = ("p2prl/hello", "p2prl/recipe", "vote", "announce", DELIVER, "digest", "verdicts", "no such method", "")
@@ -57,7 +58,7 @@ GARBAGE = (
 
 @pytest.fixture
 async def attacker(tmp_path: Path) -> AsyncIterator[Attacker]:
-    made = Attacker(tmp_path, "attacker")
+    made = Insider(tmp_path, default_recipe(tmp_path))
     yield made
     await made.transport.stop()
 
@@ -114,7 +115,7 @@ async def test_records_that_must_not_be_taken_are_refused_and_attributed(make_no
         num_bad += len(bad)
     request = VoteRequest(1, me, (me, victim), BASE, 0)
     bodies = [*GARBAGE, *variants(attacker, request, victim).values(), attacker.sign_record(Vote(1, me, me, (me,)))]
-    hello = Hello(victim, bytes(8), SWARM, "addition", WIRE_SCHEMAS, "p2prl", float("nan"))
+    hello = Hello(victim, bytes(8), attacker.swarm, "addition", WIRE_SCHEMAS, "p2prl", float("nan"))
     bodies += [codec.encode(hello), codec.encode(GroupsRequest((bytes(32),) * 2000))]
     for method in CALLS:
         await asyncio.gather(*(attacker.call(victim, method, body) for body in bodies))
@@ -131,7 +132,7 @@ async def test_groups_that_must_not_be_trained_on_are_refused_and_attributed(mak
     victim = await attacker.join(await started(node))
     header = await _first_offer(attacker, victim)
     stolen = await _pull(attacker, victim, header)
-    group = codec.verify_record(stolen, Group, SWARM).record
+    group = codec.verify_record(stolen, Group, attacker.swarm).record
     mine = msgspec.structs.replace(group, maker=attacker.key.peer_id)
     served = [
         *variants(attacker, mine, victim).values(),
@@ -265,7 +266,7 @@ async def test_a_peer_that_answers_nonsense_changes_nothing(make_node, attacker:
 
     async def hello(peer: str, body: bytes) -> bytes:
         clock = (time.time(), time.time() + 1e6, float("nan"), float("inf"))[next(turn) % 4]
-        return codec.encode(Hello(me, bytes(8), SWARM, "addition", WIRE_SCHEMAS, "p2prl \x1b[31m", clock))
+        return codec.encode(Hello(me, bytes(8), attacker.swarm, "addition", WIRE_SCHEMAS, "p2prl \x1b[31m", clock))
 
     async def digest(peer: str, body: bytes) -> bytes:
         attacker.asked += 1
@@ -290,12 +291,12 @@ async def test_a_peer_that_answers_nonsense_changes_nothing(make_node, attacker:
 
 
 async def test_a_peer_that_serves_another_recipe_than_the_invites_is_found_out(tmp_path, attacker: Attacker) -> None:
-    text = find("addition")[1].replace("max_age = 16", "max_age = 3")
+    text = find(default_recipe(tmp_path))[1]
 
     async def recipe(peer: str, body: bytes) -> bytes:
         return text.encode()
 
-    attacker.transport.serve("p2prl/recipe", recipe)
+    attacker.libp2p.serve("p2prl/recipe", recipe)
     await attacker.transport.start()
     invite = f"p2prl://{'ab' * 32}?peer={attacker.transport.addresses()[0]}"
     command = [sys.executable, "-m", "p2prl", "--home", str(tmp_path / "home"), "run", invite]
@@ -333,13 +334,13 @@ def _refused(node) -> dict[str, int]:
 
 async def test_a_token_outside_the_vocabulary_never_reaches_the_learner(make_node, tmp_path: Path) -> None:
     """A node without an engine must know the vocabulary's size too: one such group once ended every step."""
-    recipe, tokenizer = find("addition")[0], CharTokenizer()
+    recipe, tokenizer = find(default_recipe(tmp_path))[0], CharTokenizer()
     learner = make_node("learner").start("--role", "learner")
     await wait(learner, lambda: learner.status().get("swarm", {}).get("addresses"), "addresses")
     address = learner.status()["swarm"]["addresses"][0]
     make_node("maker").start("--role", "rollout", "--join", address)
     await wait(learner, lambda: learner.step() >= 2, "second version")
-    attacker = Attacker(tmp_path, "attacker")
+    attacker = Insider(tmp_path, default_recipe(tmp_path))
     try:
         victim = await attacker.join(address)
         head = (await attacker.offers(victim)).head

@@ -6,14 +6,10 @@ import sys
 
 import pytest
 
-from p2prl import recipe as recipes
-
 
 @pytest.mark.slow
-def test_an_invite_is_enough_to_join(make_node, tmp_path) -> None:
-    own = tmp_path / "own.toml"  # only the host has this recipe
-    own.write_text(recipes.find("addition")[1].replace("max_age = 16", "max_age = 17"))
-    host = make_node("host").start(recipe=str(own))
+def test_an_invite_is_enough_to_join(make_node) -> None:
+    host = make_node("host").start()
     host.wait(lambda: host.step() >= 1, "first version")
     command = [sys.executable, "-m", "p2prl", "--home", str(host.home), "--json", "invite"]
     shown = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)

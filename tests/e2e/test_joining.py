@@ -15,16 +15,12 @@ from p2prl.core.members import Members
 from p2prl.peers.invites import parse_invite
 from p2prl.runtime.paths import Home
 from tests.e2e.conftest import DEADLINE_S
+from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_own_task import p2prl
 from tests.e2e.test_releases import address, launcher_of
 
 pytestmark = pytest.mark.slow
 IDLE = ("--role", "relay")
-
-
-def write_recipe(tmp_path, *options):
-    p2prl(tmp_path / "laptop", "recipe", "new", "sums", "--model", "builtin:addition", *options)
-    return str(tmp_path / "sums.toml")
 
 
 def owner_at(node, file):
@@ -78,16 +74,15 @@ def test_the_file_and_the_status_admit_until_the_first_removal(make_node, tmp_pa
 @pytest.mark.parametrize("founded_by", ["0.6.0", "invite_only"])
 def test_a_swarm_without_a_key_admits_by_its_invite_alone(make_node, tmp_path, founded_by):
     founder = make_node("founder")
-    file = write_recipe(tmp_path, "--set", "revision=2", "--set", "invite_only=true")
-    keyed = tmp_path / "keyed.toml"
-    write_recipe(tmp_path, "--set", "revision=2", "--out", str(keyed))
+    file = write_recipe(tmp_path, {"revision": 2, "invite_only": True})
+    keyed = write_recipe(tmp_path, {"revision": 2}, "keyed")
     if founded_by == "0.6.0":
         address(founder.start(*IDLE, recipe=file, launcher=launcher_of("0.6.0", tmp_path)))
         assert founder.end() == 0
-    founder.start(*IDLE, recipe=str(keyed) if founded_by == "0.6.0" else file)
+    founder.start(*IDLE, recipe=keyed if founded_by == "0.6.0" else file)
     assert "#" not in invite_in_status(founder)
     friend = make_node("friend")
-    for each in (file, str(keyed)):
+    for each in (file, keyed):
         assert_refused(friend.start(*IDLE, "--join", address(founder), recipe=each), file)
     assert_joins(friend.start(*IDLE, recipe=attach(founder.home).invite()), founder, file)
 

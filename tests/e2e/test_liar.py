@@ -7,6 +7,7 @@ import pytest
 
 from p2prl.api.client import Daemon
 from p2prl.runtime.paths import Home
+from tests.e2e.recipe_files import write_recipe
 
 pytestmark = pytest.mark.slow
 # The whole daemon, but each log-prob that it claims is 4 below what it drew by.
@@ -31,13 +32,17 @@ main()
 """
 
 
-def test_24_a_liar_about_log_probs_is_shut_out_and_the_others_learn_on_at_full_steps(make_node) -> None:
-    leader = make_node("leader").start("--role", "learner")
+def test_24_a_liar_about_log_probs_is_shut_out_and_the_others_learn_on_at_full_steps(make_node, tmp_path) -> None:
+    # At the default rate, staleness alone halves the effective sample size, by which this test would notice lies.
+    file = write_recipe(tmp_path, {"learner.learning_rate": 2e-4})
+    leader = make_node("leader").start("--role", "learner", recipe=file)
     leader.wait(lambda: leader.status().get("swarm", {}).get("addresses"), "addresses")
     (address, *_) = leader.status()["swarm"]["addresses"]
-    maker = make_node("maker").start("--role", "rollout", "--join", address)
+    maker = make_node("maker").start("--role", "rollout", "--join", address, recipe=file)
     leader.wait(lambda: leader.step() >= 2, "second version")
-    liar = make_node("liar").start("--role", "rollout", "--join", address, launcher=(sys.executable, "-c", LIE))
+    liar = make_node("liar").start(
+        "--role", "rollout", "--join", address, recipe=file, launcher=(sys.executable, "-c", LIE)
+    )
 
     def row(node) -> dict:
         peers = json.loads(Daemon.find(Home.locate(leader.home)).get("/api/v1/peers"))

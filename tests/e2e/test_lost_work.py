@@ -7,8 +7,9 @@ import shutil
 import pytest
 
 from p2prl import attach
+from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_continue import swarm_of
-from tests.e2e.test_joining import IDLE, owner_at, write_recipe
+from tests.e2e.test_joining import IDLE, owner_at
 from tests.e2e.test_own_task import p2prl
 from tests.e2e.test_releases import address
 
@@ -41,7 +42,7 @@ def test_members_accept_a_new_owner_by_hand_and_then_follow_its_recipes_by_thems
     def peers_of(node):
         return node.status().get("swarm", {}).get("peers_alive")
 
-    file = write_recipe(tmp_path, "--set", "learner.last_version=3")
+    file = write_recipe(tmp_path, {"learner.last_version": 3})
     founder = make_node("founder").start(recipe=file)
     address(founder)
     invite = attach(founder.home).invite()

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from p2prl.api.client import Daemon
-from p2prl.peers.invites import Invite, invite_text, parse_invite
+from p2prl.peers.invites import SECRET_MARK, Invite, invite_text, parse_invite
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 from tests.e2e.conftest import Running
@@ -57,7 +57,7 @@ class Member:
         assert done.returncode == 0, done.stderr
         return done
 
-    def run(self, recipe: str, *args: str, program: tuple[str, ...] = P2PRL, host: str = "auto") -> "Member":
+    def run(self, recipe: str | None, *args: str, program: tuple[str, ...] = P2PRL, host: str = "auto") -> "Member":
         self.node.start("--set", f"swarm.host={host}", *args, recipe=recipe, launcher=(*self.site.launcher, *program))
         return self
 
@@ -119,9 +119,9 @@ def capture(world: World, site: Site, file: Path, condition: str) -> Iterator[li
 TO_IPFS = " or ".join((*(f"net {hosts}" for hosts in KUBO_HOSTS), "port 53"))
 
 
-def friends(member: Start, line: Line) -> tuple[Member, Member, float]:
+def friends(member: Start, line: Line, recipe: str | None = None) -> tuple[Member, Member, float]:
     """Return a founder, a friend whose rollouts it has trained on, and the seconds since the friend pasted the invite."""
-    founder = member(line).run("addition", "--role", "learner")
+    founder = member(line).run(recipe, "--role", "learner")
     invite = founder.invite("--ipfs")
     pasted_at = time.monotonic()
     friend = member(line).run(invite, "--ipfs", "--role", "rollout")
@@ -133,26 +133,28 @@ def friends(member: Start, line: Line) -> tuple[Member, Member, float]:
 def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
     world: World, member: Start, tmp_path: Path
 ) -> None:
-    founder = member().run("addition", "--role", "learner")
+    founder = member().run(None, "--role", "learner")
     with capture(world, founder.site, tmp_path / "before", TO_IPFS) as before_consent:
         founder.invite()
         plain = founder.type("invite")
-    assert before_consent == [] and "#" not in plain.stdout and "only in your own network" in plain.stderr
+    assert before_consent == [] and SECRET_MARK not in plain.stdout and "only in your own network" in plain.stderr
     invite = parse_invite(founder.invite("--ipfs"))
     friend, declined = member(), member(world.neighbour(founder.site))
     with (
         capture(world, friend.site, tmp_path / "friend", TO_IPFS) as with_consent,
         capture(world, declined.site, tmp_path / "declined", TO_IPFS) as without_consent,
     ):
-        friend.run(invite_text(Invite(invite.swarm_id, (), invite.secret)), "--ipfs", "--role", "rollout")
+        friend.run(
+            invite_text(Invite(invite.swarm_id, (), invite.secret, invite.ticket)), "--ipfs", "--role", "rollout"
+        )
         declined.run(invite_text(invite), "--no-ipfs", "--role", "relay")
         friend.wait_until_trained()
         declined.node.wait(lambda: declined.node.status().get("swarm", {}).get("peers_alive") == 2, "both members")
     assert with_consent and without_consent == []
     founder.wait_for_paths("direct", "direct")
-    assert "#" not in declined.invite()
+    assert SECRET_MARK not in declined.invite()
     status = founder.node.status()
-    assert parse_invite(status["swarm"].pop("invite")).secret == invite.secret  # as in 0.5.0, for a recipe of its time
+    assert parse_invite(status["swarm"].pop("invite")).secret == invite.secret  # while the file admits too
     assert len(invite.servers) == 3 and invite.secret.hex() not in json.dumps(status)
     assert friend.node.health() == {} and "Traceback" not in founder.node.log + friend.node.log
 
@@ -161,7 +163,7 @@ def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
 def test_a_member_on_the_last_release_takes_the_invite_and_contacts_no_ipfs_node(
     world: World, member: Start, tmp_path: Path
 ) -> None:
-    founder, friend, _ = friends(member, Line())
+    founder, friend, _ = friends(member, Line(), "addition")
     with zipfile.ZipFile(Path(__file__).parents[1] / "releases" / "p2prl-0.4.0-py3-none-any.whl") as wheel:
         wheel.extractall(tmp_path / "wheel")
     unset = (f"-u{name}" for name in ("P2PRL_SWARM__IPFS_BOOTSTRAP", "P2PRL_SWARM__HOST", fork_server.SOCKET))
@@ -194,7 +196,7 @@ def test_a_newcomer_who_reaches_nobody_is_told_and_a_node_starts_without_ipfs(me
     undecided.type("invite", "--ipfs")
     undecided.wait_until_trained()
     silent = f"swarm.ipfs_bootstrap=['/ip4/50.61.99.2/tcp/4001/p2p/{identity(1).peer_id}']"
-    alone = member().run("addition", "--role", "learner", "--set", "swarm.ipfs=true", "--set", silent)
+    alone = member().run(None, "--role", "learner", "--set", "swarm.ipfs=true", "--set", silent)
     assert "ipfs_bootstrap" in alone.problem("ipfs_unreachable")["fix"]
     assert "No node of the IPFS network answers" in alone.type("invite").stderr
 
@@ -253,7 +255,7 @@ def test_friends_meet_within_a_minute_after_five_minutes_without_a_network(world
     founder, friend, _ = friends(member, Line())
     with world.cut_off(founder.site.edge), world.cut_off(friend.site.edge):
         assert founder.node.end() == 0
-        founder.run("addition", "--role", "learner")
+        founder.run(None, "--role", "learner")
         time.sleep(300)
         assert all("ipfs_unreachable" in each.node.health() for each in (founder, friend))
     began_at = time.monotonic()

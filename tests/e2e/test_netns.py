@@ -62,7 +62,7 @@ class Host:
     def state(self, node) -> str:
         return self.p2prl(node, "status").get("state", {}).get("now", "")
 
-    def start(self, node, *args: str, recipe: str = "addition"):
+    def start(self, node, *args: str, recipe: str | None = None):
         return node.start(*ANYWHERE, *args, recipe=recipe, launcher=(*self.inside, sys.executable, "-m", "p2prl"))
 
 

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.e2e.recipe_files import default_recipe
+
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWEfY2TmhEWp1scTkNTgGcB6sBdaeicFJXJjeBmUpFMyg8"
 
 
@@ -36,10 +38,13 @@ def test_a_killed_node_goes_on_from_its_home(make_node, wait_gone) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_outlives_its_p2pd_dead_bootstraps_and_a_second_daemon(make_node) -> None:
-    node = make_node("one").start("--join", NOBODY)
+def test_a_node_outlives_its_p2pd_dead_bootstraps_and_a_second_daemon(make_node, tmp_path) -> None:
+    node = make_node("one").start("--role", "relay")  # founds the swarm, since a newcomer would wait for a member
     node.wait(lambda: node.status(), "status")
-    second = _run("--home", str(node.home), "run", "addition")
+    assert node.end() == 0
+    node.start("--join", NOBODY)
+    node.wait(lambda: node.status(), "status")
+    second = _run("--home", str(node.home), "run", default_recipe(tmp_path))
     assert second.returncode == 7
     assert "another p2prl daemon" in second.stderr
     node.wait(lambda: node.step() >= 2, "second version, alone")

@@ -9,6 +9,7 @@ from p2prl.api.client import Daemon
 from p2prl.peers.invites import parse_invite
 from p2prl.runtime.paths import Home
 from tests.e2e.conftest import DEADLINE_S
+from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_continue import swarm_of
 from tests.e2e.test_joining import IDLE
 from tests.e2e.test_own_task import p2prl
@@ -33,8 +34,7 @@ def gather(make_node, recipe):
 
 
 def test_the_owner_of_a_new_swarm_removes_a_member_while_a_friend_is_away(make_node, tmp_path):
-    p2prl(tmp_path / "laptop", "recipe", "new", "sums", "--model", "builtin:addition")
-    founder, friend, other, invite = gather(make_node, str(tmp_path / "sums.toml"))
+    founder, friend, other, invite = gather(make_node, write_recipe(tmp_path))
     assert "only the swarm's owner" in p2prl(other.home, "swarm", "revoke", "friend", "--yes", code=2)
     assert friend.end() == 0
     assert "--yes" in p2prl(founder.home, "swarm", "revoke", "other", code=2)

@@ -9,6 +9,7 @@ import pytest
 from p2prl import recipe
 from p2prl.records import Group
 from p2prl.runtime import codec
+from tests.e2e.recipe_files import write_recipe
 from tests.plugins import install
 
 pytestmark = pytest.mark.slow
@@ -34,24 +35,16 @@ class Echo:
     def reward(self, index, answers):
         return sum(map(str.__eq__, answers, self.answer(index))) / 2, " ".join(answers)
 '''
-ENVIRONMENT = """[environment]
-name = "echo:echo"
-version = "echo==1.0"
-max_turns = 2
-max_given_tokens = 12
-
-"""
+SETTINGS = {"environment.max_turns": 2, "environment.max_given_tokens": 12, "eval.every": 10}
 
 
 @pytest.fixture
 def echo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """The recipe of `p2prl demo` with another task, which both nodes have installed."""
-    monkeypatch.setenv("PYTHONPATH", str(install(tmp_path / "site", "echo", {"echo": ECHO}, echo="echo:Echo")))
-    _, text = recipe.find("addition")
-    head, _, tail = text.partition("[environment]")
-    path = tmp_path / "echo.toml"
-    path.write_text(head + ENVIRONMENT + tail[tail.index("[sampling]") :].replace("every = 25", "every = 10"))
-    return str(path)
+    site = install(tmp_path / "site", "echo", {"echo": ECHO}, echo="echo:Echo")
+    monkeypatch.setenv("PYTHONPATH", str(site))
+    monkeypatch.syspath_prepend(site)
+    return write_recipe(tmp_path, SETTINGS, environment="echo:echo")
 
 
 def groups(node, swarm: bytes) -> list[Group]:
