@@ -45,6 +45,18 @@ class _Learner:
         self.best_speed = max(self.best_speed, self.speed)
 
 
+def _speeds_in_shared_step(manifest: Manifest) -> dict[str, float]:
+    """Return the speeds that the leader has measured, with an upper bound for its own if it computed no gradient.
+
+    Unless it is busy with checks, it gets no group only if one would take it longer than a member's whole work unit.
+    """
+    parts = manifest.parts
+    speeds: dict[str, float] = {part.member: part.speed for part in parts}
+    if parts and not any(part.checked for part in parts):
+        speeds.setdefault(manifest.learner, min(part.speed / part.num_groups for part in parts))
+    return speeds
+
+
 class Heirs:
     """`token_bytes` is what a leader uploads for each token that it trains on."""
 
@@ -61,7 +73,7 @@ class Heirs:
         if metrics.get("skipped") or "wall_s" not in metrics:
             return
         step_s = max(MIN_S, metrics["wall_s"])
-        speeds = {part.member: part.speed for part in manifest.parts}
+        speeds = _speeds_in_shared_step(manifest)
         if manifest.learner != self._last_leader and not speeds:  # each turn as leader is measured anew
             self._learner(manifest.learner).speeds.clear()
         self._last_leader = manifest.learner

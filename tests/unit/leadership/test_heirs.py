@@ -26,6 +26,15 @@ def chosen_after_s(heirs, other, is_online=lambda now: True):
     return None
 
 
+@pytest.mark.parametrize(("checked", "after_s"), [(False, STEADY_S), (True, None)])
+def test_a_leader_that_is_too_slow_for_a_single_group_hands_over(checked, after_s):
+    heirs = Heirs("me", token_bytes=100.0)
+    part = SimpleNamespace(member="other", speed=100, num_groups=8, checked=checked)
+    for _ in range(MIN_STEPS):
+        heirs.on_version(SimpleNamespace(learner="me", parts=(part,), metrics={"wall_s": 10.0}))
+    assert chosen_after_s(heirs, info("other")) == after_s
+
+
 @pytest.fixture
 def heirs():
     heirs = Heirs("me", token_bytes=100.0)
