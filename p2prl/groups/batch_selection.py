@@ -16,7 +16,7 @@ among the selected groups are added on top, so a step still sees what fraction o
 
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 from blake3 import blake3
@@ -81,6 +81,15 @@ def num_slots(has_advantage: Sequence[bool], recipe: Recipe) -> int:
     if not learner.fill_step:  # with `fill_step`, groups whose rewards are all equal come on top of the batch
         return len(has_advantage)
     return max(sum(has_advantage), len(has_advantage) * learner.groups_per_step // learner.max_groups)
+
+
+def num_left_to(leader: str, slots: Mapping[str, int], batch_size: int) -> int:
+    """Return how many slots of a batch the leader must fill, given the `slots` that each source's waiting groups fill.
+
+    Groups beyond a worker's share don't count. Neither do those of new workers, whose share needs the others' groups.
+    """
+    cap = max(1, batch_size // 2) if len(slots) >= CAPPED_FROM_WORKERS else batch_size
+    return batch_size - sum(min(num, cap) for source, num in slots.items() if source not in (leader, NEW))
 
 
 def num_usable(entries: Iterable[Entry], rules: SelectionRules) -> tuple[int, int]:

@@ -12,7 +12,7 @@ is new, with a separate quota, until enough of its groups have been trained on; 
 import asyncio
 import contextlib
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 
 from blake3 import blake3
@@ -27,7 +27,7 @@ from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import EngineError, P2prlError
 from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
-from p2prl.groups.batch_selection import num_slots
+from p2prl.groups.batch_selection import NEW, num_left_to, num_slots
 from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.eval_samples import keep_evaluated
 from p2prl.groups.exchange import GroupExchange
@@ -245,8 +245,15 @@ class RolloutLoop:
         fills_in = recipe.learner.surplus > 1 or self._leadership.num_members == 1
         if not (self._leadership.leads and fills_in):
             return 0
-        num_supplied = num_slots([row.has_advantage for row in self._groups.to_train() if not row.own], recipe)
-        return (self._leadership.quota().batch_size or recipe.learner.groups_per_step) - num_supplied
+        by_worker = defaultdict[str, list[bool]](list)
+        for row in self._groups.to_train():
+            by_worker[row.maker].append(row.has_advantage)
+        slots = {
+            NEW if self._context.trust.standing(worker).is_restricted else worker: num_slots(has_advantage, recipe)
+            for worker, has_advantage in by_worker.items()
+        }
+        batch_size = self._leadership.quota().batch_size or recipe.learner.groups_per_step
+        return num_left_to(self._context.me, slots, batch_size)
 
     async def _wait_for_batches_below(self, number: int) -> None:
         """Wait until fewer than `number` batches are in flight. Re-raises errors of batches and background tasks."""

@@ -8,7 +8,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl import recipe
-from p2prl.groups.batch_selection import Entry, SelectionRules, age_quantiles, choose, num_slots, rules_of
+from p2prl.groups.batch_selection import (
+    NEW,
+    Entry,
+    SelectionRules,
+    age_quantiles,
+    choose,
+    num_left_to,
+    num_slots,
+    rules_of,
+)
 from p2prl.records import Segment, Trajectory
 from tests.factories import completion, group, version
 
@@ -23,6 +32,14 @@ def entry(
 
 def numbers(ids: tuple[bytes, ...]) -> list[int]:
     return [group_id[0] for group_id in ids]
+
+
+@pytest.mark.parametrize(
+    ("slots", "num_left"),
+    [({}, 8), ({NEW: 20}, 8), ({"a": 7}, 1), ({"a": 7, "me": 1}, 1), ({"a": 6, "b": 1, "me": 1}, 3), ({"a": 9}, -1)],
+)
+def test_the_leader_fills_the_slots_that_its_workers_may_not(slots, num_left):
+    assert num_left_to("me", slots, 8) == num_left
 
 
 entries = st.lists(
