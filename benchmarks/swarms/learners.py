@@ -68,7 +68,9 @@ def scenario_of(model: Model, size: int, mbit: int, num_versions: int) -> Scenar
         part_bytes=int(model.part_bytes / SMALLER),
         delta_bytes=int(model.version_bytes / SMALLER),
     )
-    learning = Learning(groups_per_step=len(GROUPS), longest_wait_s=60.0, max_in_flight=96 // size, committee=size)
+    learning = Learning(
+        groups_per_step=len(GROUPS), longest_wait_s=60.0, max_in_flight=96 // size, committee=size, batch_growth=1
+    )
     up, down, longest_s = int(mbit * 1e6 / 8 / SMALLER), int(DOWN / SMALLER), 2 * num_versions * len(GROUPS) * group_s
     return Scenario(size, longest_s, pace=pace, learning=learning, up=up, down=down, num_versions=num_versions)
 

@@ -144,7 +144,6 @@ def simulate(case: Case, committee: int, num_versions: int, seed: int = 0) -> Tr
         learning=Learning(
             group_size=GROUP_SIZE,
             committee=committee,
-            revision=recipes.REVISION,
             **{key: getattr(recipe_of(case).learner, key) for key in SIMULATED_KEYS},
         ),
         up=int(case.up_mbit * 1e6 / 8 / SMALLER),

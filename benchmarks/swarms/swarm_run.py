@@ -16,10 +16,8 @@ from msgspec.structs import replace
 
 from benchmarks.harness.report import Say
 from p2prl.config import StorageSection
-from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.planning import machine
 from p2prl.planning.resources import DELTA_SHARE
-from p2prl.recipe.presets import HUB_SCREENING, MAX_AGE
 from p2prl.trainer import protocol
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.scenarios import Crash, Learning, Pace, Scenario
@@ -85,8 +83,7 @@ def home_swarm(num_workers: int, supply: float, uplink_mbit: float, seed: int) -
             groups_per_step=NUM_GROUPS,
             max_in_flight=NUM_GROUPS,
             longest_wait_s=120.0,
-            max_age=MAX_AGE,
-            screening=HUB_SCREENING,
+            committee=1,
             is_dictated=True,
         ),
         num_learners=1,
@@ -141,7 +138,7 @@ def measure(scenario: Scenario, num_versions: int, say: Say) -> dict[str, float]
             "delta_bytes": SMALLER * fmean(each.contents[0].content_bytes for each in manifests),
             "learner_sent_bytes": SMALLER * dict(swarm.places[0].totals().sent).get("weights", 0) / len(chain),
             "warm_up_s": chain[WARM_UP - 1].at,
-            "groups_lost": len({each.group for each in swarm.recorder.given_up if each.reason != SCREENED_OUT}),
+            "groups_lost": len({each.group for each in swarm.recorder.lost}),
             "departures": sum(fall.at > chain[WARM_UP - 1].at for fall in swarm.recorder.falls),
         }
 

@@ -49,17 +49,18 @@ class Siege:
         is_dictated: bool = False,
         scored: EvalSection = EvalSection(prompts=0),
         learning: Learning | None = None,
+        pace: Pace = Pace(),
     ) -> None:
         base_hash = write_version(folder / "base", bytes(WEIGHTS_BYTES))
         self.founder, self.engines = identity_of(SEED, 1000), engines
         learning = learning or Learning(groups_per_step=GROUPS_PER_STEP, group_size=8 if is_dictated else 2)
-        plain = recipe_of(Scenario(1, 1.0, learning=learning), base_hash)
+        plain = recipe_of(Scenario(1, 1.0, learning=learning, has_owner=not learners), base_hash)
         learner = plain.learner.model_copy(update={"founder": self.founder.peer_id if learners else ""})
         sampling = plain.sampling.model_copy(update={"draws": "dictated" if is_dictated else "free"})
         self.recipe = plain.model_copy(update={"learner": learner, "sampling": sampling, "eval": scored, "schema_": 5})
         self.clock, self.network = LoopClock(), MemoryNetwork(SEED, Conditions(latency_s=0.04, jitter_s=0.03))
         self.world = World(
-            recipe=self.recipe, base_path=folder / "base", pace=Pace(), seed=SEED, clock=self.clock,
+            recipe=self.recipe, base_path=folder / "base", pace=pace, seed=SEED, clock=self.clock,
             network=self.network, recorder=Recorder(), folder=folder,
         )  # fmt: skip
         self.places = [Place(self.world, number) for number in range(num_nodes)]
@@ -141,7 +142,7 @@ class Siege:
         )  # fmt: skip
         invented = [codec.content_hash(b"never made %d %d" % (parent.step, number)) for number in range(num_groups)]
         vote = life.context.sign_record(Vote(term, me, me, (me,)))
-        versions.tree._max_batch = max(num_groups, GROUPS_PER_STEP)  # its own node checks nothing
+        versions.tree._max_batch = max(num_groups, self.recipe.learner.max_batch)  # its own node checks nothing
         versions.files.found_state(report.version.hash)
         versions.adopt(versions.sign(report, [TrainedGroup(each, 1.0, 8, "") for each in invented], (vote,)))
         return versions.head_id

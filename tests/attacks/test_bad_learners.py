@@ -26,7 +26,7 @@ from tests.sim.life import Life, Place
 from tests.sim.scripted_engine import END_ID, ScriptedEngine, stamped
 from tests.sim.scripted_ports import read_version
 
-SCORED = EvalSection(prompts=16, every=2)
+SCORED = EvalSection(prompts=16, every=2, nodes=0)  # As in a large swarm, no learner is drawn to evaluate.
 
 
 class Tasting(ScriptedEngine):

@@ -23,7 +23,7 @@ from p2prl.trust import store
 from p2prl.versions.chain.manifest import short_id
 from tests.attacks.siege import Siege, besieged, run, trains_on
 from tests.sim.life import Life, identity_of
-from tests.sim.scenarios import Learning
+from tests.sim.scenarios import Learning, Pace
 from tests.sim.scripted_engine import ScriptedEngine, addition_answer, quality, stamped
 from tests.sim.scripted_ports import LearnerScript
 
@@ -230,7 +230,8 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
     if lie is not None:
         monkeypatch.setattr(audits, "log_likelihood_ratio", lambda evidence: lie)
 
-    @besieged(num_nodes=6, is_dictated=True)
+    # A member audits only after it has waited in vain for a work unit, so steps must take longer than that wait.
+    @besieged(num_nodes=6, is_dictated=True, pace=Pace(step_s=4.0))
     async def attack(siege: Siege) -> None:
         await siege.until(lambda: siege.life(0).stores.versions.head.step > 15, 120)
         of_standby, of_leader = (scored[each] for each in sorted(scored, key=lambda each: each._num_steps))

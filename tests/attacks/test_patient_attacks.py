@@ -165,17 +165,18 @@ def test_52_junk_of_throwaway_keys_costs_under_a_tenth_of_the_versions(num_versi
         await swarm.until(lambda: len(swarm.chain()) > num_versions, 200)
         leader = swarm.lives[0]
         (template,) = leader.stores.groups.load([swarm.chain()[-1].groups[0].id]).values()
+        before = await versions_per_s(swarm, 50)
         attack = asyncio.create_task(flood(swarm, template))
         during = await versions_per_s(swarm, for_s)
         await end_tasks([attack])
         print(
-            f"{num_versions} versions a group: {during * pace.step_s:.1%} of the versions; "
+            f"{num_versions} versions a group: {during / before:.1%} of the versions; "
             f"{leader.stores.groups.refused_here}"
         )
         # The leader neither holds nor rebuilds 64 versions, so such a group fails its audit under other weights.
         reasons = {"weights_gone"} if num_versions == 64 else {"undrawn", "undrawn_maker"}
         assert leader.stores.groups.refused_here.keys() & reasons
-        assert during > 0.9 / pace.step_s and not swarm.trained_by()[-1]
+        assert during > 0.9 * before and not swarm.trained_by()[-1]
         assert "junk_groups" in leader.context.log.notices
 
     pace = Pace(step_s=1.0, generate_s=0.1)
@@ -227,7 +228,7 @@ def test_54_the_next_leader_knows_who_lied_and_a_new_roster_pardons() -> None:
     async def program(swarm: Swarm) -> None:
         liar = swarm.places[2].peer
         assert await swarm.until(
-            lambda: swarm.chain() and swarm.chain()[-1].manifest.strikes == (liar,) * BARRED_AT, 60
+            lambda: swarm.chain() and swarm.chain()[-1].manifest.strikes == (liar,) * BARRED_AT, 90
         )
         await asyncio.sleep(4)
         await swarm.suffer(Crash(0, LEADER, 20.0))

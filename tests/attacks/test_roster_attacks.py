@@ -14,7 +14,7 @@ from p2prl.leadership.store import compressed
 from p2prl.records import Lease, Version
 from p2prl.runtime import codec
 from p2prl.versions.sync.candidates import REPEAT_S
-from tests.attacks.siege import GROUPS_PER_STEP, TIME_S, Siege, besieged, trains_on
+from tests.attacks.siege import TIME_S, Siege, besieged, trains_on
 
 
 @besieged()
@@ -76,7 +76,7 @@ def test_3_a_huge_term_is_refused_and_the_next_election_works(memory_path: Path,
 async def test_4_a_learner_that_claims_more_groups_than_a_step_has_is_refused(siege: Siege) -> None:
     leader = siege.leader()
     liar = next(life for life in siege.lives[:2] if life is not leader)
-    evil = siege.publish_alone(liar, num_groups=GROUPS_PER_STEP + 1)
+    evil = siege.publish_alone(liar, num_groups=siege.recipe.learner.max_batch + 1)
     await siege.claim(liar)
     assert siege.are_on(evil, [life for life in siege.lives if life is not liar]) == 0
 

@@ -18,9 +18,6 @@ from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
 from p2prl.node import branch_notices, contribution, removal_pin
-from p2prl.operations.training_choice import SHARING
-from p2prl.recipe import REVISION, presets
-from p2prl.recipe.sections import SURPLUS_SCREENING
 from p2prl.trust.reputation import INNOCENT
 from tests.sim import lost_versions
 from tests.sim.life import Life
@@ -28,6 +25,7 @@ from tests.sim.memory_transport import Conditions, Link
 from tests.sim.reasons import false_reasons
 from tests.sim.scenarios import (
     LEADER,
+    RELEASE_0_5,
     BadDisk,
     BadJudge,
     Continue,
@@ -54,7 +52,7 @@ from tests.sim.trace import Published
 
 LONG_EVERY = 32  # seeds; these have faults of half an hour to two hours
 SURPLUS_EVERY = 3  # seeds
-OTHER_EVERY = 4  # seeds; these are public or older swarms, and the rest have what `recipe new` writes
+OTHER_EVERY = 4  # seeds; these are public or older swarms, and the rest have an owner
 LIMIT_S = 1e6
 HEAL_S = 90.0  # and HEAL_VERSIONS, from the last fault to one head. A failed loop starts again within a minute
 HEAL_VERSIONS = 6
@@ -121,7 +119,7 @@ def scenario_of(seed: int) -> Scenario:
         is_dictated=bool(num_learners) and source.random() < 0.7,
         eval_prompts=source.choice((0, 0, 32)),
         eval_every=16,
-        committee=source.choice((1, 1, 3)),
+        **RELEASE_0_5 | {"committee": source.choice((1, 1, 3)), "surplus": 1, "checkpoint_every": 20},
     )
     if learning.committee > 1 and random.Random(f"revision {seed}").random() < 0.5:
         learning = msgspec.structs.replace(learning, revision=2, committee=16, batch_growth=4)
@@ -159,10 +157,11 @@ def scenario_of(seed: int) -> Scenario:
         links={node: Link(latency_s=0.2) for node in range(num_nodes) if source.random() < 0.2},
         cache_bytes=source.choice((0, SMALL_CACHE_BYTES)),
         knows_workers=False,
+        has_owner=is_new,
         polls_rarely=is_long or source.random() < 0.5,
     )
     scenario = _with_publishing(random.Random(f"publishing {seed}"), scenario)
-    if is_new:
+    if is_new or (num_learners and seed // OTHER_EVERY % 2):
         scenario = _with_new_recipe(random.Random(f"recipe {seed}"), scenario)
     elif seed % SURPLUS_EVERY == 0 and not is_long:
         scenario = _with_surplus(scenario)
@@ -182,19 +181,13 @@ def with_speeds(scenario: Scenario, speeds: tuple[float, ...]) -> Scenario:
 
 
 def _with_new_recipe(source: random.Random, scenario: Scenario) -> Scenario:
-    """Give the swarm an owner and the settings of `recipe new`. In half of the seeds, sharing a step pays."""
-    learning = replace(
-        scenario.learning,
-        revision=REVISION,
-        max_age=presets.MAX_AGE,
-        checkpoint_every=presets.CHECKPOINT_EVERY,
-        surplus=SURPLUS_SCREENING,
-        **SHARING,
-    )
+    """Give the swarm the settings of `recipe new`. In half of the seeds, sharing a step pays."""
+    keys = (*RELEASE_0_5, "max_age", "checkpoint_every")
+    learning = replace(scenario.learning, **{key: getattr(Learning(), key) for key in keys})
     pace = replace(scenario.pace, has_large_checkpoints=True)
     if source.random() < 0.5:
         pace = replace(pace, lot_group_s=2 * pace.step_s / learning.groups_per_step)
-    return replace(scenario, learning=learning, pace=pace, has_owner=True, up=source.choice((0, SLOW_UPLINK)))
+    return replace(scenario, learning=learning, pace=pace, up=source.choice((0, SLOW_UPLINK)))
 
 
 def _friends_faults(source: random.Random, until: float, num_nodes: int, step_s: float) -> Iterator[Event]:
@@ -540,7 +533,7 @@ class _Search:
             (each.at for each in swarm.chain() if any(group.maker == me for group in each.groups)), default=0.0
         )
         made = swarm.recorder.made
-        lost = (each for each in swarm.recorder.given_up if each.reason != SCREENED_OUT)
+        lost = swarm.recorder.lost
         lost_at = max((each.at for each in lost if made[each.group].node == each.node == number), default=0)
         facts = {"groups_lost": lost_at > trained_at, "groups_wait": swarm.now - trained_at > contribution.PATIENCE_S}
         recipe = swarm.lives[number].context.recipe

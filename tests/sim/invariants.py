@@ -39,9 +39,9 @@ def _used_once(trace: Trace) -> Iterable[str]:
 
 
 def _lost(trace: Trace) -> Iterable[str]:
-    """A living worker's group was trained on, or its worker still waits for it; or it came to its max age."""
+    """A living worker's group was used, or its worker still waits for it; or it came to its max age."""
     too_old = {group for group, reason in trace.groups.dropped.items() if reason == "too_old"}
-    kept = {group for end in trace.ends for group in end.waiting} | set(trace.trained) | too_old
+    kept = {group for end in trace.ends for group in end.waiting} | trace.used | too_old
     alive = {end.node for end in trace.ends if end.alive}
     for group in sorted(disturbed(trace) - kept):
         worker = trace.groups.makers.get(group)

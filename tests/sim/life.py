@@ -15,7 +15,9 @@ from blake3 import blake3
 
 from p2prl.config import NodeConfig, NodeSection, StorageSection, SwarmSection
 from p2prl.core.context import make_context
+from p2prl.core.gate import Gate
 from p2prl.core.lineage import current_recipe
+from p2prl.core.members import Admission, Members
 from p2prl.core.ports import Ports
 from p2prl.errors import P2prlError, StoreError
 from p2prl.node.loops import Loops
@@ -61,6 +63,14 @@ class World:
     cache_bytes: int = 0
     bad_judges: list[BadJudge] = field(default_factory=list)  # those that are under way
 
+    @property
+    def owner(self) -> Members:
+        return Members(Home.locate(self.folder / "node0"), self.recipe.root_id)
+
+    def guest_transport(self, peer: str) -> Gate:
+        """Return the transport of a peer that has the owner's invite, but runs no node."""
+        return Gate(self.network.transport(peer), Admission(self.owner.ticket))
+
 
 class NodeClock:
     """A machine's own clocks. As on Linux, the monotonic one stands still while the machine is suspended."""
@@ -98,6 +108,16 @@ class Place:
         self.lost_heads: list[str] = []  # those that a life did not start with
         self.past = Totals()  # of the lives that ended
         self.life: Life | None = None
+        if world.recipe.invite_only:
+            self._become_member(world)
+
+    def _become_member(self, world: World) -> None:
+        """Node 0 owns the swarm, and the others accept its invite."""
+        if self.number == 0:
+            world.owner.found(self.identity, 1.0, b"")
+            self.identity.save(self.home.identity)
+        else:
+            Members(self.home, world.recipe.root_id).accept(world.owner.ticket)
 
     @property
     def peer(self) -> str:

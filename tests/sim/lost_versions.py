@@ -40,7 +40,7 @@ def unreported(swarm: Swarm) -> Iterator[str]:
             if not is_logged or not (is_settled or (is_kept and branch_notices.DROPPED in life.context.log.notices)):
                 yield f"{loss.at:.0f} s: node {number} lost {len(loss.lost)} versions, up to {last}"
         is_told = any(line.values.get("code") == branch_notices.LEFT_BEHIND for line in lines)
-        if swarm.scenario.has_owner and number and was_left_behind(swarm, number) and not is_told:
+        if swarm.scenario.is_invite_only and number and was_left_behind(swarm, number) and not is_told:
             yield f"the successor lacks versions of node {number}"
 
 

@@ -19,7 +19,6 @@ from p2prl.leadership.heirs import Heirs
 from p2prl.learner.batch import BatchBuilder
 from p2prl.learner.suspects import Suspects
 from p2prl.peers.loop import PeersLoop
-from p2prl.recipe import REVISION
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.versions.store import Versions
 from p2prl.versions.weight_files import WeightStore
@@ -38,7 +37,7 @@ from tests.sim.scenarios import (
     TakeTurns,
 )
 
-_LEARNING = Learning(groups_per_step=4, longest_wait_s=4.0, max_age=256, max_in_flight=4)
+_LEARNING = Learning(groups_per_step=4, longest_wait_s=4.0, max_in_flight=4)
 CALM = Scenario(3, LIMIT_S, 1, pace=Pace(step_s=2.0, generate_s=2.0), learning=_LEARNING, polls_rarely=True)
 FORK = replace(CALM, events=(Cut(20.0, (2,), 60.0),))
 SPLIT = replace(CALM, num_nodes=4, num_learners=1, events=(Cut(15.0, (2, 3), 31.0),))
@@ -57,7 +56,7 @@ SCENARIOS = {"calm": CALM, "fork": FORK, "split": SPLIT, "outage": OUTAGE, "cras
 SURPLUS = replace(
     CALM,
     pace=Pace(step_s=2.0, generate_s=0.1, group_s=0.05),
-    learning=replace(_LEARNING, groups_per_step=2, group_size=4, surplus=12, is_dictated=True),
+    learning=replace(_LEARNING, groups_per_step=2, group_size=4, is_dictated=True),
     events=(Crash(30.0, LEADER, 5.0),),
 )
 SCENARIOS |= {"surplus": SURPLUS}
@@ -66,7 +65,7 @@ UNEQUAL = with_speeds(replace(CALM, num_nodes=2, events=(Rest(30.0, 0, 20.0),)),
 SCENARIOS |= {"unequal": UNEQUAL, "nan": replace(_TWO_LEARNERS, events=(OwnFault(30.0, LEADER, 330.0, "nan"),))}
 
 
-_FRIENDS = replace(CALM, num_nodes=2, has_owner=True, learning=replace(_LEARNING, revision=REVISION))
+_FRIENDS = replace(CALM, num_nodes=2)
 SCENARIOS |= {"turns": replace(_FRIENDS, events=(TakeTurns(20.0, (1,), 60.0),))}
 SCENARIOS |= {"removal": replace(_FRIENDS, events=(Remove(20.0, 1, 120.0), Crash(60.0, 0, 60.0)))}
 

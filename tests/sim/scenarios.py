@@ -8,10 +8,15 @@ from typing import Literal
 
 import msgspec
 
+from p2prl.operations.training_choice import SHARING
+from p2prl.recipe import REVISION, presets
+from p2prl.recipe.sections import SURPLUS_SCREENING
 from tests.sim.memory_transport import Conditions, Link
 
 LEADER = -1
 LAST = -2
+# These fields of `Learning` give the recipe that release 0.5.0 wrote for a real model.
+RELEASE_0_5 = {"revision": 1, "committee": 1, "part_share": 0.01, "batch_growth": 1, "surplus": presets.HUB_SURPLUS}
 
 
 class Kill(msgspec.Struct, frozen=True, tag=True):
@@ -222,7 +227,7 @@ class Pace(msgspec.Struct, frozen=True):
     load_s: float = 0.05
     learner_start_s: float = 4.0
     step_s: float = 0.8
-    lot_group_s: float = 0.2  # the gradient of one group, where several learners compute them
+    lot_group_s: float = 0.0  # a committee's gradient of one group, on top of `step_s`; 0: gradients are a part of that
     follow_s: float = 0.1
     judge_s: float = 0.005
     has_gpu: bool = False  # which engine and learner of a node share
@@ -242,29 +247,29 @@ class Pace(msgspec.Struct, frozen=True):
 
 
 class Learning(msgspec.Struct, frozen=True):
-    """The recipe's numbers that set how much flows."""
+    """The recipe's settings. Sizes and times are small; the others are what `recipe new` writes for a real model."""
 
     group_size: int = 2
     groups_per_step: int = 16
     longest_wait_s: float = 4.0
-    max_age: int = 64
+    max_age: int = presets.MAX_AGE
     max_in_flight: int = 2
     fill_step: bool = False
-    checkpoint_every: int = 20
+    checkpoint_every: int = presets.CHECKPOINT_EVERY
     scorers: tuple[int, ...] = ()  # with any, the recipe has reward code, which these nodes agree to run
     is_dictated: bool = False  # verifiable sampling, with audits
     max_new_tokens: int = 5
     eval_prompts: int = 0
     eval_every: int = 8
-    committee: int = 1
+    committee: int = SHARING["committee"]
     members: Literal["roster", "any"] = "roster"
-    part_share: float = 0.01
+    part_share: float = SHARING["part_share"]
     screening: int = 1
-    surplus: int = 1
+    surplus: int = SURPLUS_SCREENING
     last_version: int = 0
     tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
-    revision: int = 1
-    batch_growth: int = 1
+    revision: int = REVISION
+    batch_growth: int = SHARING["batch_growth"]
     counts_rows: bool = False
 
 
@@ -292,7 +297,12 @@ class Scenario(msgspec.Struct, frozen=True):
     cache_bytes: int = 0  # each node's `storage.cache`; 0: the default
     knows_workers: bool = True  # the learners start with a good reputation for every node
     polls_rarely: bool = False  # idle loops wake up less often, so that hours are affordable
-    has_owner: bool = False  # node 0 owns a swarm among friends, and the others have its invite
+    has_owner: bool = True  # node 0 owns a swarm among friends, and the others have its invite
+
+    @property
+    def is_invite_only(self) -> bool:
+        """A swarm with a founder is public, and has no owner."""
+        return self.has_owner and not self.num_learners
 
     @property
     def first_nodes(self) -> tuple[int, ...]:

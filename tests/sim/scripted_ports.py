@@ -49,6 +49,7 @@ WEIGHTS_BYTES = 2**15  # enough that a delta is small beside it
 NUM_CHANGED = 16  # words that a step changes, at most
 USUAL_TOKENS = 4  # of a completion, for which `Pace.step_s` holds
 FORWARD_SHARE = 1 / 3  # of the time to train on the same tokens
+GRADIENT_SHARE = 3 / 4  # of `Pace.step_s`, which a committee can share
 OWN_FAULT = "this machine fails"  # in the messages of errors that an `OwnFault` causes
 _WRONG = bytes(32)  # stands for the groups in a wrong gradient
 T = TypeVar("T")
@@ -227,16 +228,27 @@ class LearnerScript:
         if isinstance(request, learning.EndTurn):
             return 0.0
         if isinstance(request, learning.Add):
-            return 0.0 if request.unit.parts else self._pace.lot_group_s * len(request.unit.groups)
-        if isinstance(request, learning.Train) and self._recipe.plans_sharing and not request.is_summed:
-            return self._step_s(request.step) + self._pace.lot_group_s * len(request.step.groups)
+            return 0.0 if request.unit.parts else self._group_s * len(request.unit.groups)
+        if isinstance(request, learning.Train) and self._recipe.plans_sharing:
+            return self._committee_step_s(request)
         if isinstance(request, learning.Compute | learning.Check):
             size, probes = len(request.unit.group_ids), isinstance(request, learning.Check) and bool(request.before)
             forward = probes * min(size, 2) / 3  # of two groups under the version before, as in bfloat16
-            return self._pace.lot_group_s * (size + forward)
+            return self._group_s * (size + forward)
         if isinstance(request, learning.Audit):
             return self._audit_s(request.step.groups)
         return self._step_s(request.step) if isinstance(request, learning.Train) else self._pace.follow_s
+
+    @property
+    def _group_s(self) -> float:
+        """The time for the gradient of one group."""
+        return self._pace.lot_group_s or GRADIENT_SHARE * self._pace.step_s / self._recipe.learner.groups_per_step
+
+    def _committee_step_s(self, request: learning.Train) -> float:
+        gradients_s = 0.0 if request.is_summed else self._group_s * len(request.step.groups)
+        if self._pace.lot_group_s:
+            return self._step_s(request.step) + gradients_s
+        return self._pace.publish_s + (1 - GRADIENT_SHARE) * self._pace.step_s + gradients_s
 
     def _step_s(self, step: StepInput) -> float:
         if not self._pace.publish_s:

@@ -137,7 +137,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
         schema=SCHEMA if scenario.num_learners else UNSAID,
         name="simulated",
         revision=numbers.revision,
-        invite_only=scenario.has_owner,
+        invite_only=scenario.is_invite_only,
         model=ModelSection(source="builtin:addition", hash=base_hash.hex()),
         environment=EnvironmentSection(name="addition", max_turns=numbers.tool_turns or 1),
         tools=ToolsSection(functions=("tool",) if numbers.tool_turns else ()),
@@ -205,11 +205,6 @@ class Swarm:
         self._number_of = {place.peer: place.number for place in self.places}
         if scenario.num_learners:
             self._name_learners(self.places[: scenario.num_learners])
-        if scenario.has_owner:
-            self.members_at(0).found(self.places[0].identity, 1.0, b"")
-            self.places[0].identity.save(self.places[0].home.identity)
-            for place in self.places[1:]:
-                self.invite(place.number)
         self.faulty_cards: set[int] = set()  # nodes that have had wrong gradients
         self.removals: dict[int, tuple[float, float]] = {}  # from when to when a node was shut out
         self.swarm_id = self.world.recipe.swarm_id  # of the newest recipe
@@ -452,7 +447,7 @@ class Swarm:
                 life
                 for life in self.lives.values()
                 if life.context.can_learn and not (life.fatal or life.context.pause.current)
-                if not self.scenario.has_owner or life is self.places[0].life
+                if not self.scenario.is_invite_only or life is self.places[0].life
             ]
 
         while not await self.until(learners, 60.0, 1.0):
@@ -462,7 +457,7 @@ class Swarm:
         await versions.wait_for_weights()
         shutil.copyfile(versions.state_path(versions.head), self.world.folder / versions.head.hash.hex())
         recipe = successor_of(context.recipe, versions.head, learner={"learning_rate": 1e-4})
-        if self.scenario.has_owner:
+        if self.scenario.is_invite_only:
             signed = sign(context.recipe, recipe, context.identity, ancestors=[name for name, _ in versions.history()])
         else:
             signed = sign(context.recipe, recipe, founder_of(self.scenario.seed), context.rosters.newest.learners)

@@ -6,6 +6,7 @@ Everything here is in virtual time and nothing depends on this process: the same
 import msgspec
 from blake3 import blake3
 
+from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.records import Hash, Manifest, Version
 from p2prl.versions.chain.manifest import TrainedGroup
 
@@ -114,9 +115,14 @@ class Trace(msgspec.Struct, frozen=True):
         return tuple(group for step in self.chain for group in step.groups)
 
     @property
+    def used(self) -> set[str]:
+        """The groups that a step has trained on, or has left out in screening."""
+        return {*self.trained, *(group for group, reason in self.groups.dropped.items() if reason == SCREENED_OUT)}
+
+    @property
     def in_vain(self) -> float:
         """The share of all sampled groups that no step used and that no longer wait for one."""
-        useful = {*self.trained, *(group for end in self.ends for group in end.waiting)}
+        useful = {*self.used, *(group for end in self.ends for group in end.waiting)}
         return max(0, self.groups.made - len(useful)) / max(1, self.groups.made)
 
     def takeover_s(self, fall: Fall) -> float | None:
@@ -196,6 +202,11 @@ class Recorder:
         self._digest = blake3()
         self._head_of: dict[int, str] = {}
         self._leader_of: dict[int, tuple[int, int]] = {}
+
+    @property
+    def lost(self) -> list[GivenUp]:
+        """The groups that were given up, apart from those that screening has used."""
+        return [each for each in self.given_up if each.reason != SCREENED_OUT]
 
     def message(self, at: float, event: str, source: str, target: str, kind: str) -> None:
         """For `MemoryNetwork`: every message, call and loss."""

@@ -36,7 +36,7 @@ def numbers(ids: tuple[bytes, ...]) -> list[int]:
 
 @pytest.mark.parametrize(
     ("slots", "num_left"),
-    [({}, 8), ({NEW: 20}, 8), ({"a": 7}, 1), ({"a": 7, "me": 1}, 1), ({"a": 6, "b": 1, "me": 1}, 3), ({"a": 9}, -1)],
+    [({}, 8), ({NEW: 20}, 8), ({"a": 7}, 1), ({"a": 7, "me": 1}, 1), ({"a": 6, "b": 1, "me": 1}, 3), ({"a": 9}, 0)],
 )
 def test_the_leader_fills_the_slots_that_its_workers_may_not(slots, num_left):
     assert num_left_to("me", slots, 8) == num_left

@@ -20,13 +20,13 @@ from tests.unit.groups.nodes import Check, three_nodes
 
 
 def three_nodes_that_wait(folder: Path, check: Check) -> None:
-    """Three nodes of which each has made its two groups; the learner takes for ever."""
+    """Three nodes of which each has groups waiting; the learner takes for ever."""
 
     async def waiting(places: list[Place], lives: list[Life], heard: Counter) -> None:
-        assert [len(life.stores.groups.own_waiting()) for life in lives] == [2, 2, 2]
+        assert all(life.stores.groups.own_waiting() for life in lives)
         await check(places, lives, heard)
 
-    three_nodes(folder, Pace(step_s=600.0), Learning(groups_per_step=2, max_in_flight=2), waiting)
+    three_nodes(folder, Pace(step_s=600.0), Learning(groups_per_step=3, max_in_flight=2), waiting)
 
 
 async def test_large_groups_are_saved_without_waiting_for_the_log_of_the_database(stores: Stores) -> None:

@@ -45,7 +45,7 @@ def test_a_node_takes_the_size_of_the_swarm_from_its_leader(stores: Stores) -> N
 async def join_and_refuse(world: World, number: int, address: str) -> None:
     """Take part as a peer that answers every call and grants no vote."""
     key = identity_of(77, number)
-    transport = world.network.transport(key.peer_id)
+    transport = world.guest_transport(key.peer_id)
     swarm = world.recipe.swarm_id
 
     async def hello(peer: str, body: bytes) -> bytes:

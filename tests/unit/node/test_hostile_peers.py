@@ -17,7 +17,7 @@ from p2prl.versions.chain import retention
 from p2prl.versions.sync import manifests
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World, identity_of
-from tests.sim.memory_transport import MemoryNetwork, MemoryTransport
+from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.scripted_ports import WEIGHTS_BYTES, write_version
 from tests.sim.swarm import recipe_of
@@ -27,11 +27,11 @@ Check = Callable[[list[Place], list[Life], "Attacker"], Awaitable[None]]
 
 
 class Attacker:
-    """A peer of the same network without any honest loop."""
+    """A member of the swarm without any honest loop."""
 
     def __init__(self, world: World, number: int = 99) -> None:
         self.world, self.key = world, identity_of(99, number)
-        self.transport: MemoryTransport = world.network.transport(self.key.peer_id)
+        self.transport = world.guest_transport(self.key.peer_id)
 
     async def join(self, address: str) -> None:
         await self.transport.start()

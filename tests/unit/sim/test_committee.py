@@ -23,7 +23,7 @@ PACE = Pace(speeds=SPEEDS, lot_group_s=0.5, step_s=0.3)
 def four(
     duration_s: float, *events: Event, pace: Pace = PACE, size: int = 4, members: Any = "roster", **more: Any
 ) -> Trace:
-    learning = Learning(max_in_flight=16, committee=size, members=members, longest_wait_s=30.0)
+    learning = Learning(max_in_flight=16, committee=size, members=members, longest_wait_s=30.0, batch_growth=1)
     trace = run(Scenario(4, duration_s, 1, events=events, pace=pace, learning=learning, **more))
     assert broken(trace) == ()
     return trace
@@ -74,7 +74,7 @@ def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted
 
 @pytest.mark.slow
 def test_a_liar_is_in_no_version_and_no_member_can_frame_a_maker() -> None:
-    trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), liars=(1,)), size=2)
+    trace = four(35.0, pace=Pace(speeds=(2.0, 1.0, 0.5, 0.2), lot_group_s=0.2, liars=(1,)), size=2)
     assert learners(trace) == {0, 2}, "the liar has lost its seat"
     assert "unlikely_draws" not in trace.groups.refused
 
@@ -109,7 +109,7 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
 
 
 def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:
-    learning = Learning(groups_per_step=2, max_in_flight=8)
+    learning = Learning(groups_per_step=2, max_in_flight=8, committee=1)
     scenario = Scenario(2, 35.0, 1, events=(Kill(27.0, LEADER),), learning=learning)
     trace = run(scenario)
     first = next(step for step in trace.chain if step.term > trace.chain[0].term)
@@ -119,6 +119,6 @@ def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("generate_s", "wanted"), [(0.1, {0, 1, 2, 3}), (12.0, {0})], ids=["piling up", "starving"])
 def test_members_with_one_gpu_learn_only_while_groups_wait(generate_s: float, wanted: set[int]) -> None:
-    pace = Pace(speeds=SPEEDS, generate_s=generate_s, has_gpu=True)
+    pace = Pace(speeds=SPEEDS, lot_group_s=0.2, generate_s=generate_s, has_gpu=True)
     trace = four(400.0, pace=pace, num_versions=7)
     assert learners(trace, trace.chain[-3].at) == wanted

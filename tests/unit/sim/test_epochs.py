@@ -10,7 +10,7 @@ from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import play
 from tests.unit.sim.test_screened_swarm import last_versions
 
-LEARNING = Learning(groups_per_step=8, max_in_flight=8, longest_wait_s=5.0, revision=2)
+LEARNING = Learning(groups_per_step=8, max_in_flight=8, longest_wait_s=5.0)
 NUM_ROWS = 240
 
 
@@ -31,7 +31,7 @@ def test_an_epoch_reaches_the_rows_and_no_prompt_is_refused(monkeypatch, num_nod
     async def program(swarm):
         await last_versions(swarm, 36, after=0)
         assert len(set(rows[:NUM_ROWS])) >= share * NUM_ROWS
-        assert not swarm.recorder.given_up
+        assert not swarm.recorder.lost
 
     learning = replace(LEARNING, tool_turns=tool_turns, scorers=(0,) if tool_turns else ())
     play(Scenario(num_nodes, 1e4, 1, learning=learning, num_learners=1, polls_rarely=True), program)

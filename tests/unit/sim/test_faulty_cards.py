@@ -16,8 +16,7 @@ ALONE_S = 9.4
 
 
 def swarm_with(fault, num_nodes=3, num_learners=0):
-    sharing = {"committee": 16, "revision": 2, "groups_per_step": 6, "group_size": 16}
-    return scenario(num_nodes, num_learners, PACE, events=(fault,), **sharing)
+    return scenario(num_nodes, num_learners, PACE, events=(fault,), groups_per_step=6, group_size=16)
 
 
 def told(swarm):
@@ -77,7 +76,7 @@ def test_of_two_friends_both_are_told_and_the_barred_one_leads_only_while_it_is_
 def test_a_member_without_gradients_leaves_the_leader_its_pace_and_is_not_accused(kind):
     async def program(swarm):
         await asyncio.sleep(40)
-        assert len(await versions_in(swarm, 200)) >= 0.9 * 200 / ALONE_S
+        assert sum(len(each.groups) for each in await versions_in(swarm, 200)) >= 0.9 * 6 * 200 / ALONE_S
         assert not any(each.manifest.strikes for each in swarm.chain())
 
     play(swarm_with(OwnFault(40, 1, 1e4, kind), 2), program)

@@ -14,10 +14,10 @@ from tests.sim.swarm import play
 pytestmark = pytest.mark.slow
 
 
-def crowd(num_slow, step_s, slow_steps=24, screening=1):
+def crowd(num_slow, step_s, slow_steps=24, **values):
     """A leader and two fast workers, which can fill every batch, and slow workers."""
     pace = Pace(step_s=step_s, generate_s=step_s / 4)
-    learning = Learning(groups_per_step=8, max_in_flight=16, longest_wait_s=step_s, max_age=256, screening=screening)
+    learning = Learning(groups_per_step=8, max_in_flight=16, longest_wait_s=step_s, **values)
     paces = {3 + number: replace(pace, generate_s=slow_steps * step_s) for number in range(num_slow)}
     return Scenario(3 + num_slow, 1e5, 1, pace=pace, learning=learning, num_learners=1, polls_rarely=True, paces=paces)
 
@@ -31,20 +31,24 @@ async def watch(swarm, duration_s):
     return [each.manifest.parent.step - made[group.id].step for each in versions for group in each.groups]
 
 
-@pytest.mark.parametrize("screening", [1, 4])
-def test_fast_workers_generate_just_in_time(screening):
+@pytest.mark.parametrize(
+    ("values", "staleness"),
+    [({}, 1.75), ({"committee": 1, "surplus": 1}, 1.5), ({"committee": 1, "surplus": 1, "screening": 4}, 1.5)],
+    ids=["real model", "no screening", "built-in model"],
+)
+def test_fast_workers_generate_just_in_time(values, staleness):
     async def program(swarm):
         await asyncio.sleep(150)
         ages = await watch(swarm, 300)
         print(f"mean staleness {fmean(ages):.2f}, {len(ages)} of 240 groups")
-        assert fmean(ages) <= 1.5
+        assert fmean(ages) <= staleness
         assert len(ages) >= 0.95 * 240
         status = swarm.lives[1].status()
         last = status.training.last
         assert last["age_waiting"] == pytest.approx(last["age_mean"], abs=0.3)
         assert f"{last['age_waiting']:.1f} from waiting" in status_text(status, datetime.now(UTC))
 
-    play(crowd(0, 10.0, screening=screening), program)
+    play(crowd(0, 10.0, **values), program)
 
 
 def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
@@ -61,7 +65,7 @@ def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
         await asyncio.sleep(60)
         trained = swarm.trained_by(since)
         assert trained.total() - trained[0] > trained.total() / 3
-        assert not swarm.recorder.given_up
+        assert not swarm.recorder.lost
 
     play(crowd(4, 4.0, slow_steps=5), program)
 

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from p2prl.core.lineage import read_successor
 from p2prl.evaluation.best import find_best
 from p2prl.operations.removal import go_back, plan_removal, readmit, remove_members
-from p2prl.recipe import REVISION
 from p2prl.versions.dropped import DAY_S, read_dropped
 from tests.sim import swarm as simulator
 from tests.sim.programs import PACE, health, scenario
@@ -21,7 +20,7 @@ FAST = replace(PACE, step_s=2.5)
 
 
 def play(num_nodes, program, pace=PACE, **values):
-    simulator.play(scenario(num_nodes, 0, pace, has_owner=True, revision=REVISION, **values), program)
+    simulator.play(scenario(num_nodes, 0, pace, **values), program)
 
 
 def chain(swarm, number):
@@ -222,7 +221,7 @@ def test_a_swarm_that_shares_its_steps_goes_on_after_two_removals_in_a_row():
         assert not any(name in swarm.lives[number].stores.versions.tree for name in later for number in (3, 4, 5))
 
     pace = replace(PACE, speeds=(1.2, *[1.0] * 5), lot_group_s=4.0, step_s=0.2)
-    play(6, program, pace, committee=16, groups_per_step=4, events=(Join(1e4, 5),))
+    play(6, program, pace, groups_per_step=4, events=(Join(1e4, 5),))
 
 
 def test_a_founders_new_home_gets_the_finished_model_from_a_worker():

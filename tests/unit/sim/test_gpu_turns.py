@@ -17,7 +17,7 @@ PACE = Pace(has_gpu=True, kept_bytes=10**9, speeds=(1.0,), lot_group_s=1.0, step
 
 
 def swarm_of(num_nodes):
-    values = {"committee": 3, "revision": 3, "groups_per_step": 8, "group_size": 16, "polls_rarely": False}
+    values = {"groups_per_step": 8, "group_size": 16, "polls_rarely": False}
     return scenario(num_nodes, 0, PACE, **values)
 
 

@@ -39,9 +39,10 @@ def lost_optimiser_steps(version):
     [
         (Rest(40.0, 0, 20.0), {}),
         (Crash(40.0, 0, 20.0), {"num_learners": 2, "pace": replace(FAST, memory_states=0)}),
-        (Rest(60.0, 0, 20.0), {"committee": 2, "groups_per_step": 8}),
+        (Rest(60.0, 0, 20.0), {"groups_per_step": 8}),
+        (Rest(40.0, 0, 20.0), {"committee": 1}),
     ],
-    ids=["pause", "restart", "committee"],
+    ids=["pause", "restart", "larger batch", "no committee"],
 )
 def test_the_fastest_learner_leads_again_with_a_recent_optimiser(mishap, values):
     async def program(swarm):
@@ -62,7 +63,8 @@ def test_a_newcomer_that_announces_a_high_speed_keeps_the_lead_only_if_it_has_it
         assert [each.node for each in terms(swarm)] == leaders
 
     pace = replace(PACE, step_s=10.0, speeds=(1.0, 0.5, 100.0))
-    play(scenario(3, pace=pace, paces={2: replace(pace, step_s=step_s)}, events=(Join(20.0, 2),)), program)
+    paces = {1: replace(pace, step_s=20.0), 2: replace(pace, step_s=step_s)}
+    play(scenario(3, pace=pace, paces=paces, events=(Join(20.0, 2),)), program)
 
 
 def test_a_fast_learner_with_too_few_steps_for_a_measurement_gets_a_trial():
@@ -88,7 +90,7 @@ def test_handovers_to_a_friend_who_pauses_cost_no_versions_although_the_optimise
     monkeypatch.setattr("p2prl.network.metered_transport.MeteredTransport.up_item_bytes", lambda transport: 2**14)
     pace = replace(PACE, speeds=(1.0, 2.0), step_s=0.2, lot_group_s=7.5, state_bytes=2**19, has_large_checkpoints=True)
     links = dict.fromkeys((0, 1), Link(up=6 * 2**19 / 80))
-    sharing = {"committee": 16, "revision": 2, "groups_per_step": 4, "group_size": 16}
+    sharing = {"groups_per_step": 4, "group_size": 16}
     friends = scenario(2, pace=pace, links=links, events=(Join(20, 1),), **sharing)
     num_versions, num_turns = play(friends, program)
     monkeypatch.setattr(heirs, "MIN_GAIN", 1e9)
@@ -115,7 +117,7 @@ def test_a_member_that_is_barred_for_false_gradients_does_not_take_the_lead():
         assert swarm.leader() == 2
 
     pace = Pace(speeds=(1.0, 0.6, 0.3), lot_group_s=2.0, liars=(1,))
-    play(scenario(3, 3, pace, committee=3, groups_per_step=8, revision=2), program)
+    play(scenario(3, 3, pace, committee=3, groups_per_step=8), program)
 
 
 def test_a_committees_standby_has_the_optimiser_after_many_pauses():
@@ -127,4 +129,4 @@ def test_a_committees_standby_has_the_optimiser_after_many_pauses():
         await swarm.kill(0)
         assert lost_optimiser_steps((await versions_in(swarm, 40))[0]) <= 6
 
-    play(scenario(2, pace=Pace(speeds=(1.0, 0.6), lot_group_s=5.0), committee=2, revision=2), program)
+    play(scenario(2, pace=Pace(speeds=(1.0, 0.6), lot_group_s=5.0)), program)

@@ -10,6 +10,7 @@ from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.evaluation.best import find_best
 from p2prl.evaluation.history import read_history
 from p2prl.founder_code.totals import combine, unscored
+from p2prl.recipe import REVISION
 from tests.sim import scripted_engine
 from tests.sim import swarm as swarms
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -26,7 +27,7 @@ def play(monkeypatch):
     recipe_of = swarms.recipe_of
     start = ScriptedEnvironment.start
 
-    def run(program, other, revision=2, best_by="", num_learners=0):
+    def run(program, other, revision=REVISION, best_by="", num_learners=0):
         def recipe(*args):
             plain = recipe_of(*args)
             reward = plain.reward.model_copy(update={"functions": ("right", "other")})

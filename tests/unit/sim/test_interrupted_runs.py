@@ -24,7 +24,7 @@ def test_no_group_is_lost_while_the_only_learner_that_scores_restarts():
         await asyncio.sleep(180)
         assert await swarm.until(lambda: swarm.trained_by(180), 60)
         assert await swarm.until(lambda: len(swarm.trained_by(180)) == 3, 60)
-        assert not swarm.recorder.given_up and not swarm.recorder.faults
+        assert not swarm.recorder.lost and not swarm.recorder.faults
 
     play(replace(scenario(3, 8), events=(BadJudge(0.0, 1e4, call_s=2.0), Crash(60.0, 0, 120.0))), program)
 
@@ -36,7 +36,7 @@ def test_a_laptop_that_slept_while_it_generated_is_trained_on_again():
         await swarm.suffer(Sleep(0.0, 1, 400.0))
         woke_at = swarm.now
         assert await swarm.until(lambda: swarm.trained_by(woke_at)[1], 120)
-        assert not swarm.recorder.faults and {each.reason for each in swarm.recorder.given_up} <= {"too_old"}
+        assert not swarm.recorder.faults and {each.reason for each in swarm.recorder.lost} <= {"too_old"}
 
     play(changed(scenario(2, 8, is_dictated=True), max_age=16), program)
 

@@ -21,7 +21,7 @@ PUBLIC = {"groups_per_step": 8, "group_size": 4, "surplus": 32, "is_dictated": T
 
 
 def committee(pace=PACE, **values):
-    return scenario(3, 0, pace, **{"committee": 3, "revision": 2, "groups_per_step": 8, "polls_rarely": False} | values)
+    return scenario(3, 0, pace, **{"groups_per_step": 8, "polls_rarely": False} | values)
 
 
 async def groups_a_minute(swarm, seconds):
@@ -52,7 +52,7 @@ def test_members_help_with_pools_and_never_run_reward_code_without_consent(has_g
         assert not any(swarm.lives[node].environment.num_scored or health(swarm, node) for node in (1, 2))
 
     pace = replace(PACE, generate_s=0.05, group_s=0.5, has_gpu=has_gpu)
-    play(committee(pace, group_size=4, surplus=32, scorers=(0,)), program)
+    play(committee(pace, group_size=4, scorers=(0,)), program)
 
 
 def test_a_member_whose_memory_always_runs_out_loses_its_seat():

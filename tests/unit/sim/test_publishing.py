@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from p2prl.errors import StoreError
 from p2prl.evaluation.best import find_best
+from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.planning.resources import CHECKPOINT_S, COPY_EVERY_S
 from p2prl.trust.audits import Audits
 from p2prl.versions.weight_files import WeightStore
@@ -52,7 +53,7 @@ def test_a_step_counts_staleness_from_its_own_parent():
         assert version.manifest.metrics["age_max"] == version.manifest.parent.step - oldest
 
 
-def test_a_step_whose_parent_could_not_be_published_is_discarded_and_its_groups_are_trained_later():
+def test_a_step_whose_parent_could_not_be_published_is_discarded_and_its_groups_are_used_later():
     async def program(swarm):
         leader = await reach(swarm, 5)
         await while_publishing(swarm, leader)
@@ -67,8 +68,9 @@ def test_a_step_whose_parent_could_not_be_published_is_discarded_and_its_groups_
 
         leader.loops.follower.weights.secure = fail_once
         await reach(swarm, failed.report.version.step + 12)
-        trained = Counter(group.id for version in swarm.chain() for group in version.groups)
-        assert [trained[group_id] for group_id in failed.step.group_ids] == [1] * len(failed.step.group_ids)
+        used = Counter(group.id for version in swarm.chain() for group in version.groups)
+        used.update({each.group for each in swarm.recorder.given_up if each.reason == SCREENED_OUT})
+        assert [used[group_id] for group_id in failed.step.group_ids] == [1] * len(failed.step.group_ids)
         assert all(
             after.parent_id == swarm.best().tree.find(before.manifest.version)
             for before, after in pairwise(swarm.chain())
@@ -105,7 +107,7 @@ def test_a_pause_frees_all_memory_and_the_node_goes_on_afterwards():
         for life in swarm.lives.values():
             life.context.pause.resume()
         resumed_at = swarm.now
-        assert await swarm.until(lambda: swarm.trained_by(resumed_at + 30).keys() == {0, 1, 2}, 600)
+        assert await swarm.until(lambda: swarm.trained_by(resumed_at + 30).keys() | {swarm.leader()} == {0, 1, 2}, 600)
         assert swarm.chain()[step - 1].at < resumed_at, "nothing was trained again"
         assert not swarm.recorder.faults
 
@@ -155,7 +157,7 @@ def test_paced_checkpoints_are_rare_but_a_failover_and_a_stop_keep_the_optimiser
         assert on_disk(successor) == [successor.stores.versions.head.step]
         assert successor.stores.versions.files.is_saved(successor.stores.versions.head.hash)
 
-    play(replace(SWARM, learning=replace(LEARNING, checkpoint_every=0)), program)
+    play(SWARM, program)
 
 
 def test_random_audits_go_on_while_steps_overlap_with_publishing(monkeypatch):

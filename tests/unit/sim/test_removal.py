@@ -7,7 +7,6 @@ import pytest
 
 from p2prl.operations.removal import Removal, go_back, remove_members
 from p2prl.peers.ownership import settle_owner
-from p2prl.recipe import REVISION
 from p2prl.records import Roster
 from tests.sim import swarm as simulator
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -17,9 +16,9 @@ pytestmark = pytest.mark.slow
 
 
 def play(program):
-    learning = Learning(groups_per_step=8, max_in_flight=8, max_age=64, revision=REVISION)
+    learning = Learning(groups_per_step=8, max_in_flight=8)
     pace = Pace(step_s=5.0, generate_s=2.0)
-    simulator.play(Scenario(5, 1e5, 1, pace=pace, learning=learning, polls_rarely=True, has_owner=True), program)
+    simulator.play(Scenario(5, 1e5, 1, pace=pace, learning=learning, polls_rarely=True), program)
 
 
 async def revoke(swarm, keep, remove=()):

@@ -14,6 +14,7 @@ from p2prl.learner.committee import shared_step
 from p2prl.node.peer_rows import peer_rows
 from p2prl.node.status import Rates, make_status
 from p2prl.node.teamwork import Teamwork
+from p2prl.recipe import REVISION
 from p2prl.runtime import codec
 from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import PartOffer
@@ -32,7 +33,7 @@ ALONE_S = 8.2
 
 def three(pace=PACE, num_nodes=3, num_learners=0, **values):
     # The scripted trainer takes the same time for each group, so groups are large enough to be alike in their work.
-    usual = {"committee": 3, "revision": 2, "groups_per_step": 8, "group_size": 16, "polls_rarely": False}
+    usual = {"committee": 3, "groups_per_step": 8, "batch_growth": 1, "group_size": 16, "polls_rarely": False}
     return scenario(num_nodes, num_learners, pace, **usual | values)
 
 
@@ -49,13 +50,13 @@ def test_a_leader_without_members_makes_a_single_learners_requests_at_its_pace()
     async def program(swarm):
         made = await versions_in(swarm, 45)
         assert len(made) > 2 and not any(each.manifest.parts for each in made)
-        return gaps(made), dict(swarm.lives[0].learner.busy_s)
+        return gaps(made[1:]), dict(swarm.lives[0].learner.busy_s)
 
     single = play(three(replace(PACE, step_s=ALONE_S), 1, committee=1), program)
     assert play(three(num_nodes=1), program) == tuple(map(pytest.approx, single))
 
 
-@pytest.mark.parametrize(("revision", "is_cut"), [(1, False), (2, True)])
+@pytest.mark.parametrize(("revision", "is_cut"), [(1, False), (2, True), (REVISION, True)])
 def test_deltas_have_small_pieces_only_where_no_older_release_takes_part(revision, is_cut):
     async def program(swarm):
         made = await versions_in(swarm, 40)
@@ -186,7 +187,7 @@ def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(
         assert Teamwork(overstated).speed_up == 4
 
     pace = replace(PACE, generate_s=0.05, group_s=0.3, has_gpu=has_gpu)
-    play(three(pace, surplus=4, scorers=(0,), polls_rarely=True), program)
+    play(three(pace, scorers=(0,), polls_rarely=True), program)
 
 
 def test_the_batch_grows_with_the_learners_and_shrinks_when_they_leave():
@@ -200,7 +201,7 @@ def test_the_batch_grows_with_the_learners_and_shrinks_when_they_leave():
         assert max(others) < 10 and longest < 40  # the leader waits once, for three steps' time, before it generates
 
     pace = replace(PACE, speeds=(1.1, 1.0, 1.0, 1.0), lot_group_s=4.0)
-    values = {"groups_per_step": 2, "batch_growth": 4, "surplus": 4, "longest_wait_s": 120.0, "polls_rarely": True}
+    values = {"groups_per_step": 2, "batch_growth": 4, "longest_wait_s": 120.0, "polls_rarely": True}
     play(three(pace, 4, committee=16, **values), program)
 
 
@@ -213,7 +214,7 @@ def test_friends_who_join_a_running_swarm_share_its_steps_soon_and_do_not_flood_
 
     pace = replace(PACE, generate_s=0.1, group_s=0.5)
     events = (Join(80, 1), Join(80, 2))
-    play(three(pace, surplus=4, longest_wait_s=120.0, events=events), program)
+    play(three(pace, longest_wait_s=120.0, events=events), program)
 
 
 def test_a_member_that_gets_no_work_frees_its_trainer_until_its_next_trial(monkeypatch):
@@ -246,4 +247,4 @@ def test_a_run_that_counts_rows_ends_early_with_a_scored_version():
         assert sum(sizes[:-1]) < 8 * 8 <= sum(sizes) and len(sizes) < 8
         assert all(len(sizes) in each.evaluation.history.scores for each in stores)
 
-    play(three(batch_growth=4, surplus=4, last_version=8, counts_rows=True, eval_prompts=4, eval_every=100), program)
+    play(three(batch_growth=4, last_version=8, counts_rows=True, eval_prompts=4, eval_every=100), program)

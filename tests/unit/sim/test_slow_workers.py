@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.node.control import Control
 from p2prl.recipe.presets import MAX_AGE
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
@@ -15,14 +16,15 @@ from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import Swarm, play
 
 STATE_BYTES = scripted_ports.WEIGHTS_BYTES
-PACE = Pace(step_s=10.0, generate_s=2.5)
+PACE = Pace(step_s=8.5, generate_s=0.5)  # The leader generates and trains in turn, which takes 10 s with its polls.
 LEARNING = Learning(groups_per_step=4, max_in_flight=8, longest_wait_s=10.0, max_age=MAX_AGE, is_dictated=True)
 TWO = Scenario(2, 1e5, 1, pace=PACE, learning=LEARNING, num_learners=1, knows_workers=False, polls_rarely=True)
 
 
 def trained_share(swarm: Swarm, node: int, before: float) -> float:
-    """Return the share of the node's groups from before a time that were trained on."""
+    """Return the share of the node's groups from before a time that were trained on, or used in screening."""
     trained = {group.id for version in swarm.chain() for group in version.groups}
+    trained |= {each.group for each in swarm.recorder.given_up if each.reason == SCREENED_OUT}
     made = [group for group, each in swarm.recorder.made.items() if each.node == node and each.at < before]
     return sum(group in trained for group in made) / len(made)
 
@@ -88,6 +90,7 @@ def test_without_verifiable_sampling_only_the_old_tokens_of_a_group_are_given_up
         await asyncio.sleep(330)
         assert trained_share(swarm, 1, swarm.now - 70) == 1.0
         assert max(version.manifest.metrics["age_max"] for version in swarm.chain()) > 8
+        assert {len(version.groups) for version in swarm.chain()} == {4}, "a newcomer's groups shortened a batch"
 
     learning = replace(LEARNING, max_age=8, is_dictated=False)
     play(replace(TWO, learning=learning, paces={1: replace(PACE, generate_s=120.0)}), program)
@@ -117,7 +120,7 @@ def test_a_worker_whose_line_is_slower_than_the_versions_skips_ahead(monkeypatch
             behind.append(swarm.best().head.step - swarm.lives[1].stores.versions.head.step)
             assert abs(swarm.lives[1].status().policy.behind - behind[-1]) <= 2
         assert 10 < max(behind) < 45
-        assert not swarm.recorder.given_up and swarm.trained_by(swarm.now - 200)[1]
+        assert not swarm.recorder.lost and swarm.trained_by(swarm.now - 200)[1]
 
     learning = replace(LEARNING, groups_per_step=2, max_age=64)
     play(replace(TWO, pace=replace(PACE, delta_bytes=60_000), learning=learning, links={1: Link(down=4500)}), program)
@@ -133,7 +136,10 @@ def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surp
         since = swarm.now
         await asyncio.sleep(25)
         assert swarm.leader() == 0
-        return swarm.trained_by(since)
+        screened_out = {
+            each.group for each in swarm.recorder.given_up if each.reason == SCREENED_OUT and each.at > since
+        }
+        return swarm.trained_by(since) + Counter({2: sum(swarm.recorder.made[each].node == 2 for each in screened_out)})
 
     pace = Pace(step_s=0.25, generate_s=0.05, follow_s=0.02, load_s=0.01, group_s=group_s)
     learning = Learning(groups_per_step=4, max_in_flight=8, max_age=MAX_AGE)

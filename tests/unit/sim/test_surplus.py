@@ -16,13 +16,13 @@ from p2prl.versions.chain import manifest
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine
 from tests.sim.memory_transport import Link
-from tests.sim.scenarios import Crash, Learning, Pace, Rest, Scenario
+from tests.sim.scenarios import RELEASE_0_5, Crash, Learning, Pace, Rest, Scenario
 from tests.sim.swarm import Swarm, play
 from tests.unit.sim.test_screened_swarm import last_versions
 
 # A worker makes a plain batch in 2 s, and the learner trains on one in 4 s.
 PACE = Pace(step_s=4.0, generate_s=0.05, group_s=1.0)
-LEARNING = Learning(group_size=4, groups_per_step=2, max_in_flight=8, longest_wait_s=60.0, max_age=256, surplus=32)
+LEARNING = Learning(group_size=4, groups_per_step=2, max_in_flight=8, longest_wait_s=60.0)
 SWARM = Scenario(4, 1e4, 1, pace=PACE, learning=LEARNING, num_learners=1, polls_rarely=True)
 
 
@@ -31,8 +31,10 @@ def mean_of(versions, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scorers", [(), (0,)], ids=["grader", "reward code"])
-def test_friends_surplus_is_screened_and_the_reported_reward_stays_unbiased(monkeypatch, scorers):
+@pytest.mark.parametrize(
+    ("scorers", "committee", "advice"), [((), 1, "workers"), ((0,), 16, "trains alone")], ids=["grader", "reward code"]
+)
+def test_friends_surplus_is_screened_and_the_reported_reward_stays_unbiased(monkeypatch, scorers, committee, advice):
     monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.9)
 
     async def program(swarm: Swarm) -> None:
@@ -52,9 +54,9 @@ def test_friends_surplus_is_screened_and_the_reported_reward_stays_unbiased(monk
         assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT}
         worker = swarm.lives[3].status()
         assert (worker.given.use, worker.health, leader.status().health) == ("used", (), ())
-        assert "workers" in worker.training.advice and worker.training.bottleneck in ("generation", "training")
+        assert advice in worker.training.advice and worker.training.bottleneck in ("generation", "training")
 
-    play(replace(SWARM, learning=replace(LEARNING, scorers=scorers)), program)
+    play(replace(SWARM, learning=replace(LEARNING, scorers=scorers, committee=committee)), program)
 
 
 def test_a_leader_that_also_generates_asks_for_no_workers_while_batches_wait():
@@ -75,11 +77,20 @@ def test_a_lone_node_trains_on_plain_groups_as_fast_as_without_a_surplus():
         assert swarm.lives[0].status().training.bottleneck == "generation"
         return swarm.chain()[11].at
 
-    alone = replace(SWARM, num_nodes=1)
-    assert play(alone, program) <= play(replace(alone, learning=replace(LEARNING, surplus=1)), program)
+    alone = replace(SWARM, num_nodes=1, learning=replace(LEARNING, committee=1))
+    assert play(alone, program) <= play(replace(alone, learning=replace(alone.learning, surplus=1)), program)
 
 
-@pytest.mark.parametrize("surplus", [1, 32])
+def test_a_lone_node_with_a_new_recipe_generates_and_trains_in_turn():
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 8, after=1)
+        assert mean_of(versions, "age_max") == 0
+        assert mean_of(versions, "wait_s") < 1.25 * LEARNING.groups_per_step * PACE.group_s
+
+    play(replace(SWARM, num_nodes=1, polls_rarely=False), program)
+
+
+@pytest.mark.parametrize("surplus", [1, 4])
 def test_a_lone_node_fills_a_batch_that_is_larger_than_max_in_flight(surplus):
     async def program(swarm: Swarm) -> None:
         versions = await last_versions(swarm, 4, after=1)
@@ -156,7 +167,7 @@ def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest():
         versions = await last_versions(swarm, 8, after=20)
         assert 2 < fmean(len(each.screened_out) for each in versions) <= 6
         assert mean_of(versions, "age_mean") < 4
-        assert median(each.metrics[bottleneck.METRIC] for each in versions) == bottleneck.TRAINING
+        assert median(each.metrics[bottleneck.METRIC] for each in versions) == bottleneck.UNSHARED
 
     play(replace(SWARM, num_nodes=6, pace=replace(PACE, group_s=0.1)), program)
 
@@ -198,7 +209,10 @@ def test_workers_sample_pools_for_an_older_leader_which_trains_on_those_it_store
         assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT} and not swarm.recorder.faults
 
     monkeypatch.setattr(manifest, "Manifest", partial(manifest.Manifest, pool_size=12))
-    play(replace(SWARM, pace=replace(PACE, group_s=0.2), learning=replace(LEARNING, is_dictated=True)), program)
+    play(
+        replace(SWARM, pace=replace(PACE, group_s=0.2), learning=replace(LEARNING, is_dictated=True, **RELEASE_0_5)),
+        program,
+    )
 
 
 @pytest.mark.slow
@@ -215,6 +229,6 @@ def test_a_member_declines_an_older_leaders_sample_of_a_pool_and_gets_no_strike(
     assigned = []
     lot_of = shared_step.lot_of
     monkeypatch.setattr(shared_step, "lot_of", with_sample)
-    learning = replace(LEARNING, committee=2, groups_per_step=4)
+    learning = replace(LEARNING, groups_per_step=4, **RELEASE_0_5 | {"committee": 2})
     pace = replace(PACE, group_s=0.1, step_s=0.5, lot_group_s=2.0)
     play(replace(SWARM, num_nodes=2, num_learners=2, learning=learning, pace=pace), program)

@@ -64,7 +64,7 @@ def at(event: Event) -> float:
 def untrained(trace: Trace) -> list[str]:
     """Groups taken from under a learner whose makers live, and that no learner took up again."""
     alive = {end.node for end in trace.ends if end.alive}
-    left = sorted(disturbed(trace) - set(trace.trained))
+    left = sorted(disturbed(trace) - trace.used)
     return [group for group in left if trace.groups.makers.get(group) in alive]
 
 
