@@ -178,13 +178,13 @@ def logprobs(model, prompt, completion):
 
 
 def table():
-    rows = [
-        ("family", "`model_type`", "kind", "prompt runs once per group", "packing, continuous batching"),
-        ("---",) * 5,
-    ]
+    """Return the manual's table, which has one row for the families that behave alike."""
     words = {True: "yes", False: "no"}
-    for name, each in FAMILIES.items():
-        rows.append((each.title, f"`{name}`", each.kind, words[each.shares_prompts], words[each.is_packed]))
+    titles = {}
+    for each in FAMILIES.values():
+        titles.setdefault((each.kind, words[each.shares_prompts], words[each.is_packed]), []).append(each.title)
+    rows = [("family", "kind", "prompt runs once per group", "packing, continuous batching"), ("---",) * 4]
+    rows += [("; ".join(alike), *traits) for traits, alike in titles.items()]
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 

@@ -290,6 +290,6 @@ def draw(runs: dict[Arm, list[Run]], targets: Sequence[float], task: str, path: 
             axes.plot(times, rewards, style, marker=".", linewidth=1, label=arm.label if run is of_arm[0] else None)
     for target in targets:
         axes.axhline(target, color="grey", linestyle=":", linewidth=1)
-    axes.set(xlabel="seconds, on machines with one core each", ylabel="reward on unseen prompts", title=task)
+    axes.set(xlabel="simulated seconds, on machines with one core each", ylabel="reward", title=task.replace("-", " "))
     figure.legend(frameon=False, loc="outside lower center")
     figure.savefig(path, dpi=110)

@@ -10,7 +10,7 @@ from p2prl.learner.committee.checks import GradientChecks
 @pytest.mark.slow
 @pytest.mark.parametrize(("fails", "least", "most"), [(0.9, 2, 40), (0.002, 10_000, 10**9)], ids=["liar", "honest"])
 def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most: int) -> None:
-    """`fails` of its checks do, as benchmarks/audits/README.md has measured it."""
+    """`fails` is the share of its checks that fail, which `benchmarks.audits.part_checks` measures."""
     checks, source, num_partials = GradientChecks("leader"), random.Random(0), 50_000
     for _ in range(num_partials):
         checks.num_partials[peer := str(len(checks.barred))] = 100
@@ -23,7 +23,7 @@ def test_parts_until_a_trusted_member_is_put_out(fails: float, least: int, most:
     ("looks_old", "least", "most"), [(0.926, 33, 40), (0.161, 5000, 10**9)], ids=["liar", "honest"]
 )
 def test_parts_until_an_old_parent_is_found_in_bfloat16(looks_old: float, least: int, most: int) -> None:
-    """`looks_old` of its checks do, as benchmarks/audits/README.md has measured it; the honest member's worst case."""
+    """`looks_old` is the share of its gradients that match the older weights better, at worst for the honest member."""
     checks, source, num_partials, num_found = GradientChecks("leader"), random.Random(0), 100_000, 0
     for _ in range(num_partials):
         checks.num_partials[peer := str(num_found)] = 100
