@@ -17,7 +17,7 @@ from tests.sim.swarm import play
 pytestmark = pytest.mark.long
 PACE = Pace(speeds=(1.0, 0.6, 0.6), lot_group_s=2.0, step_s=0.3, generate_s=2.0)
 ALONE = 30  # groups a minute that node 0 would train on without a committee
-PUBLIC = {"groups_per_step": 8, "group_size": 4, "surplus": 32, "is_dictated": True, "knows_workers": False}
+PUBLIC = {"groups_per_step": 8, "group_size": 4, "is_dictated": True, "knows_workers": False}
 
 
 def committee(pace=PACE, **values):
@@ -45,7 +45,7 @@ def test_members_that_pause_sleep_fail_slow_down_and_leave_hold_nobody_up():
 
 
 @pytest.mark.parametrize("has_gpu", [False, True])
-def test_members_help_with_pools_and_never_run_reward_code_without_consent(has_gpu):
+def test_members_help_and_never_run_reward_code_without_consent(has_gpu):
     async def program(swarm):
         await asyncio.sleep(100)
         assert await groups_a_minute(swarm, 100) > ALONE
