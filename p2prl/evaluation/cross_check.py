@@ -174,12 +174,10 @@ class CrossCheck:
         ]
         self._store.scores.is_disputed = bool(suspicions)
         accused = {opinion.learner for opinion in suspicions}
-        agreed = [
-            (opinion.agreed_step, opinion.agreed)
-            for validator, (opinion, _) in self._newest.items()
-            if validator not in accused
-        ]
-        good_step, good_id = max(agreed, default=(0, b""))
+        witnesses = [opinion for opinion, _ in self._newest.values() if opinion.judge not in accused]
+        # A learner without suspicions may have started after a collapse, and so have confirmed ruined versions.
+        witnesses = [opinion for opinion in witnesses if opinion in suspicions] or witnesses
+        good_step, good_id = max(((opinion.agreed_step, opinion.agreed) for opinion in witnesses), default=(0, b""))
         manifest = self._versions.manifest(good_id) if suspicions else None
         self._store.scores.preferred = manifest and manifest.version
         self._save_good_step(good_step if suspicions else -1)

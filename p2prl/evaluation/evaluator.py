@@ -127,18 +127,15 @@ class Evaluator:
         """Pop the evaluation that this node must run now, if any."""
         scores = self._store.scores
         leadership = self._leadership
-        # The standby (next in line to lead) cross-checks routinely, other learners rarely until a version is suspect.
-        validates = self._is_validator and (leadership.stands_by() or scores.is_disputed)
-        scores.is_scored_here = leadership.leads or validates
+        # Every learner cross-checks routinely, since it recognises a collapse only by its own earlier scores.
+        scores.is_scored_here = leadership.leads or self._is_validator
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
         if self._context.recipe.has_reward_code and not self._context.can_learn:
             return None
         # `is_last`: a former leader's final version, which is due outside the periodic schedule.
         is_ours = leadership.leads or (self._is_chosen(due.version) and not scores.is_last(due.version))
-        cross_checks = (validates and scores.needs_cross_check(due.version)) or (
-            self._is_validator and (scores.is_last(due.version) or scores.needs_baseline(due.version))
-        )
+        cross_checks = self._is_validator and (scores.needs_cross_check(due.version) or scores.is_last(due.version))
         if not self._versions.has_state(due.version) or not (is_ours or cross_checks):
             return None
         averaged = tuple(filter(self._versions.has_state, scores.to_average(due.version.step)))

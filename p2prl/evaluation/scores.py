@@ -21,8 +21,7 @@ from p2prl.step_records import REWARD_REACH, UNIT_RANGE
 MAX_STANDARD_ERRORS = 3.0  # standard errors that two scores may differ by
 SLACK = 0.05  # extra tolerance, since a standard error from few prompts is itself noisy
 REMEMBERED = 8  # versions in each table
-CROSS_CHECK_EVERY = 2  # the standby (next in line to lead) checks one in this many of the evaluated versions
-BASELINE_EVERY = 8  # The other learners check one in this many.
+CROSS_CHECK_EVERY = 2  # The other learners check one in this many of the evaluated versions.
 
 
 class Measurement(NamedTuple):
@@ -109,12 +108,8 @@ class Scores:
         return bool(version.step % self.every) and version.step not in self._ends
 
     def needs_cross_check(self, version: Version) -> bool:
-        """Whether the standby should score this version: half of those that are due, and all while any is suspect."""
+        """Whether a learner should score this version: half of those that are due, and all while any is suspect."""
         return version.step // self.every % CROSS_CHECK_EVERY == 0 or self.is_disputed or bool(self.suspects)
-
-    def needs_baseline(self, version: Version) -> bool:
-        """Whether a learner lacks a recent score of its own, without which it could not recognise a collapse."""
-        return version.step - max(self._measured, default=-math.inf) >= BASELINE_EVERY * self.every
 
     def moved(self, head: Head, parent: Head | None = None) -> None:
         """Update the schedule for a new version of the head's chain. The same versions are due on all nodes."""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.evaluation.cross_check import CONCLUSIVE_AFTER
+from p2prl.evaluation.cross_check import CONCLUSIVE_AFTER, PUBLISH_EVERY_S, STOPPED
 from p2prl.evaluation.evaluator import ScoreReport
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.prompt_assignment import Numbers
@@ -118,6 +118,36 @@ def test_11_and_12_a_learner_that_publishes_noise_is_stopped_by_two_others(memor
         assert "stopped_learner" in siege.life(3).context.log.notices
         siege.sign(alive, add=[thief.context.me], until=siege.clock.unix() + TIME_S, go_on_from=good)
         await siege.until(lambda: restarted.context.rosters.may_learn(thief.context.me), 30)
+
+    attack(memory_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True], ids=["stays", "restarts after the noise"])
+def test_the_last_good_version_is_a_recent_one_whatever_the_third_learner_does(memory_path, monkeypatch, restarts):
+    monkeypatch.setattr("tests.sim.scripted_engine.quality", lambda step: min(0.95, 0.03 + 0.1 * step))
+
+    @besieged(num_nodes=3, learners=(0, 1, 2), scored=SCORED, engines=tasting())
+    async def attack(siege: Siege) -> None:
+        await siege.until(lambda: siege.life(0).stores.versions.head.step >= 16, 120)
+        thief = siege.leader()
+        others = (number for number in range(3) if siege.life(number) is not thief)
+        third, standby = sorted(others, key=lambda number: siege.life(number).stores.leadership.stands_by())
+        last_good = thief.stores.versions.head.step
+        if restarts:
+            await siege.kill(siege.life(third))
+        siege.publish_alone(thief)
+        await siege.claim(thief)
+        witness = siege.life(standby)
+        if restarts:
+            scores = siege.start(third).stores.evaluation.scores
+            await siege.until(lambda: scores.agreed, 60)
+            await asyncio.sleep(2 * PUBLISH_EVERY_S)
+            step = witness.stores.evaluation.scores.preferred.step
+        else:
+            await siege.until(lambda: STOPPED in witness.context.log.notices, 60)
+            step = int(witness.context.log.notices[STOPPED].fix.split()[-1])
+        assert last_good - 4 * SCORED.every <= step <= last_good
 
     attack(memory_path)
 
