@@ -5,7 +5,8 @@ completions or the speed of its worker. Each group keeps one position in a rando
 give more chances to groups that arrive fresh. Groups that a step has passed over go first in the next one.
 
 * A batch has at most `groups_per_step` distinct groups. None is staler than `max_age`. The input order does not matter.
-* When three or more workers have groups, at most half of a batch comes from one of them.
+* When three or more workers have groups, at most half of a batch comes from one of them. The leader is exempt,
+  since it would otherwise wait for slow workers.
 * New workers (those with few verified groups) together fill at most a quarter, because identities cost nothing. The cap is
   lifted when no other worker has had groups for `longest_wait_s`. They take turns within that quarter, so a flood of groups
   can't starve a newcomer.
@@ -53,6 +54,7 @@ class SelectionRules(msgspec.Struct, frozen=True):
     max_age: int
     max_zero_advantage: int = 0  # extra groups with equal rewards; 0: such groups count towards `groups_per_step`
     num_awaited: int = 0  # while proven workers have delivered fewer groups, each of these may take `longest_wait_s`
+    leader: str | None = None
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -114,7 +116,7 @@ def choose(
         return Choice((), dropped, rules.longest_wait_s)
     usable = in_order(usable, secret)
     counted = [entry for entry in usable if entry.has_advantage or not rules.max_zero_advantage]
-    batch = _fair(_new_first(counted), rules.groups_per_step)
+    batch = _fair(_new_first(counted), rules.groups_per_step, rules.leader)
     waited_s = now - max(since, min(entry.admitted_at for entry in usable))
     is_full = len(batch) >= rules.groups_per_step and not all(entry.is_new for entry in batch)
     # More time fills a batch that lacks groups, but not one that a worker's share or a newcomer's quota limits.
@@ -125,7 +127,7 @@ def choose(
     if len(counted) < len(usable):
         until = usable.index(batch[-1]) if len(batch) < len(counted) else len(usable)
         zero_advantage = [entry for entry in usable[:until] if not entry.has_advantage]
-        batch += _fair(zero_advantage, rules.max_zero_advantage)
+        batch += _fair(zero_advantage, rules.max_zero_advantage, rules.leader)
         # Apply the new workers' cap again, to the enlarged batch.
         if num_proven := sum(not entry.is_new for entry in batch):
             new_counter = itertools.count()
@@ -160,14 +162,14 @@ def _new_first(ordered: list[Entry]) -> list[Entry]:
     return [*new, *(entry for entry in ordered if not entry.is_new)]
 
 
-def _fair(ordered: list[Entry], limit: int) -> list[Entry]:
+def _fair(ordered: list[Entry], limit: int, leader: str | None) -> list[Entry]:
     """Return the first `limit` groups, at most half from one worker when there are three workers or more.
 
-    All new workers count as one, which has at most a quarter beside others.
+    All new workers count as one, which has at most a quarter beside others. The leader has no limit.
     """
     sources = {entry.source for entry in ordered}
     worker_divisor = 2 if len(sources) >= CAPPED_FROM_WORKERS else 1
-    one_in = dict.fromkeys(sources, worker_divisor) | (
+    one_in = {source: 1 if source == leader else worker_divisor for source in sources} | (
         {NEW: NEWCOMER_ONE_IN} if NEW in sources and len(sources) > 1 else {}
     )
     # A proven worker gets at least one slot.

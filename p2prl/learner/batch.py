@@ -59,7 +59,7 @@ class BatchBuilder:
         self._groups = groups
         self._audits = audits
         self._controller = controller
-        self._rules = batch_selection.rules_of(context.recipe)
+        self._rules = replace(batch_selection.rules_of(context.recipe), leader=context.me)
         self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
         self.last_step_at = -math.inf

@@ -34,12 +34,13 @@ def numbers(ids: tuple[bytes, ...]) -> list[int]:
     return [group_id[0] for group_id in ids]
 
 
-@pytest.mark.parametrize(
-    ("slots", "num_left"),
-    [({}, 8), ({NEW: 20}, 8), ({"a": 7}, 1), ({"a": 7, "me": 1}, 1), ({"a": 6, "b": 1, "me": 1}, 3), ({"a": 9}, 0)],
-)
-def test_the_leader_fills_the_slots_that_its_workers_may_not(slots, num_left):
-    assert num_left_to("me", slots, 8) == num_left
+@given(st.dictionaries(st.sampled_from([NEW, "a", "b", "c"]), st.integers(1, 20)), st.integers(1, 16))
+def test_the_groups_that_are_left_to_the_leader_complete_a_batch(slots, size):
+    while (num_left := num_left_to("me", slots, size)) > slots.get("me", 0):
+        slots["me"] = num_left
+    sources = enumerate(Counter(slots).elements())
+    waiting = [msgspec.structs.replace(entry(number, source), is_new=source == NEW) for number, source in sources]
+    assert len(choose(waiting, 0.0, SelectionRules(size, 10.0, 5, leader="me")).batch) == size
 
 
 entries = st.lists(
