@@ -176,7 +176,7 @@ def test_52_junk_of_throwaway_keys_costs_under_a_tenth_of_the_versions(num_versi
         # The leader neither holds nor rebuilds 64 versions, so such a group fails its audit under other weights.
         reasons = {"weights_gone"} if num_versions == 64 else {"undrawn", "undrawn_maker"}
         assert leader.stores.groups.refused_here.keys() & reasons
-        assert during > 0.9 * before and not swarm.trained_by()[-1]
+        assert during > 0.9 * before > 0.7 / pace.step_s and not swarm.trained_by()[-1]
         assert "junk_groups" in leader.context.log.notices
 
     pace = Pace(step_s=1.0, generate_s=0.1)

@@ -86,7 +86,7 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
 def test_a_leader_shares_steps_while_it_has_a_member(make_node, wait_gone, tmp_path) -> None:
     # With tiny micro-batches, training sets the pace.
     learner = {"training": "lora", "committee": 2, "micro_batch_tokens": 64, "max_in_flight": 64}
-    path = write_recipe(tmp_path, {"learner": learner})
+    path = write_recipe(tmp_path, {"learner": learner, "objective.name": "gepo_token"})
     leader = make_node("leader").start(recipe=path)
     leader.wait(leader.step, "first version")
     member = make_node("member").start("--join", address(leader), recipe=path)

@@ -42,7 +42,7 @@ def test_a_throttled_leader_hands_back_after_a_pause(make_node) -> None:
 def test_a_manifest_with_many_metrics_keeps_those_of_speed(make_node, tmp_path) -> None:
     sets = [{"name": "addition", "params": {"digits": digits}} for digits in (1, 2, 3, 4)]
     settings = {"objective": {"name": "gepo_token", "kl_base": 0.04}, "eval": {"prompts": 4, "every": 4, "sets": sets}}
-    settings["learner"] = {"committee": 2, "surplus": 4, "surplus": 32, "groups_per_step": 4, "last_version": 12}
+    settings["learner"] = {"committee": 2, "surplus": 4, "groups_per_step": 4, "last_version": 12}
     node = make_node("one").start(recipe=write_recipe(tmp_path, settings))
     node.wait(lambda: node.step() == 12, "last version")
     assert node.end() == 0

@@ -164,6 +164,7 @@ def test_a_member_on_the_last_release_takes_the_invite_and_contacts_no_ipfs_node
     world: World, member: Start, tmp_path: Path
 ) -> None:
     founder, friend, _ = friends(member, Line(), "addition")
+    assert SECRET_MARK in founder.node.status()["swarm"]["invite"]  # as in 0.5.0, for a recipe of its time
     with zipfile.ZipFile(Path(__file__).parents[1] / "releases" / "p2prl-0.4.0-py3-none-any.whl") as wheel:
         wheel.extractall(tmp_path / "wheel")
     unset = (f"-u{name}" for name in ("P2PRL_SWARM__IPFS_BOOTSTRAP", "P2PRL_SWARM__HOST", fork_server.SOCKET))

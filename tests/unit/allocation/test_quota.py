@@ -141,7 +141,9 @@ def test_ten_times_more_samplers_than_the_learner_can_take_draw_little_in_vain()
     trace = run(Scenario(10, 160.0, 1, Conditions(0.04, 0.03), (), pace, learning))
     assert trace.in_vain < 0.05
     assert sum(len(end.waiting) for end in trace.ends) < 6 * len(trace.chain[-1].groups)
-    assert len(trace.trained) > 0.9 * learning.groups_per_step * (160 - 10) / pace.step_s, "the learner never waits"
+    assert len(trace.trained) > 0.9 * learning.groups_per_step * (160 - 10) / pace.step_s, (
+        "slower than one busy learner"
+    )
 
 
 @pytest.mark.long

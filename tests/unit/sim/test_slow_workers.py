@@ -6,7 +6,6 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.node.control import Control
 from p2prl.recipe.presets import MAX_AGE
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
@@ -22,9 +21,8 @@ TWO = Scenario(2, 1e5, 1, pace=PACE, learning=LEARNING, num_learners=1, knows_wo
 
 
 def trained_share(swarm: Swarm, node: int, before: float) -> float:
-    """Return the share of the node's groups from before a time that were trained on, or used in screening."""
+    """Return the share of the node's groups from before a time that were trained on."""
     trained = {group.id for version in swarm.chain() for group in version.groups}
-    trained |= {each.group for each in swarm.recorder.given_up if each.reason == SCREENED_OUT}
     made = [group for group, each in swarm.recorder.made.items() if each.node == node and each.at < before]
     return sum(group in trained for group in made) / len(made)
 
@@ -128,21 +126,22 @@ def test_a_worker_whose_line_is_slower_than_the_versions_skips_ahead(monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("group_s", "lowest", "highest"), [(0.25, 2 / 3, 3 / 2), (0.0, 2, 24)], ids=["scarce", "surplus"]
+    ("group_s", "surplus", "lowest", "highest"),
+    [(0.25, 4, 2 / 3, 3 / 2), (0.0, 1, 2, 24), (0.0, 4, 2, 48)],
+    ids=["scarce", "surplus", "half are screened out"],
 )
-def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surplus(group_s, lowest, highest) -> None:
+def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surplus(
+    group_s, surplus, lowest, highest
+) -> None:
     async def program(swarm: Swarm) -> Counter[int]:
         await asyncio.sleep(25)
         since = swarm.now
         await asyncio.sleep(25)
         assert swarm.leader() == 0
-        screened_out = {
-            each.group for each in swarm.recorder.given_up if each.reason == SCREENED_OUT and each.at > since
-        }
-        return swarm.trained_by(since) + Counter({2: sum(swarm.recorder.made[each].node == 2 for each in screened_out)})
+        return swarm.trained_by(since)
 
-    pace = Pace(step_s=0.25, generate_s=0.05, follow_s=0.02, load_s=0.01, group_s=group_s)
-    learning = Learning(groups_per_step=4, max_in_flight=8, max_age=MAX_AGE)
+    pace = Pace(step_s=0.25, generate_s=0.05, follow_s=0.02, load_s=0.01, group_s=group_s, speeds=(2.0, 1.0, 1.0))
+    learning = Learning(groups_per_step=4, max_in_flight=8, surplus=surplus)
     near = Conditions(latency_s=0.01, jitter_s=0.001)
     trained = play(Scenario(3, 1e3, 1, near, pace=pace, learning=learning, links={2: Link(0.19)}), program)
     print(trained)
