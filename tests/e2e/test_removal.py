@@ -89,13 +89,17 @@ def test_a_swarm_gains_an_owner_through_a_successor_who_can_then_go_back(make_no
 
 @pytest.mark.long
 def test_a_friend_with_0_5_0_is_told_to_update_when_its_swarm_gains_an_owner(make_node, tmp_path):
-    founder = make_node("founder").start(*IDLE)
-    friend = make_node("friend").start(*IDLE, "--join", address(founder), launcher=launcher_of("0.5.0", tmp_path))
+    founder = make_node("founder").start(*IDLE, recipe="addition")
+    friend = make_node("friend").start(
+        *IDLE, "--join", address(founder), recipe="addition", launcher=launcher_of("0.5.0", tmp_path)
+    )
     founder.wait(lambda: any(row.name for row in attach(founder.home).peers()), "the friend's name")
     p2prl(founder.home, "swarm", "revoke", "--yes")
     friend.wait(lambda: "0.6.0" in str(friend.health()), "the advice to update")
     assert friend.end() == 0
-    friend.start(*IDLE).wait(lambda: "recipe follow" in str(friend.health()), "a word on the successor")
+    friend.start(*IDLE, recipe="addition").wait(
+        lambda: "recipe follow" in str(friend.health()), "a word on the successor"
+    )
     p2prl(friend.home, "recipe", "follow")
     founder.wait(
         lambda: swarm_of(friend) == swarm_of(founder) and founder.status()["swarm"]["peers_alive"], "the friend"

@@ -127,8 +127,8 @@ def test_a_worker_whose_line_is_slower_than_the_versions_skips_ahead(monkeypatch
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("group_s", "surplus", "lowest", "highest"),
-    [(0.25, 4, 2 / 3, 3 / 2), (0.0, 1, 2, 24), (0.0, 4, 2, 48)],
-    ids=["scarce", "surplus", "half are screened out"],
+    [(0.25, 4, 2 / 3, 3 / 2), (0.0, 1, 2, 24), (0.0, 4, 2, 4 * 24)],
+    ids=["scarce", "surplus", "screening keeps one in four"],
 )
 def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surplus(
     group_s, surplus, lowest, highest
