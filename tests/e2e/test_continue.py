@@ -92,7 +92,7 @@ def test_friends_continue_lora_on_a_local_folder_and_a_late_one_joins_by_the_old
     host.start(recipe=str(tmp_path / "sums.toml"))
     host.wait(lambda: host.step() >= 1, "a first version")
     invite = json.loads(p2prl(host.home, "invite", "--json"))["invite"]
-    friend.start("--role", "rollout", recipe=invite)
+    friend.start("--role", "rollout", "--set", "swarm.follow=false", recipe=invite)
     friend.wait(lambda: friend.step() >= 2, "versions at the friend")
     assert "from peers" in friend.log
 
