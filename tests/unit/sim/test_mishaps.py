@@ -123,5 +123,5 @@ def test_a_worker_follows_a_rollback_to_a_version_from_before_it_joined():
         assert await swarm.until(lambda: swarm.trained_by(410)[1], 60)
         assert swarm.lives[1].stores.versions.head.step < 50
 
-    pace = Pace(step_s=4.0, generate_s=2.0, delta_bytes=400, state_bytes=2**16)
+    pace = Pace(step_s=3.0, generate_s=0.5, delta_bytes=400, state_bytes=2**16)
     play(scenario(2, 1, pace, groups_per_step=1, max_in_flight=2, events=(Join(360.0, 1),)), program)
