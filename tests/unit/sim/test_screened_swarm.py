@@ -36,8 +36,9 @@ def test_a_surplus_buys_informative_batches_and_biases_no_reported_reward(monkey
         num_screened_out = fmean(len(each.screened_out) for each in versions)
         assert 10 < num_screened_out <= 24
         # The batch takes the informative groups among all candidates. Their share has a standard error of 0.05.
-        informative = fmean(1 - each.metrics["equal_reward_groups"] / 8 for each in versions)
-        assert informative > max(2 * 0.18, 0.18 * (8 + num_screened_out) / 8 - 0.15)
+        informative = fmean(1 - each.metrics["equal_reward_groups"] / len(each.group_ids) for each in versions)
+        batch_size = fmean(len(each.group_ids) for each in versions)
+        assert informative > max(2 * 0.18, 0.18 * (1 + num_screened_out / batch_size) - 0.15)
         rewards = [step_row(each).reward_mean for each in versions]
         assert rewards == pytest.approx([each.metrics["reward_mean"] for each in versions])
         assert (fmean(rewards) + 5) / 20 > 0.85 if scorers else fmean(rewards) > 0.85
