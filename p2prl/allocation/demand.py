@@ -38,7 +38,7 @@ SLACK_DECAY = 0.3  # While no group is missing, the slack falls by this share du
 # A tier is rationed only if its groups are in flight this many times as long as the freshest ones.
 SLOW_TIER_RATIO = 1.75
 MOVING_SHARE = 1 / 4  # This share of the neighbouring tiers' workers may move into a tier by the next version.
-CAPPED_FROM_WORKERS = 3  # From this many workers on, each may fill only half of a batch.
+CAPPED_FROM_WORKERS = 3  # From this many workers on, each but the leader may fill only half of a batch.
 
 
 class QueueState(msgspec.Struct, frozen=True):

@@ -1,7 +1,8 @@
 """Tracks whether this machine can do a learner's duties, so that a leader that can't steps down for one that can.
 
 A duty has a setback when it fails several times in a row for a while. One success ends the row, so a bad group among good
-ones causes none. Nodes announce their number of setbacks, and those with the fewest rank first for the lead. It therefore
+ones causes none, unless it exhausts the memory.
+Nodes announce their number of setbacks, and those with the fewest rank first for the lead. It therefore
 reaches a healthy learner however many are broken. Where all fail, as with a shared judge, it moves ever more rarely.
 
 What anybody with a new key could cause does not count. That covers a new key's episodes, those that were lost with a

@@ -84,6 +84,7 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
         assert bool(heard[maker.context.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
         assert bool(heard[leader.context.me, "group"]) == (hindrance != "none")
 
+    monkeypatch.setattr(exchange, "DIGEST_S", 1e9)  # A digest can overtake a delivery, whose groups are then pulled.
     three_nodes(memory_path, Pace(), Learning(groups_per_step=2, max_in_flight=2), check)
 
 
