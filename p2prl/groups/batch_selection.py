@@ -54,7 +54,7 @@ class SelectionRules(msgspec.Struct, frozen=True):
     max_age: int
     max_zero_advantage: int = 0  # extra groups with equal rewards; 0: such groups count towards `groups_per_step`
     num_awaited: int = 0  # while proven workers have delivered fewer groups, each of these may take `longest_wait_s`
-    leader: str | None = None
+    leader: str | None = None  # This worker may fill any share of a batch.
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -88,6 +88,7 @@ def num_slots(has_advantage: Sequence[bool], recipe: Recipe) -> int:
 def num_left_to(leader: str, slots: Mapping[str, int], batch_size: int) -> int:
     """Return how many slots of a batch the leader must fill, given the `slots` that each source's waiting groups fill.
 
+    A source is a proven worker, or NEW for all new workers together.
     Groups beyond a worker's share don't count. Neither do those of new workers, whose share needs the others' groups.
     """
     cap = max(1, batch_size // 2) if len(slots) >= CAPPED_FROM_WORKERS else batch_size
