@@ -1,7 +1,9 @@
 """Tracks whether this machine can do a learner's duties, so that a leader that can't steps down for one that can.
 
-A duty has a setback when it fails several times in a row for a while. One success ends the row, so a bad group among good
-ones causes none, unless it exhausts the memory.
+A duty has a setback when it fails several times in a row for a while, and one success ends the row. The small steps of a
+search for a bad group don't show that whole batches work, so each cancels only a failure directly before it. A single bad
+group therefore causes no setback, but a lack of memory for many prompts does.
+
 Nodes announce their number of setbacks, and those with the fewest rank first for the lead. It therefore
 reaches a healthy learner however many are broken. Where all fail, as with a shared judge, it moves ever more rarely.
 
@@ -26,12 +28,13 @@ FORGET_S = 3600.0  # after the last failure: a node that no longer leads may nev
 
 @dataclass
 class _Row:
-    """Failures of one duty without a success in between. `since` is the first of them, or the last setback."""
+    """Failures of one duty without a full success in between. `since` is the first of them, or the last setback."""
 
     since: float
     last_at: float
     num_failures: int = 0
     num_setbacks: int = 0
+    has_just_failed: bool = False
 
 
 class Fitness:
@@ -55,12 +58,18 @@ class Fitness:
     def worked(self, duty: Duty) -> None:
         self._rows.pop(duty, None)
 
+    def partly_worked(self, duty: Duty) -> None:
+        if (row := self._rows.get(duty)) and row.has_just_failed:
+            row.has_just_failed = False
+            row.num_failures = min(row.num_failures, MIN_FAILURES) - 1
+
     def failed(self, duty: Duty, why: str) -> None:
         now = self._clock.monotonic()
         self._rows = self._recent_rows()
         row = self._rows.setdefault(duty, _Row(since=now, last_at=now))
         row.last_at = now
         row.num_failures += 1
+        row.has_just_failed = True
         if self.keeps_failing(duty) and now - row.since >= PATIENCE_S * 2 ** min(row.num_setbacks, MAX_DOUBLINGS):
             row.since = now
             row.num_setbacks += 1

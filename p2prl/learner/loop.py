@@ -52,7 +52,7 @@ from p2prl.models.lora_rule import targets_warning
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
-from p2prl.runtime.children import NO_MEMORY, ChildDied
+from p2prl.runtime.children import ChildDied
 from p2prl.runtime.text import quote
 from p2prl.runtime.waiting import wait_for
 from p2prl.step_records import STEERED_RATE, StepInput, StepReport
@@ -128,7 +128,6 @@ class LearnerLoop:
         self.handover = Handover(
             context, peers, versions, leadership, lambda: self._loaded_id if learner.alive else None
         )
-        self._lacks_memory = False  # The last failure was for lack of memory, and no ordinary step has worked since.
         self.last: dict[str, float] = {}  # metrics of our last published step
 
     async def run(self) -> None:
@@ -137,7 +136,6 @@ class LearnerLoop:
             await self._run()
         except Exception as error:
             self._context.fitness.failed("train", str(error))
-            self._lacks_memory = NO_MEMORY in str(error)
             raise
         finally:
             await self._publisher.stop()
@@ -424,9 +422,9 @@ class LearnerLoop:
         """A skipped step is published with its parent's weights, which uses up its groups, but it is a failure."""
         context = self._context
         if not was_skipped:
-            # The partial batches of a search for a bad group don't show that the recipe's batches fit.
-            self._lacks_memory &= self._suspects.is_searching
-            if not self._lacks_memory:
+            if self._suspects.is_searching:
+                context.fitness.partly_worked("train")
+            else:
                 context.fitness.worked("train")
             context.log.clear(SKIPPED_NOTICE)
             return

@@ -5,13 +5,9 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from p2prl.errors import P2prlError
-from p2prl.runtime.children import NO_MEMORY
-from p2prl.trainer import protocol
 from tests.sim.memory_transport import Link
 from tests.sim.programs import health, roll_back, scenario, versions_in
 from tests.sim.scenarios import Join, Leave, OwnFault, Pace, Rest, Sleep
-from tests.sim.scripted_ports import LearnerScript
 from tests.sim.swarm import play
 
 pytestmark = pytest.mark.long
@@ -74,22 +70,6 @@ def test_members_on_slow_lines_do_not_slow_the_leader_down():
         assert await groups_a_minute(swarm, 240) >= 0.85 * ALONE
 
     play(committee(replace(PACE, part_bytes=100_000), links={1: Link(up=5e3), 2: Link(up=5e3)}), program)
-
-
-def test_a_leader_that_lacks_memory_for_one_prompt_in_ten_steps_down():
-    async def program(swarm):
-        def answer(request):
-            if isinstance(request, protocol.Train) and any(each.prompt_index % 10 == 0 for each in request.step.groups):
-                raise P2prlError(NO_MEMORY)
-            return LearnerScript.answer(script, request)
-
-        await asyncio.sleep(90)
-        leader = swarm.leader()
-        script = swarm.lives[leader].learner._script
-        script.answer = answer
-        assert await swarm.until(lambda: swarm.leader() == 1 - leader, 1200, 5.0)
-
-    play(scenario(2, groups_per_step=8), program)
 
 
 def test_newcomers_do_not_slow_a_founder_down():

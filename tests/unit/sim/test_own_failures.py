@@ -9,19 +9,22 @@ from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.environments.scorer import zero_rewards
 from p2prl.errors import P2prlError
 from p2prl.learner.loop import LearnerLoop
-from p2prl.runtime.children import NO_MEMORY
+from p2prl.runtime.children import ChildDied
 from p2prl.trainer import protocol
+from p2prl.trainer.trainer import NO_MEMORY
 from p2prl.trust.store import Standing
 from tests.sim.scenarios import Learning, OwnFault, Pace, Scenario
 from tests.sim.scripted_ports import LearnerScript, ScriptedEnvironment
 from tests.sim.swarm import play
 
 pytestmark = pytest.mark.slow
+# A search for a bad group then outlasts `fitness.PATIENCE_S`. Without a committee, no handover moves the lead.
+SLOW_STEPS = {"step_s": 20.0, "groups_per_step": 8, "max_in_flight": 8, "committee": 1}
 
 
-def scenario(num_nodes, num_learners, **numbers):
+def scenario(num_nodes, num_learners, step_s=4.0, **numbers):
     learning = Learning(**{"groups_per_step": 4, "max_in_flight": 4, "longest_wait_s": 10.0, "max_age": 256} | numbers)
-    pace = Pace(step_s=4.0, generate_s=4.0)
+    pace = Pace(step_s=step_s, generate_s=4.0)
     return Scenario(num_nodes, 1e5, 1, pace=pace, learning=learning, num_learners=num_learners, polls_rarely=True)
 
 
@@ -72,7 +75,8 @@ def test_the_lead_passes_over_broken_learners_to_the_healthy_one(kind, tool_turn
 
 
 @pytest.mark.parametrize("reason", ["breaks_step", "learner_failed"])
-def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, reason):
+@pytest.mark.parametrize("numbers", [{}, SLOW_STEPS], ids=["quick", "slow"])
+def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, reason, numbers):
     answer, bad = LearnerScript.answer, {}
 
     def failing(self, request):
@@ -97,7 +101,23 @@ def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, re
         assert swarm.lives[leader].context.trust.standing(worker[0]).is_quarantined == (reason == "breaks_step")
         assert {version.manifest.version.term for version in swarm.chain()} == {swarm.lives[0].stores.leadership.term}
 
-    play(scenario(3, 2), program)
+    play(scenario(3, 2, **numbers), program)
+
+
+@pytest.mark.parametrize("error", [P2prlError(NO_MEMORY), ChildDied("ended", killed=True)], ids=["gpu", "ram"])
+def test_a_leader_that_lacks_memory_for_one_prompt_in_ten_steps_down(error):
+    async def program(swarm):
+        def answer(request):
+            if isinstance(request, protocol.Train) and any(each.prompt_index % 10 == 0 for each in request.step.groups):
+                raise error
+            return LearnerScript.answer(script, request)
+
+        leader = await first_leader(swarm)
+        script = swarm.lives[leader].learner._script
+        script.answer = answer
+        assert await swarm.until(lambda: swarm.leader() == 1 - leader, 400, 5.0)
+
+    play(scenario(2, 2, **SLOW_STEPS), program)
 
 
 def test_only_a_proven_workers_group_can_show_that_the_grader_is_broken(monkeypatch):
