@@ -54,7 +54,10 @@ from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 
 T = TypeVar("T")
-NO_MEMORY = "the learner's memory ran out; free some, or run with --role rollout"
+NO_MEMORY = (
+    "the learner's memory ran out; free some, or run with --role rollout. "
+    "If no learner has enough, the recipe needs shorter prompts or completions"
+)
 MANY_CLIPPED = 0.5  # of the fresh completions
 CLIP_NOTE_STEPS = 100  # between two notes on it
 
