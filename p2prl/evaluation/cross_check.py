@@ -184,11 +184,16 @@ class CrossCheck:
         if not suspicions:
             log.clear(NOTICE)
             return
+        doubt = suspicions[-1]
         text = (
-            f"a learner doubts the newest versions of the model: it measures a reward of {suspicions[-1].reward:.2f}. "
-            f"The last version on which two learners agree is {self._good_step}"
+            f"the learner {friendly_name(doubt.judge)} doubts the versions after {good_step}: it measures a reward of "
+            f"{doubt.reward:.2f}"
         )
-        log.notice(NOTICE, text, "the founder should look at it; p2prl swarm roster --go-on-from VERSION goes back")
+        fix = (
+            f"the founder should compare a later one with p2prl eval RECIPE --version N --against {good_step}; "
+            "p2prl swarm roster --go-on-from VERSION goes back"
+        )
+        log.notice(NOTICE, text, fix)
 
     def _stop_learners(self, conclusive: Iterable[Opinion]) -> None:
         if (stop := stop_of(conclusive)) is None:

@@ -60,7 +60,7 @@ class Scores:
         self._due: dict[bool, Head] = {}  # True: the newest periodic version; False: a former leader's last one
         self.is_scored_here = False  # whether this node scores versions now
         self.is_disputed = False  # whether any validator suspects the newest versions
-        self.preferred: Version | None = None  # meanwhile, the newest one on which two learners agree
+        self.preferred: Version | None = None  # meanwhile, the newest one that such a validator has confirmed
         self.on_move: Callable[[Version], None] = lambda version: None
         self.has_other_judge: Callable[[str], bool] = lambda learner: False
         self.agreed: Scored | None = None  # the newest version whose published score was confirmed here

@@ -95,7 +95,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     lineage = Lineage(parent, home)
     document = _edited_document(home, parent, parent_text, request, reporter)
     if request.epochs is not None:
-        step = _first_step(versions_of(home, parent, parent_text), request)
+        step = _first_step(versions_of(home, parent, parent_text), request, reporter)
         set_epochs(home.of(parent.swarm_id), document, request.epochs, reporter, step)
     draft = recipe_of(document, edited or "the edited recipe")
     if request.epochs is None:
@@ -118,7 +118,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         step = signed.recipe.start.step
         _check_start_stands(home, versions, signed)
     elif step is None:
-        step = _first_step(versions, request)
+        step = _first_step(versions, request, reporter)
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
     keeps_count = draft.learner.counts_rows and request.epochs is None
     saved_steps = versions.progress(step) - step if keeps_count else 0
@@ -237,10 +237,18 @@ def _run_to_continue(home: Home, request: ContinueRequest, reporter: Reporter) -
     return runs[0]
 
 
-def _first_step(versions: StoredVersions, request: ContinueRequest) -> int:
+def _first_step(versions: StoredVersions, request: ContinueRequest, reporter: Reporter) -> int:
     if request.step is not None:
         return request.step
-    return versions.best()[0] if request.best else versions.last_good_step()
+    if request.best:
+        return versions.best()[0]
+    step = versions.last_good_step()
+    if step < versions.head.step:
+        reporter.warn(
+            f"A learner doubts the newest versions, so the successor starts from version {step}. If that learner is "
+            f"wrong, run `recipe continue --version {versions.head.step}` before the successor reaches that number."
+        )
+    return step
 
 
 def _signed_before(home: Home, lineage: Lineage, draft: Recipe, request: ContinueRequest) -> VerifiedSuccessor | None:

@@ -397,7 +397,7 @@ class Follower:
         try:
             await self.weights.obtain(good, holders)
         except PeerError as error:
-            self._context.log.warning("no peer has the last version on which two learners agree", why=str(error)[:200])
+            self._context.log.warning("no peer has the last version before the doubted ones", why=str(error)[:200])
         self._joined_at = 0
 
     async def _rebuild_best(self) -> None:

@@ -15,6 +15,7 @@ from p2prl.operations.founding import open_rosters
 from p2prl.runtime import codec
 from p2prl.runtime.database import open_database, swarm_key
 from p2prl.runtime.identity import Identity
+from p2prl.versions.chain.table import GOOD_STEP
 from p2prl.versions.transfer.partial import content_path
 from tests import factories
 from tests.unit.cli import homes
@@ -80,6 +81,16 @@ def test_commands_end_at_the_chosen_version(founded, tmp_path, take_back):
     successor = Lineage(recipe, home).links[bytes.fromhex(facts["swarm"])].recipe
     assert facts["step"] == 2 and not open_rosters(home, successor).may_learn(THIEF)
     assert ("have stopped" in result.stderr) == (take_back is stop)
+
+
+def test_a_successor_says_that_it_leaves_out_doubted_versions_and_how_to_keep_them(founded):
+    home, recipe = founded
+    database = open_database(home.database, factories.NOW)
+    database.run("INSERT INTO marks VALUES (?, 2)", (swarm_key(GOOD_STEP, recipe.swarm_id),))
+    database.close()
+    result = run(home, *CONTINUE)
+    assert json.loads(result.stdout)["step"] == 2 and "--version 5" in " ".join(result.stderr.split())
+    assert json.loads(run(home, *CONTINUE, "--version", "5").stdout)["step"] == 5
 
 
 def test_the_founder_can_go_back_to_the_version_that_the_recipe_starts_from(founded):
