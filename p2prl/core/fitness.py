@@ -2,7 +2,8 @@
 
 A duty has a setback when it fails several times in a row for a while, and one success ends the row. The small steps of a
 search for a bad group don't show that whole batches work, so each cancels only a failure directly before it. A single bad
-group therefore causes no setback, but a lack of memory for many prompts does.
+group therefore causes no setback, but a lack of memory for many prompts does. Only a leader's steps are successes in
+training, so a committee member's failures add up.
 
 Nodes announce their number of setbacks, and those with the fewest rank first for the lead. It therefore
 reaches a healthy learner however many are broken. Where all fail, as with a shared judge, it moves ever more rarely.

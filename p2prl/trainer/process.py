@@ -25,6 +25,7 @@ from p2prl.models.attention import keep_attention_fused
 from p2prl.pipes import BlockingPipe, PipeClosed, exit_when_orphaned, on_hangup
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import forbid_spilling
+from p2prl.runtime.children import NO_MEMORY
 from p2prl.runtime.heap import skip_final_collection, trim_heap
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
@@ -33,7 +34,7 @@ from p2prl.trainer.objective_options import check_objective, recipe_objective
 from p2prl.trainer.parallel import cluster
 from p2prl.trainer.parallel.other_ranks import OtherRanks
 from p2prl.trainer.parallel.ranks import Ranks
-from p2prl.trainer.trainer import NO_MEMORY, Trainer, checkpoint_in_background, reply_to
+from p2prl.trainer.trainer import Trainer, checkpoint_in_background, reply_to
 from p2prl.trainer.version_files import Folders
 
 _NICENESS = 5

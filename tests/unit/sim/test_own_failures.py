@@ -109,6 +109,8 @@ def test_a_leader_that_lacks_memory_for_one_prompt_in_ten_steps_down(error):
     async def program(swarm):
         def answer(request):
             if isinstance(request, protocol.Train) and any(each.prompt_index % 10 == 0 for each in request.step.groups):
+                if isinstance(error, ChildDied):
+                    swarm.lives[leader].learner._script = None
                 raise error
             return LearnerScript.answer(script, request)
 
