@@ -59,6 +59,7 @@ class RecordExchange:
         self._own_info: PeerInfo | None = None  # our record without its model version, which travels in pings
         self.sequence = 0  # rises when that changes
         self._published_at = -math.inf
+        self._has_only_copy = False  # whether the record was published while no peer was connected
         self._ticket = context.members and context.members.ticket  # whose secret encrypts the published record
         self._was_working = True  # False if the last published record said that this node is paused
         self._records: dict[str, bytes] = {}  # as last read from the directory
@@ -77,6 +78,9 @@ class RecordExchange:
             self.sequence += 1
         if context.members and context.members.ticket != self._ticket:
             self._ticket = context.members.ticket
+            self._published_at = -math.inf
+        if self._has_only_copy and not self._peers.live().isdisjoint(self._peers.infos()):
+            # hivemind passes its records on to the first peer, but that is often a visitor with a throwaway key.
             self._published_at = -math.inf
         if context.now() - self._read_at >= self._pause_s():
             await self._read()
@@ -112,6 +116,7 @@ class RecordExchange:
         transport = self._context.transport
         try:
             if await transport.put(DIRECTORY, signed, ttl_s=TTL_S):
+                self._has_only_copy = not await transport.peers()
                 self._published_at = self._context.now()
                 if self._was_working != is_working and self._context.can_learn:
                     await transport.publish(RECORD, signed)

@@ -1,5 +1,7 @@
 """A node's record stays in the directory, and the cost of reading it does not grow with the swarm."""
 
+from unittest.mock import AsyncMock
+
 import msgspec
 import pytest
 
@@ -60,6 +62,25 @@ async def test_a_record_that_nobody_took_is_put_again(stores: Stores, monkeypatc
     for _ in range(4):
         await records.refresh()
     assert num_put == 2
+
+
+async def test_a_lone_founder_puts_its_record_again_for_the_first_member(stores, monkeypatch):
+    records = RecordExchange(stores.context, stores.peers, lambda: stores.versions.head, nobody, fail)
+    put = AsyncMock(return_value=True)  # hivemind counts the node's own copy
+    connected = set()
+    monkeypatch.setattr(stores.context.transport, "put", put)
+    monkeypatch.setattr(stores.context.transport, "peers", AsyncMock(return_value=connected))
+    await records.refresh()
+    connected.add("a visitor")
+    await records.refresh()
+    assert put.await_count == 1
+    friend = factories.identity(3).peer_id
+    connected.add(friend)
+    stores.peers.record(msgspec.structs.replace(stores.peers.describe(stores.versions.head), peer_id=friend))
+    stores.peers.answered(friend)
+    await records.refresh()
+    await records.refresh()
+    assert put.await_count == 2
 
 
 async def test_a_new_record_has_a_new_number_by_which_peers_notice_it(stores: Stores) -> None:
