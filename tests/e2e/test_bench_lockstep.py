@@ -41,7 +41,7 @@ async def test_a_version_counts_each_prompt_once_and_all_stages(tmp_path, monkey
     generated = len(prompts) * recipe.sampling.group_size * result["completion_tokens"]["mean"]
     assert result["distinct_tokens"] == pytest.approx(sum(map(len, prompts)) + generated)
     assert len(result["stages_s"]) == 3 and result["cpu_s"] == pytest.approx(sum(result["stages_s"].values()))
-    assert [version.recipe_of(case).sampling.max_new_tokens for case in version.CASES] == [32, 32, 256]
+    assert [version.recipe_of(case).sampling.max_new_tokens for case in version.CASES] == [32, 32, 32, 256]
 
 
 @pytest.mark.long
