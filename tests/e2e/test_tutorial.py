@@ -7,6 +7,7 @@ import sys
 import pytest
 
 import p2prl
+from p2prl.node.node import DRAIN_S
 from tests.architecture.test_readme import ROOT, commands
 
 
@@ -26,7 +27,8 @@ def test_the_tutorial_exports_a_better_model(make_node, tmp_path, monkeypatch):
     node.start(*shown["run"][2:], recipe=shown["run"][1])
     node.wait(lambda: node.step() == 16, "the last version", 3000)
     assert b"What is" in run("answers")
-    assert node.end() == 0
+    node.process.terminate()
+    assert node.process.wait(DRAIN_S + 60) == 0  # a busy machine may need the whole drain
     assert json.loads(run("eval", "--json"))["reward"] > 0.5
     run("export")
     assert (tmp_path / "sums-model/model.safetensors").exists()
