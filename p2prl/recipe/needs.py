@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pydantic import BaseModel
 
 from p2prl.recipe import Recipe
-from p2prl.recipe.released_keys import KEYS_OF_0_1, KEYS_OF_0_2, KEYS_OF_0_3, KEYS_OF_0_4, KEYS_OF_0_5, KEYS_OF_0_6
+from p2prl.recipe.released_keys import KEYS_OF_0_3, KEYS_OF_0_4, KEYS_OF_0_5, KEYS_OF_0_6, KEYS_OF_0_7, RELEASED_KEYS
 from p2prl.recipe.sections import ALL_LINEAR
 from p2prl.runtime.releases import later_of
 
@@ -22,7 +22,9 @@ LAST_REVISION_OF_0_5 = 3
 def oldest_release(recipe: Recipe) -> str:
     """Return what `needs` should say; "" if 0.2.0, which introduced that key, is enough. It is never lowered."""
     keys = set(_written_keys(recipe))
-    if keys - KEYS_OF_0_1 - KEYS_OF_0_2 - KEYS_OF_0_3 - KEYS_OF_0_4 - KEYS_OF_0_5 - KEYS_OF_0_6 or recipe.revision >= 3:
+    if keys - RELEASED_KEYS:
+        return later_of(recipe.needs, "0.8.0")
+    if keys & KEYS_OF_0_7 or recipe.revision >= 3:
         return later_of(recipe.needs, "0.7.0")
     has_new_revision = any(revision > LAST_REVISION_OF_0_5 for revision in _revisions(recipe))
     if keys & KEYS_OF_0_6 or has_new_revision or recipe.objective.name in OBJECTIVES_OF_0_6:

@@ -52,3 +52,5 @@ KEYS_OF_0_6 = (
     | _keys("learner", "batch_growth max_step_kl")
     | _keys("parent", "learning_rate")
 )
+KEYS_OF_0_7 = frozenset({"attempt"}) | _keys("learner", "counts_rows") | _keys("parent", "saved_steps")
+RELEASED_KEYS = KEYS_OF_0_1 | KEYS_OF_0_2 | KEYS_OF_0_3 | KEYS_OF_0_4 | KEYS_OF_0_5 | KEYS_OF_0_6 | KEYS_OF_0_7
