@@ -114,10 +114,10 @@ def test_48_no_false_version_hides_among_many_true_old_ones(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, steps: tuple[int, ...]
 ) -> None:
     """No signer is checked before the roster's version, and the makers that such a manifest names would count as proven."""
-    monkeypatch.setattr(attestation, "MAX_MILESTONES", 4)
+    monkeypatch.setattr(attestation, "MILESTONES_PER_CALL", 4)
 
     async def attack() -> None:
-        place = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        place = Swarm(memory_path / "swarm", LoopClock(), max_age=16, num_learners=2)
         learner, cheat, newcomer = place.learner, place.node(1), place.node(2)
         await place.connect(cheat, newcomer)
         await lengthen(learner, 12)

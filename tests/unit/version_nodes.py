@@ -10,6 +10,7 @@ import numpy as np
 
 from p2prl.config import NodeConfig
 from p2prl.core.context import NodeContext
+from p2prl.leadership.make_roster import make_roster
 from p2prl.models.state import state_hash
 from p2prl.node.stores import Stores
 from p2prl.recipe import find
@@ -30,6 +31,7 @@ from tests.sim.scripted_ports import write_version
 from tests.stores import database_of, make_stores
 
 NUM_WORDS = 20_000
+FOUNDER = factories.identity(99)
 Tell = Callable[[int, Version, Version, list[Content]], list[Content]]
 
 
@@ -70,7 +72,10 @@ class Node:
 class Swarm:
     """A learner's home with a chain of versions, and nodes that want them."""
 
-    def __init__(self, folder: Path, clock: Clock | None = None, max_age: int | None = None) -> None:
+    def __init__(
+        self, folder: Path, clock: Clock | None = None, max_age: int | None = None, num_learners: int = 0
+    ) -> None:
+        """With `num_learners`, the swarm is public, and its roster names the first nodes."""
         self._clock = clock or SystemClock()
         self.folder, self.network = folder, MemoryNetwork(0, Conditions(latency_s=1e-3, jitter_s=0.0))
         folder.mkdir(exist_ok=True)
@@ -79,6 +84,10 @@ class Swarm:
         self.recipe = recipe.model_copy(update={"model": recipe.model.model_copy(update={"hash": base_hash.hex()})})
         if max_age is not None:
             learner = self.recipe.learner.model_copy(update={"max_age": max_age})
+            self.recipe = self.recipe.model_copy(update={"learner": learner})
+        self._learners = [factories.identity(number).peer_id for number in range(num_learners)]
+        if num_learners:
+            learner = self.recipe.learner.model_copy(update={"founder": FOUNDER.peer_id})
             self.recipe = self.recipe.model_copy(update={"learner": learner})
         self.base = Version(0, 0, base_hash)
         self.manifests: list[tuple[bytes, bytes, Manifest]] = []  # id, sealed
@@ -101,6 +110,9 @@ class Swarm:
             memory=memory,
             write=lambda level, event, values: None,
         )
+        if self._learners:
+            roster = make_roster(None, 0.0, until=2.0**32, add=self._learners)
+            stores.context.rosters.take(codec.sign_record(roster, FOUNDER, self.recipe.swarm_id))
         return Node(stores, Follower(stores.context, stores.peers, stores.versions, frozenset, tuple))
 
     def grow(

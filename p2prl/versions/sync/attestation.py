@@ -8,13 +8,17 @@ check the parent links. It asks learners to confirm the chain instead. The leade
 their chain periodically. All nodes keep the newest ones, so that a node can join while no learner is reachable. A learner's
 live reply overrides its checkpoint.
 
-Two learners must confirm the chain, and more must confirm than deny it. One is enough only if it is the only one to reply,
-or the only one on the roster. A learner confirms if its own chain has one of the newest manifests and all of the older
-ones. All are required because signers are not checked before the version that the roster resumes from.
+A learner confirms if its own chain has one of the newest manifests and all of the older ones. All are required because
+signers are not checked before the version that the roster resumes from. `chain/witness.py` says when a learner abstains,
+and how the answers are counted.
+
+Among friends, no chain needs a confirmation, since whoever may sign its head may change the model anyway. Nodes still answer
+and sign there, for members of releases before 0.8.
 """
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence, Set
+from itertools import islice
 from typing import Annotated
 
 from msgspec import Meta
@@ -23,6 +27,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError, Stale, StoreError, Unreachable
 from p2prl.records import Count, Hash, Wire
 from p2prl.runtime import codec
+from p2prl.versions.chain import witness
 from p2prl.versions.store import SETTLED, Versions, is_milestone
 
 METHOD = "chain"
@@ -32,19 +37,22 @@ MAX_SIGNED = 4
 MAX_SIGNED_BYTES = 512
 MAX_ASKED = 8
 MAX_MILESTONES = 1900
-MAX_NEWEST = 64  # with MAX_MILESTONES, within the size limit of a call
+MAX_NEWEST = 64
+MILESTONES_PER_CALL = 1400  # With their steps and the newest manifests, these fit into one call.
 ASK_S = 3.0
 
 
 class ChainRequest(Wire, frozen=True):
-    """Asks whether these manifests are on the chain of the peer's head."""
+    """Asks whether these manifests are on the chain of the peer's head. `steps` has those of both lists in turn."""
 
     newest: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_NEWEST)]
     milestones: Annotated[tuple[Hash, ...], Meta(max_length=MAX_MILESTONES)]
+    steps: Annotated[tuple[Count, ...], Meta(max_length=MAX_NEWEST + MAX_MILESTONES)] = ()
 
 
 class ChainReply(Wire, frozen=True):
     is_ours: bool
+    abstains: bool = False
 
 
 class ChainCheckpoint(Wire, frozen=True):
@@ -83,23 +91,29 @@ class ChainCheck:
         rosters = self._context.rosters
         learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
         # `ids` has the newest first, and its first `num_whole` have no gaps. Send an even sample of those.
-        spaced = tuple(ids[: num_whole : -(-num_whole // MAX_NEWEST)])
-        starts = range(num_whole, len(ids), MAX_MILESTONES)
-        bodies = [codec.encode(ChainRequest(spaced, tuple(ids[start : start + MAX_MILESTONES]))) for start in starts]
+        spaced = slice(0, num_whole, -(-num_whole // MAX_NEWEST))
+        parts = (slice(start, start + MILESTONES_PER_CALL) for start in range(num_whole, len(ids), MILESTONES_PER_CALL))
+        requests = [
+            ChainRequest(tuple(ids[spaced]), tuple(ids[part]), (*steps[spaced], *steps[part])) for part in parts
+        ]
         chain = self._chain() | dict(zip(steps, ids, strict=True))
         replies, fetched = await asyncio.gather(
-            asyncio.gather(*(self._ask(peer, bodies) for peer in learners)),
+            asyncio.gather(*(self._ask(peer, requests) for peer in learners)),
             asyncio.gather(*(self._fetch(peer, chain, steps[:num_whole]) for peer in peers[:MAX_SIGNED])),
         )
-        confirmations = {peer: reply for peer, reply in zip(learners, replies, strict=True) if reply is not None}
+        answers = {peer: answer for reply in replies for peer, answer in reply.items()}
         signed = {signer: data for checkpoints in fetched for signer, data in checkpoints.items()}
-        if not confirmations and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
+        decided = {peer: answer for peer, answer in answers.items() if answer is not None}
+        if not decided and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
             raise Unreachable("no learner answers whether a long chain is the swarm's, and too few have signed it")
-        confirmations = dict.fromkeys(signed, True) | confirmations
-        num_confirmed = sum(confirmations.values())
-        if num_confirmed < min(2, len(confirmations)) or 2 * num_confirmed <= len(confirmations):
+        answers = answers | dict.fromkeys(signed, True) | decided
+        witnesses = set(rosters.learners())
+        if self._is_behind(chain):
+            witnesses.discard(self._context.me)
+        if not witness.is_confirmed(answers, leader, witnesses):
             # An honest branch that lost looks the same as a forged one.
-            raise Stale(f"{num_confirmed} of {len(confirmations)} learners have the chain that a peer sent")
+            num_confirmed = sum(map(bool, answers.values()))
+            raise Stale(f"{num_confirmed} of {len(answers)} learners have the chain that a peer sent")
         self._keep(signed)
 
     async def sign_when_due(self) -> None:
@@ -160,17 +174,30 @@ class ChainCheck:
             context.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
         return checkpoints
 
-    async def _ask(self, peer: str, bodies: Sequence[bytes]) -> bool | None:
-        """Return whether a learner confirms all parts of a chain; None without its reply."""
+    async def _ask(self, peer: str, requests: Sequence[ChainRequest]) -> witness.Answers:
+        """Return a learner's answer on all parts of a chain, or no entry without its reply."""
+        abstains = False
         try:
-            for body in bodies:
-                reply = await self._context.transport.call(peer, METHOD, body, timeout_s=ASK_S)
-                if not codec.decode(reply, ChainReply).is_ours:
-                    return False
-            return True
+            for request in requests:
+                body = await self._context.transport.call(peer, METHOD, codec.encode(request), timeout_s=ASK_S)
+                reply = codec.decode(body, ChainReply)
+                if not (reply.is_ours or reply.abstains):
+                    return {peer: False}
+                abstains |= reply.abstains
         except PeerError as error:  # it is gone, or of an older release, or has not joined yet
             self._context.log.debug("a learner does not confirm a chain", peer=peer, why=str(error)[:200])
-            return None
+            return {}
+        return {peer: None if abstains else True}
+
+    def _is_behind(self, other: Mapping[int, Hash]) -> bool:
+        """Whether another chain, given as ids by step, may have grown from ours while this node was away."""
+        versions = self._versions
+        times = sorted(manifest.published_at for _, manifest in islice(versions.history(), SETTLED))
+        return (
+            max(other, default=0) > versions.head.step
+            and witness.was_away(times, self._context.unix())
+            and not witness.contradicts(self._chain(), other, SETTLED)
+        )
 
     async def _handle(self, peer: str, body: bytes) -> bytes:
         request = codec.decode(body, ChainRequest)
@@ -181,4 +208,9 @@ class ChainCheck:
             [versions.tree.is_on_chain(versions.head_id, manifest_id) for manifest_id in ids]
             for ids in (request.newest, request.milestones)
         )
-        return codec.encode(ChainReply(any(newest) and all(milestones)))
+        if any(newest) and all(milestones):
+            return codec.encode(ChainReply(is_ours=True))
+        if not self._context.rosters.founder:  # An older release would count any reply as a denial.
+            raise Unreachable("this node does not know that chain")
+        asked = dict(zip(request.steps, (*request.newest, *request.milestones), strict=False))
+        return codec.encode(ChainReply(is_ours=False, abstains=self._is_behind(asked)))

@@ -8,8 +8,8 @@ the version that the founder's roster goes on from. Their number and size are bo
 so that no slow or lying peer blocks this node.
 
 A node that is far behind gets the newest manifests and, of the older ones, only the milestones that every node keeps. So it
-joins a long chain as fast as a short one. Learners must confirm such a chain (`attestation`). It must have every milestone,
-and agree with those that this node has verified: only a chain without gaps can replace these.
+joins a long chain as fast as a short one. Such a chain must have every milestone. In a public swarm, learners must confirm it
+(`attestation`), and it must agree with this node's settled history, which only a chain without gaps can replace.
 """
 
 import asyncio
@@ -25,7 +25,8 @@ from p2prl.errors import BadRecord, PeerError, Truncated, Unreachable
 from p2prl.records import Count, Manifest, Version, Wire
 from p2prl.runtime import codec
 from p2prl.versions.chain.manifest import compressed, decompressed
-from p2prl.versions.store import MAX_BRANCH_BYTES, Versions, is_milestone, milestone_before
+from p2prl.versions.chain.witness import contradicts
+from p2prl.versions.store import MAX_BRANCH_BYTES, SETTLED, Versions, is_milestone, milestone_before
 from p2prl.versions.sync.attestation import ChainCheck
 
 MAX_MANIFESTS = 4096  # in one stream; a longer chain takes several
@@ -168,7 +169,7 @@ class ManifestExchange:
                 near = msgspec.structs.replace(request, known=request.known[:NUM_NEAR], within=MAX_NEAR)
                 branch = await self._download(peer, near, is_vouched, peer in upstream)
                 branch = branch if branch.ids else await self._download(peer, request, is_vouched, peer in upstream)
-                if branch.num_whole < len(branch.ids):
+                if branch.num_whole < len(branch.ids) and self._context.rosters.founder:
                     await self.chain_check.confirm(branch.ids, branch.steps, branch.num_whole, peers)
                     if self._contradicts(branch):
                         branch = await self._download_gapless(peer, request, is_vouched)
@@ -183,15 +184,11 @@ class ManifestExchange:
         raise failure
 
     def _contradicts(self, branch: Branch) -> bool:
-        """Whether the branch conflicts with a valid version on our chain that another peer made."""
+        """Whether the branch conflicts with a valid, settled version on our chain that another peer made."""
         tree = self._versions.tree
-        theirs = dict(zip(branch.steps, branch.ids, strict=True))
-        return any(
-            theirs.get(link.version.step, link.id) != link.id
-            and link.learner != self._context.me
-            and tree.is_valid(link.id)
-            for link in tree.chain(self._versions.head_id)
-        )
+        valid = (link for link in tree.chain(self._versions.head_id) if tree.is_valid(link.id))
+        verified = {link.version.step: link.id for link in valid if link.learner != self._context.me}
+        return contradicts(verified, dict(zip(branch.steps, branch.ids, strict=True)), SETTLED)
 
     async def _download_gapless(self, peer: str, request: ManifestsRequest, is_vouched: bool) -> Branch:
         """Return a branch without gaps, and tell the user when the peer has none."""

@@ -1,5 +1,7 @@
 """Long chains of versions with small deltas, published as a leader publishes them, without the hours that training takes."""
 
+import asyncio
+
 import numpy as np
 
 from p2prl.records import Content, Version, Vote
@@ -18,12 +20,14 @@ CHANGED = 80  # words of a state, by a step
 DELTA_BYTES = 500
 
 
-async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "") -> None:
+async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "", step_s: float = 0.0) -> None:
     """Publish versions as `node`, up to the step `until`."""
     versions, context = node.versions, node.context
     vote = context.sign_record(Vote(1, context.me, context.me, (context.me,)))
     has_files = until - versions.head.step <= WITH_FILES and versions.has_state(versions.head)
     for step in range(versions.head.step + 1, until + 1):
+        if step_s:
+            await asyncio.sleep(step_s)
         history = (manifest for _, manifest in versions.history())
         wanted = publish_plan.to_publish(history, versions.base, len(words(0)))
         has_files = has_files or (wanted.anchor and until - step < WITH_FILES)

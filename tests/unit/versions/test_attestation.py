@@ -1,11 +1,12 @@
 """Chains that come without most of their old versions: who gets one, who confirms it, what is kept of it."""
 
 import asyncio
+import contextlib
 from pathlib import Path
 
 import pytest
 
-from p2prl.errors import Unreachable
+from p2prl.errors import PeerError, Unreachable
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.versions.restore import restore
@@ -72,7 +73,7 @@ def test_a_node_that_was_away_goes_on_from_its_newest_milestone(memory_path: Pat
 @pytest.mark.slow
 def test_a_chain_that_the_other_learners_do_not_have_is_refused(memory_path: Path) -> None:
     async def program() -> None:
-        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16, num_learners=3)
         follower, liar, newcomer = swarm.node(1), swarm.node(2), swarm.node(3)
         await swarm.connect(follower, liar, newcomer)
         await lengthen(swarm.learner, LENGTH)
@@ -93,7 +94,7 @@ def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers
     memory_path: Path, second: str
 ) -> None:
     async def program() -> None:
-        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16, num_learners=2)
         leader, signer, holder, newcomer = nodes = swarm.learner, *map(swarm.node, (1, 2, 3))
         await swarm.connect(signer, holder)
         await lengthen(leader, LENGTH)
@@ -109,6 +110,7 @@ def test_a_checkpoint_that_leader_and_standby_signed_stands_in_for_their_answers
             swarm.network.crash(node.context.me)
         await newcomer.context.transport.start()
         await newcomer.context.transport.join(holder.context.transport.addresses())
+        newcomer.context.rosters.learners = leader.context.rosters.learners
         newcomer.context.rosters.may_learn = lambda peer: (
             peer in {leader.context.me, second != "stranger" and signer.context.me}
         )
@@ -129,3 +131,38 @@ def test_a_checkpoint_covers_the_first_version_of_a_recipe(base_step: int) -> No
     thinned = {step: chain[step] for step in chain if step == 40 or is_milestone(step, base_step)}
     assert checkpoint_of(thinned, 40, base_step) == checkpoint_of(chain, 40, base_step)
     assert checkpoint_of(forged, 40, base_step) != checkpoint_of(chain, 40, base_step)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fork_step", "has_rested", "author_leads", "num_learners", "is_taken"),
+    [
+        pytest.param(20, True, True, 4, True, id="the leader has trained on"),
+        pytest.param(20, True, False, 3, True, id="all other learners were away"),
+        pytest.param(15, True, True, 4, True, id="a short fork has crossed a milestone"),
+        pytest.param(20, True, False, 4, False, id="a forger confirms itself while a learner is silent"),
+        pytest.param(3, True, True, 3, False, id="a forger rewrites settled history"),
+        pytest.param(20, False, True, 3, False, id="a forger claims to be far ahead of current learners"),
+    ],
+)
+def test_what_lagging_learners_say_of_a_long_chain(
+    memory_path, monkeypatch, fork_step, has_rested, author_leads, num_learners, is_taken
+):
+    monkeypatch.setattr("p2prl.versions.sync.follower.MAX_WHOLE", 0)
+
+    async def program():
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16, num_learners=num_learners)
+        lagging, returning, author = swarm.learner, swarm.node(1), swarm.node(2)
+        await swarm.connect(returning, author)
+        await lengthen(lagging, fork_step, step_s=30)
+        await until_it_follows(author, lagging)
+        await lengthen(lagging, 20, step_s=30)
+        await until_it_follows(returning, lagging)
+        await lengthen(author, 150, step_s=30 * has_rested)
+        returning.versions.prefer((author if author_leads else lagging).context.me)
+        with contextlib.nullcontext() if is_taken else pytest.raises(PeerError):
+            await returning.follower.manifests.fetch(author.versions.head_id, (author.context.me, lagging.context.me))
+        assert (author.versions.head_id in returning.versions.tree) == is_taken
+        swarm.close()
+
+    virtual(program)

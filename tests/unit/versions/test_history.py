@@ -86,7 +86,7 @@ def test_only_a_whole_chain_displaces_a_verified_one(memory_path: Path, request,
         request.getfixturevalue("short_memory")
 
     async def program() -> None:
-        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16, num_learners=3)
         node, rival = swarm.node(1), swarm.node(2)
         await swarm.connect(node, rival)
         await lengthen(swarm.learner, 5)
