@@ -5,15 +5,15 @@ import os
 from pathlib import Path
 
 from p2prl.core.context import NodeContext
+from p2prl.errors import StoreError
 from p2prl.evaluation.best import UNSCORED, find_kept, keep_if_best
-from p2prl.evaluation.ranking import deciding_scores
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.records import Version
 from p2prl.versions.store import Versions
 
 
 class BestKeeper:
-    """Learners keep the best of all versions that they had, other nodes the best of those that they evaluated."""
+    """Learners and the founder keep the best version that they had, and other nodes the best that they evaluated."""
 
     def __init__(self, context: NodeContext, versions: Versions, store: EvaluationStore) -> None:
         self._context = context
@@ -21,67 +21,67 @@ class BestKeeper:
         self._store = store
         self._seen: object = None
 
+    @property
+    def is_founders_node(self) -> bool:
+        context = self._context
+        if context.members:
+            return context.members.owner == context.me
+        return bool(context.rosters.founder) and context.home.founder.exists()
+
     def moved(self, version: Version) -> None:
         """Handle a new version of the chain that this node follows, and the score that came with it."""
-        # A new roster (the founder's list of learners) or a stop may revoke versions.
-        seen = self._store.results.newest, self._context.rosters.newest, self._versions.is_head_valid
-        can_link = any(self._versions.files.is_saved(best.version.hash) for best in self._store.unsaved_best)
+        store = self._store
+        seen = store.results.newest, store.history, store.table.num_breaks
+        can_link = any(self._versions.files.is_saved(best.version.hash) for best in store.unsaved_best)
         if seen != self._seen or can_link:
             self._seen = seen
             self.update()
-        # The version is on the periodic evaluation schedule.
-        if self._context.can_learn and self._store.scores.every and not self._store.scores.is_last(version):
+        is_scheduled = store.scores.every and not store.scores.is_last(version)
+        if is_scheduled and (self._context.can_learn or self.is_founders_node):
             self.update(version)
 
-    def update(self, candidate: Version | None = None) -> None:
-        """Keep a candidate, record the newest median reward, and drop versions that the founder revoked."""
+    def update(self, candidate: Version | None = None, weights: Path | None = None) -> None:
+        """Give the kept versions their scores, and add a candidate. `weights` is its file, if that was fetched apart."""
+        if not self._store.is_up_to_date:
+            return
         versions = self._versions
         states = self._context.home.states
-        newest = self._store.results.newest
         try:
             self._settle()
-            kept: dict[Version, Path | None] = {best.version: best.path for best in find_kept(states)}
-            is_new = candidate is not None and candidate not in kept
-            if candidate is not None and is_new and candidate.step and not self._is_revoked(candidate):
+            kept = sorted((best.version for best in find_kept(states)), reverse=True)
+            for version in kept:
+                if any(best.version == version for best in find_kept(states)):  # A better one may have displaced it.
+                    self._keep(version, None)
+            if candidate is not None and candidate not in kept and self._store.table.has(candidate):
                 if versions.files.is_saved(candidate.hash):
-                    kept[candidate] = versions.files.saved_path(candidate.hash)
-                elif versions.recoveries(candidate):
-                    kept[candidate] = None
-            scored = max(
-                (kept_version for kept_version in kept if newest and kept_version.step == newest.step), default=None
-            )
-            recipe = self._context.recipe
-            deciding = scored and deciding_scores(recipe, self._store.history).get(scored.step)
-            if newest and scored and deciding and (recipe.has_reward_code or 0.0 <= deciding.reward <= 1.0):
-                # The leader and all `eval.nodes` others have reported.
-                is_final = newest.num_nodes > recipe.eval.nodes
-                keep_if_best(states, scored, kept[scored], deciding.reward, is_final)
-            if is_new and candidate in kept and (candidate != scored or not deciding):
-                keep_if_best(states, candidate, kept[candidate], UNSCORED, is_final=False)
-        except OSError as error:
+                    self._keep(candidate, versions.files.saved_path(candidate.hash))
+                elif weights or versions.recoveries(candidate):
+                    self._keep(candidate, weights)
+        except (OSError, StoreError) as error:
             self._context.log.warning("the best version is not kept", why=str(error)[:200])
-        self._store.read_unsaved_best()
+        self._store.read_kept()
+
+    def _keep(self, version: Version, weights: Path | None) -> None:
+        reward = self._store.deciding_score(version.step)
+        newest = self._store.results.newest
+        # The leader and all `eval.nodes` others report a score.
+        awaits_more = newest and newest.step == version.step and newest.num_nodes <= self._context.recipe.eval.nodes
+        is_final = reward is not None and not awaits_more
+        keep_if_best(self._context.home.states, version, weights, UNSCORED if reward is None else reward, is_final)
 
     def _settle(self) -> None:
-        """Drop versions that are revoked or lost or whose score doesn't count, and link those that have been written."""
+        """Drop versions that are off the chain or lost or whose score doesn't count, and link those that are written."""
         versions = self._versions
-        history = self._store.history
-        unreliable = history.scores.keys() - history.reliable().keys()
+        store = self._store
+        unreliable = store.history.scores.keys() - store.history.reliable().keys()
         for best in find_kept(self._context.home.states):
-            is_void = self._is_revoked(best.version) or best.version.step < self._store.results.judged_from
+            is_void = not store.table.has(best.version) or best.version.step < store.results.judged_from
             is_void |= best.reward != UNSCORED and best.version.step in unreliable
             if is_void or not (best.is_saved or versions.recoveries(best.version)):
+                if best.is_saved:
+                    versions.keep_survivor(best.version, best.path)
                 best.path.unlink()
             elif not best.is_saved and versions.files.is_saved(best.version.hash):
                 with contextlib.suppress(FileExistsError):  # after a crash at the next line
                     os.link(versions.files.saved_path(best.version.hash), best.path.with_suffix(""))
                 best.path.unlink()
-
-    def _is_revoked(self, version: Version) -> bool:
-        """The ancestors of the version that a roster goes on from can't be heads, but they stay part of the run."""
-        tree = self._versions.tree
-        manifest_id = tree.find(version)
-        roster = self._context.rosters.newest
-        if manifest_id is None or roster is None or tree.is_valid(manifest_id) or roster.go_on_from not in tree:
-            return False
-        return tree.common_ancestor(manifest_id, roster.go_on_from) != manifest_id

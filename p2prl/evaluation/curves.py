@@ -1,16 +1,18 @@
-"""Training curves by step, from the metrics in manifests.
+"""The record of a step, and the training curves that are plotted from such records. Pure.
 
-The dashboard, the public page, the Python API and the model card all read these, so that their figures agree. A run can
-continue under a changed recipe, a successor, whose record carries the earlier curves. The lineage is the first recipe with
-all its successors.
+The dashboard, the public page, the Python API and the model card all use these, so that their figures agree. A run can
+continue under a changed recipe, a successor. The lineage is the first recipe with all its successors.
 """
 
 import math
 from collections.abc import Iterable, Mapping
+from typing import Annotated
+
+from msgspec import Meta
 
 from p2prl.core.lineage import Lineage
-from p2prl.evaluation.results import Evaluations, Score
-from p2prl.records import Manifest
+from p2prl.evaluation.results import JUDGED_FROM, MAX_VALUE, Score, score_in
+from p2prl.records import MAX_METRICS, Count, Hash, Manifest, Name, Version, Wire
 from p2prl.step_records import FUNCTION_EVAL, FUNCTION_REWARD
 from p2prl.telemetry.figures import STEP_METRICS
 from p2prl.telemetry.status import Change, finite
@@ -20,53 +22,69 @@ MAX_ROWS = 256
 MAX_SETS = 4  # extra test sets in a recipe
 Rows = dict[int, dict[str, float]]  # values by step and name
 Columns = dict[str, list[float | None]]  # one value for each step of the column "t"
+Metrics = Annotated[dict[Name, float], Meta(max_length=3 * MAX_METRICS)]
+SCORE_PREFIX = "eval_"
 
 
-def rows_of(manifest: Manifest) -> Rows:
-    """Return the values of a version's step, and the held-out rewards that it reports for earlier steps."""
+class StepRecord(Wire, frozen=True):
+    """What remains of a version once its manifest is pruned. `score` has the metrics of its own evaluation, if any."""
+
+    step: Count
+    version: Version | None = None
+    manifest_id: Annotated[bytes, Meta(max_length=32)] = b""
+    metrics: Metrics = {}
+    score: Metrics = {}
+
+
+def record_of(manifest_id: Hash, manifest: Manifest) -> StepRecord:
     row = step_row(manifest)
-    metrics = row.metrics
+    metrics = {
+        name: value for name, value in row.metrics.items() if name == JUDGED_FROM or not name.startswith(SCORE_PREFIX)
+    }
+    metrics |= {"at": row.at, "groups": float(row.num_groups)}
+    if row.reward_mean is not None:
+        metrics["reward"] = row.reward_mean
+    return StepRecord(row.step, manifest.version, manifest_id, finite(metrics))
+
+
+def reported_score(manifest: Manifest) -> dict[str, float]:
+    """Return the metrics in which a manifest reports the evaluation of an earlier version."""
+    return bounded({name: value for name, value in manifest.metrics.items() if name.startswith(SCORE_PREFIX)})
+
+
+def bounded(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Leave out a peer's values that can't be computed with."""
+    return {name: value for name, value in metrics.items() if abs(value) <= MAX_VALUE}
+
+
+def figures_of(record: StepRecord) -> dict[str, float]:
+    """Return the plotted values of a step."""
+    metrics = record.metrics
     values = {name: metrics[metric] for name, metric in STEP_METRICS.items() if metric in metrics}
     values |= {name: value for name, value in metrics.items() if name.startswith(FUNCTION_REWARD)}
-    values["at"] = row.at
-    if row.reward_mean is not None:
-        values["reward"] = row.reward_mean
-    if "equal_reward_groups" in metrics and row.num_groups:
-        values["no_signal_fraction"] = metrics["equal_reward_groups"] / row.num_groups
-    evaluations = Evaluations(MAX_SETS)
-    evaluations.read(metrics)
-    return merged([{row.step: finite(values)}, held_out(evaluations, row.step)])
+    values |= {name: metrics[name] for name in ("at", "reward") if name in metrics}
+    if "equal_reward_groups" in metrics and metrics.get("groups", 0) >= 1:
+        values["no_signal_fraction"] = metrics["equal_reward_groups"] / metrics["groups"]
+    if record.score and (score := score_in(record.score, MAX_SETS)):
+        values |= _score_figures(score)
+    if "eval_average" in record.score:
+        values["eval_average"] = record.score["eval_average"]
+    return values
 
 
-def held_out(evaluations: Evaluations, head: int, start: int | None = None) -> Rows:
-    """Return the newest evaluation up to the step `head`, and with `start` that of the chain's base."""
-    scores = {} if start is None or evaluations.base is None else {start: evaluations.base}
-    if (newest := evaluations.newest) and 0 <= newest.step <= head:
-        scores[newest.step] = newest.score
-    rows = score_rows(scores)
-    if newest and newest.step in rows and evaluations.average is not None:
-        rows[newest.step]["eval_average"] = evaluations.average
-    return rows
-
-
-def score_rows(scores: Mapping[int, Score]) -> Rows:
-    """Return the values of evaluations by step. Of one that lost most of its completions, only that share is given."""
-    rows: Rows = {}
-    for step, score in scores.items():
-        rows[step] = {"eval_unscored": score.unscored} if score.unscored else {}
-        if not score.is_reliable():
-            continue
-        rows[step]["eval_reward"] = score.reward
-        rows[step] |= {"eval_error": score.error} if score.error else {}
-        rows[step] |= {FUNCTION_EVAL + name: mean for name, mean in score.functions.items()}
-        rows[step] |= {
-            f"eval_set_{number}": reward for number, reward in enumerate(score.sets, 1) if reward is not None
-        }
-    return rows
+def _score_figures(score: Score) -> dict[str, float]:
+    """Of an evaluation that lost most of its completions, only that share is given."""
+    values = {"eval_unscored": score.unscored} if score.unscored else {}
+    if score.is_reliable():
+        values["eval_reward"] = score.reward
+        values |= {"eval_error": score.error} if score.error else {}
+        values |= {FUNCTION_EVAL + name: mean for name, mean in score.functions.items()}
+        values |= {f"eval_set_{number}": reward for number, reward in enumerate(score.sets, 1) if reward is not None}
+    return values
 
 
 def merged(parts: Iterable[Rows]) -> Rows:
-    """Join rows in the order of their steps. Later parts win: later versions know the scores of more nodes."""
+    """Join rows in the order of their steps. Later parts win."""
     rows: Rows = {}
     for part in parts:
         for step, values in part.items():

@@ -72,7 +72,7 @@ class Evaluator:
         self._versions = versions
         self._store = store
         self._leadership = leadership
-        self._best = BestKeeper(context, versions, store)
+        self.best = BestKeeper(context, versions, store)
         self._scheduled = (versions.head.step if versions.is_finished else 0, context.now())  # a step, and since when
         self._least_unscored = 1.0  # in this node's cross-checks
         store.scores.on_move = self._moved
@@ -83,7 +83,7 @@ class Evaluator:
         if scores.every and not scores.is_last(version) and version.step != self._scheduled[0]:
             self._scheduled = (version.step, self._context.now())
             self._warn_if_nobody_scores()
-        self._best.moved(version)
+        self.best.moved(version)
 
     def _warn_if_nobody_scores(self) -> None:
         context = self._context
@@ -155,7 +155,7 @@ class Evaluator:
 
     def averaged(self, step: int, reward: float) -> None:
         """Record the reward of the averaged weights from `average`."""
-        self._store.results.take_average(step, reward)
+        self._store.take_average(step, reward)
 
     @property
     def _is_validator(self) -> bool:
@@ -203,7 +203,9 @@ class Evaluator:
         """
         scores = self._store.scores
         step = head.version.step
-        if not (self._is_validator and self._versions.tree.is_valid(head.manifest_id)):
+        if not (
+            self._is_validator and self._versions.tree.is_valid(head.manifest_id) and self._is_on_chain(head.version)
+        ):
             return
         # Only this node's own losses count as usual: a leader could claim to have none.
         self._least_unscored = min(self._least_unscored, score.unscored)
@@ -218,6 +220,8 @@ class Evaluator:
 
     async def report(self, version: Version, score: Score) -> None:
         """Record the score of a finished evaluation, and send it to the leader."""
+        if not self._is_on_chain(version):  # Another branch has won meanwhile.
+            return
         self._record(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader) and self._shares_judge(leader):
             set_rewards = (reward for reward in score.sets if reward is not None)
@@ -234,6 +238,10 @@ class Evaluator:
                 await self._context.transport.call(leader, METHOD, codec.encode(report))
             except PeerError as error:
                 self._context.log.blame(error, leader)
+
+    def _is_on_chain(self, version: Version) -> bool:
+        tree = self._versions.tree
+        return tree.is_on_chain(self._versions.head_id, tree.find(version) or b"")
 
     def _shares_judge(self, leader: str) -> bool:
         """Whether this node's scores may be mixed with the leader's. One without an engine has none of its own."""
@@ -253,12 +261,9 @@ class Evaluator:
             raise BadRecord(f"sent a score that is not between {low:g} and {high:g}", peer=peer)
         if not self._can_score(peer):
             return b""
-        tree = self._versions.tree
-        manifest_id = tree.find(report.version)
-        is_on_chain = manifest_id is not None and tree.is_on_chain(self._versions.head_id, manifest_id)
         is_due = bool(self._store.scores.every) and not self._store.scores.is_last(report.version)
         if (
-            is_on_chain
+            self._is_on_chain(report.version)
             and is_due
             and not self._context.trust.standing(peer).is_new
             and not self._context.trust.standing(peer).is_quarantined
@@ -279,4 +284,4 @@ class Evaluator:
         functions = {name: mean for name, mean in score.functions.items() if name in recipe.reward.functions}
         errors = {name: error for name, error in score.function_errors.items() if name and name == recipe.eval.best_by}
         self._store.take(peer, version.step, replace(score, functions=functions, function_errors=errors))
-        self._best.update(version)
+        self.best.update(version)

@@ -117,23 +117,18 @@ class Evaluations:
 
     def metrics(self, me: str = "") -> dict[str, float]:
         """Return what a manifest says about the newest evaluation; `eval_own` is what `me` measured itself."""
-        judged_from = {JUDGED_FROM: float(self.judged_from)} if self.judged_from else {}
+        judge = {JUDGED_FROM: float(self.judged_from)} if self.judged_from else {}
         if self.newest is None:
-            return judged_from
+            return judge
         # Validators hold the leader to this figure.
         vouches = me in self._scores and self._scores[me].is_reliable(self.usually_unscored)
         own = {"eval_own": self._scores[me].reward} if vouches else {}
         return {
-            **_rewards("eval_reward", self.newest.score),
-            "eval_error": self.newest.score.error,
-            "eval_step": float(self.newest.step),
+            **score_metrics(self.newest.step, self.newest.score),
             "eval_nodes": float(self.newest.num_nodes),
             "eval_spread": self.newest.spread,
-            **{FUNCTION_EVAL + name: mean for name, mean in self.newest.score.functions.items()},
-            **{FUNCTION_ERROR + name: error for name, error in self.newest.score.function_errors.items()},
             **own,
-            **judged_from,
-            **({"eval_unscored": self.newest.score.unscored} if self.newest.score.unscored else {}),
+            **judge,
             **({} if self.average is None else {"eval_average": self.average}),
             **(_rewards("eval_base", self.base) if self.base else {}),
         }
@@ -141,7 +136,7 @@ class Evaluations:
     def read(self, metrics: Mapping[str, float]) -> None:
         """Adopt the evaluation results in another learner's manifest."""
         finite = {name: value for name, value in metrics.items() if abs(value) <= MAX_VALUE}
-        self.change_judge(_judged_from(metrics))
+        self.change_judge(judged_from(metrics))
         numbers = range(1, self.num_sets + 1)
         if "eval_base" in finite:
             self.base = Score(finite["eval_base"], sets=tuple(finite.get(f"eval_base_{number}") for number in numbers))
@@ -162,6 +157,25 @@ class Evaluations:
             self.newest = Evaluation(step, score, int(finite.get("eval_nodes", 1)), finite.get("eval_spread", 0.0))
 
 
+def score_metrics(step: int, score: Score) -> dict[str, float]:
+    """Return a version's score as the metrics of a manifest."""
+    return {
+        **_rewards("eval_reward", score),
+        "eval_error": score.error,
+        "eval_step": float(step),
+        **{FUNCTION_EVAL + name: mean for name, mean in score.functions.items()},
+        **{FUNCTION_ERROR + name: error for name, error in score.function_errors.items()},
+        **({"eval_unscored": score.unscored} if score.unscored else {}),
+    }
+
+
+def score_in(metrics: Mapping[str, float], num_sets: int = 0) -> Score | None:
+    """The inverse of `score_metrics`."""
+    published = Evaluations(num_sets)
+    published.read(metrics)
+    return published.newest and published.newest.score
+
+
 def _medians(by_node: Sequence[Mapping[str, float]]) -> dict[str, float]:
     names = dict.fromkeys(name for values in by_node for name in values)
     return {name: median(values[name] for values in by_node if name in values) for name in names}
@@ -172,7 +186,7 @@ def _by_function(metrics: Mapping[str, float], prefix: str) -> dict[str, float]:
     return dict(named[:MAX_REWARD_FUNCTIONS])
 
 
-def _judged_from(metrics: Mapping[str, float]) -> int:
+def judged_from(metrics: Mapping[str, float]) -> int:
     step = metrics.get(JUDGED_FROM, 0.0)
     return int(step) if 0 <= step <= 2**40 else 0
 

@@ -178,6 +178,12 @@ class Scores:
         self._measured.clear()
         self._published.clear()
 
+    def forget_after(self, fork_step: int) -> None:
+        """Drop the scores of a lost branch, so that they are not compared with those of other weights."""
+        for table in (self._private, self._measured, self._published):
+            for step in [step for step in table if step > fork_step]:
+                del table[step]
+
     def _has_collapsed(self, evaluation: Measurement, best_reward: float) -> bool:
         """Whether a score is below half of the best one, by more than chance."""
         scaled = self._scaled(evaluation)

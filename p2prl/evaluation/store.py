@@ -5,27 +5,33 @@ manifests that this node publishes.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from p2prl.core.context import NodeContext
-from p2prl.evaluation.best import UNSCORED, Best, find_best, find_kept, find_unsaved
-from p2prl.evaluation.history import History, read_history, write_history
-from p2prl.evaluation.ranking import Run, best_trained, comparable_scores, deciding_scores
-from p2prl.evaluation.results import JUDGED_FROM, Evaluation, Evaluations, Score, published_scores
+from p2prl.errors import StoreError
+from p2prl.evaluation.best import UNSCORED, Best, find_kept, find_unsaved
+from p2prl.evaluation.curve_table import CurveRow, Source
+from p2prl.evaluation.curve_writer import CurveWriter
+from p2prl.evaluation.history import History
+from p2prl.evaluation.ranking import comparable_scores, deciding_scores
+from p2prl.evaluation.results import JUDGED_FROM, Evaluation, Evaluations, Score, score_in, score_metrics
+from p2prl.evaluation.run_curves import RunCurves, Stage, earlier_stages
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.eval_samples import forget_evaluated
 from p2prl.records import Hash, Manifest
 from p2prl.runtime.codec import ZERO_HASH
+from p2prl.runtime.database import Database
 from p2prl.versions.store import HeadMove, Pins, Versions
 
 
 class EvaluationStore:
     """`results` are the swarm's held-out rewards. `scores` are this node's own, against which it checks the leader's.
 
-    `history` has the results of this recipe's earlier versions too, and `ranked` all of the run that can be compared.
+    `table` has the results of all this recipe's versions. `history` is a sample of the verified ones, and `ranked` adds those
+    of earlier recipes that can be compared.
     """
 
-    def __init__(self, context: NodeContext, versions: Versions) -> None:
+    def __init__(self, context: NodeContext, database: Database, versions: Versions) -> None:
         self._context = context
         self._me = context.me
         self._versions = versions
@@ -43,65 +49,113 @@ class EvaluationStore:
         if (head := versions.manifest(versions.head_id)) is not None:
             self.results.read(head.metrics)
         self.is_evaluating = False  # whether this node's engine is at work on an evaluation
-        self.earlier = _earlier_recipes(context)
+        self.table = CurveWriter(database, context.recipe, context.me)
+        self.earlier = earlier_stages(context.lineage, lambda recipe: self.table.of(recipe.swarm_id))
+        self._earlier_scores = [(stage.recipe, stage.history(self._kept_steps(stage))) for stage in self.earlier]
+        self.is_up_to_date = False  # Whether the table has the head, which a failing disk prevents.
+        self._recorded_to = start  # Up to this step, the table describes the head's chain in any case.
+        self._history_of: object = None
+        self.history = History()
         self.ranked: list[Measurement] = []
-        self.history = self._restored_history()
+        self._record({})
         last = max(self.history.scores, default=-1)
         if last > (self.results.newest.step if self.results.newest else start):
             self.results.newest = Evaluation(last, self.history.scores[last])
-        self._remember({})
         versions.subscribe(self._head_moved)
         versions.set_hooks(pins=self._pins, metrics=self._metrics)
 
     def _last_step(self) -> int:
         return self._versions.head.step if self._versions.is_finished else self._context.recipe.learner.last_version
 
-    def _restored_history(self) -> History:
-        manifests = [manifest for _, manifest in self._versions.history()][::-1]
-        history = History(read_history(self._context.home).scores, self.results.judged_from)
-        history = history.filled_from(published_scores(manifests, self.results.num_sets))
-        history = history.with_kept(find_best(self._states), self._context.recipe.eval.best_by)
-        return history.up_to(self._versions.head.step)
-
     def take(self, peer: str, step: int, score: Score) -> None:
-        """Count one node's score of a version."""
+        """Count one node's score of the head's ancestor at a step."""
         self.results.take(peer, step, score, self._versions.head.step)
         newest = self.results.newest
         if newest is not None and newest.step == step:
-            self._remember({step: newest.score})
-        elif peer == self._me and step not in self.history.scores:  # a quicker node has scored a later version
-            self._remember({step: score})
+            self._record({step: self.results.metrics(self._me)})
+        elif peer == self._me and not self.table.get(step).score_source:  # a quicker node has scored a later version
+            self._record({step: score_metrics(step, score)})
+
+    def take_average(self, step: int, reward: float) -> None:
+        """Note the reward of the mean weights up to a step."""
+        self.results.take_average(step, reward)
+        if self.results.newest is not None and self.results.newest.step == step:
+            self._record({step: self.results.metrics(self._me)})
 
     def take_last(self, metrics: Mapping[str, float]) -> None:
         """Adopt the leader's results, if they are those of the head."""
         if metrics.get("eval_step") == self._versions.head.step:
             self.results.read({**metrics, JUDGED_FROM: self.results.judged_from})
             newest = self.results.newest
-            self._remember({newest.step: newest.score} if newest else {})
+            self._record({newest.step: self.results.metrics()} if newest else {})
             self.scores.on_move(self._versions.head)
 
-    def _remember(self, scores: Mapping[int, Score], valid_to: int | None = None) -> None:
-        """Add scores to the history, after dropping those beyond the step `valid_to`."""
-        recipe = self._context.recipe
-        known = self.history if valid_to is None else self.history.up_to(valid_to)
-        history = History({**known.scores, **scores}, self.results.judged_from)
-        if self.results.base is not None:
-            history = history.filled_from({recipe.start.step: self.results.base})
-        history = history.up_to(self._versions.head.step)
-        if history == self.history and self.ranked:
-            return
-        best = best_trained(deciding_scores(recipe, history).values())
-        needed = [kept.version.step for kept in find_kept(self._states)] + ([best.step] if best else [])
-        history = history.thinned(needed)
-        if history != self.history:
-            write_history(self._context.home, history)
-        self.history = history
-        self.results.usually_unscored = history.usually_unscored
-        self.ranked = comparable_scores([(recipe, history), *self.earlier])
+    def reconsider(self) -> None:
+        """Choose the best version again, after the learners have confirmed a row of the table."""
+        self._record({})
+        self.scores.on_move(self._versions.head)
 
-    def read_unsaved_best(self) -> None:
-        """Look again which of the versions that are kept for their reward have no full copy."""
-        self.unsaved_best = find_unsaved(self._states)
+    def _record(self, scores: Mapping[int, Mapping[str, float]], *, is_reset: bool = False) -> None:
+        """Bring the table up to the head, add scores, and read the history from it."""
+        table = self.table
+        versions = self._versions
+        self.is_up_to_date = False
+        try:
+            self._recorded_to, branch = table.missing(versions.stored_history(versions.head_id))
+            if branch or is_reset:  # A head that only lacks its weights usually comes back.
+                table.follow(self._recorded_to, branch)
+            self._recorded_to = versions.head.step
+            self.is_up_to_date = True
+            for step, metrics in scores.items():
+                if versions.base.step <= step <= versions.head.step:
+                    table.set_score(step, metrics)
+            if self.results.base is not None:
+                table.set_first_score(versions.base.step, self.results.base)
+        except StoreError as error:  # The next version repeats this, and a failing disk has a notice of its own.
+            self._context.log.debug("the curves are not saved", why=str(error)[:200])
+        state = table.num_breaks, table.num_score_changes, self.results.judged_from
+        if state != self._history_of or not self.is_up_to_date:
+            self._history_of = state if self.is_up_to_date else None
+            self._read_history()
+
+    def _read_history(self) -> None:
+        stage = self.curves().stages[0]
+        scores = stage.history(self._kept_steps(stage)).scores
+        self.history = History(scores, self.results.judged_from).up_to(stage.last)
+        self.results.usually_unscored = self.history.usually_unscored
+        self.ranked = comparable_scores([(stage.recipe, self.history), *self._earlier_scores])
+
+    def _kept_steps(self, stage: Stage) -> list[int]:
+        return [kept.version.step for kept in find_kept(self._context.home.of(stage.table.swarm).states)]
+
+    def curves(self) -> RunCurves:
+        own = Stage(self._context.recipe, self.table, self._recorded_to)
+        return RunCurves([own, *self.earlier], self._context.lineage)
+
+    def deciding_score(self, step: int) -> float | None:
+        """Return the figure by which the head's ancestor at a step competes for the best version, if it does."""
+        row = self.table.get(step)
+        score = score_in(row.record.score)
+        if score is None or row.score_source != Source.VERIFIED:
+            return None
+        history = History({**self.history.scores, step: score}, self.history.judged_from)
+        return row.rank if step in history.up_to(step).reliable() else None
+
+    def reported_peaks(self) -> list[CurveRow]:
+        """Return a few rows whose unverified scores would beat all of this recipe's trained versions."""
+        first = max(self._versions.base.step + 1, self.history.judged_from)
+        verified = deciding_scores(self._context.recipe, self.history).values()
+        best = max((score.reward for score in verified if score.step >= first), default=-math.inf)
+        return [
+            row for row in self.table.highest(first, self._recorded_to, Source.REPORTED) if (row.rank or 0.0) > best
+        ]
+
+    def read_kept(self) -> None:
+        """Look again at the versions that are kept for their reward."""
+        kept = find_kept(self._states)
+        self.unsaved_best = [best for best in kept if not best.is_saved]
+        if any(best.reward != UNSCORED and best.version.step not in self.history.scores for best in kept):
+            self._read_history()
 
     def _metrics(self) -> dict[str, float]:
         """Return the results for the manifest of the step after the head."""
@@ -121,29 +175,26 @@ class EvaluationStore:
         )
 
     def _head_moved(self, move: HeadMove) -> None:
-        if move.is_reset:
-            self._forget_taken_back(move)
+        if move.is_switch:
+            self._history_of = None
+            self._forget_after(move.fork_step)
+            self.results.read(move.head.metrics if move.head else {})
         if move.head is not None and move.head.learner != self._me:
             self._read(move.head)
-        if self.scores.every and (move.branch or move.is_reset):
-            self._remember_branch(move.branch)
+        if move.branch or move.is_switch:
+            self._record({}, is_reset=move.is_reset)
+        if move.is_switch:
+            self.scores.on_move(self._versions.head)
         self.scores.end_at(self._last_step())
         for manifest_id in move.branch:
             self.scores.moved(self._head(manifest_id), self._head(self._versions.tree.link(manifest_id).parent_id))
 
-    def _remember_branch(self, branch: Sequence[Hash]) -> None:
-        """Take the scores that other learners' manifests report, and drop those of the versions that these replace."""
-        versions = self._versions
-        manifests = [each for each in map(versions.manifest, branch) if each and each.learner != self._me]
-        fork = self._head(versions.tree.link(branch[0]).parent_id).version if branch else versions.head
-        self._remember(published_scores(manifests, self.results.num_sets), valid_to=fork.step)
-
-    def _forget_taken_back(self, move: HeadMove) -> None:
-        """Drop the scores, the completions and the best version of a branch that a roster has made invalid."""
-        self.results.forget_newest()
-        self.results.read(move.head.metrics if move.head else {})
-        forget_evaluated(self._evaluated, self._versions.head.step - len(move.branch))
-        self.scores.on_move(self._versions.head)
+    def _forget_after(self, fork_step: int) -> None:
+        """Drop the scores and completions of a branch that the head has left, since other versions have its steps now."""
+        if self.results.newest is not None and self.results.newest.step > fork_step:
+            self.results.forget_newest()
+        self.scores.forget_after(fork_step)
+        forget_evaluated(self._evaluated, fork_step)
 
     def _read(self, manifest: Manifest) -> None:
         self.results.read(manifest.metrics)
@@ -156,14 +207,3 @@ class EvaluationStore:
     def _head(self, manifest_id: Hash) -> Head:
         link = self._versions.tree.link(manifest_id)
         return Head(manifest_id, link.version, link.learner)
-
-
-def _earlier_recipes(context: NodeContext) -> Run:
-    """Return the recipes that trained this one's first version, with what this home knows of their scores."""
-    run = []
-    recipe = context.recipe
-    while recipe.is_successor and (known := context.lineage.recipe_of(bytes.fromhex(recipe.parent.origin))):
-        recipe, _ = known
-        home = context.home.of(recipe.swarm_id)
-        run.append((recipe, read_history(home).with_kept(find_best(home.states), recipe.eval.best_by)))
-    return run

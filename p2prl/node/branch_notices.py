@@ -19,6 +19,7 @@ FRIENDS_AWAY = "friends_away"
 POLL_S = 5.0
 ALONE_S = 30.0
 EXPIRE_EVERY_S = 3600.0
+LOCATE_S = 60.0  # Within this time, peers' curves usually show how many versions an absence has really cost.
 STAY_ONLINE = "one node that stays online prevents this, even a small one with --role relay"
 
 
@@ -31,6 +32,11 @@ def num_left_behind(own: Iterable[tuple[int, Hash]], start_step: int, ancestors:
             break
         num_versions += 1
     return num_versions
+
+
+def is_news(branch: DroppedBranch, now: float) -> bool:
+    age_s = now - branch.dropped_at
+    return age_s < DAY_S and (branch.is_exact or (abs(age_s) >= LOCATE_S and not branch.is_unlikely))
 
 
 class BranchNotices:
@@ -57,7 +63,7 @@ class BranchNotices:
 
     def _show_dropped(self) -> None:
         context = self._context
-        recent = [each for each in self._stores.versions.dropped.branches if context.unix() - each.dropped_at < DAY_S]
+        recent = [each for each in self._stores.versions.dropped.branches if is_news(each, context.unix())]
         if not recent:
             context.log.clear(DROPPED)
             return
@@ -75,6 +81,8 @@ class BranchNotices:
         if not branch.rival:
             who = "founder or learners" if rosters.founder else "owner"
             return f"the swarm's {who} chose another version to go on from"
+        if branch.rival == self._context.me and self._stores.versions.lost:
+            return "it had to go on from an older version after its files were damaged"
         name = self._stores.peers.name_of(branch.rival)
         cause = f"{name} trained on at least as many groups while the two were apart, and only one branch can stay"
         return cause if rosters.founder else f"{cause}; {STAY_ONLINE}"

@@ -15,10 +15,9 @@ from p2prl.groups.samples import SampleReader
 from p2prl.node import status as snapshot
 from p2prl.node.achievement import most_improved
 from p2prl.node.credit import Credits
-from p2prl.node.curve import Curve
+from p2prl.node.curve import plotted
 from p2prl.node.peer_rows import peer_rows
 from p2prl.node.run_rows import run_rows
-from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.node.stores import Stores
 from p2prl.node.usage import UsageMeter
 from p2prl.peers.cards import swarm_card
@@ -41,9 +40,9 @@ class Control:
         self.stop = stop
         self._series = figures.Series()
         self._credits = Credits(
-            stores.versions, stores.context.me, stores.context.home.own_manifests, self._earlier_swarms
+            stores.evaluation.table,
+            [link.parent.swarm_id for link in stores.context.lineage.path_to(stores.context.swarm)],
         )
-        self._curve = Curve(stores.versions, stores.context.lineage, stores.evaluation)
         self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # when this node first saw each step, and the step
         self._usage = UsageMeter()
         self._searching = asyncio.Lock()
@@ -60,14 +59,6 @@ class Control:
         self.check_swarm: Callable[[str], object] = str  # raises ConfigError for one that nobody could join
         self.next_swarm = ""  # the one to join after this node's end
 
-    def _earlier_swarms(self) -> list[StoredVersions]:
-        """Return the stored versions of the recipes that this run had before the current one."""
-        context = self._context
-        return [
-            versions_of(context.home, link.parent, link.record.parent)
-            for link in context.lineage.path_to(context.swarm)
-        ]
-
     def record(self, current: status.Status) -> None:
         """Add a row to the time series."""
         self._series.record(self._context.unix(), figures.values(current))
@@ -79,7 +70,8 @@ class Control:
         return self._series.columns(names, self._context.unix() - since_s, points)
 
     async def curve(self) -> dict[str, list[float | None]]:
-        return await self._curve.columns()
+        evaluation = self._stores.evaluation
+        return await asyncio.to_thread(plotted, evaluation.curves(), evaluation.results.base)
 
     def changes(self) -> tuple[status.Change, ...]:
         return recipe_changes(self._context.lineage)

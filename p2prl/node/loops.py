@@ -16,6 +16,8 @@ from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, Ports
 from p2prl.core.supervisor import Supervisor, end_tasks
 from p2prl.errors import P2prlError, PreflightFailed
+from p2prl.evaluation.best_exchange import BestExchange
+from p2prl.evaluation.curve_exchange import CurveExchange
 from p2prl.evaluation.evaluator import Evaluator
 from p2prl.evaluation.judge_check import JudgeCheck
 from p2prl.evaluation.last_score import LastScore
@@ -156,6 +158,7 @@ class Loops:
         # A node without an engine needs it too, to take the scores of others.
         evaluator = Evaluator(context, peers, versions, leadership, self._stores.evaluation)
         self.evaluator = evaluator
+        self._start_catching_up(evaluator)
         if context.recipe.eval.prompts and context.recipe.learner.last_version:
             supervisor.start("last_score", LastScore(context, versions, leadership, self._stores.evaluation).run)
         if context.generates:
@@ -182,6 +185,17 @@ class Loops:
             supervisor.start("cards", CardExchange(context, peers).run)  # signed listings of public swarms
         supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
+
+    def _start_catching_up(self, evaluator: Evaluator) -> None:
+        """Start the loops that fetch the curves and the best version which this node has missed."""
+        stores = self._stores
+        shared = (stores.context, stores.peers, stores.versions, stores.evaluation)
+        curves = CurveExchange(*shared)
+        self.supervisor.start("curves", curves.run)
+        if stores.context.recipe.eval.prompts:
+            best = BestExchange(*shared, curves, evaluator.best, self.follower.weights)
+            self.supervisor.start("best", best.run)
+            self.supervisor.start("best_offers", best.prepare_offers)
 
     def _warn_of_uploads(self, error: P2prlError) -> None:
         event = "after a failure, the base model no longer stays on the GPU, so versions take a little longer"

@@ -18,6 +18,7 @@ from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, HubUnreachable, P2prlError, StoreError
 from p2prl.evaluation.curves import recipe_changes
 from p2prl.models.shape import find_shape
+from p2prl.node.curve import MAX_POINTS
 from p2prl.node.stored_versions import versions_of
 from p2prl.peers.cards import Cards
 from p2prl.peers.invites import Invite, invite_text
@@ -122,7 +123,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
     card = listed.card
     versions = versions_of(home, recipe, "")
     chain = versions.chain  # the signed record (manifest) of each version, oldest first
-    rows = versions.curves()
+    rows = versions.curves(most=MAX_POINTS)
     ranked = sorted(nodes.named, key=lambda node: -node.run_groups)
     last = f", the last one on {time_text(chain[-1].published_at)}" if chain else ""
     return Swarm(

@@ -36,7 +36,7 @@ def _with_results(row: RunRow, versions: StoredVersions) -> RunRow:
     with suppress(StoreError):  # no version here has a score
         best_step, best_score = versions.best()
         row = replace(row, best_step=best_step, best_score=best_score)
-    columns = curves.columns(curves.thinned(versions.curves()))
+    columns = curves.columns(versions.curves(most=curves.MAX_ROWS // 2))
     return replace(
         row,
         step=versions.head.step,

@@ -410,12 +410,10 @@ def best_here(stores: Stores, rows: Iterable[status.VersionRow]) -> tuple[str, f
     context = stores.context
     scores = {score.step: score.reward for score in stores.evaluation.ranked}
     kept = []
-    last_step = stores.versions.head.step
-    for recipe in (context.recipe, *(recipe for recipe, _ in stores.evaluation.earlier)):
-        best = find_best(context.home.of(recipe.swarm_id).states)
-        if best is not None and best.version.step <= last_step and best.version.step in scores:
+    for stage in stores.evaluation.curves().stages:
+        best = find_best(context.home.of(stage.table.swarm).states)
+        if best and best.version.step <= stage.last and best.version.step in scores and stage.table.has(best.version):
             kept.append(best._replace(reward=scores[best.version.step]))
-        last_step = recipe.start.step
     ranked = (msgspec.structs.replace(row, reward=scores.get(row.step)) for row in rows)
     return best_on_disk(ranked, stores.versions.base.step, max(kept, default=None))
 

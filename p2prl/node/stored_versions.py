@@ -14,6 +14,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
@@ -22,20 +23,22 @@ from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
 from p2prl.core.runs import find_run
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
-from p2prl.evaluation import curves, ranking
+from p2prl.evaluation import ranking
 from p2prl.evaluation.best import Best, find_best
 from p2prl.evaluation.conditions import reward_step
 from p2prl.evaluation.cross_check import OPINIONS, Opinion, stop_of
+from p2prl.evaluation.curve_table import CurveTable, Query
+from p2prl.evaluation.curve_writer import CurveWriter, Link, is_imported
 from p2prl.evaluation.curves import Rows
-from p2prl.evaluation.history import History, read_history
-from p2prl.evaluation.results import Evaluations, published_scores
+from p2prl.evaluation.history import History
+from p2prl.evaluation.run_curves import RunCurves, Stage, earlier_stages
 from p2prl.evaluation.scores import Measurement
 from p2prl.founder_code.consent import reads_trainer_state
 from p2prl.recipe import Recipe
 from p2prl.records import Hash, Manifest, Roster, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock
-from p2prl.runtime.database import swarm_key
+from p2prl.runtime.database import MEMORY, Database, swarm_key
 from p2prl.runtime.memory_files import memory_files_of
 from p2prl.runtime.paths import Home
 from p2prl.versions.chain.credit import Credit, credit_of, read_pruned_manifests
@@ -77,7 +80,10 @@ class StoredVersions:
         """Return the chain of a dropped branch. Raises StoreError."""
         shared = (each for each in self.chain if each.version.step <= branch.fork_step)
         by_step = {each.version.step: each for each in (*shared, *read_manifests(self.home, branch))}
-        return replace(self, chain=tuple(by_step[step] for step in sorted(by_step)), ids={}, fork_step=branch.fork_step)
+        ids = {step: manifest_id for step, manifest_id in self.ids.items() if step <= branch.fork_step}
+        return replace(
+            self, chain=tuple(by_step[step] for step in sorted(by_step)), ids=ids, fork_step=branch.fork_step
+        )
 
     def has_manifest(self, manifest_id: Hash) -> bool:
         """Whether this is a version of the swarm, on any branch."""
@@ -139,7 +145,7 @@ class StoredVersions:
             return holder.version(step)
         if step == self.base.step:
             return self.base
-        if (best := self.kept_best()) and best.version.step == step:
+        if step not in self.ids and (best := self.kept_best()) and best.version.step == step:
             return best.version
         if step > self.head.step:
             raise ConfigError(f"there is no version {step}: the newest here is {self.head.step}")
@@ -155,11 +161,8 @@ class StoredVersions:
     def progress(self, step: int) -> int:
         """Return a version's `Recipe.progress`, from the nearest manifest that is kept."""
         holder = self.swarm_containing(step)
-        counted = (
-            (each for each in holder.history() if each.version.step <= step)
-            if holder.recipe.learner.counts_rows
-            else ()
-        )
+        is_pruned = holder.recipe.learner.counts_rows and step not in holder.ids
+        counted = (each for each in (holder.history() if is_pruned else holder.chain) if each.version.step <= step)
         return holder.recipe.progress(step, max((each.num_groups for each in counted), default=0))
 
     def side_manifests(self) -> tuple[Manifest, ...]:
@@ -272,49 +275,60 @@ class StoredVersions:
         return steps
 
     def kept_best(self) -> Best | None:
-        """Return the version that the node keeps for its reward, unless it was taken back."""
+        """Return the version that the node keeps for its reward, unless it was taken back or its branch has lost."""
         best = find_best(self.home.states) if self.fork_step is None else None
-        if best is None or self.roster is None or (self.roster.go_on_from == codec.ZERO_HASH and self.chain):
-            return best
-        later = (manifest.version for manifest in self.chain if manifest.version.step >= best.version.step)
-        nearest = next(later, None)  # the best one's own manifest may have been pruned
-        return best if nearest and (nearest == best.version or nearest.step > best.version.step) else None
+        if best is None or (best.version.step > self.head.step and self.roster is not None):
+            return None
+        return best if self.curve_table.has(best.version) else None
 
-    def _published(self) -> Evaluations:
-        evaluations = Evaluations(len(self.recipe.eval.sets))
-        evaluations.read(self.chain[-1].metrics if self.chain else {})
-        return evaluations
+    def links(self) -> list[Link]:
+        return [(self.ids.get(manifest.version.step, b""), manifest) for manifest in self.chain]
+
+    @cached_property
+    def curve_table(self) -> CurveTable:
+        """The curves of this chain. If the stored ones are not, a copy in memory is changed as the node would change it."""
+        stored = stored_curves(self.home, self.recipe.swarm_id)
+        if stored is not None and (not self.chain or stored.has(self.head)):
+            return stored
+        table = CurveWriter(Database(MEMORY), self.recipe)
+        last_shared = self.head.step if self.fork_step is None else self.fork_step
+        links = self.links()
+        if stored is None:
+            table.import_older(self.home, [link for link in links if link[1].version.step <= last_shared])
+        else:
+            for row in stored.between(0, last_shared):
+                table.put(row)
+        table.follow(*table.missing(reversed(links)))
+        return table
+
+    @cached_property
+    def run_curves(self) -> RunCurves:
+        """The curves from the base model to the head, across all recipes of the lineage."""
+        lineage = Lineage(self.recipe, self.home)
+        origins = {each.recipe.swarm_id: each for each in self._origins}
+        earlier = earlier_stages(lineage, lambda recipe: origins[recipe.swarm_id].curve_table)
+        return RunCurves([Stage(self.recipe, self.curve_table, self.head.step), *earlier], lineage)
+
+    def curves(self, most: int = 0) -> Rows:
+        """Return the plotted values of all steps of the run, or of an even sample of about `most` steps."""
+        run = self.run_curves
+        return run.figures(run.sample(most) if most else run.all())
 
     def score_history(self) -> History:
-        """Return all that is known here of this recipe's evaluations."""
-        published = self._published()
-        history = History(read_history(self.home).scores, published.judged_from)
-        if self.fork_step is not None:
-            history = history.up_to(self.fork_step)
-        history = history.filled_from(published_scores(self.history(), published.num_sets))
-        history = history.filled_from({self.base.step: published.base} if published.base else {})
-        return history.with_kept(self.kept_best(), self.recipe.eval.best_by).up_to(self.head.step)
+        """Return a sample of this recipe's verified scores, which includes those of all versions that may be here."""
+        steps = [manifest.version.step for manifest in self.chain]
+        steps += [kept.version.step] if (kept := self.kept_best()) else []
+        return Stage(self.recipe, self.curve_table, self.head.step).history(steps)
 
     def scores(self) -> dict[int, float]:
-        """Return the rewards on held-out prompts, by step, as far as they are known here."""
+        """Return the rewards on held-out prompts of `score_history`, by step."""
         return {step: score.reward for step, score in self.score_history().reliable().items()}
-
-    def curves(self) -> Rows:
-        """Return the training curves from the base model to the head, across all recipes of the lineage."""
-        parts = [curves.inherited(Lineage(self.recipe, self.home)), self._own_curves()]
-        last_step = self.base.step
-        for origin in self._origins()[1:]:  # a successor's record has only a sample of their steps
-            parts.insert(0, {step: values for step, values in origin._own_curves().items() if step <= last_step})
-            last_step = min(last_step, origin.base.step)
-        return curves.merged(parts)
-
-    def _own_curves(self) -> Rows:
-        return curves.merged([*map(curves.rows_of, self.history()), curves.score_rows(self.score_history().scores)])
 
     def start_score(self) -> float | None:
         """Return the held-out reward of the version that the recipe starts from."""
         return self.scores().get(self.base.step)
 
+    @cached_property
     def _origins(self) -> list["StoredVersions"]:
         """Return these versions, then those of the swarm that trained their base, and so on."""
         swarms: list[StoredVersions] = [self]
@@ -324,15 +338,13 @@ class StoredVersions:
 
     def ranked(self) -> tuple[list[Measurement], set[int]]:
         """Return the run's comparable scores, and the steps of the head's ancestors whose weights are here."""
-        swarms = self._origins()
         here = {0, self.base.step}
-        last_step = self.head.step
-        for each in swarms:
+        stages = self.run_curves.stages
+        for each, stage in zip(self._origins, stages, strict=True):
             steps = each.steps_here()[1:] + ([each.base.step] if each.home.start.exists() else [])
             steps += [kept.version.step] if (kept := each.kept_best()) else []
-            here.update(step for step in steps if step <= last_step)
-            last_step = each.base.step
-        return ranking.comparable_scores([(each.recipe, each.score_history()) for each in swarms]), here
+            here.update(step for step in steps if step <= stage.last)
+        return ranking.comparable_scores([(stage.recipe, stage.history(here)) for stage in stages]), here
 
     def best(self) -> tuple[int, float]:
         """Return the step and the deciding score of the best trained version whose weights are here. Raises StoreError.
@@ -363,14 +375,15 @@ class StoredVersions:
         peak = ranking.best_trained(scores)
         if peak is not None and peak.reward > best:
             warnings.append(
-                f"version {peak.step} scored {peak.reward:.3f}, but its weights are not here; a learner may have them"
+                f"version {peak.step} scored {peak.reward:.3f}, but its weights are not here. The founder's node "
+                "fetches them while it runs beside a member that has them"
             )
         if first.step < self.base.step and self._has_schedule_moved():
             warnings.append(
                 "the reward code reads trainer_state, and the run's end has moved, so earlier scores may not be "
                 f"comparable. To check: p2prl eval RECIPE --version N --against {best_step}"
             )
-        kept = (each.kept_best() for each in self._origins()[1:])
+        kept = (each.kept_best() for each in self._origins[1:])
         left_out = [each.version.step for each in kept if each and each.version.step < first.step]
         if step := max(here.intersection(left_out), default=0):
             warnings.append(
@@ -380,7 +393,7 @@ class StoredVersions:
         return warnings
 
     def _has_schedule_moved(self) -> bool:
-        has_moved = len({reward_step(each.recipe) for each in self._origins()}) > 1
+        has_moved = len({reward_step(each.recipe) for each in self._origins}) > 1
         return has_moved and reads_trainer_state(self.recipe, self.home)
 
     def worse_than_best(self, step: int) -> str:
@@ -540,6 +553,20 @@ def _reading(database: Path) -> Iterator[sqlite3.Connection]:
         raise StoreError(
             f"can't read the store {database}: {error}; it may be corrupt or belong to another user"
         ) from None
+
+
+def _query_of(database: Path) -> Query:
+    def query(sql: str, values: Sequence[object]) -> list[tuple]:
+        with _reading(database) as connection:
+            return connection.execute(sql, values).fetchall()
+
+    return query
+
+
+def stored_curves(home: Home, swarm: bytes) -> CurveTable | None:
+    """Return a swarm's table of curves, unless its node has not run since a release before 0.8."""
+    query = _query_of(home.database)
+    return CurveTable(query, swarm) if home.database.is_file() and is_imported(query, swarm) else None
 
 
 def _verify_record(data: bytes, swarm: bytes) -> Manifest | PeerError:

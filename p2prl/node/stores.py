@@ -12,6 +12,7 @@ from p2prl.leadership.store import Leadership
 from p2prl.learner.checkpoints import drop_taken_back
 from p2prl.node.achievement import Achievement
 from p2prl.node.contributors import Contributors
+from p2prl.node.curve_migration import migrate_curves
 from p2prl.peers.store import Peers
 from p2prl.runtime.database import Database
 from p2prl.runtime.memory_files import MemoryFiles
@@ -46,7 +47,8 @@ def open_stores(
     restore(context, versions)
     leadership = Leadership(context, database, peers, versions)
     groups = Groups(context, database, versions)
-    evaluation = EvaluationStore(context, versions)
+    migrate_curves(context, database, versions)
+    evaluation = EvaluationStore(context, database, versions)
     # Whenever the newest version changes, credit the workers whose groups it was trained on.
     versions.subscribe(
         lambda move: context.trust.trained(move.workers, versions.head.step, move.fork_step if move.is_reset else None)

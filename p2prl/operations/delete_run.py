@@ -48,6 +48,7 @@ def _delete(home: Home, recipe: Recipe) -> None:
         for swarm in swarms:
             ManifestTable(database, swarm).clear()
             database.run("DELETE FROM groups WHERE swarm = ?", (swarm,))
+            database.run("DELETE FROM curves WHERE swarm = ?", (swarm,))
     for each in map(home.of, swarms):
         records = home.state.glob(f"*-{each.swarm}.*")  # scores, credit, contributors and what trackers have got
         folders = (*weight_folders(each), each.data, each.evaluated, each.archive, each.lineage)

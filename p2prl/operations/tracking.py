@@ -1,36 +1,71 @@
 """Decide what an experiment tracker gets of a run: the numbers of its curves, each once and at its own step.
 
-Scores arrive after later steps, and a run that goes back trains steps again. So the tracker's last step does not tell what it
-lacks, and a ledger has the scores and the times of the steps that were sent.
+Scores and the steps of an absence arrive after later steps, and a run that goes back trains steps again. So the tracker's
+last step does not tell what it lacks, and a ledger has the scores and the times of the steps that were sent.
 """
 
-from collections.abc import Mapping
+import heapq
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from operator import itemgetter
 from pathlib import Path
 
 import msgspec
 
 from p2prl.errors import StoreError
 from p2prl.evaluation import curves
-from p2prl.node.stored_versions import StoredVersions
-from p2prl.runtime.paths import replace_file
-from p2prl.telemetry.status import finite
+from p2prl.evaluation.curve_table import ALL_STEPS
+from p2prl.evaluation.run_curves import RunCurves, Stage
+from p2prl.node.stored_versions import stored_curves, versions_of
+from p2prl.recipe import Recipe
+from p2prl.runtime.paths import Home, replace_file
 
 TIME = "train/at"
 Values = Mapping[str, float]
 
 
-def tracked_rows(versions: StoredVersions) -> curves.Rows:
-    """Return the run's curves and its manifests' other metrics, prefixed with `train/` or `eval/`."""
-    parts: list[curves.Rows] = []
-    for manifest in versions.whole_run_history():
-        metrics = finite(manifest.metrics)
-        scores = {name: metrics.pop(name) for name in list(metrics) if name.startswith("eval_")}
-        parts.append({manifest.version.step: metrics | {"groups": float(len(manifest.group_ids))}})
-        if scored := [step for step, values in curves.rows_of(manifest).items() if "eval_reward" in values]:
-            parts.append({scored[0]: scores})
-    rows = curves.merged([*parts, versions.curves()])
-    return {step: {_tag(name): value for name, value in values.items()} for step, values in rows.items()}
+class NewRows:
+    """Reads a run's rows for a tracker: at first all of them, and then those that have been written since."""
+
+    def __init__(self, home: Home) -> None:
+        self._home = home
+        self._run: RunCurves | None = None
+        self._last_change = 0
+        self.last_step = 0
+
+    @property
+    def is_incremental(self) -> bool:
+        """A home that an older release wrote is read whole each time."""
+        return self._run is not None
+
+    def read(self, recipe: Recipe) -> Iterator[tuple[int, Values]]:
+        """Yield steps with all their metrics, prefixed with `train/` or `eval/`."""
+        table = stored_curves(self._home, recipe.swarm_id)
+        since = self._last_change
+        self._last_change = table.last_change() if table else 0
+        if table and self._run and self._run.stages[0].table.swarm == table.swarm:
+            steps = table.changed_steps(since)
+            newest = table.newest(ALL_STEPS)
+            self.last_step = newest.step if newest else recipe.start.step
+            run = RunCurves([Stage(recipe, table, ALL_STEPS), *self._run.stages[1:]], self._run.lineage)
+            rows = ((row.step, _values(row.record)) for row in run.at(steps))
+        else:
+            run = versions_of(self._home, recipe, "").run_curves
+            self._run = run if table else None
+            self.last_step = run.stages[0].last
+            sampled = curves.inherited(run.lineage)
+            for row in run.at(sampled):
+                del sampled[row.step]
+            stored = ((row.step, _values(row.record)) for row in run.all())
+            rows = heapq.merge(sampled.items(), stored, key=itemgetter(0))
+        for step, values in rows:
+            yield step, {_tag(name): value for name, value in values.items()}
+
+
+def _values(record: curves.StepRecord) -> Values:
+    figures = curves.figures_of(record)
+    trained = {name: value for name, value in record.metrics.items() if not name.startswith(curves.SCORE_PREFIX)}
+    return trained | (record.score if "eval_reward" in figures else {}) | figures
 
 
 def _tag(name: str) -> str:
@@ -42,15 +77,17 @@ class Ledger:
 
     def __init__(self, file: Path, last_step: int) -> None:
         self._file = file
-        self._last_step = last_step
         self._sent: dict[int, dict[str, float]] = {}
         with suppress(OSError, msgspec.DecodeError):
             saved = msgspec.msgpack.decode(file.read_bytes(), type=dict[int, dict[str, float]])
             self._sent = {step: marks for step, marks in saved.items() if step <= last_step}
+        self._unrecorded = range(
+            max(self._sent, default=-1) + 1, last_step + 1
+        )  # These arrived, but the ledger is lost.
 
     def unsent(self, step: int, values: Values) -> dict[str, float]:
         marks = _marks(values)
-        assumed = {TIME: marks.get(TIME)} if step <= self._last_step else {}  # where the ledger is lost
+        assumed = {TIME: marks.get(TIME)} if step in self._unrecorded else {}
         sent = self._sent.get(step, assumed)
         return {tag: value for tag, value in values.items() if sent.get(_key(tag)) != marks.get(_key(tag))}
 

@@ -1,7 +1,8 @@
 """Opens and migrates the node's SQLite database, and recovers from corruption.
 
 A corrupt file is renamed, never deleted. The new database gets the rows that are still readable and are verified on use:
-manifests by their signatures, addresses by dialling them. A file that failed while in use is checked at the next start.
+manifests by their signatures, addresses by dialling them, curves by their checksums. A file that failed while in use is
+checked at the next start.
 
 A file from a newer release is left untouched, and one from an older release is backed up before migration. Statements
 outside `transaction` autocommit.
@@ -24,7 +25,7 @@ MAX_FREED_PAGES = 4096  # at once, since other statements wait meanwhile
 MAX_WAL_BYTES = 4 * 2**20  # to which the write-ahead log is cut back after a large transaction
 
 BROKEN = ("malformed", "not a database", "disk I/O error")  # SQLite's messages for a corrupt file
-SALVAGED = ("manifests", "addresses")  # tables
+SALVAGED = ("manifests", "addresses", "curves")  # tables
 
 # Tables: `groups` has rollout groups (`maker`: the worker; `teaches`: has nonzero advantages), `manifests` the records of
 # model versions, `marks` key-value pairs, and `standings` peers' reputations. `sealed` is a record's signed bytes.
@@ -73,6 +74,18 @@ MIGRATIONS: tuple[str, ...] = (
     """,
     """
     ALTER TABLE groups ADD COLUMN reward_variance REAL NOT NULL DEFAULT 0;
+    """,
+    # See `evaluation/curve_table.py`.
+    """
+    CREATE TABLE curves (
+        number INTEGER PRIMARY KEY AUTOINCREMENT, swarm BLOB NOT NULL, step INTEGER NOT NULL, source INTEGER NOT NULL,
+        score_source INTEGER NOT NULL, rank REAL, published_at REAL, groups_before INTEGER, groups_after INTEGER,
+        own_groups INTEGER, own_completions INTEGER, record BLOB NOT NULL, UNIQUE (swarm, step)
+    );
+    CREATE INDEX curves_scored ON curves (swarm, score_source, step) WHERE score_source > 0;
+    CREATE INDEX curves_ranked ON curves (swarm, score_source, rank, step) WHERE rank IS NOT NULL;
+    CREATE INDEX curves_credit
+        ON curves (swarm, step, source, published_at, groups_before, groups_after, own_groups, own_completions);
     """,
 )
 

@@ -17,6 +17,7 @@ from p2prl.errors import StoreError
 from p2prl.records import Manifest, Version
 from p2prl.runtime.clock import utc_date
 from p2prl.runtime.paths import Home, replace_file
+from p2prl.versions.chain.forks import MIN_REPORTED
 from p2prl.versions.chain.recovery import Recovery
 from p2prl.versions.transfer.partial import content_path
 
@@ -36,6 +37,7 @@ class DroppedBranch(msgspec.Struct, frozen=True, kw_only=True):
     dropped_at: float
     num_bytes: int = 0
     is_kept: bool = False
+    is_unlikely: bool = False  # The swarm has probably built on it, so it is not reported until peers show otherwise.
 
     @property
     def num_versions(self) -> int:
@@ -94,13 +96,26 @@ class DroppedBranches:
         self.branches = read_dropped(home)
 
     def add(self, branch: DroppedBranch, recovery: Recovery | None, manifests: Sequence[Manifest]) -> None:
-        self.forget(branch)
+        for replaced in (branch, *(each for each in self.branches if each.is_unlikely and branch.is_unlikely)):
+            self.forget(replaced)
         if recovery is not None:
             with contextlib.suppress(OSError, StoreError):  # the node must follow its swarm even so
                 branch = self._save(branch, recovery, manifests)
         self.branches.append(branch)
-        for evicted in to_evict(self.branches, self._max_bytes):
+        for evicted in to_evict([each for each in self.branches if not each.is_unlikely], self._max_bytes):
             self.forget(evicted)
+
+    def locate_fork(self, step: int, *, is_exact: bool) -> None:
+        """Note that the swarm has the versions up to `step` that this node had before an absence; if exact, no later one."""
+        in_doubt = [each for each in self.branches if not each.is_exact and each.fork_step <= step <= each.head.step]
+        for branch in in_doubt[-1:]:
+            is_unlikely = branch.is_unlikely and not is_exact
+            located = msgspec.structs.replace(branch, fork_step=step, is_exact=is_exact, is_unlikely=is_unlikely)
+            self.branches[self.branches.index(branch)] = located
+            if located.num_versions < MIN_REPORTED:
+                self.forget(located)
+            elif located.is_kept:
+                replace_file(home_of(self._home, located).weights / RECORD, msgspec.json.encode(located))
 
     def forget(self, branch: DroppedBranch) -> None:
         self.branches = [other for other in self.branches if other.head != branch.head]

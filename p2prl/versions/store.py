@@ -17,7 +17,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
@@ -35,7 +35,7 @@ from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.step_records import StepReport
 from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
-from p2prl.versions.chain.credit import step_row
+from p2prl.versions.chain.credit import decode_stored_manifest, step_row
 from p2prl.versions.chain.forks import MIN_REPORTED, find_fork
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, check_votes, make_manifest
 from p2prl.versions.chain.recovery import Recovery, find_recoveries, find_spare
@@ -150,6 +150,7 @@ class HeadMove(NamedTuple):
     workers: Sequence[bytes] = ()  # a tag for each trained group; with `is_reset`, of the whole chain in memory
     is_reset: bool = False  # whether a roster took the last head back
     fork_step: int = 0  # of the newest version that the last head's chain has too
+    is_switch: bool = False  # The last head is not known to be an ancestor of the new one.
 
 
 class Loss(NamedTuple):
@@ -252,6 +253,12 @@ class Versions:
             yield manifest_id, known.manifest
             manifest_id = known.manifest.parent_id
 
+    def stored_history(self, head: bytes) -> Iterator[tuple[bytes, Manifest]]:
+        """Yield all that is kept of a chain, the newest first. Raises StoreError."""
+        for manifest_id in self.tree.ancestors(head):
+            if signed := self.signed(manifest_id):
+                yield manifest_id, self.manifest(manifest_id) or decode_stored_manifest(signed)
+
     def side_manifests(self) -> list[Manifest]:
         """Return the manifests in memory that are not on the head's chain."""
         return [known.manifest for name, known in self.known.items() if not self.tree.is_on_chain(self.head_id, name)]
@@ -326,6 +333,7 @@ class Versions:
             workers=[tag for manifest in counted for tag in manifest.makers],
             is_reset=is_reset,
             fork_step=self.tree.link(fork_id).version.step,
+            is_switch=fork_id != before,
         )
         self._notify(move)
         self.table.save_head(manifest_id)
@@ -352,7 +360,7 @@ class Versions:
     def _keep_dropped(self, last_id: bytes) -> None:
         """Set the last head aside if the new one lacks several of its versions."""
         fork = find_fork(self.tree, last_id, self.head_id)
-        if fork.num_dropped(self._context.me) < MIN_REPORTED:
+        if fork.most_dropped < MIN_REPORTED:
             return
         head = fork.old[-1].version
         branch = DroppedBranch(
@@ -361,10 +369,30 @@ class Versions:
             is_exact=fork.is_exact,
             rival=fork.new[0].learner if fork.new and self.tree.is_valid(last_id) else "",
             dropped_at=self._context.unix(),
+            is_unlikely=not fork.num_dropped(self._context.me),
         )
-        self._context.log.warning("dropped a branch of versions", last=str(head), num_versions=branch.num_versions)
+        log = self._context.log
+        if fork.ends_in_gap:
+            log.info("the swarm may lack this node's last versions", last=str(head), num_versions=branch.num_versions)
+        else:
+            log.warning("dropped a branch of versions", last=str(head), num_versions=branch.num_versions)
         manifests = [*filter(None, map(self.manifest, self.tree.ancestors(last_id)))]
         self.dropped.add(branch, self.recoveries(head).get(head), manifests)
+
+    def keep_survivor(self, version: Version, weights: Path) -> None:
+        """Keep a file as a dropped branch if damage has taken the head back before its version. Raises OSError."""
+        if self.lost is None or not self.lost.to_step < version.step <= self.lost.from_step:
+            return
+        path = self.files.saved_path(version.hash)
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            path.hardlink_to(weights)
+        self.files.found_state(version.hash)
+        now = self._context.unix()
+        branch = DroppedBranch(
+            head=version, fork_step=self.lost.to_step, is_exact=True, rival=self._context.me, dropped_at=now
+        )
+        self.dropped.add(branch, Recovery(version, ()), ())
 
     # -- for the owners of other state ------------------------------------------------------------------------------
 

@@ -16,8 +16,7 @@ from p2prl.cli.render import echo
 from p2prl.core.lineage import Lineage
 from p2prl.core.runs import find_run
 from p2prl.errors import P2prlError
-from p2prl.node.stored_versions import versions_of
-from p2prl.operations.tracking import TIME, Ledger, tracked_rows
+from p2prl.operations.tracking import TIME, Ledger, NewRows
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.figures import FIGURES, values
@@ -87,20 +86,19 @@ def run_of(home: Home, recipe: Recipe, project: str) -> Run:
 def follow(home: Home, name: str, run_id: str, tracker: Tracker, ledger: Ledger, once: bool) -> None:
     """Send all that the tracker lacks; then, unless `once`, what is new, until `name` means another run."""
     seen: object = ()
+    rows = NewRows(home)
     while (run := find_run(home, name)).id == run_id:
         progress, node_metrics = (None, {}) if once else ask_node(home, run.recipe)
-        if progress != seen:
+        if progress != seen or rows.is_incremental:
             seen = progress
-            rows = tracked_rows(versions_of(home, *run))
-            last_step = max(rows, default=0)
-            for step, row in rows.items():
+            for step, row in rows.read(run.recipe):
                 if unsent := ledger.unsent(step, row):
-                    is_newest = step == last_step and TIME in unsent
+                    is_newest = step == rows.last_step and TIME in unsent
                     unsent.pop(TIME, None)
                     tracker.log(step, row.get(TIME, time()), unsent | (node_metrics if is_newest else {}))
                 ledger.note(step, row)
             if once:
-                echo(f"sent all training steps up to {last_step}")
+                echo(f"sent all training steps up to {rows.last_step}")
                 return
         sleep(POLL_S)
 

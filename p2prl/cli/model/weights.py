@@ -58,7 +58,7 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
     from p2prl.versions.dropped import read_dropped
 
     versions = _versions(ctx)
-    dropped = [branch for swarm in versions.lineage() for branch in read_dropped(swarm.home)]
+    dropped = [branch for swarm in versions.lineage() for branch in read_dropped(swarm.home) if not branch.is_unlikely]
     account = measure_home(versions.home)
     limit_bytes = _limit_bytes(versions.home)
     usage = _disk_report(versions, _store(versions.home))

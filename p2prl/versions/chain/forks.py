@@ -19,21 +19,26 @@ class Fork(NamedTuple):
         """Whether the branches part right after `step`. Nodes forget old manifests, so they may also part later."""
         return all(branch[0].version.step == self.step + 1 for branch in (self.old, self.new) if branch)
 
-    def num_dropped(self, me: str) -> int:
-        """Return how many versions node `me` loses at most.
+    @property
+    def ends_in_gap(self) -> bool:
+        """Whether the old head lies in a gap of the new chain, as after a long absence. That chain may then contain it."""
+        return bool(self.old and self.new) and self.new[0].version.step > self.old[-1].version.step
 
-        After a long absence, its head lies in a gap of the new chain, and only the terms around the gap give a hint. If they
-        leave it open whether the swarm built on that head, it counts as lost only for the node that trained it.
-        """
+    @property
+    def most_dropped(self) -> int:
+        """How many versions are lost at most. None are if the old head's learner went on in the same term."""
         if not self.old:
             return 0
         head = self.old[-1]
-        if self.new and self.new[0].version.step > head.version.step:
-            later = self.new[0]
-            is_same_turn = (later.version.term, later.learner) == (head.version.term, head.learner)
-            if is_same_turn or (later.version.term > head.version.term and head.learner != me):
-                return 0
+        if self.ends_in_gap and (self.new[0].version.term, self.new[0].learner) == (head.version.term, head.learner):
+            return 0
         return head.version.step - self.step
+
+    def num_dropped(self, me: str) -> int:
+        """Return `most_dropped`, or 0 if a later leader has probably built on the head that node `me` got from a peer."""
+        if self.ends_in_gap and self.new[0].version.term > self.old[-1].version.term and self.old[-1].learner != me:
+            return 0
+        return self.most_dropped
 
 
 def find_fork(tree: VersionTree, old_head: bytes, new_head: bytes) -> Fork:

@@ -3,6 +3,10 @@
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
+from p2prl.evaluation.curve_writer import older_scores_file
+from p2prl.evaluation.history import History
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import Payload, open_state, state_hash, write_payloads
 from p2prl.recipe import Recipe, find
@@ -107,3 +111,8 @@ def forget_head(home: Home) -> None:
     database = open_database(home.database, factories.NOW)
     ManifestTable(database, RECIPE.swarm_id).save_head(codec.ZERO_HASH)
     database.close()
+
+
+def write_history(home: Home, history: History) -> None:
+    """Store scores as 0.7.0 did."""
+    older_scores_file(home).write_bytes(msgspec.json.encode(history))

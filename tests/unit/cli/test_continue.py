@@ -14,7 +14,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, read_successor
 from p2prl.errors import ConfigError, StoreError, SwarmUnreachable
 from p2prl.evaluation.best import keep_if_best
-from p2prl.evaluation.history import History, write_history
+from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Evaluation, Score
 from p2prl.founder_code import consent
 from p2prl.founder_code.source import source_hash, stored_name
@@ -33,7 +33,7 @@ from p2prl.runtime.paths import Home
 from p2prl.trainer import protocol
 from p2prl.versions.transfer.partial import content_path
 from tests.successors import sign, successor_of
-from tests.unit.cli.homes import RECIPE, TEXT, add_versions, make_home
+from tests.unit.cli.homes import RECIPE, TEXT, add_versions, make_home, write_history
 from tests.unit.cli.test_weights import p2prl
 
 SLOWER = ("--set", "learner.learning_rate=1e-4")

@@ -9,7 +9,7 @@ import p2prl as api
 from p2prl.cli.swarm.join import set_up
 from p2prl.core.runs import find_run
 from p2prl.evaluation.best import keep_if_best
-from p2prl.evaluation.history import History, write_history
+from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.node.node import take_lock
 from p2prl.node.storage.leftovers import of_other_recipes
@@ -17,7 +17,7 @@ from p2prl.node.stored_versions import read_versions
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import TrainingStatus
 from p2prl.versions.transfer.partial import content_path
-from tests.unit.cli.homes import TEXT, add_versions
+from tests.unit.cli.homes import TEXT, add_versions, write_history
 from tests.unit.cli.test_weights import p2prl
 from tests.unit.web.nodes import served_in_thread, status
 

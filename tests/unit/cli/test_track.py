@@ -16,7 +16,7 @@ from p2prl import Node
 from p2prl.cli.main import group
 from p2prl.cli.model import track, trackers
 from p2prl.core.runs import find_run
-from p2prl.evaluation.history import History, write_history
+from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.successor import ContinueRequest, continue_run
@@ -24,7 +24,7 @@ from p2prl.operations.tracking import Ledger
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import SwarmStatus, TrainingStatus
-from tests.unit.cli.homes import RECIPE, add_versions, make_home, other_swarm
+from tests.unit.cli.homes import RECIPE, add_versions, make_home, other_swarm, write_history
 from tests.unit.web.nodes import Served, status
 
 METRICS = lambda step: {"metrics": {"loss": step / 10, "eval_reward": 0.5, "eval_step": 0.0}}  # noqa: E731

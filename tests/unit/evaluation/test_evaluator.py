@@ -8,10 +8,8 @@ import pytest
 
 from p2prl.errors import BadRecord
 from p2prl.evaluation.best import UNSCORED, find_best, keep_if_best
-from p2prl.evaluation.best_keeper import BestKeeper
 from p2prl.evaluation.evaluator import Evaluator, ScoreReport
 from p2prl.evaluation.results import scores_by_step
-from p2prl.evaluation.store import EvaluationStore
 from p2prl.node.stores import Stores
 from p2prl.recipe.sections import EvalSection, MixMember
 from p2prl.records import Roster
@@ -111,7 +109,7 @@ def test_a_version_that_the_founder_took_back_is_not_the_best(
         assert find_best(context.home.states) is not None
         monkeypatch.setattr(context.rosters, "newest", Roster(1, (), since=1))
         versions.apply_roster()
-        BestKeeper(context, versions, EvaluationStore(context, versions)).moved(versions.head)
+        versions.adopt(bytes(32))
         assert find_best(context.home.states) is None and versions.state_path(versions.head).exists()
 
     three_nodes(memory_path, Pace(), Learning(groups_per_step=4), check, EvalSection(prompts=4, every=5))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.evaluation.history import MAX_SCORES, History
+from p2prl.evaluation.history import History
 from p2prl.evaluation.ranking import best_trained, comparable_scores, has_collapsed, plateau_since
 from p2prl.evaluation.results import Evaluations, Score
 from p2prl.evaluation.scores import Measurement
@@ -69,11 +69,6 @@ def test_a_collapse_or_a_plateau_is_told_with_the_best_version(rewards, codes):
     problems = find_problems(RECIPE, scores, comparable_scores([(RECIPE, scores)]))
     assert list(problems) == codes
     assert all("version 2," in message and "--best" in fix for message, fix in problems.values())
-
-
-def test_a_long_history_is_thinned_around_what_is_needed():
-    kept = history((step, 0.5) for step in range(200)).thinned([77]).scores
-    assert len(kept) == MAX_SCORES and {0, 77, 199} <= kept.keys()
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ import pytest
 
 from p2prl.node import curve, status
 from p2prl.node.credit import Shares
-from p2prl.node.curve import Curve
 from p2prl.node.peer_rows import peer_rows
 from p2prl.recipe.sections import EvalSection
 from p2prl.versions.chain.credit import step_row
@@ -39,11 +38,12 @@ def test_a_node_shows_the_run_from_its_first_step_in_few_points(
         assert own.given.share_steps == len(chain) < 32
         for most in (256, 4):
             monkeypatch.setattr(curve, "MAX_POINTS", most)
-            # As after a restart: it has seen nothing.
-            found = await Curve(versions, stores.context.lineage, stores.evaluation).columns()
+            found = curve.plotted(stores.evaluation.curves(), stores.evaluation.results.base)
             points = {step: value for step, value in zip(found["t"], found["reward"], strict=True) if value is not None}
             assert points.items() <= rewards.items() and {1, max(rewards)} <= points.keys()
-            assert len(points) <= most + 1 and (most == 4 or points == rewards)
+            assert len(points) <= most + 1 + sum(each is not None for each in found["eval_reward"]) and (
+                most == 4 or points == rewards
+            )
             assert found["eval_reward"][found["t"].index(newest.step)] == newest.score.reward
             assert set(found["eval_base"]) == {stores.evaluation.results.base.reward}
 

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.evaluation.best import find_best
-from p2prl.evaluation.history import read_history
 from p2prl.founder_code.totals import combine, unscored
 from p2prl.recipe import REVISION
 from tests.sim import scripted_engine
@@ -58,7 +57,7 @@ async def ended(swarm):
     """Return the nodes' statuses, once all have the last score."""
 
     def all_know():
-        return [LAST in read_history(life.context.home).reliable() for life in swarm.lives.values()] == [True, True]
+        return [LAST in life.stores.evaluation.history.reliable() for life in swarm.lives.values()] == [True, True]
 
     assert await swarm.until(all_know, 300)
     await asyncio.sleep(3)
@@ -124,7 +123,7 @@ def test_an_evaluation_that_lost_most_groups_is_repeated_at_once(play):
 
     async def program(swarm):
         await ended(swarm)
-        scores = read_history(swarm.lives[0].context.home).scores
+        scores = swarm.lives[0].stores.evaluation.history.scores
         assert {step: score.unscored for step, score in scores.items()} == dict.fromkeys((0, 4, 8, LAST), 0)
 
     play(program, other)

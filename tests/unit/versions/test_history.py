@@ -31,7 +31,7 @@ def short_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def credit(node: Node) -> Credit:
-    return Credits(node.versions, node.context.me, node.context.home.own_manifests).read(node.context.unix())["ever"]
+    return Credits(node.stores.evaluation.table).read(node.context.unix())["ever"]
 
 
 @pytest.mark.slow
