@@ -19,6 +19,7 @@ from benchmarks.learning.warm_start import warm_start
 from benchmarks.learning.workers import workers
 from benchmarks.reasoning.animals import animals
 from benchmarks.reasoning.study import reasoning
+from benchmarks.speed.history import history
 from benchmarks.speed.node import node
 from benchmarks.speed.rollout import rollout
 from benchmarks.speed.step import step
@@ -59,6 +60,7 @@ class Benchmarks(click.Group):
     commands=[
         fake_gpu,
         faults,
+        history,
         late_swarm,
         learners,
         long_answers,

@@ -203,9 +203,7 @@ class Evaluator:
         """
         scores = self._store.scores
         step = head.version.step
-        if not (
-            self._is_validator and self._versions.tree.is_valid(head.manifest_id) and self._is_on_chain(head.version)
-        ):
+        if not (self._is_validator and self._versions.tree.is_valid(head.manifest_id)):
             return
         # Only this node's own losses count as usual: a leader could claim to have none.
         self._least_unscored = min(self._least_unscored, score.unscored)
@@ -220,8 +218,6 @@ class Evaluator:
 
     async def report(self, version: Version, score: Score) -> None:
         """Record the score of a finished evaluation, and send it to the leader."""
-        if not self._is_on_chain(version):  # Another branch has won meanwhile.
-            return
         self._record(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader) and self._shares_judge(leader):
             set_rewards = (reward for reward in score.sets if reward is not None)

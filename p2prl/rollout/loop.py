@@ -446,6 +446,8 @@ class RolloutLoop:
         except P2prlError as error:
             log.warning("evaluation failed", why=str(error)[:200])
             return
+        if not self._versions.tree.is_on_chain(self._versions.head_id, head.manifest_id):
+            return  # Another branch has won meanwhile, and its version of this step must not get the results.
         await self._held_out.record(job, scored)
         batches = scored.held_out.batches
         try:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from p2prl import Node as ApiNode
 from p2prl import __version__
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.api.client import Daemon
@@ -87,10 +88,14 @@ def test_two_releases_train_one_swarm_until_the_older_one_is_updated(make_node, 
     lead_until_death(new, old, version)
     assert old.end() == 0
     reached = old.step_at_rest()
+    curves = ApiNode(old.home).metrics()
     updated = old.start(recipe=RECIPE)
     updated.wait(lambda: updated.step() > reached, "versions that this release made in the home of the older one")
     assert updated.status()["version"] == __version__
     assert not (updated.home / "cache" / "states").exists()
+    migrated = {row["step"]: row for row in ApiNode(updated.home).metrics()}
+    assert all(row.keys() <= migrated[row["step"]].keys() for row in curves)
+    assert all("reward" in migrated[step] for step in range(1, reached + 2))
 
 
 @pytest.mark.long

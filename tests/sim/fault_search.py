@@ -19,7 +19,7 @@ from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
 from p2prl.node import branch_notices, contribution, removal_pin
 from p2prl.trust.reputation import INNOCENT
-from tests.sim import lost_versions
+from tests.sim import long_run_limits, lost_versions, scores
 from tests.sim.life import Life
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.reasons import false_reasons
@@ -35,6 +35,7 @@ from tests.sim.scenarios import (
     Join,
     LearnersDown,
     Learning,
+    Night,
     OwnFault,
     Pace,
     Remove,
@@ -53,6 +54,8 @@ from tests.sim.trace import Published
 LONG_EVERY = 32  # seeds; these have faults of half an hour to two hours
 SURPLUS_EVERY = 3  # seeds
 OTHER_EVERY = 4  # seeds; these are public or older swarms, and the rest have an owner
+NIGHTS_SHARE = 0.6  # of the seeds
+RETURNING = "members who only return cost no version"
 LIMIT_S = 1e6
 HEAL_S = 90.0  # and HEAL_VERSIONS, from the last fault to one head. A failed loop starts again within a minute
 HEAL_VERSIONS = 6
@@ -104,6 +107,35 @@ class Result(msgspec.Struct, frozen=True):
 
 
 def scenario_of(seed: int) -> Scenario:
+    scenario = _with_real_limits(seed)
+    source = random.Random(f"nights {seed}")
+    is_long = seed % LONG_EVERY == LONG_EVERY - 1
+    return _with_nights(source, scenario) if source.random() < NIGHTS_SHARE and not is_long else scenario
+
+
+def _with_nights(source: random.Random, scenario: Scenario) -> Scenario:
+    """Shrink the limits of a long run, and add absences beyond them: one after all faults, and often one among them."""
+
+    def night(at: float) -> Night:
+        stays = source.randrange(len(scenario.learning.scorers) or scenario.num_learners or scenario.num_nodes)
+        others = [node for node in range(scenario.num_nodes) if node != stays]
+        side = source.sample(others, source.choice((len(others), source.randint(2, len(others)))))
+        return Night(at, tuple(sorted(side)), long_run_limits.NIGHT_VERSIONS, is_paused=source.random() < 0.3)
+
+    events = list(scenario.events)
+    if source.random() < 0.5:
+        events.append(night(round(source.uniform(20.0, events[-1].at), 1)))
+    return replace(
+        scenario,
+        events=tuple(sorted(events, key=lambda event: event.at)),
+        learning=replace(scenario.learning, max_age=long_run_limits.MAX_AGE, eval_prompts=4, eval_every=4),
+        shrinks_limits=True,
+        last_night=night(0.0),
+        polls_rarely=True,
+    )
+
+
+def _with_real_limits(seed: int) -> Scenario:
     source = random.Random(seed)
     is_long = seed % LONG_EVERY == LONG_EVERY - 1
     is_new = seed % OTHER_EVERY != 0
@@ -274,7 +306,8 @@ def check(scenario: Scenario, log: list[str] | None = None) -> Result:
             )
         return result
 
-    return play(scenario, program)
+    with scores.scripted_scores():
+        return play(scenario, program)
 
 
 async def _measure_pace(swarm: Swarm) -> float:
@@ -312,6 +345,8 @@ def shrink(scenario: Scenario, invariant: str) -> Scenario:
 
 def _simpler(scenario: Scenario) -> Iterator[Scenario]:
     events = scenario.events
+    if scenario.last_night:
+        yield replace(scenario, last_night=None)
     for place in reversed(range(len(events))):
         yield replace(scenario, events=(*events[:place], *events[place + 1 :]))
     if (calm := replace(scenario, conditions=Conditions(), links={})) != scenario:
@@ -343,10 +378,15 @@ class _Search:
         swarm.world.network.conditions = replace(self._scenario.conditions, tail=0.0, loss=0.0)
         healed_at = swarm.now
         healed_after_s = await self._heals()
+        if not self._found and self._scenario.last_night:
+            await self._check_return(self._scenario.last_night)
+            healed_at = swarm.now
         if not self._found:
             await self._check_growth()
         if not self._found:
             await self._check_pace(healed_at)
+        if not self._found:
+            await self._check_scores()
         self._check_groups()
         self._check_restarts()
         self._check_lost_versions()
@@ -386,6 +426,8 @@ class _Search:
             await asyncio.sleep(max(LOOK_S, self._scenario.pace.step_s))
             self._check_handover()
             self._answer_split()
+            for detail in scores.misplaced(self._swarm):
+                self._broke(scores.SCORED, detail)
             self._healthy = {number: each for number, each in self._healthy.items() if number in self._swarm.lives}
             for number, life in self._swarm.lives.items():
                 self._check_peers(number, life)
@@ -420,6 +462,27 @@ class _Search:
             and len(leaders) == 1
             and all(best.tree.is_on_chain(best.head_id, head) for head in heads)
         )
+
+    async def _check_return(self, night: Night) -> None:
+        """A change of the leader may drop the versions that are under way, and no others."""
+        swarm = self._swarm
+        await swarm.suffer(night)
+        self._healthy.clear()
+        returned_at = swarm.now
+        trained = [*swarm.recorder.ancestry(swarm.best().head_id)][lost_versions.SEVERAL - 1 :]
+        is_united = await self._watch(
+            lambda: self._have_one_head(returned_at), HEAL_S + HEAL_VERSIONS * self._version_s
+        )
+        for number, life in swarm.lives.items():
+            if lacking := set(trained) - swarm.recorder.ancestry(life.stores.versions.head_id).keys():
+                self._broke(RETURNING, f"node {number} lacks {len(lacking)} versions from before {returned_at:.0f} s")
+        if not is_united and not self._found:
+            self._broke("one head", f"not since the return at {returned_at:.0f} s")
+
+    async def _check_scores(self) -> None:
+        if not await self._watch(lambda: not scores.unsettled(self._swarm), self._patience_s):
+            for invariant, detail in scores.unsettled(self._swarm).items():
+                self._broke(invariant, detail)
 
     def _left_out(self, since: float) -> list[int]:
         """Return the nodes that have had no group trained on. With a surplus, the leader's engine may rest."""

@@ -33,6 +33,7 @@ def unreported(swarm: Swarm) -> Iterator[str]:
             last = recorder.published[loss.lost[0]].manifest.version
             later = (each for each in recorder.switches if each.node == number and each.at >= loss.at)
             is_settled = loss.swarm != life.context.swarm or any(loss.lost[0] in each.gained for each in later)
+            is_settled |= swarm.now - loss.at > branch_notices.DAY_S - branch_notices.POLL_S
             is_logged = any(
                 line.values.get("last") == str(last) and line.values["num_versions"] >= len(loss.lost) for line in lines
             )

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from p2prl.core.fitness import Fitness
 from p2prl.core.members import Members
+from p2prl.evaluation.curve_exchange import CurveExchange
+from p2prl.evaluation.curve_table import CurveTable
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.store import Groups
@@ -21,14 +23,17 @@ from p2prl.learner.suspects import Suspects
 from p2prl.peers.loop import PeersLoop
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.versions.store import Versions
+from p2prl.versions.sync.attestation import ChainCheck
 from p2prl.versions.weight_files import WeightStore
-from tests.sim.fault_search import LIMIT_S, Result, check, with_speeds
+from tests.sim import long_run_limits, scores
+from tests.sim.fault_search import LIMIT_S, RETURNING, Result, check, with_speeds
 from tests.sim.scenarios import (
     LEADER,
     BadJudge,
     Crash,
     Cut,
     Learning,
+    Night,
     OwnFault,
     Pace,
     Remove,
@@ -68,6 +73,13 @@ SCENARIOS |= {"unequal": UNEQUAL, "nan": replace(_TWO_LEARNERS, events=(OwnFault
 _FRIENDS = replace(CALM, num_nodes=2)
 SCENARIOS |= {"turns": replace(_FRIENDS, events=(TakeTurns(20.0, (1,), 60.0),))}
 SCENARIOS |= {"removal": replace(_FRIENDS, events=(Remove(20.0, 1, 120.0), Crash(60.0, 0, 60.0)))}
+_LONG = replace(
+    CALM,
+    shrinks_limits=True,
+    learning=replace(_LEARNING, max_age=long_run_limits.MAX_AGE, eval_prompts=2, eval_every=4),
+)
+SCENARIOS |= {"night": replace(_LONG, num_learners=3, last_night=Night(0.0, (1, 2), long_run_limits.NIGHT_VERSIONS))}
+SCENARIOS |= {"scored fork": replace(_LONG, events=FORK.events)}
 
 
 class Mutant(NamedTuple):
@@ -167,6 +179,11 @@ MUTANTS = {
     "a removal pins nothing": Mutant(
         "a removed node replaces nothing", "removal", Members, "unpinned", lambda *_: frozenset()
     ),
+    "learners that were away deny the chain": Mutant(RETURNING, "night", ChainCheck, "_is_behind", lambda *_: False),
+    "versions are matched by their step": Mutant(
+        scores.SCORED, "scored fork", CurveTable, "has", lambda _, table, version: bool(table.get(version.step).source)
+    ),
+    "gaps in the curves stay": Mutant(scores.WHOLE, "night", CurveExchange, "_fill", lambda *_: asyncio.sleep(0)),
     "lost peers are not searched for": Mutant(
         "one head", "split", PeersLoop, "search", lambda *_: asyncio.sleep(LIMIT_S)
     ),

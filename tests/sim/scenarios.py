@@ -156,6 +156,15 @@ class TakeTurns(msgspec.Struct, frozen=True, tag=True):
     for_s: float
 
 
+class Night(msgspec.Struct, frozen=True, tag=True):
+    """The nodes of `side` are switched off or paused while the others train `num_versions`, and then return together."""
+
+    at: float
+    side: tuple[int, ...]
+    num_versions: int
+    is_paused: bool = False
+
+
 class BadJudge(msgspec.Struct, frozen=True, tag=True):
     """The reward code of all nodes takes `call_s` longer, and raises for one in `fails_one_in` prompts; 0: for none."""
 
@@ -201,6 +210,7 @@ Passing = (
     | OwnFault
     | Remove
     | TakeTurns
+    | Night
 )
 Event = Kill | Restart | Join | Leave | Partition | Silence | Heal | Passing
 
@@ -298,6 +308,8 @@ class Scenario(msgspec.Struct, frozen=True):
     knows_workers: bool = True  # the learners start with a good reputation for every node
     polls_rarely: bool = False  # idle loops wake up less often, so that hours are affordable
     has_owner: bool = True  # node 0 owns a swarm among friends, and the others have its invite
+    shrinks_limits: bool = False  # see `long_run_limits.py`
+    last_night: Night | None = None  # The fault search plays this once the swarm has healed.
 
     @property
     def is_invite_only(self) -> bool:

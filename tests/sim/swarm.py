@@ -48,6 +48,7 @@ from p2prl.versions.store import Versions
 from tests.sim import scenarios
 from tests.sim.event_loop import VirtualLoop, context_of, is_asleep
 from tests.sim.life import Life, Place, World, added, identity_of
+from tests.sim.long_run_limits import shrunk_limits
 from tests.sim.memory_transport import MemoryNetwork
 from tests.sim.scenarios import LAST, LEADER, Scenario
 from tests.sim.scripted_ports import base_weights, write_version
@@ -77,7 +78,7 @@ def run(scenario: Scenario, watch: Watch | None = None) -> Trace:
     if scenario.num_nodes >= LARGE:  # the nodes' objects live long: looking at them all the time takes half of the run
         gc.set_threshold(500_000, 50, 100)
     try:
-        with _folder() as folder, _polling(scenario), decoding_once():
+        with _folder() as folder, _constants(scenario), decoding_once():
             with asyncio.Runner(loop_factory=VirtualLoop) as runner:
                 return runner.run(simulate(scenario, Path(folder), watch))
     finally:
@@ -98,7 +99,7 @@ def play(scenario: Scenario, program: Callable[["Swarm"], Awaitable[T]]) -> T:
             await end_tasks([agenda])
             await swarm.close()
 
-    with _folder() as folder, _polling(scenario), decoding_once(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with _folder() as folder, _constants(scenario), decoding_once(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(both(Path(folder)))
 
 
@@ -115,10 +116,12 @@ def _folder() -> tempfile.TemporaryDirectory[str]:
 
 
 @contextlib.contextmanager
-def _polling(scenario: Scenario) -> Iterator[None]:
+def _constants(scenario: Scenario) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for name, period_s in RARE_POLLS.items() if scenario.polls_rarely else ():
             stack.enter_context(mock.patch(name, period_s))
+        if scenario.shrinks_limits:
+            stack.enter_context(shrunk_limits())
         yield
 
 
@@ -371,6 +374,8 @@ class Swarm:
             case scenarios.TakeTurns(_, side, for_s):
                 await self._crash([place.number for place in self.places if place.number not in side], for_s)
                 await self._crash(side, for_s)
+            case scenarios.Night():
+                await self._night(fault)
             case scenarios.Cut(_, side, for_s, one_way):
                 await self._cut([self._place(node).peer for node in side], for_s, one_way)
             case scenarios.Sleep(_, node, for_s):
@@ -418,11 +423,32 @@ class Swarm:
             self.start(number)
 
     async def _rest(self, place: Place, for_s: float) -> None:
-        if place.life is None:
-            return
-        self._fell(place, place.life)
-        place.life.context.pause.pause(f"{for_s}s")
-        await asyncio.sleep(for_s)
+        if place.life is not None:
+            self._pause(place, for_s)
+            await asyncio.sleep(for_s)
+            self._resume(place)
+
+    async def _night(self, night: scenarios.Night) -> None:
+        morning = len(self.recorder.published) + night.num_versions
+        longest_s = night.num_versions * (self.scenario.pace.step_s + self.scenario.learning.longest_wait_s)
+        for number in night.side:
+            if night.is_paused:
+                self._pause(self.places[number], int(longest_s) + 60)
+            else:
+                await self.kill(number)
+        await self.until(lambda: len(self.recorder.published) >= morning, longest_s, 1.0)
+        for number in night.side:
+            if night.is_paused:
+                self._resume(self.places[number])
+            else:
+                self.start(number)
+
+    def _pause(self, place: Place, for_s: float) -> None:
+        if place.life is not None:
+            self._fell(place, place.life)
+            place.life.context.pause.pause(f"{for_s}s")
+
+    def _resume(self, place: Place) -> None:
         place.home.limits_file.unlink(missing_ok=True)  # a later life has no sensors that would end the pause
         if place.life is not None:
             place.life.context.pause.resume()

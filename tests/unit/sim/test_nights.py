@@ -1,0 +1,174 @@
+"""Members return after more versions than a node keeps without gaps, and forks span evaluations."""
+
+import asyncio
+import sqlite3
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+from p2prl.evaluation import curve_exchange
+from p2prl.evaluation.best import find_best
+from p2prl.models.state import state_hash
+from p2prl.node import branch_notices
+from p2prl.node.stored_versions import versions_of
+from tests.sim import scores
+from tests.sim.long_run_limits import MAX_AGE, NIGHT_VERSIONS
+from tests.sim.programs import health, scenario
+from tests.sim.scenarios import Continue, Cut, Night, Pace, Remove
+from tests.sim.swarm import play
+
+pytestmark = pytest.mark.slow
+PACE = Pace(step_s=2.0, generate_s=1.0)
+PEAK = 20
+
+
+def peaked(version):
+    return round(scores.score_of(version) + 0.3 * (version.step == PEAK), 4)
+
+
+def run(program, num_nodes, num_learners=0, scoring=peaked):
+    values = {"max_age": MAX_AGE, "eval_prompts": 2, "eval_every": 4, "shrinks_limits": True}
+    with scores.scripted_scores(scoring):
+        play(scenario(num_nodes, num_learners, PACE, **values), program)
+
+
+def versions(swarm, number):
+    return swarm.lives[number].stores.versions
+
+
+def chain_of(swarm, number):
+    return swarm.recorder.ancestry(versions(swarm, number).head_id).keys()
+
+
+async def reach(swarm, number, step):
+    assert await swarm.until(lambda: versions(swarm, number).head.step >= step, 600, 1.0)
+
+
+async def settle(swarm, trained, scoring=peaked):
+    assert await swarm.until(lambda: all(trained <= chain_of(swarm, number) for number in swarm.lives), 90, 2.0)
+    await swarm.until(lambda: not scores.unsettled(swarm, scoring), 120, 2.0)
+    assert scores.unsettled(swarm, scoring) == {} and not list(scores.misplaced(swarm, scoring))
+
+
+def stored(swarm, number):
+    """Return what commands read, for which the simulated database must be a file."""
+    place = swarm.places[number]
+    with closing(sqlite3.connect(place.home.database)) as file:
+        place.database._connection.backup(file)
+    return versions_of(place.home, swarm.lives[number].context.recipe, "")
+
+
+@pytest.mark.parametrize(("num_nodes", "num_learners", "is_paused"), [(3, 0, False), (4, 0, True), (3, 3, False)])
+def test_all_but_one_return_together_and_get_the_curves_and_the_best_version(num_nodes, num_learners, is_paused):
+    async def program(swarm):
+        await reach(swarm, 0, 14)
+        await swarm.suffer(Night(0, tuple(range(num_nodes - 1)), NIGHT_VERSIONS, is_paused))
+        await settle(swarm, chain_of(swarm, num_nodes - 1))
+        founder, friend = stored(swarm, 0), stored(swarm, num_nodes - 1)
+        assert founder.best() == friend.best() == (PEAK, peaked(founder.version(PEAK)))
+        assert [*founder.curves().items()][1:56] == [*friend.curves().items()][1:56]
+        assert not any(versions(swarm, number).dropped.branches for number in swarm.lives), "nothing was lost"
+
+    run(program, num_nodes, num_learners)
+
+
+@pytest.mark.parametrize("last_step", [15, 18])
+def test_friends_who_trained_apart_rejoin_the_next_day_and_learn_what_they_lost(last_step):
+    """Version 16 is a milestone, so that only the second fork shows in the manifests."""
+
+    async def program(swarm):
+        await reach(swarm, 0, 9)
+        await swarm.happen(Cut(0, (1, 2), 80))
+        await reach(swarm, 1, last_step)
+        follower = 2 if swarm.lives[1].stores.leadership.leads else 1
+        evening = chain_of(swarm, follower)
+        await asyncio.gather(swarm.kill(1), swarm.kill(2))
+        await reach(swarm, 0, 70)
+        swarm.start(follower)
+        await settle(swarm, chain_of(swarm, 0))
+        await asyncio.sleep(branch_notices.POLL_S)
+        assert f"node lost {len(evening - chain_of(swarm, 0))} versions" in health(swarm, follower)["branch_dropped"]
+
+    run(program, 3)
+
+
+@pytest.mark.parametrize("better", [0, 1])
+@pytest.mark.parametrize("ends_in_successor", [False, True])
+def test_no_score_passes_to_the_weights_of_another_branch(better, ends_in_successor):
+    published = []
+
+    def scoring(version):
+        is_lucky = any(each.node == better and each.manifest.version == version for each in published[0].values())
+        return round(scores.score_of(version) + 0.3 * (is_lucky and version.step == 12), 4)
+
+    async def program(swarm):
+        published.append(swarm.recorder.published)
+        await reach(swarm, 0, 5)
+        await swarm.happen(Cut(0, (1,), 60))
+        await asyncio.sleep(50)
+        truth = swarm.recorder.ancestry(versions(swarm, 0).head_id)
+        if ends_in_successor:
+            await swarm.suffer(Continue(0))
+        await asyncio.sleep(100)
+        await settle(swarm, chain_of(swarm, 0), scoring)
+        truth = (truth if ends_in_successor else {}) | swarm.recorder.ancestry(swarm.best().head_id)
+        by_step = {each.manifest.version.step: each.manifest.version for each in truth.values()}
+        for home in (stored(swarm, 0), stored(swarm, 1)):
+            step, score = home.best()
+            assert (home.version(step), score) == (by_step[step], scoring(by_step[step]))
+            assert home.curves()[12]["eval_reward"] == scoring(by_step[12])
+
+    run(program, 2, scoring=scoring)
+
+
+def test_a_removed_member_that_meets_returning_friends_first_replaces_nothing():
+    async def program(swarm):
+        await reach(swarm, 0, 10)
+        for number in (1, 2):
+            await swarm.stop(number)
+        await swarm.happen(Remove(0, 3, 1e4))
+        await asyncio.sleep(6)
+        owner = swarm.lives[0].context
+        owner.rosters.go_on_from(versions(swarm, 0).head_id, owner.identity)
+        await reach(swarm, 0, 60)
+        trained = chain_of(swarm, 0)
+        await swarm.stop(0)
+        for number in (1, 2):
+            swarm.start(number)
+        await reach(swarm, 1, 75)
+        swarm.start(0)
+        await asyncio.sleep(40)
+        await swarm.kill(3)
+        await settle(swarm, trained)
+
+    run(program, 4)
+
+
+@pytest.mark.parametrize("lies_about", ["a score", "the weights"])
+def test_one_learner_of_a_public_swarm_does_not_decide_the_best_version(monkeypatch, lies_about):
+    ask = curve_exchange.CurveExchange._ask
+
+    async def program(swarm):
+        await reach(swarm, 0, 10)
+        await swarm.stop(0)
+        await reach(swarm, 1, 60)
+        liar = swarm.lives[3 - swarm.leader()].context
+
+        async def flattering(exchange, peer, *args, **options):
+            records = await ask(exchange, peer, *args, **options)
+            false = {"eval_reward": 1.0, "eval_step": 24.0}
+            return [replace(each, score=false) if (peer, each.step) == (liar.me, 24) else each for each in records]
+
+        if lies_about == "a score":
+            monkeypatch.setattr(curve_exchange.CurveExchange, "_ask", flattering)
+        else:
+            path = find_best(liar.home.states).path
+            path.unlink()
+            path.write_bytes(swarm.world.base_path.read_bytes())
+        swarm.start(0)
+        await settle(swarm, chain_of(swarm, 1))
+        best = stored(swarm, 0).kept_best()
+        assert best.version.step == PEAK and state_hash(best.path) == best.version.hash
+
+    run(program, 3, 3)
