@@ -82,7 +82,7 @@ class History:
             if (
                 not is_milestone(link.version.step, versions.base.step)
                 and not rosters.needs(link.id)
-                and link.id != pinned_id
+                and link.id not in (ZERO_HASH, pinned_id)
             ):
                 yield link
 

@@ -177,6 +177,7 @@ class ManifestExchange:
                 if done():
                     return
             except PeerError as error:
+                self._context.log.debug("a peer sends no usable manifests", peer=peer, why=str(error)[:200])
                 failure = error
             if peer in upstream:
                 self._failed[peer] = self._context.now() + FAILED_S

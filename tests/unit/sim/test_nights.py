@@ -172,3 +172,20 @@ def test_one_learner_of_a_public_swarm_does_not_decide_the_best_version(monkeypa
         assert best.version.step == PEAK and state_hash(best.path) == best.version.hash
 
     run(program, 3, 3)
+
+
+def test_a_successor_prunes_its_history_and_a_friend_returns_to_it_twice():
+    """The second time, the friend has no parent of its newest milestone, version 64."""
+
+    async def program(swarm):
+        await reach(swarm, 0, 5)
+        await swarm.suffer(Continue(0))
+        await asyncio.sleep(20)
+        for morning in (86, 125):
+            await swarm.stop(1)
+            await reach(swarm, 0, morning)
+            swarm.start(1)
+            await settle(swarm, chain_of(swarm, 0))
+        assert not swarm.recorder.faults
+
+    run(program, 2)
