@@ -52,6 +52,10 @@ class LearnerError(P2prlError):
     """Training failed."""
 
 
+class OutOfMemory(P2prlError):
+    """A child process lacked the memory for a request, and can serve further ones."""
+
+
 class BatchError(LearnerError, ValueError):
     """A batch contradicts itself or holds numbers that are not finite."""
 

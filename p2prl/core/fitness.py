@@ -1,9 +1,7 @@
 """Tracks whether this machine can do a learner's duties, so that a leader that can't steps down for one that can.
 
-A duty has a setback when it fails several times in a row for a while, and one success ends the row. The small steps of a
-search for a bad group don't show that whole batches work, so each cancels only a failure directly before it. A single bad
-group therefore causes no setback, but a lack of memory for many prompts does. Only a leader's steps are successes in
-training, so a committee member's failures add up.
+A duty has a setback when it fails several times in a row for a while, and one success ends the row. A single bad group
+therefore causes no setback. Only a leader's steps are successes in training, so a committee member's failures add up.
 
 Nodes announce their number of setbacks, and those with the fewest rank first for the lead. It therefore
 reaches a healthy learner however many are broken. Where all fail, as with a shared judge, it moves ever more rarely.
@@ -19,7 +17,7 @@ from typing import Literal
 
 from p2prl.runtime.clock import Clock
 
-Duty = Literal["train", "score", "host episodes", "check groups"]
+Duty = Literal["train", "fit long prompts", "score", "host episodes", "check groups"]
 MIN_FAILURES = 5  # in a row; the search for one bad group makes at most three
 PATIENCE_S = 30.0  # doubled with each setback
 MAX_DOUBLINGS = 3
@@ -29,13 +27,12 @@ FORGET_S = 3600.0  # after the last failure: a node that no longer leads may nev
 
 @dataclass
 class _Row:
-    """Failures of one duty without a full success in between. `since` is the first of them, or the last setback."""
+    """Failures of one duty without a success in between. `since` is the first of them, or the last setback."""
 
     since: float
     last_at: float
     num_failures: int = 0
     num_setbacks: int = 0
-    has_just_failed: bool = False
 
 
 class Fitness:
@@ -59,18 +56,12 @@ class Fitness:
     def worked(self, duty: Duty) -> None:
         self._rows.pop(duty, None)
 
-    def partly_worked(self, duty: Duty) -> None:
-        if (row := self._rows.get(duty)) and row.has_just_failed:
-            row.has_just_failed = False
-            row.num_failures = min(row.num_failures, MIN_FAILURES) - 1
-
     def failed(self, duty: Duty, why: str) -> None:
         now = self._clock.monotonic()
         self._rows = self._recent_rows()
         row = self._rows.setdefault(duty, _Row(since=now, last_at=now))
         row.last_at = now
         row.num_failures += 1
-        row.has_just_failed = True
         if self.keeps_failing(duty) and now - row.since >= PATIENCE_S * 2 ** min(row.num_setbacks, MAX_DOUBLINGS):
             row.since = now
             row.num_setbacks += 1

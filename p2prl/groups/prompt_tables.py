@@ -40,7 +40,7 @@ class PromptTables:
         return Difficulty(self._context.recipe, self._period, manifest.difficulty, manifest.pool_size)
 
     def skip_row(self, prompt_index: int) -> None:
-        """Let this pass over the data skip a row whose group could not be scored."""
+        """Let this pass over the data skip a row whose group could not be scored, or fits no learner's memory."""
         self._unscored_rows.append(prompt_index)
 
     def advance_table(self, parent: Version, sample: Sequence[Group]) -> bytes:

@@ -37,6 +37,7 @@ from p2prl.versions.sync.candidates import REPEAT_S
 VOTERS = "lease"  # gossip topic with every lease
 EVERYBODY = "news"  # gossip topic with occasional leases
 PAUSE_S = 4.0  # least time between two leases on that topic that name new versions; longer if versions come quickly
+LARGER_CARD = 1.1  # Cards of one size report slightly different amounts of memory.
 
 
 class LeaseTopics:
@@ -257,6 +258,13 @@ class Leadership:
             self._ranked = state, tuple(sorted(ranked, key=lambda peer: allowed[peer].num_setbacks))
         online = tuple(peer for peer in self._ranked[1] if peer in live)
         return tuple(peer for peer in online if peer not in self._distrusted) or online
+
+    def knows_larger_card(self) -> bool:
+        """Whether a candidate without setbacks announces clearly more GPU memory than this node has."""
+        own_bytes = self._peers.describe(self._versions.head).accelerator_bytes
+        candidates = self.candidates()
+        healthy = (info for peer, info in self._peers.infos().items() if peer in candidates and not info.num_setbacks)
+        return any(info.accelerator_bytes > LARGER_CARD * own_bytes for info in healthy)
 
     def stands_by(self) -> bool:
         """Whether this node keeps a warm learner and pulls groups: it leads, or is the next in rank."""

@@ -26,7 +26,7 @@ from p2prl.allocation.screening import Selection
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
-from p2prl.errors import LearnerError, P2prlError
+from p2prl.errors import LearnerError, OutOfMemory, P2prlError
 from p2prl.groups import rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
@@ -42,6 +42,7 @@ from p2prl.learner.committee.shared_step import SharedSteps
 from p2prl.learner.engine_check import EngineCheck
 from p2prl.learner.handover import Handover
 from p2prl.learner.load import LeaderLoad
+from p2prl.learner.oversized import OversizedGroups
 from p2prl.learner.publisher import MadeStep, Publisher
 from p2prl.learner.reward_vetting import RewardVetting
 from p2prl.learner.staleness import split_staleness
@@ -68,6 +69,7 @@ SKIPPED_NOTICE = "steps_skipped"
 MIN_S = 1e-3
 SMALL_VERSION_BYTES = 250e6  # Such a version, usually an adapter, is published in about a second.
 OVERLAP_FROM = 0.01  # of a step's time: a publication that is quicker is awaited, which keeps the next batch fresher
+Failure = P2prlError | protocol.UntrainableBatch
 
 
 class LearnerLoop:
@@ -106,7 +108,8 @@ class LearnerLoop:
         self._loaded_id: bytes | None = None  # the manifest whose weights the trainer has, or has made a step from
         self._was_killed = False  # by the system
         self._suspects = Suspects()
-        self._refusal = ""  # for a group that the last failure proves to be at fault
+        self._last_failure: type[Failure] = P2prlError
+        self._oversized = OversizedGroups(context, groups.prompts, verdicts, leadership.knows_larger_card)
         self._vetting = RewardVetting(context, groups, verdicts)
         self._engines = EngineCheck()
         self._archive = Archive(context)
@@ -161,6 +164,7 @@ class LearnerLoop:
                 context.log.clear(SHORT_NOTICE)
             if not context.fitness.num_setbacks and not leadership.leads:
                 context.log.clear(SKIPPED_NOTICE)
+            self._oversized.expire_notice()
             await self._publisher.finish(0 if leadership.leads else None)
             if context.pause.draining and self._checkpoints.is_owed and self._trainer.alive:
                 await self._checkpoint_before_stop()
@@ -184,7 +188,12 @@ class LearnerLoop:
             elif leadership.leads and self.handover.is_due:
                 await self._hand_over()
             elif leadership.leads:
-                await self._step_when_full()
+                try:
+                    await self._step_when_full()
+                except OutOfMemory as error:
+                    self._oversized.memory_ran_out()
+                    self._loaded_id = None  # The step may have failed while its weights were written.
+                    self._count_failure(error)
             elif not (helps and await self._member.help(loaded_id, self._versions.head, self._compute)):
                 if loaded_id == self._versions.head_id:
                     await self._audits.help(self._score)
@@ -280,7 +289,7 @@ class LearnerLoop:
         self._groups.drop(choice.dropped, "too_old")
         if batch:
             async with self._gpu_lock.learn():
-                passed = await self._audit(batch, self._audit_seed())
+                passed = await self._audit(await self._without_oversized(batch), self._audit_seed())
                 if passed.keys().isdisjoint(ids):
                     return
                 await self._step(passed, selection)
@@ -292,6 +301,29 @@ class LearnerLoop:
         self._groups.ready.clear()
         with contextlib.suppress(TimeoutError):
             await wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
+
+    async def _without_oversized(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
+        if self._loaded_id != self._versions.head_id:
+            return {}  # The head moved during the wait for the GPU.
+        parent = self._batches.parent
+
+        async def attempt(groups: dict[Hash, Group]) -> protocol.Reply:
+            unit = msgspec.structs.replace(self._unit_of(groups), parent=parent)
+            return await self._request(lambda number: protocol.Add(number, unit, is_first=True))
+
+        with self._suspecting(tuple(batch)):
+            return await self._oversized.sift(batch, attempt)
+
+    def _unit_of(self, batch: dict[Hash, Group]) -> StepInput:
+        groups = tuple(batch.values())
+        return StepInput(
+            groups=groups,
+            group_ids=tuple(batch),
+            ages=self._batches.ages(groups),
+            parent=self._batches.parent,
+            term=self._leadership.term,
+            rho_on=0.0,
+        )
 
     def _audit_seed(self) -> Hash:
         """Return a value that differs for each step, although two steps may begin under one head."""
@@ -305,21 +337,10 @@ class LearnerLoop:
         batch, due = self.audit_queue.plan(batch, seed)
         if not due:
             return batch
-        groups = tuple(due.values())
-        audit = StepInput(
-            groups=groups,
-            group_ids=tuple(due),
-            ages=self._batches.ages(groups),
-            parent=self._batches.parent,
-            term=self._leadership.term,
-            rho_on=0.0,
-        )
+        audit = self._unit_of(due)
         began = self._context.now()
-        try:
+        with self._suspecting(audit.group_ids):
             reply = await self._score(audit)
-        except P2prlError:
-            self._on_failure(audit.group_ids, "learner_failed")
-            raise
         if isinstance(reply, protocol.Audited):
             batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
             return await self._audit(batch, seed)  # a suspicion makes more groups due
@@ -347,6 +368,7 @@ class LearnerLoop:
             is_new_judge = pending is None and self._context.trust.judges.differs(versions.head_learner)
             before = parent.metrics if parent and not is_new_judge else {}
             scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
+        fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `rho_on`.
         step = StepInput(
             groups=groups,
             group_ids=ids,
@@ -354,7 +376,7 @@ class LearnerLoop:
             parent=self._batches.parent,
             term=leadership.term,
             rho_on=0.0,  # to be measured
-            fresh=() if fresh_ess else self._batches.fresh(ids),  # on-policy groups, to measure `rho_on` with
+            fresh=tuple(filter(self._oversized.should_fit, fresh)),
             fresh_ess=fresh_ess,
             chances=self._groups.prompts.chances(ids, groups),  # the prompts' relative sampling probabilities
             reward_range=rewards.nonzero_range(rewards.range_in(scale)),
@@ -363,12 +385,8 @@ class LearnerLoop:
         snapshot = versions.files.stage(versions.max_bytes)
         with contextlib.ExitStack() as unless_published:
             unless_published.callback(versions.files.unstage, snapshot)
-            try:
-                with self._stepping():
-                    step, receipts, reply = await self._train(step, snapshot)
-            except P2prlError:
-                self._on_failure(ids, "learner_failed")
-                raise
+            with self._suspecting(ids), self._stepping():
+                step, receipts, reply = await self._train(step, snapshot)
             if not isinstance(reply, protocol.Trained):
                 if isinstance(reply, protocol.UntrainableBatch):
                     self._on_untrainable(reply, step.group_ids)
@@ -400,8 +418,9 @@ class LearnerLoop:
         if self._batches.parent != report.version:
             return  # it was discarded
         await self._archive.keep(report, step)
+        self._oversized.after_step(step.groups)
         for culprit in self._suspects.worked(step.group_ids):
-            self._refuse(culprit, self._refusal)
+            self._refuse(culprit, self._last_failure)
         self._committee.suspicion.assess(step, made.receipts, report.log_ratios)
         self._check_engines(step, report)
         self._batches.record_step(len(step.groups))
@@ -422,10 +441,7 @@ class LearnerLoop:
         """A skipped step is published with its parent's weights, which uses up its groups, but it is a failure."""
         context = self._context
         if not was_skipped:
-            if self._suspects.is_searching:
-                context.fitness.partly_worked("train")
-            else:
-                context.fitness.worked("train")
+            context.fitness.worked("train")
             context.log.clear(SKIPPED_NOTICE)
             return
         why = "its steps are skipped, since they give no finite gradient"
@@ -496,20 +512,37 @@ class LearnerLoop:
         """Refuse the groups that the learner names. If it names none, later steps search for the group at fault."""
         self._context.log.warning("a batch can't be trained on", why=reply.message[:200])
         for group_id in reply.bad_groups:
-            self._refuse(group_id, "breaks_step")
+            self._refuse(group_id, type(reply))
         if reply.bad_groups:
             return
-        self._on_failure(ids, "breaks_step")
-        if self._context.fitness.keeps_failing("train"):  # the supervisor backs off, and the status says why
-            raise LearnerError(f"no batch can be trained on: {reply.message}")
-        self._context.fitness.failed("train", reply.message)
+        self._on_failure(ids, reply)
+        self._count_failure(LearnerError(f"no batch can be trained on: {reply.message}"))
 
-    def _on_failure(self, ids: tuple[Hash, ...], refusal: str) -> None:
+    def _count_failure(self, error: P2prlError) -> None:
+        """Raise the error only if steps keep failing. The supervisor then backs off, and the status says why."""
+        if self._context.fitness.keeps_failing("train"):
+            raise error
+        self._context.fitness.failed("train", str(error))
+
+    @contextmanager
+    def _suspecting(self, ids: tuple[Hash, ...]) -> Iterator[None]:
+        try:
+            yield
+        except P2prlError as error:
+            self._on_failure(ids, error)
+            raise
+
+    def _on_failure(self, ids: tuple[Hash, ...], failure: Failure) -> None:
         self._suspects.failed(ids)
-        self._refusal = refusal
+        self._last_failure = type(failure)
 
-    def _refuse(self, group_id: Hash, reason: str) -> None:
-        if (group := self._groups.load([group_id]).get(group_id)) is not None:
+    def _refuse(self, group_id: Hash, failure: type[Failure]) -> None:
+        if (group := self._groups.load([group_id]).get(group_id)) is None:
+            return
+        if failure is OutOfMemory:
+            self._oversized.skip(group_id, group)
+        else:
+            reason = "breaks_step" if failure is protocol.UntrainableBatch else "learner_failed"
             self._verdicts.refuse(group.maker, group_id, reason)
 
     def _account(

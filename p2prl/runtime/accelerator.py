@@ -197,7 +197,8 @@ def forbid_spilling(others_bytes: int = 0) -> None:
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Recognise the out-of-memory messages of torch, cuBLAS, cuDNN and HIP."""
-    return isinstance(error, MemoryError) or any(words in str(error).lower() for words in OUT_OF_MEMORY)
+    is_typed = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"  # The latter is torch's.
+    return is_typed or any(words in str(error).lower() for words in OUT_OF_MEMORY)
 
 
 def _first_line(error: BaseException) -> str:

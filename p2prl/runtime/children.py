@@ -18,9 +18,10 @@ from typing import IO, Any, NamedTuple
 
 import psutil
 
-from p2prl.errors import P2prlError
+from p2prl.errors import OutOfMemory, P2prlError
 from p2prl.pipes import AsyncPipe, BlockingPipe, PipeClosed
 from p2prl.runtime import fork_server
+from p2prl.runtime.failure import FailureKind
 from p2prl.runtime.fork_server import Forked
 from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
@@ -84,6 +85,14 @@ class ChildDied(P2prlError):
         super().__init__(message)
         self.module = module
         self.killed = killed
+
+
+def unless_failed(reply: Any, name: str) -> Any:
+    """Return the reply of the child `name`, or raise the error that a `Failed` one stands for."""
+    if type(reply).__name__ != "Failed":
+        return reply
+    error = OutOfMemory if getattr(reply, "kind", None) is FailureKind.OUT_OF_MEMORY else P2prlError
+    raise error(f"{name}: {reply.message}")
 
 
 class _Pending(NamedTuple):
@@ -186,10 +195,7 @@ class Child:
                 raise ChildDied(f"{self._name} is not running", self.module)
             raise await self._end("ended")
         request_id = next(self._ids)
-        reply = await self._exchange(request_id, make(request_id), timeout_s)
-        if type(reply).__name__ == "Failed":
-            raise P2prlError(f"{self._name}: {reply.message}")
-        return reply
+        return unless_failed(await self._exchange(request_id, make(request_id), timeout_s), self._name)
 
     async def stop(self, patience_s: float | None = None) -> None:
         """Close the pipe, which ends the child; kill it if it does not end in `patience_s`, by default its own."""

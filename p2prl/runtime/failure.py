@@ -1,10 +1,19 @@
 """An error on its way from a child process to its parent, which raises it again with the same type and exit code."""
 
+from enum import StrEnum
+
 import msgspec
 
 from p2prl import errors
 from p2prl.errors import P2prlError
 from p2prl.runtime.text import escape
+
+
+class FailureKind(StrEnum):
+    """Why a child's request failed, as far as the daemon acts on that."""
+
+    OTHER = "other"
+    OUT_OF_MEMORY = "out_of_memory"
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):

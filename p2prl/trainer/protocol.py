@@ -12,6 +12,7 @@ import msgspec
 from blake3 import blake3
 
 from p2prl.records import Hash, Name, Version
+from p2prl.runtime.failure import FailureKind
 from p2prl.step_records import DeltaBase, StepInput, StepReport
 
 # Of the trainer process: glibc reuses the memory of freed tensors, since page faults would take a third of a step on a CPU.
@@ -244,6 +245,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
     id: int
     message: str
+    kind: FailureKind = FailureKind.OTHER
 
 
 OnGroups = Train | Add | Compute | Check | Audit

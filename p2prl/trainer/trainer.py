@@ -37,6 +37,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.accelerator import forbid_spilling, is_out_of_memory
 from p2prl.runtime.codec import ZERO_HASH
+from p2prl.runtime.failure import FailureKind
 from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, divergence, protocol, steering
@@ -476,7 +477,7 @@ def _reply_or_failure(request: protocol.Request, handle: Callable[[], protocol.R
     except Exception as error:  # noqa: BLE001  # any failure is a reply: a batch must not end the process
         message = f"{type(error).__name__}: {error}"
         if is_out_of_memory(error):
-            return protocol.Failed(number, NO_MEMORY)
+            return protocol.Failed(number, NO_MEMORY, FailureKind.OUT_OF_MEMORY)
         if isinstance(request, protocol.OnGroups) and not isinstance(error, (P2prlError, OSError)):
             return protocol.UntrainableBatch(number, message)
         return protocol.Failed(number, message)

@@ -25,7 +25,7 @@ from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnI
 from p2prl.environments.protocol import Environment
 from p2prl.environments.scorer import PromptRules, Scorer, zero_rewards
 from p2prl.environments.sources.addition import Addition
-from p2prl.errors import P2prlError
+from p2prl.errors import OutOfMemory, P2prlError
 from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.learner.committee.exchange import reported_ratios
@@ -108,7 +108,7 @@ class ScriptedChild:
         self._check_alive()
         if isinstance(request, learning.OnGroups):
             if "memory" in self.own_faults:
-                raise P2prlError(f"{OWN_FAULT}: {NO_MEMORY}")
+                raise OutOfMemory(f"{OWN_FAULT}: {NO_MEMORY}")
             if "driver" in self.own_faults:
                 return learning.UntrainableBatch(request.id, f"{OWN_FAULT}: RuntimeError")
             if "nan" in self.own_faults and isinstance(script, LearnerScript):

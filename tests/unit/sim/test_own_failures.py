@@ -7,11 +7,10 @@ from msgspec.structs import replace
 
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.environments.scorer import zero_rewards
-from p2prl.errors import P2prlError
+from p2prl.errors import OutOfMemory
 from p2prl.learner.loop import LearnerLoop
 from p2prl.runtime.children import ChildDied
 from p2prl.trainer import protocol
-from p2prl.trainer.trainer import NO_MEMORY
 from p2prl.trust.store import Standing
 from tests.sim.scenarios import Learning, OwnFault, Pace, Scenario
 from tests.sim.scripted_ports import LearnerScript, ScriptedEnvironment
@@ -85,7 +84,7 @@ def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, re
             bad.update([] if bad else [(name, group) for name, group in pairs if group.maker == worker[0]][:1])
             if bad.keys() & set(request.step.group_ids):
                 if reason == "learner_failed":
-                    raise P2prlError(NO_MEMORY)
+                    raise OutOfMemory
                 return protocol.UntrainableBatch(request.id, "IndexError")
         return answer(self, request)
 
@@ -104,14 +103,12 @@ def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, re
     play(scenario(3, 2, **numbers), program)
 
 
-@pytest.mark.parametrize("error", [P2prlError(NO_MEMORY), ChildDied("ended", killed=True)], ids=["gpu", "ram"])
-def test_a_leader_that_lacks_memory_for_one_prompt_in_ten_steps_down(error):
+def test_a_leader_whose_trainer_is_killed_for_one_prompt_in_ten_steps_down():
     async def program(swarm):
         def answer(request):
             if isinstance(request, protocol.Train) and any(each.prompt_index % 10 == 0 for each in request.step.groups):
-                if isinstance(error, ChildDied):
-                    swarm.lives[leader].learner._script = None
-                raise error
+                swarm.lives[leader].learner._script = None
+                raise ChildDied("ended", killed=True)
             return LearnerScript.answer(script, request)
 
         leader = await first_leader(swarm)

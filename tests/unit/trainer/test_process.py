@@ -19,12 +19,13 @@ from p2prl.pipes import BlockingPipe
 from p2prl.planning.trainer import PATIENCE, MicroBatchSize
 from p2prl.records import Version
 from p2prl.runtime.children import NOTICES
+from p2prl.runtime.failure import FailureKind
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import process as learner_process
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import PartialStepError
-from p2prl.trainer.trainer import NO_MEMORY, Trainer, reply_to
+from p2prl.trainer.trainer import Trainer, reply_to
 from p2prl.trainer.version_files import Folders
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
@@ -283,7 +284,7 @@ def test_a_step_that_fits_at_no_size_leaves_the_micro_batch_as_it_was(learner, p
     before = learner.micro_batch_size.tokens
     step = tools.make_step(policy, 4, 2)
     policy.module.register_forward_pre_hook(Mock(side_effect=MemoryError))
-    assert reply_to(learner, protocol.Train(1, step)) == protocol.Failed(1, NO_MEMORY)
+    assert reply_to(learner, protocol.Train(1, step)).kind is FailureKind.OUT_OF_MEMORY
     assert Trainer(recipe, policy, learner._folders, learner._checkpoints).micro_batch_size.tokens == before
 
 
