@@ -4,7 +4,7 @@ Machines' time goes first to the gradients of a step, where sharing it pays, and
 is left feeds screening. Beyond that, machines rest.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, median_high
 
@@ -60,15 +60,20 @@ class Controller:
         self._awaits_workers = bool(supply_s) or not self.supply.batches_per_step
         return plan
 
-    def resize_batch(self, sizes: Sequence[float], members: Mapping[str, Claim]) -> None:
-        """Set `batch_size` after a step on groups of these sizes, for the members that are still there."""
+    def resize_batch(self, sizes: Sequence[float], workers: Sequence[str], members: Mapping[str, Claim]) -> None:
+        """Set `batch_size` after a step on groups of these sizes and workers, for the members that are still there.
+
+        While groups are scarce, the busiest worker's part of a batch stays within the recipe's size. So a batch takes no
+        longer to generate than it would on that machine alone.
+        """
         if not members:
             self._batch_sizes.clear()
         if estimate := self.timings.estimate(members, 0.0):
-            learner = self._learner
-            self._batch_sizes.append(
-                gradients.batch_size(fmean(sizes), estimate, learner.groups_per_step, learner.max_batch)
-            )
+            smallest = self._learner.groups_per_step
+            size = gradients.batch_size(fmean(sizes), estimate, smallest, self._learner.max_batch)
+            if self._awaits_workers:
+                size = min(size, smallest * len(workers) // max(Counter(workers).values()))
+            self._batch_sizes.append(size)
             self.supply.resize(median_high(self._batch_sizes))
 
     def screening(self) -> float:

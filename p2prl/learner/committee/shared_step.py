@@ -159,7 +159,7 @@ class SharedSteps:
         if plan is not None and not any(receipt.checked for receipt in receipts):
             self._timings.record_overrun(took_s - plan.summed_s)
         self._timings.after_step({receipt.member for receipt in receipts})
-        self._controller.resize_batch([*sizes.values()], self._claims())
+        self._controller.resize_batch([*sizes.values()], [group.maker for group in step.groups], self._claims())
         self.alone_s = self._timings.alone_token_s * sum(sizes.values())
         return step, receipts, reply
 

@@ -248,3 +248,14 @@ def test_a_run_that_counts_rows_ends_early_with_a_scored_version():
         assert all(len(sizes) in each.evaluation.history.scores for each in stores)
 
     play(three(batch_growth=4, last_version=8, counts_rows=True, eval_prompts=4, eval_every=100), program)
+
+
+def test_friends_that_generate_slowly_do_not_slow_the_versions():
+    async def program(swarm):
+        assert await swarm.until(lambda: len(swarm.chain()) >= 6, 200, 2.0)
+        return fmean(gaps(swarm.chain()))
+
+    pace = Pace(speeds=(1.2, 1.0, 1.0), lot_group_s=1.0, step_s=0.5, generate_s=0.5, group_s=1.0)
+    slow = dict.fromkeys((1, 2), replace(pace, group_s=20.0))
+    alone_s = play(scenario(1, 0, pace, groups_per_step=8, group_size=4), program)
+    assert play(scenario(3, 0, pace, paces=slow, groups_per_step=8, group_size=4), program) <= 1.05 * alone_s
