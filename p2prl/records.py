@@ -23,6 +23,7 @@ MAX_RECEIPT_BYTES = 2**18
 MAX_STRIKES = 48
 MAX_SCREENED_OUT = 4096  # groups of one version
 MAX_ANCESTORS = 1024
+MAX_FOLLOWED = 64
 MAX_MEMBERS = 512  # of each kind in a `MemberList`, which must fit into one call
 MAX_GROUP_SIZE = 256
 MAX_GROUP_BYTES = 8 * 2**20
@@ -330,6 +331,8 @@ class MemberList(Wire, frozen=True):
     confirmed: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_MEMBERS)]
     removed: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_MEMBERS)]
     file_secret: bytes = b""  # holders of the recipe's file prove this to get the list; only the first list has one
+    # These are the numbers of the latest lists that the owner knew of. A home from a backup lacks some.
+    follows: Annotated[tuple[Count, ...], Meta(max_length=MAX_FOLLOWED)] = ()
 
 
 class Successor(Wire, frozen=True):

@@ -4,6 +4,9 @@ The owner is the node that began the run. It is named in the invite and not in t
 anywhere. The owner signs a `MemberList`, which holds the secret. The first list may also admit holders of the recipe's file.
 To remove somebody, it signs a list with a new secret, which members hand only to the keys that the list confirms.
 As with rosters, the highest number wins. One list holds for all recipes of a run.
+
+An owner whose home comes from a backup may sign a list without knowing of an earlier removal. A member that knows of it keeps
+its own list, and shows it to the owner, who then signs one with the removals of both.
 """
 
 import contextlib
@@ -17,7 +20,7 @@ from blake3 import blake3
 
 from p2prl.errors import BadSignature, ConfigError, PeerError
 from p2prl.network.meeting import SECRET_BYTES
-from p2prl.records import MAX_MEMBERS, MemberList
+from p2prl.records import MAX_FOLLOWED, MAX_MEMBERS, MemberList
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.identity import Identity, friendly_name, unique_name
@@ -41,6 +44,13 @@ class Ticket(msgspec.Struct, frozen=True):
 def file_secret(key: bytes, root: bytes) -> bytes:
     """Return what a file's admission key proves in one run. Members learn this, so it must not admit to other runs."""
     return blake3(key + root, derive_key_context="p2prl admission by file 1").digest(SECRET_BYTES) if key else b""
+
+
+def _overlooks(later: MemberList, earlier: MemberList) -> bool:
+    """Whether a list was signed without knowledge of another. Those of releases before 0.8.0 don't tell."""
+    return (
+        min(later.follows, default=later.number) < earlier.number < later.number and earlier.number not in later.follows
+    )
 
 
 class Admission:
@@ -71,6 +81,7 @@ class Members(Admission):
         self._home = home.of(root)
         self._root = root
         self._list: MemberList | None = None
+        self._conflicting: MemberList | None = None
         self._is_saved = True
         self._met_path = self._home.members.with_suffix(".met")
         self._unpinned_path = self._home.members.with_suffix(".unpinned")
@@ -128,7 +139,9 @@ class Members(Admission):
         if data == self.signed:
             return
         record = self._verified(data, self.owner)
-        if record.number >= self.ticket.number and record.number > self._signed_number:
+        if self._list and (_overlooks(record, self._list) or _overlooks(self._list, record)):
+            self._conflicting = record
+        elif record.number >= self.ticket.number and record.number > self._signed_number:
             self._use(Ticket(self.owner, record.number, record.secret), data)
             self._save()
 
@@ -152,14 +165,27 @@ class Members(Admission):
         self.mark_pinned()
         self._sign(owner, now, meeting_secret or secrets.token_bytes(SECRET_BYTES), keep, remove, file_secret)
 
-    def replace_secret(self, owner: Identity, now: float, keep: Collection[str], remove: Collection[str]) -> None:
+    def reconcile(self, me: Identity, now: float) -> bool:
+        """As the owner, keep only those whom a conflicting list confirms too. Return whether there was such a list."""
+        other = self._conflicting
+        if other is None or me.peer_id != self.owner:
+            return False
+        keep = self.confirmed & {*other.confirmed}
+        self.replace_secret(me, max(now, other.number + 1), keep, other.removed, (*other.follows, other.number))
+        self._conflicting = None
+        return True
+
+    def replace_secret(
+        self, owner: Identity, now: float, keep: Collection[str], remove: Collection[str], merged: Collection[int] = ()
+    ) -> None:
         """Give a new secret to `keep` alone. The keys `remove` are refused even with it. Raises ConfigError."""
         self.check_owner(owner.peer_id)
         before = self._list.removed if self._list else ()
         removed = [peer for peer in dict.fromkeys((*before, *remove)) if peer not in keep and peer != self.owner]
         unpinned = self.unpinned() | ({*self.known(), *remove} - {*keep, self.owner})
         replace_file(self._unpinned_path, codec.encode((self.ticket.number, sorted(unpinned))))
-        self._sign(owner, now, self.meeting_secret, keep, removed[-MAX_MEMBERS:])
+        follows = sorted({*(self._list.follows if self._list else ()), self.ticket.number, *merged})
+        self._sign(owner, now, self.meeting_secret, keep, removed[-MAX_MEMBERS:], follows=follows[-MAX_FOLLOWED:])
 
     def unpinned(self) -> frozenset[str]:
         """Return, at the owner, the members that were shut out since it last pinned a version.
@@ -191,6 +217,7 @@ class Members(Admission):
         keep: Collection[str],
         removed: Collection[str],
         file_secret: bytes = b"",
+        follows: Collection[int] = (),
     ) -> None:
         confirmed = sorted({owner.peer_id, *keep})
         if len(confirmed) > MAX_MEMBERS:
@@ -204,6 +231,7 @@ class Members(Admission):
             confirmed=tuple(confirmed),
             removed=tuple(removed),
             file_secret=file_secret,
+            follows=tuple(follows),
         )
         state = Ticket(owner.peer_id, record.number, record.secret), codec.sign_record(record, owner, self._root)
         replace_file(self._home.members, codec.encode(state))

@@ -299,6 +299,12 @@ class PeersLoop:
         context = self._context
         try:
             members.refresh()
+            if members.reconcile(context.identity, context.unix()):
+                context.log.notice(
+                    "members_merged",
+                    "this home lacked a change of members, as a backup does. All removals hold, and the invite is new",
+                    f"send the new invite to any friend whom `{context.home.command} swarm roster` does not list",
+                )
             members.remember({peer: info.name for peer, info in self._peers.infos().items()})
         except StoreError as error:
             context.log.debug("members not saved", why=str(error)[:200])

@@ -67,6 +67,28 @@ async def test_no_request_passes_in_either_direction_without_the_current_secret(
     assert friend.members.ticket == owner.members.ticket != other.members.ticket
 
 
+@pytest.mark.parametrize("now", [5.0, 20.0], ids=["a slow clock", "a right one"])
+def test_lists_that_were_signed_apart_are_merged_once(tmp_path, now):
+    owner, restored, friend = (Members(Home.locate(tmp_path / name), SWARM) for name in "abc")
+    owner.found(identity(0), 1.0, b"")
+    for each in (restored, friend):
+        each.accept(owner.ticket)
+        each.take(owner.signed)
+    owner.replace_secret(identity(0), 10.0, [FRIEND], [])  # It leaves the other out, and does not name it.
+    friend.take(owner.signed)
+    restored.replace_secret(identity(0), now, [FRIEND, OTHER], [])
+    friend.take(restored.signed)
+    assert OTHER not in friend.confirmed and not friend.reconcile(identity(1), now)
+    for is_news in (True, False):
+        restored.take(owner.signed)
+        assert restored.reconcile(identity(0), now) == is_news
+    friend.take(restored.signed)
+    assert friend.ticket == restored.ticket and friend.confirmed == {OWNER, FRIEND}
+    restored.replace_secret(identity(0), now, [FRIEND, OTHER], [])
+    friend.take(restored.signed)
+    assert OTHER in friend.confirmed
+
+
 async def test_a_download_ends_at_the_removal_and_a_member_downloads_on(nodes):
     owner, friend, other = nodes
 

@@ -2,13 +2,16 @@
 
 import asyncio
 import shutil
+import time
 
 import pytest
 
+from p2prl.core.members import Members
 from p2prl.operations.removal import Removal, go_back, remove_members
 from p2prl.peers.ownership import settle_owner
 from p2prl.records import Roster
 from tests.sim import swarm as simulator
+from tests.sim.programs import scenario
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.unit.sim.test_revocation import after_versions, notices
 
@@ -112,3 +115,28 @@ def test_the_owner_removes_the_leader_and_all_return_to_a_good_version():
         assert not {"going_back", "roster_ends", "no_roster"} & notices(swarm.lives[0]).keys()
 
     play(program)
+
+
+def test_an_owner_that_restores_a_backup_and_removes_another_readmits_nobody(tmp_path):
+    async def program(swarm):
+        await shared_version(swarm, 0, 1, 2, 3)
+        state = swarm.places[0].home.state
+        await swarm.stop(0)
+        shutil.copytree(state, tmp_path / "backup")
+        swarm.start(0)
+        await revoke(swarm, keep=(1, 2), remove=(3,))
+        assert await swarm.until(lambda: swarm.members_at(1).removed, 60)
+        for number in (0, 1, 2):
+            await swarm.stop(number)
+        shutil.copytree(tmp_path / "backup", state, dirs_exist_ok=True)
+        owner = Members(swarm.places[0].home, swarm.world.recipe.root_id)
+        peers = [place.peer for place in swarm.places]
+        owner.replace_secret(swarm.places[0].identity, time.time() + 60, keep=peers[1::2], remove=[peers[2]])
+        swarm.start(0)
+        assert await swarm.until(lambda: swarm.members_at(3).ticket == owner.ticket, 60)
+        swarm.start(1)
+        after = await shared_version(swarm, 0, 1)
+        assert swarm.members_at(1).removed == {*peers[2:]} and after not in swarm.lives[3].stores.versions.tree
+        assert "members_merged" in notices(swarm.lives[0])
+
+    simulator.play(scenario(4), program)
