@@ -47,6 +47,7 @@ from p2prl.operations.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile
 from p2prl.operations.settings import dotted
+from p2prl.operations.stages import defaults_comment
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
 from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine, prefer_adapter
@@ -154,6 +155,8 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if recipe.objective != origin.objective and request.settings:
         check_changed_objective(recipe, request.settings, reporter)
     text = tomlkit.dumps(document)
+    if is_starter(origin):  # A copy of a founder's recipe keeps that one's comment.
+        text = f"{text.rstrip()}\n\n{defaults_comment(document, dotted(request.settings))}\n"
     if model not in (None, origin.model.source) or task is not None:
         text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
         text = f"# {_title(recipe)}\n{text}"

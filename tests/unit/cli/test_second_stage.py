@@ -1,0 +1,81 @@
+"""A recipe that is written anew continues a run, whatever defaults the two have got."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from p2prl import recipe as recipes
+from p2prl.core.runs import find_run
+from p2prl.runtime.paths import Home
+from tests.releases.shell import write_model
+from tests.unit.cli.test_founders_changes import files as files
+from tests.unit.cli.test_founders_changes import found, run
+from tests.unit.cli.test_own_data import p2prl
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prepare_in_process")]
+OLD = "--set=revision=2"  # This gives the defaults of 0.6.0.
+LORA = "--set=learner.training=lora"
+RATE = "--set=learner.learning_rate="
+
+
+@pytest.fixture(autouse=True)
+def model(tmp_path, monkeypatch):
+    write_model(tmp_path / "model")
+    monkeypatch.setattr("p2prl.operations.training_choice.SENDABLE", 0)  # So this tiny model gets an adapter.
+    monkeypatch.setattr("p2prl.operations.new_recipe.first_look", lambda *_, **__: None)
+    monkeypatch.setattr("p2prl.operations.successor._check_runs_here", lambda *_: None)
+
+
+def write_stages(first, second):
+    options = ("--model", "folder:model", "--no-try")
+    parent = found(*options, *first)
+    run("recipe", "new", "hard", "--env", "more.jsonl", *options, *second)
+    return parent
+
+
+def continued(*words):
+    said = run("recipe", "continue", *words)
+    return find_run(Home.locate("home"), "")[0], said
+
+
+@pytest.mark.parametrize("options", [(), (LORA,)], ids=["full", "lora"])
+def test_it_trains_as_the_older_run_does(options):
+    parent = write_stages((OLD, *options), options)
+    recipe, _ = continued("hard.toml")
+    assert recipe.name == "hard" and not recipe.merges_with_residuals
+    for key in ("training", "learning_rate", "max_step_kl", "committee", "batch_growth"):
+        assert getattr(recipe.learner, key) == getattr(parent.learner, key)
+
+
+@pytest.mark.parametrize(("given", "used"), [(2e-5, 1e-4), (8e-4, 8e-4)])
+def test_its_rate_is_converted_if_it_was_meant_for_full_training(given, used):
+    parent = write_stages((), (f"{RATE}{given}",))
+    assert recipes.load(Path("hard.toml")).learner.training == "full"
+    recipe, said = continued("hard.toml")
+    assert (recipe.learner.training, recipe.learner.lora) == ("lora", parent.learner.lora)
+    assert recipe.learner.learning_rate == pytest.approx(used, rel=0.05) and ("instead" in said) == (given != used)
+
+
+@pytest.mark.parametrize(("first", "later", "used"), [((), (), 2.5e-6), ((LORA,), (), 5e-7), ((), (LORA,), 5e-7)])
+def test_a_changed_rate_is_converted_unless_the_founder_asks_for_the_adapter(first, later, used):
+    found("--model", "folder:model", "--no-try", *first)
+    assert continued(f"{RATE}5e-7", *later)[0].learner.learning_rate == pytest.approx(used, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "edit"),
+    [
+        ((OLD,), (LORA,), ""),
+        ((), ("--set=learner.training=full",), ""),
+        ((OLD, LORA), ("--set=learner.lora.rank=4",), ""),
+        ((), (), 'training = "full"'),
+        ((OLD,), (), "learning_rate = 0.0007"),
+    ],
+)
+def test_what_the_founder_chose_is_never_replaced(first, second, edit):
+    write_stages(first, second)
+    if edit:
+        Path("hard.toml").write_text(re.sub(rf"(?m)^{edit.split()[0]} = .*", edit, Path("hard.toml").read_text()))
+    refused = p2prl(Path.cwd(), "recipe", "continue", "hard.toml")
+    assert refused.exit_code and "can't continue" in refused.output
