@@ -41,6 +41,7 @@ class Controller:
         self._num_challengers = 0.0  # Screening could use this many groups beyond a batch.
         # The median of these proposed sizes smooths noisy timings.
         self._batch_sizes = deque[int](maxlen=TIMING_HISTORY)
+        self._workers = deque[Counter[str]](maxlen=TIMING_HISTORY)  # These count each recent batch's groups by worker.
         self._supplied_batch = self.batch_size  # The current quota was computed for this batch size.
 
     @property
@@ -66,13 +67,15 @@ class Controller:
         While groups are scarce, the busiest worker's part of a batch stays within the recipe's size. So a batch takes no
         longer to generate than it would on that machine alone.
         """
+        self._workers.append(Counter(workers))
         if not members:
             self._batch_sizes.clear()
         if estimate := self.timings.estimate(members, 0.0):
             smallest = self._learner.groups_per_step
             size = gradients.batch_size(fmean(sizes), estimate, smallest, self._learner.max_batch)
             if self._awaits_workers:
-                size = min(size, smallest * len(workers) // max(Counter(workers).values()))
+                supplied = sum(self._workers, Counter[str]())
+                size = min(size, smallest * supplied.total() // max(supplied.values()))
             self._batch_sizes.append(size)
             self.supply.resize(median_high(self._batch_sizes))
 

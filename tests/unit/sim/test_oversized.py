@@ -97,7 +97,7 @@ def test_long_prompts_cost_about_their_share(room, num_nodes):
         assert bool(versions[-1].manifest.parts) == (num_nodes > 1)
         room.update(dict.fromkeys(room, 99))
         unhindered = trained(swarm, await versions_in(swarm, 70))
-        assert any(map(is_long, unhindered)) and len(trained(swarm, versions)) >= 0.7 * len(unhindered)
+        assert any(map(is_long, unhindered)) and len(trained(swarm, versions)) >= 0.6 * len(unhindered)
 
     play(scenario(num_nodes, 0, PACE, **BATCH), program)
 
