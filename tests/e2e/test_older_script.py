@@ -31,7 +31,11 @@ p2prl.make_recipe("mine", model="./model", train=rows, rewards=brief, trust_code
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "better"),
-    [("0.5.0", "learner.longest_wait_s: 5.0 → 120.0"), ("0.6.0", "learner.learning_rate: 0.0002 → ")],
+    [
+        pytest.param("0.5.0", "learner.longest_wait_s: 5.0 → 120.0", marks=pytest.mark.long),
+        ("0.6.0", "learner.learning_rate: 0.0002 → "),
+        pytest.param("0.7.0", "", marks=pytest.mark.long),
+    ],
 )
 def test_a_script_of_an_earlier_release_goes_on_with_its_swarm(tmp_path, release, better):
     def run(*python, num_rows=60):
@@ -45,10 +49,10 @@ def test_a_script_of_an_earlier_release_goes_on_with_its_swarm(tmp_path, release
     founded, _ = run(*launcher_of(release, tmp_path)[:-2])
     again, said = run(sys.executable)
     assert (founded.needs, again.swarm_id) == (release, founded.swarm_id)
-    assert better in said and "recipe continue" in said
+    assert better in said and ("recipe continue" in said) == bool(better)
 
     in_home = Home.locate(tmp_path / "home").of(founded.swarm_id).recipe_file  # as a node keeps it
     in_home.parent.mkdir(exist_ok=True)
     (tmp_path / "mine.toml").rename(in_home)
-    assert run(sys.executable, num_rows=70)[0].revision == 3
+    assert run(sys.executable, num_rows=70)[0].revision == recipes.REVISION
     assert run(sys.executable)[0].swarm_id == founded.swarm_id

@@ -30,6 +30,7 @@ from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 from tests import hub_server, plugins
 from tests.architecture.test_readme import check, check_settings
+from tests.e2e.test_releases import launcher_of
 from tests.releases.programs import FOLDER, frozen
 from tests.releases.shell import FILES, OTHER_REWARD, SETTINGS, VERSION, Shell, write_inputs, write_model
 from tests.unit.environments.test_openenv import server as server
@@ -54,13 +55,32 @@ def matching(pattern):
     return [each for each in COMMANDS if re.search(pattern, each) and not re.search("|".join(NOT_RUN), each)]
 
 
-NEW_RECIPES = matching(r"^recipe new (?!.*(my-rl:|http:))")
+NEW_RECIPES = matching(r"^recipe new (?!.*(my-rl:|http:|--from (slow|long-sums)))")
 WITH_OPENENV = matching(r"^recipe new .*http:")
 DATA_WRITERS = matching(r"\.py .*> ")
 PLANS = matching(r"^plan \w")
-STUDY_SCORES = matching(r"^eval (?!sums)")
+STUDY_SCORES = matching(r"^eval (?!sums|slow)")
 SECTIONS = [name for name, text in FILES.items() if text.startswith("[")]
 SCRIPTS = [name for name, text in FILES.items() if "p2prl.start(" in text]
+TWO_STAGES = """
+import json, sys
+import p2prl
+
+def digits(completions, **columns):
+    return [sum(map(ord, str(each))) % 10 / 10 for each in completions]
+
+def stage(name, rows, settings):
+    short = {"sampling.max_new_tokens": 4, "learner.groups_per_step": 2, "eval.prompts": 0}
+    train = [{"prompt": f"Say {number}."} for number in rows]
+    return p2prl.make_recipe(name, model="./model", train=train, rewards=[digits], settings=short | settings)
+
+first, second = map(json.loads, sys.argv[1:])
+with p2prl.start(stage("easy", range(30), first | {"learner.last_version": 1}), trust_code=True) as node:
+    node.wait_for_version(1)
+    if second is not None:
+        node.continue_with(stage("hard", range(30, 60), first | second | {"learner.last_version": 2}), trust_code=True)
+        node.wait_for_version(2)
+"""
 
 
 @pytest.fixture
@@ -177,6 +197,56 @@ def test_a_script_trains_and_exports(sh, name):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("release", "first", "second", "training"),
+    [
+        ("0.6.0", {}, {}, "full"),
+        ("0.6.0", {"learner.training": "lora"}, {}, "lora"),
+        ("0.7.0", {}, {"learner.learning_rate": 1e-5}, "lora"),
+        ("", {}, {"learner.learning_rate": 1e-5}, "lora"),
+    ],
+)
+def test_a_script_with_two_stages(sh, tmp_path, release, first, second, training):
+    write_model(tmp_path / "model", intermediate_size=2**14)  # A smaller model gets no adapter.
+    Path("script.py").write_text(TWO_STAGES)
+    if release:
+        sh.bash(
+            shlex.join(
+                [*launcher_of(release, tmp_path)[:-3], ".venv/bin/python", "script.py", json.dumps(first), "null"]
+            )
+        )
+    sh.bash(shlex.join([".venv/bin/python", "script.py", json.dumps(first), json.dumps(second)]))
+    recipe = current_recipe(sh)
+    assert (recipe.name, recipe.start.step, recipe.learner.training) == ("hard", 1, training)
+    assert len(list(Home.locate(sh.home).recipe_files())) == 2
+
+
+@pytest.mark.long
+def test_several_runs(sh):
+    for name, rate in (("slow", 1e-5), ("fast", 1e-4)):
+        settings = f"--set learner.learning_rate={rate} --set learner.last_version={VERSION}"
+        sh(f"recipe new {name} --model folder:origin --data train.jsonl --no-try {settings}")
+        node = sh.train(f"run {name}.toml")
+        p2prl.Node(sh.home).wait_for_version(VERSION)
+        assert node.end() == 0
+    assert "learning_rate" in sh("runs")
+    assert "difference" in sh.json("eval slow --against fast:best")
+    sh("export model --recipe fast --best")
+    assert exported_step("model") <= VERSION
+    assert sh.train("run slow").end() == 0
+    sh.values |= {"delete fast": "delete fast --yes", "long-sums.toml": "slow.toml"}
+    sh("runs delete fast")
+    assert "fast" not in sh("runs")
+    sh("recipe new slow-again --from slow --set attempt=2")
+    assert recipes.load(Path("slow-again.toml")).swarm_id != current_recipe(sh).swarm_id
+    sh(
+        "recipe new rival --from long-sums.toml --set learner.groups_per_step=16 --set learner.max_in_flight=16 "
+        "--set learner.learning_rate=8.5e-4"
+    )
+    assert recipes.load(Path("rival.toml")).learner.learning_rate == 8.5e-4
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("command", NEW_RECIPES, ids=lambda command: command.split()[2])
 def test_a_new_recipe_has_what_was_asked_for(sh, command):
     words = shlex.split(sh.filled(command).replace("--set=", "--set "))
@@ -280,6 +350,12 @@ def test_the_demo_learns(sh):
 
 
 @pytest.mark.long
+def test_the_demo_outlives_its_leader(sh):
+    command = "demo --kill-leader-at 5 --target-reward 0.5 --json"
+    assert json.loads(sh.bash(f".venv/bin/python -m p2prl {command}").splitlines()[-1])["versions"] > 5
+
+
+@pytest.mark.long
 def test_looking_after_a_node(sh):
     assert len(sh.json("generate addition --count 4")["groups"]) == 4
     node = sh.train("run addition --set learner.keep=all --set storage.archive=50GB")
@@ -370,6 +446,23 @@ def test_removing_friends(sh):
         assert set(sh.json("swarm roster")["members"].values()) == set(friends)
     sh("swarm roster --go-on-from 120")
     wait_for_return(sh, node, before)
+
+
+@pytest.mark.long
+def test_a_friend_takes_over(sh):
+    sh(f"recipe new sums --set learner.last_version={VERSION}")
+    node = sh.train("run sums.toml")
+    ann, bob = sh.other("ann"), sh.other("bob")
+    heir, member = (each.train(f"run {sh('invite').strip()} --role rollout") for each in (ann, bob))
+    heir.wait(lambda: bob.json("id")["peer_id"] in ann.json("swarm roster")["members"], "the other friend")
+    assert node.end() == 0
+    sh.values["OWNER"] = f"{sh.json('id')['peer_id']} --yes"
+    ann("swarm revoke OWNER")
+    bob.values = {"ID": re.findall(r"recipe follow (\w+)", ann.screen)[0]}
+    member.wait(lambda: "successor" in member.health(), "a word on the successor")
+    bob("recipe follow ID")
+    member.wait(lambda: current_recipe(bob).is_successor, "the successor")
+    assert bob.json("swarm roster")["owner"] == ann.json("id")["peer_id"]
 
 
 @pytest.mark.long

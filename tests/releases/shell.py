@@ -41,9 +41,9 @@ OTHER_REWARD = "def length(completions, **columns):\n    return [len(str(each)) 
 
 
 @torch.no_grad()
-def write_model(folder):
+def write_model(folder, **config):
     """Write a model that answers with a few random digits, so that it is quick and sometimes right."""
-    family = families.Family("", "", "llama", {"max_position_embeddings": 4096})
+    family = families.Family("", "", "llama", {"max_position_embeddings": 4096, **config})
     model = families.load(family, families.write(family, folder, CHAT))
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     digits = tokenizer.convert_tokens_to_ids(list("0123456789"))
