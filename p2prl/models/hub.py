@@ -163,17 +163,27 @@ def cached_folder(target: str) -> Path | None:
     return Path(config).parent if isinstance(config, str) else None
 
 
+def has_partial_file(target: str) -> bool:
+    """Whether a download of the model's weights into the cache of huggingface_hub was interrupted."""
+    return any(_cache_of(parse_repository(target)).glob("blobs/*.p2prl"))
+
+
+def _cache_of(repository: Repository) -> Path:
+    from huggingface_hub.constants import HF_HUB_CACHE
+    from huggingface_hub.file_download import repo_folder_name
+
+    return Path(HF_HUB_CACHE, repo_folder_name(repo_id=repository.name, repo_type="model"))
+
+
 def _file_sizes(repository: Repository) -> dict[str, int]:
     """Return the size of each file. Without the Hub, a pinned model's come from the listing of an earlier download.
 
     The cached files alone would not do: transformers leaves out some that count in the hash of a model's files.
     """
     import huggingface_hub.errors
-    from huggingface_hub.constants import HF_HUB_CACHE
-    from huggingface_hub.file_download import repo_folder_name
     from huggingface_hub.hf_api import HfApi, RepoFile
 
-    folder = Path(HF_HUB_CACHE, repo_folder_name(repo_id=repository.name, repo_type="model"))
+    folder = _cache_of(repository)
     listing = folder / f"{repository.revision}.p2prl"
     try:
         with _explained(repository):  # mirrors know the tree of a commit, and not always the commit itself

@@ -61,7 +61,7 @@ def download(source: str, cache: Path, peers_s: float, max_bytes: int) -> None:
     while wait([fetching], POLL_S).not_done:
         num_bytes = max(num_bytes, _bytes_in(cache))
         if is_too_slow(num_bytes - earlier_bytes, total_bytes - num_bytes, time.monotonic() - began, peers_s):
-            raise HubUnreachable("it is slower than the peers")
+            raise HubUnreachable("the Hub has stalled, or is slower than the peers")
         if os.getppid() != parent:
             raise P2prlError("the node has stopped")
     fetching.result()

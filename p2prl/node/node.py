@@ -41,7 +41,7 @@ from p2prl.network.meeting import Meeting
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
 from p2prl.node import disk, overuse
-from p2prl.node.base_model import prepare_base
+from p2prl.node.base_model import PreparedModel, prepare_base
 from p2prl.node.card_keeper import keep_card_current
 from p2prl.node.control import Control
 from p2prl.node.hub_download import limits_allow_hub
@@ -52,6 +52,7 @@ from p2prl.node.peer_files import (
     lacks_initial_weights,
     lacks_model,
     missing_data_files,
+    outlast_outages,
     serve_data,
 )
 from p2prl.node.public_page import keep_page_updated
@@ -348,10 +349,8 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         settle_owner(home, recipe, identity)
         database = open_database(home.database, clock.unix())
         on_failure.callback(database.close)
-        await _gather_files(home, config, recipe, saved_addresses(database, recipe.root_id))
-        if recipe.has_reward_code and may_score(recipe, home) and config.node.role in ("full", "learner"):
-            await try_reward_code(recipe, home, config)
-        model = await prepare_base(recipe, home, learns=config.node.role in ("full", "learner"), runs=True)
+        known = saved_addresses(database, recipe.root_id)
+        model = await outlast_outages(recipe, home, lambda: _prepare_files(home, config, recipe, known))
         not_moved = await asyncio.to_thread(relocate, home)
         disk.check_room(home, model.weights.stat().st_size)
         await asyncio.to_thread(hide_unusable_gpus)  # the probe is slow, and its result is kept
@@ -400,6 +399,14 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
             serve_model(context.transport, node.loops.follower.weights.served, *served[0], *served[1:])
         on_failure.pop_all()
         return node
+
+
+async def _prepare_files(home: Home, config: NodeConfig, recipe: Recipe, known: Sequence[str]) -> PreparedModel:
+    learns = config.node.role in ("full", "learner")
+    await _gather_files(home, config, recipe, known)
+    if recipe.has_reward_code and may_score(recipe, home) and learns:
+        await try_reward_code(recipe, home, config)
+    return await prepare_base(recipe, home, learns=learns, runs=True)
 
 
 async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: Sequence[str]) -> None:

@@ -13,24 +13,35 @@ import shutil
 import sys
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from blake3 import blake3
 
 from p2prl.core.supervisor import end_tasks
 from p2prl.data.rows import DATA_ENDINGS, data_hash, find_data
-from p2prl.errors import BadRecord, ConfigError, PeerError, PreflightFailed, Unreachable
+from p2prl.errors import (
+    BadRecord,
+    ConfigError,
+    HubUnreachable,
+    PeerError,
+    PreflightFailed,
+    SwarmUnreachable,
+    Unreachable,
+)
 from p2prl.founder_code.consent import stored_file
 from p2prl.founder_code.source import stored_name
-from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, keep_copy, model_folder
+from p2prl.models import hub
+from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, is_pinned_folder, keep_copy, model_folder, parse_source
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport, closing, join_or_meet
 from p2prl.node.disk import require_disk_space, space_for_versions
-from p2prl.node.hub_download import RAM_RATIO, download_from_hub, wait_until_slow
+from p2prl.node.hub_download import RAM_RATIO, RETRY_HUB_S, download_from_hub, fetch_from_hub, wait_until_slow
 from p2prl.planning.hardware import free_memory
 from p2prl.recipe import Recipe, data_folders
+from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape, quote
 from p2prl.versions.sync.model_files import fetch_files, fetch_list
@@ -47,6 +58,8 @@ BLOCK_BYTES = 2**16  # small enough to arrive within the stream's per-message ti
 DATASET_PREFIX = "dataset:"
 SWITCH_S = 45.0  # for which peers are asked again: they restart when a successor begins
 RETRY_S = 2.0
+MAX_RETRY_S = 60.0
+T = TypeVar("T")
 
 
 def missing_data_files(recipe: Recipe, home: Home) -> dict[str, str]:
@@ -168,6 +181,40 @@ def print_line(text: str) -> None:
     print(escape(text), file=sys.stderr, flush=True)
 
 
+def _model_parts(recipe: Recipe, home: Home) -> Path:
+    return home.models / f".{recipe.model.files[:32]}.peers"
+
+
+def _start_parts(recipe: Recipe, home: Home) -> Path:
+    return home.of(recipe.swarm_id).start.parent / ".peers"
+
+
+def _has_partial_model(recipe: Recipe, home: Home) -> bool:
+    source = recipe.model.source
+    if _model_parts(recipe, home).exists() or _start_parts(recipe, home).exists():
+        return True
+    return source.startswith("hf:") and hub.has_partial_file(parse_source(source)[1])
+
+
+async def outlast_outages(recipe: Recipe, home: Home, download: Callable[[], Awaitable[T]], say: Say = print_line) -> T:
+    """Repeat a newcomer's `download` while it is interrupted. One that has not begun may have a wrong address, so it fails.
+
+    A member that has the base model does not wait, since it can go back to the recipe before a successor.
+    """
+    is_newcomer = lacks_model(recipe, home) or not recipe.is_successor
+    num_failures = 0
+    while True:
+        try:
+            return await download()
+        except (HubUnreachable, SwarmUnreachable) as error:
+            if not is_newcomer or not _has_partial_model(recipe, home):
+                raise
+            num_failures += 1
+            pause_s = backoff_s(num_failures, RETRY_S, MAX_RETRY_S)
+            say(f"the download is interrupted, and is tried again in {pause_s:.0f} s: {error}")
+            await asyncio.sleep(pause_s)
+
+
 async def download_from_peers(
     recipe: Recipe,
     home: Home,
@@ -180,7 +227,8 @@ async def download_from_peers(
 ) -> bool:
     """Return whether the model has arrived. Raises PreflightFailed when the disk is too small for it.
 
-    With `may_use_hub`, a model of the Hub comes from there if that is faster.
+    With `may_use_hub`, a model of the Hub comes from there if that is faster. A download that only its source can continue
+    raises HubUnreachable or SwarmUnreachable.
     """
     reported = set[str]()
 
@@ -221,7 +269,8 @@ async def _download_model(
     say: Say,
     may_use_hub: bool,
 ) -> bool:
-    parts = home.models / f".{recipe.model.files[:32]}.peers"
+    parts = _model_parts(recipe, home)
+    from_hub = parts / "hub"
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
@@ -229,21 +278,28 @@ async def _download_model(
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
         downloads = DownloadContext(blame=blame, progress=_progress(say))
         from_peers = partial(fetch_files, transport, files, peers, parts, downloads)
-        if may_use_hub and recipe.model.source.startswith("hf:") and free_memory() >= RAM_RATIO * size:
+        tries_hub = may_use_hub and recipe.model.source.startswith("hf:") and free_memory() >= RAM_RATIO * size
+        paths = None
+        min_s = 0.0
+        while tries_hub and not paths:
             fetching = asyncio.create_task(from_peers(), name="fetch the model")
             try:
-                peers_s = await wait_until_slow(fetching, transport, downloads, size)
+                peers_s = await wait_until_slow(fetching, transport, downloads, size, min_s)
             finally:
                 await end_tasks([fetching])
-            if peers_s is None:
-                paths = fetching.result()
-            else:
-                paths = await download_from_hub(recipe, files, parts / "hub", peers_s, say) or await from_peers()
-        else:
-            paths = await from_peers()
+            paths = await (fetching if peers_s is None else download_from_hub(recipe, files, from_hub, peers_s, say))
+            tries_hub = from_hub.exists()
+            min_s = max(RETRY_HUB_S, 2 * min_s)
+        paths = paths or await from_peers()
     except PeerError as error:
-        say(f"the model does not come from peers ({str(error)[:200]}); trying its source")
-        return False
+        why = f"the model does not come from peers ({str(error)[:200]})"
+        source = recipe.model.source
+        if parts.exists() and is_pinned_folder(source) and not os.path.isdir(parse_source(source)[1]):
+            raise SwarmUnreachable(f"{why}, and only they have it") from None
+        say(f"{why}; trying its source")
+        if not from_hub.exists():
+            return False
+        paths = await fetch_from_hub(recipe, from_hub)
     await asyncio.to_thread(_install_model, recipe, home, paths, parts)
     return True
 
@@ -257,7 +313,7 @@ async def _download_initial_weights(
     recipe: Recipe, home: Home, transport: MeteredTransport, peers: Sequence[str], blame: Blame, say: Say
 ) -> None:
     target = home.of(recipe.swarm_id).start
-    parts = target.parent / ".peers"
+    parts = _start_parts(recipe, home)
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.parent.files), lambda error: None)
         require_disk_space([(home.weights, files.num_bytes)])

@@ -41,23 +41,29 @@ def join(hub, swarm, tmp_path: Path, monkeypatch):
     monkeypatch.setattr(hub_download, "MEASURE_S", 0.05)
     monkeypatch.setattr(hub_download, "SLOW_S", 0.0)
 
-    async def join(up: float | None = 1000.0, may_use_hub: bool = True) -> tuple[str, float]:
+    async def join(up: float | None = 1000.0, may_use_hub: bool = True, hear=None) -> tuple[str, float]:
         founder = swarm.learner.context.transport
         await founder.start()
         founder.set_rates(up, None)
         serve_model(founder, swarm.learner.fetcher.served, model.weights.parent, files)
         home = Home.locate(tmp_path / "home")
         home.create()
-        guest = MeteredTransport(swarm.network.transport("guest"), SystemClock(), is_new=lambda peer: False)
         said = []
 
         def say(text: str) -> None:
             said.append(text)
-            if "trying the Hub" in text:
+            if hear:
+                hear(text)
+            elif "trying the Hub" in text:
                 founder.set_rates(None, None)
 
-        addresses = list(founder.addresses())
-        assert await peer_files.download_from_peers(recipe, home, guest, addresses, say, may_use_hub=may_use_hub)
+        def download():
+            guest = MeteredTransport(swarm.network.transport("guest"), SystemClock(), is_new=lambda peer: False)
+            return peer_files.download_from_peers(
+                recipe, home, guest, founder.addresses(), say, may_use_hub=may_use_hub
+            )
+
+        assert await peer_files.outlast_outages(recipe, home, download, say)
         assert not peer_files.lacks_model(recipe, home)
         assert list_files(prepare(SOURCE, home.models, pytest.fail).weights.parent) == files
         assert len([path for path in home.models.iterdir() if path.is_dir()]) == 1
@@ -123,6 +129,43 @@ async def test_a_stop_ends_the_download_from_the_hub(join, hub):
     await asyncio.wait([joining])
     barrier.wait()
     assert not child.is_running()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps_peers", [True, False])
+async def test_an_outage_only_interrupts_the_download(join, hub, swarm, tmp_path, monkeypatch, keeps_peers):
+    def hear(text):
+        if "does not come from the Hub" in text:
+            (part,) = (tmp_path / "home").glob("**/blobs/*.p2prl")
+            part.write_bytes(
+                (hub.folder / WEIGHTS).read_bytes()[:1000]
+            )  # Real downloads are written in chunks of 10 MB.
+            if not keeps_peers:
+                swarm.network.partition([swarm.learner.context.me], ["guest"])
+        if ("going on with peers" if keeps_peers else "interrupted") in text:
+            hub.refusal = lambda method, path: None
+
+    hub.refusal = lambda method, path: (403, "") if method == "GET" and path.endswith(WEIGHTS) else None
+    monkeypatch.setattr(peer_files, "RETRY_HUB_S", 0.0 if keeps_peers else 60.0)
+    monkeypatch.setattr(peer_files, "RETRY_S", 0.01)
+    _, uploaded = await join(hear=hear)
+    assert hub.downloads(WEIGHTS)[-1] == "bytes=1000-" and uploaded < 0.9
+
+
+async def test_a_founder_waits_only_for_a_download_that_has_begun(hub, swarm, tmp_path, monkeypatch):
+    def download():
+        return asyncio.to_thread(prepare, SOURCE, home.models, lambda text: None)
+
+    home = Home.locate(tmp_path / "home")
+    recipe = swarm.recipe.model_copy(update={"model": ModelSection(source=SOURCE, hash="0" * 64)})
+    monkeypatch.setattr(peer_files, "RETRY_S", 0.01)
+    hub.state = "Maintenance"
+    with pytest.raises(HubUnreachable):
+        await peer_files.outlast_outages(recipe, home, download, pytest.fail)
+    hub.state = ""
+    hub.cut_at = [0] * 99
+    model = await peer_files.outlast_outages(recipe, home, download, lambda text: hub.cut_at.clear())
+    assert model.weights.exists() and not hub.cut_at
 
 
 def test_a_stalled_hub_is_given_up(hub, tmp_path: Path, monkeypatch):

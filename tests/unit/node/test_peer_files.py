@@ -7,6 +7,7 @@ import pytest
 from p2prl.errors import ConfigError
 from p2prl.models.load import prepare
 from p2prl.network.metered_transport import MeteredTransport
+from p2prl.node import peer_files
 from p2prl.node.peer_files import download_from_peers, lacks_model
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ModelSection
@@ -61,6 +62,24 @@ async def test_the_model_is_where_a_download_from_the_hub_would_be(swarm: Swarm,
     found = prepare(SOURCE, home.models, said.append)
     assert found.hash == digest and found.folder is not None and (found.folder / "config.json").read_text() == CONFIG
     assert not list(home.models.glob(".*.peers")), "nothing is left of the download"
+
+
+@pytest.mark.slow
+async def test_a_model_that_only_peers_have_arrives_after_an_outage(swarm: Swarm, tmp_path: Path, monkeypatch) -> None:
+    digest, files = model(tmp_path / "model")
+    host, home = swarm.learner, Home.locate(tmp_path / "home")
+    section = ModelSection(source=f"folder:{tmp_path}/gone@{files.hex()[:32]}", hash=digest.hex(), files=files.hex())
+    recipe = swarm.recipe.model_copy(update={"model": section})
+    await host.context.transport.start()
+
+    def serve(said: str = "") -> None:
+        serve_model(host.context.transport, host.fetcher.served, tmp_path / "model", list_files(tmp_path / "model"))
+
+    serve()
+    host.fetcher.served.model = {}  # The list of files arrives, and then nothing.
+    monkeypatch.setattr(peer_files, "RETRY_S", 0.01)
+    await peer_files.outlast_outages(recipe, home, lambda: take(swarm, host, recipe, home), serve)
+    assert not lacks_model(recipe, home)
 
 
 async def test_a_recipe_whose_hashes_contradict_each_other_is_refused(swarm: Swarm, tmp_path: Path) -> None:
