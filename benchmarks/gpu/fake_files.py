@@ -10,11 +10,11 @@ from unittest import mock
 import torch
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._python_dispatch import _disable_current_modes
-from transformers import AutoModelForCausalLM, Qwen3Config
+from transformers import Qwen3Config
 from transformers.initialization import no_init_weights
 
 from benchmarks.gpu.fake_cuda import FakeCuda
-from p2prl.models import reference, state
+from p2prl.models import architecture, state
 from p2prl.models.load import ModelFiles
 from p2prl.models.shape import Shape
 from p2prl.models.tensors import DTYPES
@@ -40,8 +40,8 @@ def skeleton(shape: Shape) -> torch.nn.Module:
         tie_word_embeddings=shape.is_tied,
         max_position_embeddings=2**20,  # so that two rows can fill any cache
     )
-    with _disable_current_modes(), reference._parameters_on_meta(), no_init_weights():
-        module = AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+    with _disable_current_modes(), no_init_weights():
+        module = architecture.without_weights(config, torch.bfloat16)
     module.tie_weights()
     return module
 

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import warnings
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models import architecture, hub
@@ -133,6 +133,9 @@ def _say(text: str) -> None:
 
 
 def main(adapter: str, base: str, target: str) -> int:
+    sys.modules.setdefault(
+        "torchao", cast(Any, None)
+    )  # Merging needs none, and peft refuses to work beside an old one.
     from transformers.utils.logging import disable_progress_bar
 
     disable_progress_bar()

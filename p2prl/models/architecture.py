@@ -4,6 +4,7 @@ Everything here goes through transformers' general interfaces, so a new family n
 and transformers; the module itself does not.
 """
 
+import copy
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -51,6 +52,9 @@ def auto_class(config: Any) -> Any:
     """Return the auto class that loads a model for writing text; None if there is none."""
     import transformers
 
+    from p2prl.models.kernels import choose_kernels_by_tensor
+
+    choose_kernels_by_tensor()
     if type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         return transformers.AutoModelForCausalLM
     if type(config) in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
@@ -66,6 +70,18 @@ def skeleton(folder: Path, name: str = "") -> Any:
     config = read_config(folder, name)
     with as_config_error(name), torch.device("meta"):
         return auto_class(config).from_config(config, trust_remote_code=False)
+
+
+def without_weights(config: Any, dtype: Any) -> Any:
+    """Return a model whose parameters have no memory. Its buffers are real, since some are computed and never stored."""
+    from torch import nn
+    from torch.nn.modules.module import register_module_parameter_registration_hook
+
+    def to_meta(_layer: nn.Module, _name: str, parameter: nn.Parameter) -> Any:
+        return parameter if parameter.is_meta else nn.Parameter(parameter.to("meta"), requires_grad=False)
+
+    with register_module_parameter_registration_hook(to_meta):
+        return auto_class(config).from_config(copy.deepcopy(config), dtype=dtype).eval()
 
 
 def is_multimodal(config: Any) -> bool:

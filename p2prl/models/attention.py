@@ -13,6 +13,8 @@ from torch import Tensor
 
 from p2prl.runtime.accelerator import has_flash_kernel
 
+MAX_FLASH_HEAD = 256  # The flash kernel refuses larger heads, which Gemma 4 has.
+
 
 @cache
 def keep_attention_fused() -> None:
@@ -34,7 +36,7 @@ def keep_attention_fused() -> None:
 
 def fuses_grouped_queries(key: Tensor, *, is_masked: bool) -> bool:
     """Whether torch has a fused kernel for fewer key heads than query heads."""
-    return key.is_cpu or (key.is_cuda and not is_masked and _has_flash(key.dtype))
+    return key.is_cpu or (key.is_cuda and not is_masked and key.shape[-1] <= MAX_FLASH_HEAD and _has_flash(key.dtype))
 
 
 def _has_flash(dtype: torch.dtype) -> bool:

@@ -197,6 +197,25 @@ def load_module(source: str, cache: Path, dtype: "torch.dtype") -> "torch.nn.Mod
     return _from_folder(files.folder, dtype).eval()
 
 
+def load_mapped(source: str, cache: Path) -> "torch.nn.Module":
+    """Return a model for computing in float32, whose parameters still map their bf16 file. No buffer is rounded."""
+    import torch
+
+    from p2prl.models.tensors import map_state
+
+    files = prepare(source, cache, lambda _: None)
+    if files.folder is None:
+        return load_module(source, cache, torch.float32)
+    module = _from_folder(files.folder, torch.bfloat16).eval()
+    if rounded := [name for name, buffer in module.named_buffers() if buffer.dtype == torch.bfloat16]:
+        exact = dict(architecture.without_weights(module.config, torch.float32).named_buffers())
+        exact |= map_state(files.weights)
+        for name in rounded:
+            layer, _, key = name.rpartition(".")
+            setattr(module.get_submodule(layer), key, exact[name].to(torch.float32, copy=True))
+    return module
+
+
 def load_tokenizer(
     source: str, cache: Path, template_options: TemplateOptions | None = None, *, hides_torch: bool = False
 ) -> Tokenizer:

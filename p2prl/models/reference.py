@@ -1,23 +1,22 @@
 """The model as plain transformers runs it, to check engines and the trainer against.
 
 The reference makes one float32 pass without a cache or an attention mask. Its weights stay in the memory-mapped file and
-are upcast one tensor at a time, so such a check (a probe) of a large model needs little memory beside the engine's.
+are upcast piece by piece, so such a check (a probe) of a large model needs little memory beside the engine's.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.utils.parametrize import register_parametrization
 
-from p2prl.models.architecture import auto_class, read_config, stored_buffers
+from p2prl.models.architecture import read_config, stored_buffers, without_weights
 from p2prl.models.load import ModelFiles
 from p2prl.models.lora import find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
+from p2prl.models.tensor_cores import tiled_linear
 from p2prl.models.tensors import map_state
 from p2prl.models.tokenizer import FolderTokenizer
 
@@ -48,8 +47,7 @@ class PlainModel:
         """`weights`: a version's weights file, default version 0. With `lora` that file holds adapters."""
         assert files.folder is not None, "the built-in policy is not probed"
         config = read_config(files.folder, f"the model in {files.folder}")
-        with _parameters_on_meta():
-            self._module: Any = auto_class(config).from_config(config, dtype=torch.float32).eval()
+        self._module: Any = without_weights(config, torch.float32)
         state = map_state(weights if weights and not lora else files.weights)
         for name, buffer in stored_buffers(self._module).items():
             buffer.copy_(state[name])
@@ -60,10 +58,12 @@ class PlainModel:
                 arguments = (state[name], pair, lora, targets[name].transposed)
                 reads[name] = lambda arguments=arguments: merge(*arguments)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
+        head = self._module.get_output_embeddings()
         for layer in list(self._module.modules()):
+            is_table = layer is head or isinstance(layer, nn.Embedding)
             for key, parameter in list(layer.named_parameters(recurse=False)):
                 setattr(layer, key, nn.Parameter(torch.empty(0), requires_grad=False))
-                register_parametrization(layer, key, _UpcastOnRead(reads[names[id(parameter)]]), unsafe=True)
+                register_parametrization(layer, key, _UpcastOnRead(reads[names[id(parameter)]], is_table), unsafe=True)
 
     @torch.no_grad()
     def logprobs(self, prompt: Sequence[int], completion: Sequence[int]) -> Tensor:
@@ -96,23 +96,39 @@ def _logprobs(module: Any, rows: Sequence[Row]) -> Tensor:
 class _UpcastOnRead(nn.Module):
     """A parametrization that reads a weight and upcasts it to float32 on each use."""
 
-    def __init__(self, read: Callable[[], Tensor]) -> None:
+    def __init__(self, read: Callable[[], Tensor], is_table: bool) -> None:
         super().__init__()
         self._read = read
+        self._is_table = is_table
 
-    def forward(self, _placeholder: Tensor) -> Tensor:
-        return self._read().float()
+    def forward(self, _placeholder: Tensor) -> "Tensor | _Table":
+        weight = self._read()
+        return _Table(weight) if self._is_table and weight.ndim == 2 else weight.float()
 
 
-@contextmanager
-def _parameters_on_meta() -> Iterator[None]:
-    """Within, new modules get no memory for parameters. Their buffers are real: some are computed and never stored."""
+class _Table:
+    """Stands for the float32 copy of a matrix with a row for each token, which may take gigabytes.
 
-    def to_meta(_layer: nn.Module, _name: str, parameter: nn.Parameter) -> nn.Parameter:
-        return parameter if parameter.is_meta else nn.Parameter(parameter.to("meta"), requires_grad=False)
+    A lookup converts only its rows, and a linear layer one tile at a time. Any other function gets the whole copy.
+    """
 
-    hook = register_module_parameter_registration_hook(to_meta)  # pyright: ignore[reportArgumentType]
-    try:
-        yield
-    finally:
-        hook.remove()
+    dtype = torch.float32
+
+    def __init__(self, weight: Tensor) -> None:
+        self._weight = weight
+        self.device = weight.device
+        self.shape = weight.shape
+
+    def __getitem__(self, index: Any) -> Tensor:
+        return self._weight[index].float()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._weight.float(), name)
+
+    @classmethod
+    def __torch_function__(cls, function: Any, _types: Any, args: Any, kwargs: Any = None) -> Any:
+        if function is nn.functional.embedding and kwargs["max_norm"] is None:
+            return args[1][args[0]]
+        if function is nn.functional.linear and not kwargs:
+            return tiled_linear(args[0], args[1]._weight, *args[2:])
+        return function(*(each[:] if isinstance(each, cls) else each for each in args), **(kwargs or {}))

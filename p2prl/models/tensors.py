@@ -8,7 +8,6 @@ never rounded. `load_into` applies all of a file or none of it.
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from mmap import mmap
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,8 @@ import torch
 
 from p2prl.errors import BadRecord
 from p2prl.models.architecture import stored_buffers
-from p2prl.models.state import BF16, Payload, TensorLocation, copy_of, open_state, require_tensors, write_payloads
+from p2prl.models.state import BF16, Payload, copy_of, open_state, require_tensors, write_payloads
+from p2prl.models.tensor_cores import row_tiles
 
 DTYPES = {  # by their names in safetensors
     BF16: torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64, "BOOL": torch.bool,
@@ -76,7 +76,7 @@ def read_state(path: Path) -> dict[str, torch.Tensor]:
         for entry in entries:
             if entry.dtype != BF16:
                 raise BadRecord(f"weights are bf16, but {entry.name!r} is {entry.dtype}; fetch them from another peer")
-        return dict(_tensors(entries, data))
+        return {entry.name: tensor_of(copy_of(entry, data)) for entry in entries}
 
 
 def map_state(path: Path) -> dict[str, torch.Tensor]:
@@ -92,10 +92,6 @@ def map_state(path: Path) -> dict[str, torch.Tensor]:
     return tensors
 
 
-def _tensors(entries: list[TensorLocation], data: mmap) -> Iterator[tuple[str, torch.Tensor]]:
-    return ((entry.name, tensor_of(copy_of(entry, data))) for entry in entries)
-
-
 def load_into(module: torch.nn.Module, path: Path, quantised: Mapping[str, Any] = {}) -> None:
     """Copy the file's state into the module (any dtype, any device). Raises BadRecord unless it fits exactly.
 
@@ -106,14 +102,23 @@ def load_into(module: torch.nn.Module, path: Path, quantised: Mapping[str, Any] 
     shapes = {name: target.shape for name, target in targets.items()}
     with torch.no_grad():
         for name, tensor in checked_tensors(path, shapes, buffers):
-            targets[name].copy_(tensor)
+            copy_weight(targets[name], tensor)
+
+
+def copy_weight(target: Any, source: torch.Tensor) -> None:
+    """Copy into a tensor or a quantised matrix. torch itself would convert a whole matrix in RAM before uploading it."""
+    if isinstance(target, torch.Tensor) and target.ndim == 2 and target.dtype != source.dtype:
+        for tile, values in zip(row_tiles(target), row_tiles(source), strict=True):
+            tile.copy_(values.to(tile.device))
+    else:
+        target.copy_(source)
 
 
 def checked_tensors(
     path: Path, shapes: Mapping[str, torch.Size], any_dtype: Collection[str] = ()
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the file's tensors one by one. Raises BadRecord before the first unless they have these shapes."""
-    with open_state(path) as (entries, data):
+    """Yield the file's tensors, memory-mapped. Raises BadRecord before the first unless they have these shapes."""
+    with open_state(path) as (entries, _):
         dtypes = {entry.name: entry.dtype for entry in entries if entry.name in any_dtype}
         require_tensors(entries, shapes, "these weights are of another model than the recipe's", dtypes)
-        yield from _tensors(entries, data)
+    yield from map_state(path).items()

@@ -17,7 +17,7 @@ from p2prl.errors import BadRecord
 from p2prl.models.lora import find_targets, is_adapter_file, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.quantised import QuantisedWeight, quantise_layers
-from p2prl.models.tensors import load_into, map_state
+from p2prl.models.tensors import copy_weight, load_into, map_state
 from p2prl.rollout.packed_weights import PackedWeight, pack_layers
 
 
@@ -53,6 +53,8 @@ class ModuleWeights:
         self.precision = precision or str(weight.dtype).removeprefix("torch.")
         shapes = [tensor.shape for tensor in (*module.parameters(), *self._quantised.values())]
         self.num_values = sum(map(math.prod, shapes))
+        if precision == "float32":  # Converting on the device spares the RAM a copy of the model.
+            module._apply(lambda tensor: tensor.to(self.device).float() if tensor.is_floating_point() else tensor)
         self.move(self.device)
 
     def pack(self, *, is_short: bool = False) -> bool:
@@ -107,7 +109,7 @@ class ModuleWeights:
         if self.is_discarded:
             for name, weight in (dict(self.module.named_parameters()) | converted).items():
                 if name not in self._targets:
-                    weight.copy_(self._bases[name])
+                    copy_weight(weight, self._bases[name])
         for name, target in self._targets.items():
             base = self._bases[name].to(self.device)
             merged = merge(base, pairs[name], self._lora, target.transposed)

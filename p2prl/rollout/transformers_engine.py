@@ -24,10 +24,10 @@ from torch import Tensor
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.attention import keep_attention_fused
-from p2prl.models.load import load_module, prepare
+from p2prl.models.load import load_mapped, load_module, prepare
 from p2prl.models.packed_attention import may_pack
 from p2prl.models.stop_strings import StopStrings, load_stop_strings
-from p2prl.models.tensor_cores import float32_product, has_tensor_cores
+from p2prl.models.tensor_cores import float32_product, has_tensor_cores, tiled_linear
 from p2prl.planning.engine import MIN_PROMPT, Plan, saturating_rows
 from p2prl.records import Sampling, Version
 from p2prl.rollout.decoding.batch import Row, RunningBatch
@@ -83,7 +83,8 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
     torch.set_num_threads(setup.threads)
     keep_attention_fused()
     cache = Path(setup.models_cache)
-    module = load_module(setup.source, cache, torch.float32 if plan.dtype == "float32" else torch.bfloat16)
+    is_float32 = plan.dtype == "float32"
+    module = load_mapped(setup.source, cache) if is_float32 else load_module(setup.source, cache, torch.bfloat16)
     files = prepare(setup.source, cache, lambda _: None)
     base = files.weights if setup.lora else None
     weights = ModuleWeights(
@@ -342,6 +343,8 @@ def float32_logits(head: torch.nn.Linear, hidden: Tensor) -> Tensor:
     """Run an output layer in bf16 with a float32 result, as vLLM does with `head_dtype` and the learner always."""
     if has_tensor_cores(hidden.device.type):  # without a float32 copy of the weight
         logits = float32_product(hidden.flatten(0, -2), head.weight.t()).unflatten(0, hidden.shape[:-1])
+    elif hidden.is_cuda:  # An old card has no room for that copy.
+        logits = tiled_linear(hidden.float(), head.weight)
     else:
         if not hasattr(head, FLOAT32_WEIGHT):
             setattr(head, FLOAT32_WEIGHT, head.weight.float())

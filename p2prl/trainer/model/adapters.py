@@ -4,6 +4,9 @@ peft runs W x + s B A x; a node here runs the bf16 rounding of W + s B A (`model
 that are published. So the forward pass runs on that rounding too, and the gradient goes straight through it to A and B,
 without the gradient of W ever being made: dB = s g (A a)^T, dA = s (B^T g) a^T, for input a and output gradient g.
 
+A base in 4 bits has no room for merged matrices, and merging in each pass takes longer than a GPU's products in bfloat16.
+So in that precision alone it runs unmerged, which leaves out one rounding to bf16 among the many of such a pass.
+
 Invariants: the module's parameters keep their names, shapes and number; only the adapted weights change; with B = 0 an
 adapter changes nothing.
 """
@@ -44,7 +47,7 @@ class Adapter:
 
     @torch.no_grad()
     def update(self) -> None:
-        """Merge the update into the layer's weight. With a quantised base, each forward pass merges instead."""
+        """Merge the update into the layer's weight. With a quantised base, there is no such weight."""
         if not isinstance(self.base, QuantisedWeight):
             copy_into(self.target.weight, self.merged())
 
@@ -64,9 +67,12 @@ class AdaptedLayer(nn.Module):
     bias: nn.Parameter | None
     adapter: Adapter
 
-    def matrix(self) -> Tensor:
-        """Return the merged weight [d_out, d_in]."""
-        weight = self.adapter.merged() if isinstance(self.adapter.base, QuantisedWeight) else self.weight
+    def matrix(self, *, is_merged: bool) -> Tensor:
+        """Return the weight [d_out, d_in]. Only a quantised one can be had unmerged."""
+        if isinstance(self.adapter.base, QuantisedWeight):
+            weight = self.adapter.merged() if is_merged else self.adapter.base.wide()
+        else:
+            weight = self.weight
         return weight.t() if self.adapter.target.transposed else weight
 
     def forward(self, input: Tensor) -> Tensor:
@@ -80,20 +86,29 @@ class _Merged(torch.autograd.Function):
         ctx.save_for_backward(value, a, b)
         ctx.layer = layer
         ctx.scale = scale
-        return nn.functional.linear(value, upcast_weight(layer.matrix(), value), bias)
+        ctx.is_merged = isinstance(layer.adapter.base, Tensor) or not torch.is_autocast_enabled(value.device.type)
+        matrix = layer.matrix(is_merged=ctx.is_merged)
+        if ctx.is_merged:
+            return nn.functional.linear(value, upcast_weight(matrix, value), bias)
+        value = value.to(matrix.dtype)
+        output = nn.functional.linear(value @ a.t() * scale, b, bias)
+        # The sum is rounded once, since a small update would vanish beside a product that is rounded already.
+        output.view(-1, len(b)).addmm_(value.flatten(0, -2), matrix.t())
+        return output
 
     @staticmethod
     def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor | None, ...]:
         value, a, b = ctx.saved_tensors
         grad_output = grad_outputs[0]
-        grad_value = (
-            (grad_output @ ctx.layer.matrix().to(grad_output.dtype)).to(value.dtype)
-            if ctx.needs_input_grad[0]
-            else None
-        )
+        down = (grad_output @ b.to(grad_output.dtype)).flatten(0, -2) * ctx.scale  # s B^T g
+        grad_value = None
+        if ctx.needs_input_grad[0]:
+            matrix = ctx.layer.matrix(is_merged=ctx.is_merged).to(grad_output.dtype)
+            rows = grad_output.flatten(0, -2)
+            product = rows @ matrix if ctx.is_merged else (down @ a.to(down.dtype)).addmm_(rows, matrix)
+            grad_value = product.view_as(value).to(value.dtype)
         if not needs_weight_grad(ctx, 3):
             return grad_value, None, None, None, None, None
-        down = (grad_output @ b.to(grad_output.dtype)).flatten(0, -2) * ctx.scale  # s B^T g
         up = (value.to(grad_output.dtype) @ a.to(grad_output.dtype).t()).flatten(0, -2) * ctx.scale  # s A a
         grad_a = down.t() @ value.to(grad_output.dtype).flatten(0, -2)
         grad_b = grad_output.flatten(0, -2).t() @ up

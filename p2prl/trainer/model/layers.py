@@ -17,8 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from p2prl.errors import LearnerError
-from p2prl.models.load import load_module
+from p2prl.models.load import load_mapped
 from p2prl.models.lora import is_conv1d
+from p2prl.models.tensor_cores import TILE, tiled_linear
 
 MAX_SCRATCH = 2**21  # elements of the largest reused buffer; larger tensors don't come from the heap
 _skips_weights = False
@@ -66,10 +67,8 @@ def needs_weight_grad(ctx: Any, index: int) -> bool:
 
 
 def load_bf16(source: str, cache: Path) -> nn.Module:
-    """Return the base model with bf16 matrices, without a float32 copy of the whole model where that is possible."""
-    module = load_module(source, cache, torch.bfloat16)
-    if any(value.dtype == torch.bfloat16 for value in module.buffers()):  # loading rounded them, unlike in the engines
-        module = load_module(source, cache, torch.float32)
+    """Return the base model with bf16 matrices, which map its file."""
+    module = load_mapped(source, cache)
     narrow(module)
     return module
 
@@ -81,8 +80,12 @@ def narrow(module: nn.Module) -> None:
     for layer in module.modules():
         for weight in layer.parameters(recurse=False):
             users[weight].append(layer)
+    # Mamba multiplies by these matrices itself, and rounds its last hidden states to the dtype of the output layer.
+    wide = {layer for name, layer in module.named_modules() if name.endswith(".dt_proj")}
+    if hasattr(module, "backbone"):
+        wide.add(module.get_output_embeddings())  # pyright: ignore[reportCallIssue]
     for weight, layers in users.items():
-        if weight.ndim != 2 or not all(map(_is_plain, layers)):
+        if weight.ndim != 2 or wide.intersection(layers) or not all(map(_is_plain, layers)):
             weight.data = weight.data.float()
             continue
         weight.data = weight.data.bfloat16()
@@ -129,7 +132,8 @@ def _scratch(size: int, dtype: torch.dtype, thread: int) -> Tensor:
 
 def _is_plain(layer: nn.Module) -> bool:
     if isinstance(layer, nn.Embedding):
-        return type(layer).forward is nn.Embedding.forward and layer.max_norm is None and not layer.scale_grad_by_freq
+        is_lookup = type(layer).forward is nn.Embedding.forward or hasattr(layer, "embed_scale")
+        return is_lookup and layer.max_norm is None and not layer.scale_grad_by_freq
     return type(layer) is nn.Linear or is_conv1d(layer)
 
 
@@ -138,7 +142,8 @@ def _linear_forward(layer: Any, input: Tensor) -> Tensor:
 
 
 def _embedding_forward(layer: Any, input: Tensor) -> Tensor:
-    return _Embedding.apply(input, layer.weight, layer.padding_idx)
+    rows: Any = _Embedding.apply(input, layer.weight, layer.padding_idx)
+    return rows * layer.embed_scale if hasattr(layer, "embed_scale") else rows
 
 
 class _Linear(torch.autograd.Function):
@@ -147,6 +152,9 @@ class _Linear(torch.autograd.Function):
         ctx.save_for_backward(value, weight)
         ctx.transposed = transposed
         ctx.weight = weight  # a checkpoint returns a detached copy of a saved tensor
+        ctx.is_tiled = weight.numel() > TILE and not transposed and not torch.is_autocast_enabled(value.device.type)
+        if ctx.is_tiled:
+            return tiled_linear(value, weight, bias)
         upcast = upcast_weight(weight, value)
         return nn.functional.linear(value, upcast.t() if transposed else upcast, bias)
 
@@ -155,7 +163,9 @@ class _Linear(torch.autograd.Function):
         value, weight = ctx.saved_tensors
         grad_output = grad_outputs[0]
         grads = list[Tensor | None]([None] * 4)
-        if ctx.needs_input_grad[0]:
+        if ctx.needs_input_grad[0] and ctx.is_tiled:
+            grads[0] = tiled_linear(grad_output, weight.t())
+        elif ctx.needs_input_grad[0]:
             upcast = upcast_weight(weight, grad_output)
             grads[0] = (grad_output @ (upcast.t() if ctx.transposed else upcast)).to(value.dtype)
         grad_output = grad_output.flatten(0, -2)

@@ -4,8 +4,8 @@ Log-probs and entropies are float32 whatever the model computes in, as in the en
 multiplied on a GPU's tensor cores. Otherwise the layer's weight is converted to float32, one tile at a time. The logits
 of as many tokens as fit are kept for the backward pass, which computes the others again.
 
-Log-probs are of logits / temperature. A model that post-processes its logits, as with a soft cap, can't be chunked: it runs
-in full, with all logits in memory at once.
+Log-probs are of logits / temperature. A soft cap, as Gemma's, is applied to each chunk. A model that scales its logits
+scales the hidden states instead. One that changes them in any other way runs in full, with all logits in memory at once.
 """
 
 from collections.abc import Callable, Iterator
@@ -38,7 +38,10 @@ class LmHead:
 
     def __init__(self, module: nn.Module) -> None:
         self._output: Any = module.get_output_embeddings()  # pyright: ignore[reportCallIssue]
-        is_last = type(self._output) is nn.Linear and _is_last(module, self._output)
+        model: Any = module
+        self._config = model.config.get_text_config()
+        self._cap: float | None = getattr(self._config, "final_logit_softcapping", None)
+        is_last = type(self._output) is nn.Linear and _is_last(module, self._output, self._cap)
         self.layer: nn.Linear | None = self._output if is_last else None
         self.on_use: Callable[[LmHeadInputs], None] | None = None  # a hook for per-completion gradient norms
 
@@ -54,9 +57,13 @@ class LmHead:
 
         before = attributes.get("forward")
         attributes["forward"] = in_float32 if self.layer is None else lambda hidden: hidden
+        if self._cap and self.layer is not None:
+            self._config.final_logit_softcapping = None
         try:
             yield
         finally:
+            if self._cap:
+                self._config.final_logit_softcapping = self._cap
             del attributes["forward"]
             if before is not None:
                 attributes["forward"] = before
@@ -67,9 +74,9 @@ class LmHead:
             all_logp = torch.log_softmax(hidden.float() / tokens.temperature[:, None], -1)
             return all_logp.gather(1, tokens.ids[:, None]).squeeze(1), _entropy(all_logp.detach())
         weight = self.layer.weight
-        logp, entropy, logsumexp = _Logprobs.apply(hidden, weight, tokens.ids, tokens.temperature)
+        logp, entropy, logsumexp = _Logprobs.apply(hidden, weight, tokens.ids, tokens.temperature, self._cap)
         if self.on_use is not None and weight.requires_grad:
-            self.on_use(LmHeadInputs(weight, hidden.detach().float(), logsumexp, tokens))
+            self.on_use(LmHeadInputs(weight, hidden.detach().float(), logsumexp, tokens, self._cap))
         return logp, entropy
 
     @torch.no_grad()
@@ -80,7 +87,7 @@ class LmHead:
             if self.layer is None:
                 yield chunk, (hidden[chunk].float() / temperature[:, None]).log_softmax(-1)
             else:
-                yield chunk, _all_logits(hidden[chunk], self.layer.weight, temperature).log_softmax(-1)
+                yield chunk, _all_logits(hidden[chunk], self.layer.weight, temperature, self._cap).log_softmax(-1)
 
 
 @dataclass(frozen=True)
@@ -91,6 +98,7 @@ class LmHeadInputs:
     hidden: Tensor
     logsumexp: Tensor
     tokens: Tokens
+    cap: float | None
 
     def blocks(self) -> Iterator[tuple[slice, Tensor, Tensor]]:
         """Yield blocks: a slice of completions, their hidden states [B, T, d], and logit gradients [B, T, v].
@@ -107,15 +115,15 @@ class LmHeadInputs:
             value = hidden[rows]
             flat = [value.flatten(0, 1), *(tensor[rows].flatten() for tensor in (ids, temperature, logsumexp, scale))]
             for first in range(0, len(weight_fp32), width):
-                grad_logits = _logit_gradient(weight_fp32[first : first + width], first, *flat)
+                grad_logits = _logit_gradient(weight_fp32[first : first + width], first, self.cap, *flat)
                 yield rows, value, grad_logits.view(-1, longest, grad_logits.shape[1])
 
     def at(self, ids: Tensor) -> tuple[Tensor, Tensor]:
         """Return hidden states [B, T, d], and the gradients [B, T, S] of the log-probs at the logits `ids` [B, S]."""
         hidden, token_ids, temperature, logsumexp, scale = self._padded()
-        logits = torch.bmm(hidden, self.weight[ids].float().mT) / temperature[..., None]
+        logits = _cap_in_place(torch.bmm(hidden, self.weight[ids].float().mT), self.cap) / temperature[..., None]
         grad_logits = (token_ids[..., None] == ids[:, None]).float() - (logits - logsumexp[..., None]).exp()
-        return hidden, grad_logits * (scale / temperature)[..., None]
+        return hidden, grad_logits * _slope(logits, temperature, self.cap, scale)
 
     def accumulate(self, weights: Tensor, gradient: Tensor) -> None:
         """Add the sum of the completions' gradients, times weights [B]."""
@@ -126,7 +134,7 @@ class LmHeadInputs:
             inputs = [
                 tensor[chunk] for tensor in (self.hidden, tokens.ids, tokens.temperature, self.logsumexp, grad_logp)
             ]
-            gradient.addmm_(_logit_gradient(weight_fp32, 0, *inputs).t(), self.hidden[chunk])
+            gradient.addmm_(_logit_gradient(weight_fp32, 0, self.cap, *inputs).t(), self.hidden[chunk])
 
     def _padded(self) -> tuple[Tensor, ...]:
         """Return hidden states [B, T, d], then ids, temperatures, logsumexps and a 0/1 token mask, each [B, T]."""
@@ -145,12 +153,14 @@ class LmHeadInputs:
 
 class _Logprobs(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor) -> tuple[Tensor, ...]:
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, ids: Tensor, temperature: Tensor, cap: float | None
+    ) -> tuple[Tensor, ...]:
         logp, entropy, logsumexp = (torch.empty(len(ids), device=hidden.device) for _ in range(3))
         chunks = _slices(len(ids), len(weight), num_buffers=1)
         saved_logits = None
         for chunk in reversed(chunks):
-            logits = _all_logits(hidden[chunk], weight, temperature[chunk])
+            logits = _all_logits(hidden[chunk], weight, temperature[chunk], cap)
             for rows in _tiles(logits):
                 all_logp = logits[rows].log_softmax(-1)
                 logsumexp[chunk][rows] = logits[rows].amax(-1) - all_logp.amax(-1)  # logit - log-prob, at any token
@@ -159,6 +169,7 @@ class _Logprobs(torch.autograd.Function):
             saved_logits = logits if chunk.start == 0 else None
             del logits
         ctx.save_for_backward(hidden, weight, ids, temperature, logsumexp, saved_logits)
+        ctx.cap = cap
         ctx.mark_non_differentiable(entropy, logsumexp)
         return logp, entropy, logsumexp
 
@@ -172,15 +183,23 @@ class _Logprobs(torch.autograd.Function):
             matrix = weight[tile].to(states.dtype)
             for chunk in _slices(len(ids), len(matrix)):
                 unsaved = slice(max(chunk.start, len(saved_logits)), chunk.stop)
-                logits = torch.cat([saved_logits[chunk, tile], _logits(states[unsaved], matrix, temperature[unsaved])])
+                logits = torch.cat(
+                    [saved_logits[chunk, tile], _logits(states[unsaved], matrix, temperature[unsaved], ctx.cap)]
+                )
                 grad_logits = _logit_gradient_in_place(
-                    logits, tile.start, ids[chunk], temperature[chunk], logsumexp[chunk], grad_outputs[0][chunk]
+                    logits,
+                    tile.start,
+                    ctx.cap,
+                    ids[chunk],
+                    temperature[chunk],
+                    logsumexp[chunk],
+                    grad_outputs[0][chunk],
                 ).to(states.dtype)
                 if grad_hidden is not None:
                     _add_product(grad_hidden[chunk], grad_logits, matrix)
                 if grad_weight is not None:
                     _add_product(grad_weight[tile], grad_logits.t(), states[chunk])
-        return None if grad_hidden is None else grad_hidden.to(hidden.dtype), returned, None, None
+        return None if grad_hidden is None else grad_hidden.to(hidden.dtype), returned, None, None, None
 
 
 def _as_factor(hidden: Tensor) -> Tensor:
@@ -195,21 +214,32 @@ def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
         total += float32_product(left, right)
 
 
-def _all_logits(hidden: Tensor, weight: Tensor, temperature: Tensor) -> Tensor:
+def _all_logits(hidden: Tensor, weight: Tensor, temperature: Tensor, cap: float | None) -> Tensor:
     states = _as_factor(hidden)
     logits = states.new_empty(len(states), len(weight), dtype=torch.float32)
     for tile in _tiles(weight):
-        logits[:, tile] = _logits(states, weight[tile].to(states.dtype), temperature)
+        logits[:, tile] = _logits(states, weight[tile].to(states.dtype), temperature, cap)
     return logits
 
 
-def _logits(hidden: Tensor, matrix: Tensor, temperature: Tensor) -> Tensor:
-    return float32_product(hidden, matrix.t()).div_(temperature[:, None])
+def _logits(hidden: Tensor, matrix: Tensor, temperature: Tensor, cap: float | None) -> Tensor:
+    return _cap_in_place(float32_product(hidden, matrix.t()), cap).div_(temperature[:, None])
+
+
+def _cap_in_place(products: Tensor, cap: float | None) -> Tensor:
+    return products.div_(cap).tanh_().mul_(cap) if cap else products
+
+
+def _slope(logits: Tensor, temperature: Tensor, cap: float | None, factor: Tensor) -> Tensor:
+    """Return the derivative of `_logits` by the layer's products, times each token's `factor`."""
+    slope = (factor / temperature)[..., None]
+    return (logits * (temperature / cap)[..., None]).square_().neg_().add_(1).mul_(slope) if cap else slope
 
 
 def _logit_gradient(
     weight_fp32: Tensor,
     first: int,
+    cap: float | None,
     hidden: Tensor,
     ids: Tensor,
     temperature: Tensor,
@@ -218,20 +248,27 @@ def _logit_gradient(
 ) -> Tensor:
     """Recompute the logits of the weight rows `weight_fp32` [v, d], and return the gradient at them."""
     return _logit_gradient_in_place(
-        _logits(hidden, weight_fp32, temperature), first, ids, temperature, logsumexp, grad_logp
+        _logits(hidden, weight_fp32, temperature, cap), first, cap, ids, temperature, logsumexp, grad_logp
     )
 
 
 def _logit_gradient_in_place(
-    logits: Tensor, first: int, ids: Tensor, temperature: Tensor, logsumexp: Tensor, grad_logp: Tensor
+    logits: Tensor,
+    first: int,
+    cap: float | None,
+    ids: Tensor,
+    temperature: Tensor,
+    logsumexp: Tensor,
+    grad_logp: Tensor,
 ) -> Tensor:
     """Overwrite logits [n, v], for the token ids from `first` on, with their gradient given `grad_logp` [n]."""
     width = logits.shape[1]
+    slope = _slope(logits, temperature, cap, grad_logp)
     grad_logits = logits.sub_(logsumexp[:, None]).exp_().neg_()
     column = ids - first
     is_here = (column >= 0) & (column < width)
     grad_logits.scatter_add_(1, column.clamp(0, width - 1)[:, None], is_here[:, None].to(grad_logits.dtype))
-    return grad_logits.mul_((grad_logp / temperature)[:, None])
+    return grad_logits.mul_(slope)
 
 
 def _tiles(matrix: Tensor) -> list[slice]:
@@ -251,15 +288,19 @@ def _entropy(all_logp: Tensor) -> Tensor:
 
 
 @torch.no_grad()
-def _is_last(module: nn.Module, layer: nn.Linear) -> bool:
-    """Return whether the layer's result is the module's, by trying."""
+def _is_last(module: nn.Module, layer: nn.Linear, cap: float | None) -> bool:
+    """Return whether the layer's result is the module's but for the cap or a factor, by trying."""
     if layer.bias is not None:
         return False
     results = []
-    hook = layer.register_forward_hook(lambda _layer, _given, result: results.append(result))
+    hook = layer.register_forward_hook(lambda _layer, _given, result: results.append(result.clone()))
     try:
         ids = torch.arange(1, 9, device=layer.weight.device)[None] % len(layer.weight)
         logits = module(input_ids=ids, use_cache=False).logits
     finally:
         hook.remove()
-    return len(results) == 1 and torch.equal(results[0], logits)
+    if len(results) != 1 or results[0].shape != logits.shape:
+        return False
+    expected = _cap_in_place(results[0], cap).to(logits.dtype)
+    factor = 1.0 if cap else (logits.abs().max() / expected.abs().max()).nan_to_num(1.0)
+    return torch.allclose(expected * factor, logits, rtol=1e-6, atol=0)

@@ -30,11 +30,20 @@ SHAPE = {
     "vocab_size": VOCABULARY,
     "max_position_embeddings": 64,
 }
+GEMMA = {"head_dim": 6, "query_pre_attn_scalar": 6, "pad_token_id": 0, "final_logit_softcapping": 0.7}
+KINDS = {
+    "tied": ("llama", {"tie_word_embeddings": True}),
+    "untied": ("llama", {}),
+    "capped": ("gemma2", GEMMA),
+    "scaled": ("granite", {"logits_scaling": 3.0}),
+}
 
 
-def make(tied: bool = True) -> torch.nn.Module:
+def make(kind: str = "tied") -> torch.nn.Module:
     torch.manual_seed(5)
-    module = transformers.LlamaForCausalLM(transformers.LlamaConfig(**SHAPE, tie_word_embeddings=tied)).eval()
+    family, settings = KINDS[kind]
+    config = transformers.AutoConfig.for_model(family, **SHAPE, **settings)
+    module = transformers.AutoModelForCausalLM.from_config(config).eval()
     with torch.no_grad():
         for parameter in module.parameters():
             parameter.add_(torch.randn_like(parameter) * 0.1).copy_(parameter.bfloat16())
@@ -67,10 +76,10 @@ def whole(module: torch.nn.Module) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("most", [1, 3 * VOCABULARY, 2**25])
-@pytest.mark.parametrize("tied", [True, False])
-def test_slices_change_nothing(monkeypatch: pytest.MonkeyPatch, most: int, tied: bool) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_slices_change_nothing(monkeypatch: pytest.MonkeyPatch, most: int, kind: str) -> None:
     monkeypatch.setattr(heads, "MAX_LOGITS", most)
-    plain, module = make(tied), make(tied)
+    plain, module = make(kind), make(kind)
     narrow(module)
     head = LmHead(module)
     assert head.layer is module.lm_head and module.lm_head.weight.dtype == torch.bfloat16
@@ -87,10 +96,10 @@ def test_slices_change_nothing(monkeypatch: pytest.MonkeyPatch, most: int, tied:
 
 
 @pytest.mark.parametrize("most", [40, 2 * 11 * VOCABULARY, 2**25])
-@pytest.mark.parametrize("tied", [True, False])
-def test_norms_and_weighted_gradients_are_exact(monkeypatch: pytest.MonkeyPatch, most: int, tied: bool) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+def test_norms_and_weighted_gradients_are_exact(monkeypatch: pytest.MonkeyPatch, most: int, kind: str) -> None:
     monkeypatch.setattr(heads, "MAX_LOGITS", most)
-    plain, module = make(tied), make(tied)
+    plain, module = make(kind), make(kind)
     narrow(module)
     for value in module.parameters():
         value.grad_dtype = torch.float32
@@ -108,11 +117,8 @@ def test_norms_and_weighted_gradients_are_exact(monkeypatch: pytest.MonkeyPatch,
 
 
 def test_a_model_that_changes_its_logits_is_run_to_its_end() -> None:
-    torch.manual_seed(5)
-    config = transformers.Gemma2Config(
-        **SHAPE, head_dim=6, query_pre_attn_scalar=6, sliding_window=4, pad_token_id=0, final_logit_softcapping=0.3
-    )
-    module = transformers.Gemma2ForCausalLM(config).eval()
+    module = make()
+    module.register_forward_hook(lambda _module, _inputs, output: type(output)(logits=output.logits.sin()))
     head = LmHead(module)
     assert head.layer is None
     torch.testing.assert_close(sliced(module, head), whole(module))

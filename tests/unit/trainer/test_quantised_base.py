@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch.nn.utils import parameters_to_vector
 
 from benchmarks.speed import step_run
 from benchmarks.speed.step import Plan
@@ -75,3 +76,17 @@ def test_steps_are_those_of_a_base_in_bf16(
     packed.follow(files.weights, Version(0, 0, files.hash))
     packed.follow(tmp_path / "wide", Version(1, 2, bytes(32)))
     assert packed.write_weights(tmp_path / "again") == wide.write_weights(tmp_path / "wide")
+
+
+@pytest.mark.slow
+def test_in_bfloat16_no_pass_merges_and_the_gradient_stays(recipe, source, tmp_path, monkeypatch):
+    chosen = recipe_on(recipe, source, prepare(source, tmp_path, lambda _: None).hash, compute="bfloat16")
+    wide = Policy.load(chosen, tmp_path)
+    packed = Policy(load_bf16(source, tmp_path), chosen.learner, wide.version, lora=lora_of(chosen), quantises=True)
+    for policy in (wide, packed):
+        torch.manual_seed(0)
+        policy.apply([torch.randn_like(value) for value in policy.trained], 0.05)
+    rows = collate(step_run.draw(wide, PLAN), 64)
+    monkeypatch.delattr("p2prl.trainer.model.adapters.merge")
+    merged, unmerged = (parameters_to_vector(compute_gradient(each, rows, chosen).gradient) for each in (wide, packed))
+    assert (unmerged - merged).norm() < 0.05 * merged.norm()
