@@ -43,7 +43,6 @@ class FakeCuda(TorchDispatchMode):
         self._storages = weakref.WeakSet[torch.UntypedStorage]()
         self._mapped = weakref.WeakSet[torch.UntypedStorage]()
         torch.autograd.set_multithreading_enabled(False)
-        torch.cuda.is_bf16_supported = lambda including_emulation=True: True
         torch.cuda._lazy_init = lambda: None
         torch.cuda.amp.common.amp_definitely_not_available = lambda: False
         torch.nn.Module._apply = self.without_values()(_apply)
@@ -235,8 +234,15 @@ def _fused_attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal
     """Choose the kernel as a CUDA build does. A CPU build would take plain attention, which keeps all its weights."""
     if query.device.type == "cpu":
         return aten._scaled_dot_product_flash_attention_for_cpu(query, key, value)[0]
-    if attn_mask is None:
+    if torch.is_autocast_enabled("cuda"):
+        query, key, value = (each.bfloat16() for each in (query, key, value))
+    if attn_mask is not None and attn_mask.dtype == torch.bool:
+        attn_mask = attn_mask.to(query.dtype)
+    is_narrow = query.dtype == torch.bfloat16
+    if is_narrow and not torch.cuda.is_bf16_supported(including_emulation=False):
+        return aten._scaled_dot_product_attention_math(query, key, value, attn_mask, enable_gqa=enable_gqa)[0]
+    if attn_mask is None and is_narrow and query.shape[-1] <= 256:
         return aten._scaled_dot_product_flash_attention(query, key, value, 0.0, is_causal, scale=scale)[0]
-    assert not enable_gqa, "no fused kernel has grouped queries with a mask"
-    bias = attn_mask.expand(*query.shape[:3], key.shape[2])
+    assert not enable_gqa, "only the flash kernel has grouped queries"
+    bias = None if attn_mask is None else attn_mask.expand(*query.shape[:3], key.shape[2])
     return aten._scaled_dot_product_efficient_attention(query, key, value, bias, query.requires_grad, scale=scale)[0]

@@ -10,13 +10,12 @@ from unittest import mock
 import torch
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._python_dispatch import _disable_current_modes
-from transformers import Qwen3Config
 from transformers.initialization import no_init_weights
 
 from benchmarks.gpu.fake_cuda import FakeCuda
+from benchmarks.gpu.model_configs import config_of
 from p2prl.models import architecture, state
 from p2prl.models.load import ModelFiles
-from p2prl.models.shape import Shape
 from p2prl.models.tensors import DTYPES
 
 HASH = b"h" * 32
@@ -27,42 +26,41 @@ def write_shapes(path: Path, shapes: dict[str, Sequence[int]]) -> Path:
     return path
 
 
-def skeleton(shape: Shape) -> torch.nn.Module:
-    """Return a Qwen3 whose parameters have no memory."""
-    config = Qwen3Config(
-        vocab_size=shape.vocab_size,
-        hidden_size=shape.hidden,
-        intermediate_size=shape.intermediate,
-        num_hidden_layers=shape.num_layers,
-        num_attention_heads=shape.num_heads,
-        num_key_value_heads=shape.num_kv_heads,
-        head_dim=shape.head_dim,
-        tie_word_embeddings=shape.is_tied,
-        max_position_embeddings=2**20,  # so that two rows can fill any cache
-    )
-    with _disable_current_modes(), no_init_weights():
-        module = architecture.without_weights(config, torch.bfloat16)
+def without_weights(*args: object, build=architecture.without_weights) -> torch.nn.Module:
+    """Don't count the parameters, which are dropped before any of their pages is touched."""
+    with _disable_current_modes():
+        return build(*args)
+
+
+def skeleton(model: str) -> torch.nn.Module:
+    """Return a model whose parameters have no memory."""
+    with no_init_weights():
+        module = without_weights(config_of(model), torch.bfloat16)
     module.tie_weights()
     return module
 
 
-def install(gpu: FakeCuda, shape: Shape, folder: Path) -> ModelFiles:
-    """Make every model source mean a Qwen3 of this shape, for the rest of the process."""
-    model = skeleton(shape)
+def install(gpu: FakeCuda, title: str, folder: Path) -> ModelFiles:
+    """Make every model source mean the model with this title, for the rest of the process."""
+    model = skeleton(title)
     model.config.save_pretrained(folder)
     shapes = {name: weight.shape for name, weight in model.named_parameters()}
-    files = ModelFiles(folder, write_shapes(folder / "model.safetensors", shapes), HASH)
+    buffers = {name: buffer.shape for name, buffer in architecture.stored_buffers(model).items()}
+    files = ModelFiles(folder, write_shapes(folder / "model.safetensors", shapes | buffers), HASH)
 
     def from_folder(_: Path, dtype: torch.dtype) -> torch.nn.Module:
         assert dtype == torch.bfloat16, "transformers maps a file only in its own dtype"
-        module = skeleton(shape)
+        module = skeleton(title)
         for name, size in shapes.items():
-            module.get_submodule(name.removesuffix(".weight")).weight = torch.nn.Parameter(gpu.mapped(size, dtype))
+            layer, _, key = name.rpartition(".")
+            setattr(module.get_submodule(layer), key, torch.nn.Parameter(gpu.mapped(size, dtype)))
         module.tie_weights()
         return module
 
     replacements = {
         "models.load._from_folder": from_folder,
+        "models.architecture.without_weights": without_weights,
+        "models.reference.without_weights": without_weights,
         "models.state._write": _write,
         "models.tensors.tensor_of": gpu.without_values()(_tensor_of),
         "models.packed_attention.scaled_dot_product_attention": torch.nn.functional.scaled_dot_product_attention,

@@ -5,6 +5,7 @@ plan, and leaves only its planned copy of the base model on the card at the end 
 """
 
 import ctypes
+import re
 import shutil
 import subprocess
 import tempfile
@@ -23,13 +24,14 @@ from benchmarks.harness.report import Figure, Report, benchmark
 from p2prl.cli.recipe.plan import table_rows
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.shape import Shape
-from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.gpus import table_cards
 from p2prl.planning import transfers
 from p2prl.planning.engine import Wish
-from p2prl.planning.machine import CPU_OVERHEAD, KNOWN_GPUS, MachinePlan, make_plan
+from p2prl.planning.machine import CPU_OVERHEAD, Hardware, MachinePlan, make_plan
 from p2prl.recipe import Recipe
 
 SMALL_BYTES = 32 * 10**6  # The plan leaves out tokens, attention masks, log-probs and the float32 of vectors.
+MAX_EXCESS = 4 / 3  # A card's plan, with its reserve, may be so many times the counted peak.
 PROCESSES = {"full": ("engine", "trainer"), "rollout": ("engine",), "learner": ("trainer",), "relay": ()}
 
 
@@ -52,12 +54,12 @@ class Stage(NamedTuple):
 class Cell(NamedTuple):
     recipe: Recipe
     shape: Shape
-    card_bytes: int
+    hardware: Hardware
+    model: str
 
     @property
     def plan(self) -> MachinePlan:
-        hardware = hypothetical_hardware(str(self.card_bytes))
-        return make_plan(self.recipe, self.shape, hardware, Wish(engine="transformers"))
+        return make_plan(self.recipe, self.shape, self.hardware, Wish(engine="transformers"))
 
     def limits(self, process: str) -> tuple[int, int]:
         """Return the planned bytes on the card, and those in RAM that Python and torch leave for tensors."""
@@ -78,24 +80,24 @@ class Cell(NamedTuple):
         plan = self.plan
         of_trainer = (plan.role, plan.pass_tokens, plan.pass_limit, plan.kept_bytes, self.shape.is_rounded)
         own = of_trainer if process == "trainer" else plan.engine
-        return process, plan.num_parameters, plan.training, own
+        return process, plan.num_parameters, plan.training, self.hardware.machine.dtypes, own
 
 
 def cells() -> dict[str, Cell]:
     return {
-        f"{title}, {gpu.memory_bytes / 1e9:.0f} GB": Cell(recipe, shape, gpu.memory_bytes)
+        f"{title}, {card}": Cell(recipe, shape, hardware, title.partition(",")[0])
         for title, (recipe, shape) in table_rows().items()
-        for gpu in KNOWN_GPUS
+        for card, hardware in table_cards().items()
     }
 
 
 @benchmark
 @click.option(
-    "--only", default="", metavar="TEXT", help='Run the cells with this in their name, like "4B, LoRA, 12 GB".'
+    "--only", default="", metavar="REGEX", help='Run the cells with this in their name, like "4B, LoRA, 12 GB".'
 )
 def fake_gpu(report: Report, only: str) -> None:
-    """Check the planned card memory and RAM of Qwen3 models on a fake GPU. Needs g++ and a CPU build of torch."""
-    chosen = {name: cell for name, cell in cells().items() if only in name}
+    """Check the planned card memory and RAM of common models on a fake GPU. Needs g++ and a CPU build of torch."""
+    chosen = {name: cell for name, cell in cells().items() if re.search(only, name)}
     if not chosen:
         raise ConfigError(f'no cell has {only!r} in its name. Names look like "Qwen3 4B, LoRA, 12 GB"')
     runs = {}
@@ -150,6 +152,9 @@ def faults(cell: Cell, process: str, stages: Sequence[Stage]) -> Iterator[str]:
         ends_turn = stage.name == "sleep" or (process == "trainer" and cell.plan.role == "full")
         if ends_turn and stage.left_bytes > 1.001 * kept_bytes:
             yield f"{stage.name} leaves {stage.left_bytes} bytes on the card"
+    peak_bytes = max(stage.card_bytes for stage in stages)
+    if stages[-1].name in ("update", "checkpoint") and card_bytes > MAX_EXCESS * peak_bytes:
+        yield f"it takes only {peak_bytes / 1e9:.2f} GB of the card, not {card_bytes / 1e9:.2f}"
 
 
 @contextmanager

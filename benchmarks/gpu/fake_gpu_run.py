@@ -16,12 +16,14 @@ from benchmarks.gpu import fake_files
 from benchmarks.gpu.fake_cuda import FakeCuda
 from benchmarks.gpu.fake_gpu import Cell, Stage
 from p2prl.errors import EngineError
+from p2prl.models.attention import keep_attention_fused
 from p2prl.models.load import ROUNDED, ModelFiles
 from p2prl.models.lora import HALVES, find_targets, merge
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.tensors import map_state
 from p2prl.records import Completion, Group, Sampling, Segment, Trajectory, Version
 from p2prl.rollout import module_weights
+from p2prl.rollout.decoding.padded import PaddedDecoder
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.transformers_engine import open_engine
 from p2prl.rollout.vllm import weights as vllm_weights
@@ -41,6 +43,7 @@ DICE = random.Random(0)
 def device() -> FakeCuda:
     """Make the device. To save time, loops over the slices of a matrix run only once for each shape."""
     gpu = FakeCuda()
+    keep_attention_fused()
     step = Optimiser.step
 
     def step_each_shape(optimiser: Optimiser, gradients: dict[str, torch.Tensor], rate: Rate) -> None:
@@ -63,13 +66,15 @@ def run(cell: Cell, process: str, until: str = "") -> list[Stage]:
     """Measure the stages of "engine", "vllm" or "trainer", up to the one named `until`."""
     gpu = device()
     torch.set_num_threads(1)
-    torch.cuda.mem_get_info = lambda: (cell.card_bytes, cell.card_bytes)
+    card = cell.hardware.machine
+    torch.cuda.mem_get_info = lambda: (card.free_bytes, card.free_bytes)
+    torch.cuda.is_bf16_supported = lambda including_emulation=True: including_emulation or "bfloat16" in card.dtypes
     gc.collect()
     before = gpu.now.copy()
     gpu.peak = before.copy()
     stages = []
     with tempfile.TemporaryDirectory() as folder:
-        base = fake_files.install(gpu, cell.shape, Path(folder)).weights
+        base = fake_files.install(gpu, cell.model, Path(folder)).weights
         with gpu:
             for name in {"engine": engine_stages, "vllm": vllm_stages, "trainer": trainer_stages}[process](cell, base):
                 peak = gpu.peak - before
@@ -102,10 +107,12 @@ def engine_stages(cell: Cell, base: Path) -> Iterator[str]:
     yield "load"
     # The cache is filled twice: with the most rows, for their logits, and then with the longest pass of a prompt.
     num_rows = engine.max_completions(cell.recipe.max_completion_tokens)
-    sampling = Sampling(1.0, 0.9, 0, plan.batch_tokens // num_rows - 32)
-    engine.submit(0, [tokens(32)], num_rows, sampling, 0)
+    length = plan.batch_tokens // num_rows - plan.state_tokens
+    engine.submit(0, [tokens(32)], num_rows, Sampling(1.0, 0.9, 0, length - 32), 0)
     engine.step(lambda _: None)
     engine.step(lambda _: None)
+    if isinstance(engine._batch._decoder, PaddedDecoder):
+        fill_padded(engine._batch._decoder, num_rows, length)
     yield "generate"
     engine.sleep()
     yield "sleep"
@@ -113,7 +120,7 @@ def engine_stages(cell: Cell, base: Path) -> Iterator[str]:
         engine.step(lambda _: None)
     engine.load(version_file(cell, base), factories.version(1))
     num_rows = max(2, -(-plan.batch_tokens // 2**17))
-    length = plan.batch_tokens // num_rows
+    length = plan.batch_tokens // num_rows - plan.state_tokens
     prompt = tokens(min(engine._fill_positions - 8, length - 8))
     engine.submit(1, [prompt], num_rows, Sampling(1.0, 0.9, 0, length - len(prompt)), 0)
     engine.step(lambda _: None)
@@ -122,12 +129,26 @@ def engine_stages(cell: Cell, base: Path) -> Iterator[str]:
     yield "update"
 
 
+@torch.inference_mode()
+def fill_padded(decoder: PaddedDecoder, num_rows: int, length: int) -> None:
+    """This cache grows with each token, so skip to the last pass of filling it again after an update."""
+    decoder.step([0] * num_rows, tokens(num_rows))
+    width = decoder._prefill_tokens // num_rows
+    for layer in decoder._cache.layers:
+        if hasattr(layer, "keys"):
+            layer.keys = layer.keys[:, :, :1].repeat(1, 1, length - width, 1)
+            layer.values = layer.keys.clone()
+    mask = decoder._mask.new_tensor([0] + [1] * (length - 1)).expand(num_rows, -1)
+    decoder._is_padded = True
+    decoder._forward(mask[:, :width], mask)
+
+
 def vllm_stages(cell: Cell, base: Path) -> Iterator[str]:
     """vLLM can't run here. This is our part of its reloads, and its copy of each tensor to the card."""
     files = ModelFiles(base.parent, base, fake_files.HASH)
     keeps_base = bool(cell.plan.engine.base_bytes)
     folders = vllm_weights.Folders(files, base.parent / "scratch", lora_of(cell.recipe), keeps_base=keeps_base)
-    folders._module = fake_files.skeleton(cell.shape)
+    folders._module = fake_files.skeleton(cell.model)
     folders.first()
     for step, stage in enumerate(("load", "update"), 1):
         with device().without_values():
@@ -145,7 +166,7 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
     recipe = cell.recipe.model_copy(update={"model": model})
     with device().without_values():
         policy = Policy.load(recipe, folder, "cuda", offloads=plan.role == "full")
-        assert not policy.notes, policy.notes
+        assert all("sharing of prompts" in note for note in policy.notes), policy.notes
         trainer = Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=plan.pass_limit)
     yield "load"
     end_turn = protocol.EndTurn(0, keeps_base=bool(plan.kept_bytes))
@@ -159,7 +180,10 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
         optimiser._averages = {name: (optimiser._zeros(name), optimiser._zeros(name)) for name in optimiser._residuals}
     # The first group fills a micro-batch. The second has a long prompt, and needs two.
     size = plan.pass_tokens
-    groups = (group(32, (size - 32) // 2, policy.version), group(size // 3, size // 2, policy.version))
+    groups = (
+        group(32, (size - 32) // 2 if policy.shares_prompts else size // 2 - 32, policy.version),
+        group(size // 3, size // 2, policy.version),
+    )
     step = StepInput(groups, (b"a" * 32, b"b" * 32), ((0,), (0,)), policy.version, 1, 1.0)
     snapshot = folder / "snapshot"
     snapshot.touch()
@@ -183,14 +207,14 @@ def version_file(cell: Cell, base: Path) -> Path:
     if lora is None:
         return base
     shapes = {}
-    for name, target in find_targets(fake_files.skeleton(cell.shape), lora.targets).items():
+    for name, target in find_targets(fake_files.skeleton(cell.model), lora.targets).items():
         shapes[name + HALVES[0]] = (lora.rank, target.num_inputs)
         shapes[name + HALVES[1]] = (target.num_outputs, lora.rank)
     return fake_files.write_shapes(base.with_name("adapters"), shapes)
 
 
 def tokens(count: int) -> tuple[int, ...]:
-    return tuple(DICE.choices(range(2**17), k=count))
+    return tuple(DICE.choices(range(10**5), k=count))
 
 
 def group(prompt_tokens: int, completion_tokens: int, version: Version) -> Group:

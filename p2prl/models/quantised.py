@@ -86,7 +86,7 @@ def quantise_layers(
     They go to the `device` one at a time, so that neither it nor the RAM holds a second copy of the model.
     """
     weights = {}
-    for name, layer in _layers(module):
+    for name, layer in quantisable_layers(module):
         quantised = QuantisedWeight(layer.weight.detach().to(device), precision)
         del layer.weight
         layer.__class__ = type(f"Quantised{type(layer).__name__}", (_Quantised, type(layer)), {})
@@ -102,13 +102,13 @@ def round_matrices(module: nn.Module) -> None:
     """
     values = torch.tensor(NF4_VALUES)
     midpoints = (values[1:] + values[:-1]) / 2
-    for _, layer in _layers(module):
+    for _, layer in quantisable_layers(module):
         for part in layer.weight.detach().view(-1, NF4_BLOCK).split(_SLICE):
             scale = part.float().abs().amax(1, keepdim=True).clamp(min=1e-30)
             part.copy_(values[torch.bucketize(part.float() / scale, midpoints)] * scale)
 
 
-def _layers(module: nn.Module) -> list[tuple[str, Any]]:
+def quantisable_layers(module: nn.Module) -> list[tuple[str, Any]]:
     output: Any = module.get_output_embeddings()  # pyright: ignore[reportCallIssue]
     layers: list[tuple[str, Any]] = list(module.named_modules())
     return [

@@ -1,7 +1,8 @@
 """The shape of a model, for planning memory and time, without loading its weights.
 
 The tensors of a prepared model are in its weights file's header, so a node needs no torch for this. For a model that is not
-here yet, the shape of a plain decoder follows from its config; any other is built on torch's meta device.
+here yet, the shape of a plain decoder follows from its config; any other is built on torch's meta device. What the
+others need beside their weights comes from `models.counts`.
 """
 
 import json
@@ -17,6 +18,7 @@ import msgspec
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models import architecture, builtin, hub
 from p2prl.models.char_tokenizer import VOCAB_SIZE
+from p2prl.models.counts import Counts, find_counts
 from p2prl.models.load import ROUNDED, WEIGHTS_NAME, model_folder, parse_source
 from p2prl.models.lora_rule import all_linear, is_stack_of_experts
 from p2prl.models.state import open_state
@@ -37,6 +39,8 @@ _PLAIN = ("llama", "mistral", "qwen2", "qwen3")
 # Matches any weight except the embeddings and the output layer.
 _INNER = re.compile(r".*\.(?!\w*embed|wte|wpe|lm_head)(\w+)\.weight")
 _TOWER = re.compile(r"vision|visual|audio|multi_modal")
+COUNTED_FROM = 20_000_000  # A model with fewer parameters fits anywhere, however rough its plan is.
+FAMILY_SHAPES = Path(__file__).with_name("family_shapes.jsonl")  # benchmarks/gpu/model_configs.py writes it.
 
 
 class Linear(NamedTuple):
@@ -49,9 +53,9 @@ class Linear(NamedTuple):
 
 
 class Shape(msgspec.Struct, frozen=True, kw_only=True):
-    """A decoder with grouped-query attention and a gated MLP of width `intermediate`. Others are approximated as one.
+    """A decoder with grouped-query attention and a gated MLP of width `intermediate`.
 
-    The KV cache of a hybrid model is planned as if all its layers had attention.
+    Any other model has `counts`. If it can't be counted, it is approximated as such a decoder, and `is_unsure`.
     """
 
     num_layers: int
@@ -70,6 +74,8 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     all_linear: tuple[str, ...] = LINEAR_LAYERS  # the layers that the LoRA target "all-linear" selects
     num_in_experts: int = 0  # parameters of stacked experts, which are no linear layers
     num_idle: int = 0  # parameters that a token does not use: those of the experts that it is not routed to
+    counts: Counts | None = None
+    is_unsure: bool = False
 
     @property
     def linear_layers(self) -> tuple[Linear, ...]:
@@ -77,7 +83,21 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def num_active(self) -> int:
-        return self.size - self.num_idle
+        """Return the number of weights that a token is multiplied by."""
+        if self.counts is None:
+            return self.size - self.num_idle
+        return self.num_in_layers + self.num_in_experts - self.num_idle + self.num_embedded
+
+    @property
+    def num_in_layers(self) -> int:
+        """Return the number of weights that LoRA can adapt: all but those of embeddings, output layer, experts and towers."""
+        if self.counts is None:
+            return self.size - self.num_outside - self.num_in_experts
+        return sum(layer.inputs * layer.outputs * layer.number for layer in self.linear)
+
+    @property
+    def num_in_trainer(self) -> int:
+        return self.counts.num_in_trainer if self.counts else self.size
 
     @property
     def matrices(self) -> dict[str, tuple[int, int]]:
@@ -134,6 +154,11 @@ MODELS = {
     "Qwen3 4B": _qwen3(36, 2560, 9728, 32),
     "Qwen3 8B": _qwen3(36, 4096, 12288, 32, is_tied=False),
 }
+
+
+def family_shapes() -> dict[str, Shape]:
+    """Return a common model of each family other than that of `MODELS`."""
+    return dict(msgspec.json.Decoder(tuple[str, Shape]).decode_lines(FAMILY_SHAPES.read_bytes()))
 
 
 def parse_config(config: Mapping[str, Any], name: str, tensors: Mapping[str, Sequence[int]] = {}) -> Shape:
@@ -207,11 +232,11 @@ def _find(source: str, kind: str, target: str, cache: Path) -> Shape:
         try:
             return prepared_shape(folder, quote(source))
         except (BadRecord, StoreError):  # damaged: it will be converted again
-            return _unprepared_shape(folder, quote(source))
+            return _unprepared_shape(folder, quote(source), cache)
     if kind == "hf":
-        return _unprepared_shape(hub.fetch_config(target).parent, quote(source))
+        return _unprepared_shape(hub.fetch_config(target).parent, quote(source), cache)
     if kind == "folder":
-        return _unprepared_shape(Path(target), quote(source))
+        return _unprepared_shape(Path(target), quote(source), cache)
     raise ConfigError(f"{quote(source)} is not on this machine yet, so its size is not known; run `p2prl recipe check`")
 
 
@@ -220,18 +245,27 @@ def prepared_shape(folder: Path, name: str) -> Shape:
     with open_state(folder / WEIGHTS_NAME) as (entries, _):
         tensors = {entry.name: entry.shape for entry in entries}
     try:
-        return parse_config(_read(folder, name), name, tensors)
+        shape = parse_config(_read(folder, name), name, tensors)
     except ConfigError:  # the config leaves a size to transformers' defaults, or has its own key for it
-        return parse_config(_resolved(architecture.read_config(folder, name)), name, tensors)
+        shape = parse_config(_resolved(architecture.read_config(folder, name)), name, tensors)
+    return _with_counts(shape, folder, name, folder.parent)
 
 
-def _unprepared_shape(folder: Path, name: str) -> Shape:
+def _unprepared_shape(folder: Path, name: str, cache: Path) -> Shape:
     config = _read(folder, name)
     if config.get("model_type") in _PLAIN:
         return parse_config(config, name)
     skeleton = architecture.skeleton(folder, name)
     tensors = dict(skeleton.named_parameters()) | architecture.stored_buffers(skeleton)
-    return parse_config(_resolved(skeleton.config), name, {key: tensor.shape for key, tensor in tensors.items()})
+    shape = parse_config(_resolved(skeleton.config), name, {key: tensor.shape for key, tensor in tensors.items()})
+    return _with_counts(shape, folder, name, cache)
+
+
+def _with_counts(shape: Shape, folder: Path, name: str, cache: Path) -> Shape:
+    if shape.size < COUNTED_FROM or _read(folder, name).get("model_type") in _PLAIN:
+        return shape
+    counts = find_counts(folder, cache)
+    return msgspec.structs.replace(shape, counts=counts, is_unsure=counts is None)
 
 
 def _resolved(config: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from p2prl.engines import BUILT_IN, TRANSFORMERS
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning.engine import Machine
-from p2prl.planning.machine import Hardware, MachinePlan, plan_for_choice
+from p2prl.planning.machine import KNOWN_GPUS, T4, Hardware, MachinePlan, plan_for_choice
 from p2prl.recipe import Recipe
 
 MAX_KINDS = 16
@@ -123,8 +123,7 @@ def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> 
             quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
             hardware = gpu.hardware
             if recipe.revision >= 3 and WITHOUT_BFLOAT16.search(gpu.name):
-                machine = msgspec.structs.replace(hardware.machine, dtypes=("float32",))
-                hardware = msgspec.structs.replace(hardware, machine=machine)
+                hardware = _without_bfloat16(hardware)
             plans.append((gpu, plan_for_choice(candidate, quantised, hardware)))
         fitted = Fit(changes, is_rounded, plans)
         # One computer must be able to train, and one to generate. `no_engine` is the reason why it can't, or "".
@@ -148,3 +147,13 @@ def hypothetical_hardware(gpu_memory: str, num_gpus: int = 1) -> Hardware:
         raise ConfigError(f"--gpu-memory {gpu_memory} is not a valid size for a GPU. Write it like 12GB")
     machine = Machine("cuda", int(free_bytes), frozenset(BUILT_IN), num_gpus=num_gpus)
     return Hardware(machine, 2**53, num_gpus=num_gpus)
+
+
+def table_cards() -> dict[str, Hardware]:
+    """Return the cards that `plan --table` compares, by their title."""
+    cards = {f"{gpu.memory_bytes / 1e9:.0f} GB": hypothetical_hardware(str(gpu.memory_bytes)) for gpu in KNOWN_GPUS}
+    return cards | {T4.name: _without_bfloat16(hypothetical_hardware(str(T4.memory_bytes)))}
+
+
+def _without_bfloat16(hardware: Hardware) -> Hardware:
+    return msgspec.structs.replace(hardware, machine=msgspec.structs.replace(hardware.machine, dtypes=("float32",)))

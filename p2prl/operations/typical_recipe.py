@@ -5,12 +5,15 @@ from p2prl.models.shape import Shape
 from p2prl.operations import document
 from p2prl.operations.presets import FOR_HUB, write_presets
 from p2prl.operations.training_choice import choose_training, prefer_adapter
+from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
 
 
 def typical_recipe(shape: Shape, settings: document.Settings) -> recipes.Recipe:
     """Return a recipe for plans and benchmarks, with the founder's `settings`. Its model and task remain the starter's."""
     starter, draft = document.editable_copy(recipes.find(FOR_HUB))
     write_presets(draft, starter)
+    if set(shape.all_linear) != set(LINEAR_LAYERS):
+        document.set_values(draft, {"learner.lora.targets": [ALL_LINEAR]})
     document.set_values(draft, settings)
 
     def with_learner(values: document.Settings) -> recipes.Recipe:

@@ -4,6 +4,7 @@
 weight of each precision, and `WIDE` names the unquantised ones.
 """
 
+import math
 from typing import Literal
 
 import msgspec
@@ -33,6 +34,8 @@ LARGE_FROM = 20_000_000  # parameters; a smaller model gains nothing from bfloat
 CPU_STEP_FLOPS = 2**35  # of a decoding step; more rows than this allows only make each completion staler
 ROWS = (64, 512)  # bounds of the completions that the transformers engine asks to have in flight
 LONG_PROMPT = 4096  # A copy of the base model always leaves the cache room for a group with a prompt of this length.
+STATE_COPIES = 2  # vLLM keeps so many of each recurrent state.
+STATE_ROOM = 1.5  # transformers keeps one, and needs room to compute a layer's next.
 FALLBACK = "int8"  # where the usual precision is too large
 
 
@@ -93,10 +96,14 @@ class Model(msgspec.Struct, frozen=True):
     is_folder: bool
     num_shared: int = 0
     num_embedded: int = 0
+    cache_values: int = 0  # A token has so many keys and values, where they were counted.
+    repeated_values: int = 0  # A padded batch copies so many of them at once, when it repeats a layer's for each head.
+    state_bytes: int = 0  # Each sequence has recurrent states of this size.
 
-    def position_bytes(self, dtype: str) -> int:
+    def position_bytes(self, dtype: str, *, may_pad: bool = False) -> int:
         """Return the bytes of one token's keys and values."""
-        return 2 * self.num_layers * self.num_kv_heads * self.head_dim * (4 if dtype == "float32" else 2)
+        num_values = self.cache_values or 2 * self.num_layers * self.num_kv_heads * self.head_dim
+        return (num_values + may_pad * self.repeated_values) * (4 if dtype == "float32" else 2)
 
     def weights_bytes(self, dtype: str) -> int:
         num_unquantised = 0 if dtype in WIDE else self.num_embedded
@@ -124,6 +131,7 @@ class Plan(msgspec.Struct, frozen=True):
     num_gpus: int = 1
     base_bytes: int = 0
     is_reduced: bool = False  # Other programs on the GPU have made this plan worse than that of an idle one.
+    state_tokens: int = 0  # A sequence's recurrent states take the room of so many tokens in the cache.
 
     def is_worse_than(self, other: "Plan") -> bool:
         """Compare with a plan for more free memory."""
@@ -226,16 +234,20 @@ def _fit(
     weights_bytes = (model.weights_bytes(dtype) + int(copied * PRECISIONS[dtype])) // num_gpus
     share_bytes = int(SHARE[device] * machine.free_bytes)
     usable = min(share_bytes, wish.max_bytes or share_bytes) - weights_bytes - needs.overhead_bytes
-    position_bytes = model.position_bytes(dtype) // num_gpus
+    position_bytes = model.position_bytes(dtype, may_pad=kind is TRANSFORMERS) // num_gpus
+    state_bytes = (STATE_ROOM if kind is TRANSFORMERS else STATE_COPIES) * model.state_bytes
+    state_tokens = math.ceil(state_bytes / max(1, num_gpus * position_bytes))
+    group_states = wish.group_size * state_tokens
     base_bytes = _base_bytes(kind, wish, model, usable, position_bytes) if device == "cuda" and num_gpus == 1 else 0
     if base_bytes:
         usable -= base_bytes + wish.trainer_bytes
-    device_limit = MAX_BATCH_TOKENS[device]
+    device_limit = MAX_BATCH_TOKENS[device] + max(wish.group_size, ROWS[0]) * state_tokens
     # A limit may stem from a passing shortage, and must never keep the engine from starting.
-    learnt_limit = max(wish.max_batch_tokens or device_limit, _min_batch_tokens(wish, model.max_positions, needs.block))
+    min_tokens = _min_batch_tokens(wish, model.max_positions, needs.block) + group_states
+    learnt_limit = max(wish.max_batch_tokens or device_limit, min_tokens)
     batch_tokens = min(device_limit, learnt_limit, usable // max(1, position_bytes))
     # An engine with a paged cache keeps one block for itself.
-    num_blocks = max(0, batch_tokens // needs.block - (needs.block > 1))
+    num_blocks = max(0, (batch_tokens - group_states) // needs.block - (needs.block > 1))
     context = min(model.max_positions, num_blocks // wish.group_size * needs.block)
     if context < min(model.max_positions, wish.max_new_tokens + MIN_PROMPT):
         return None
@@ -260,6 +272,7 @@ def _fit(
         device_share=share,
         num_gpus=num_gpus,
         base_bytes=base_bytes,
+        state_tokens=state_tokens,
     )
 
 
@@ -268,7 +281,7 @@ def _base_bytes(kind: EngineKind, wish: Wish, model: Model, usable: int, positio
     merges = kind.name == TRANSFORMERS.name or (kind.name in BUILT_IN and not wish.named_adapters)
     base_bytes = model.weights_bytes("bfloat16")
     length = max(wish.num_groups * (wish.max_new_tokens + MIN_PROMPT), wish.max_new_tokens + LONG_PROMPT)
-    batch_bytes = wish.group_size * length * position_bytes
+    batch_bytes = wish.group_size * (length * position_bytes + wish.num_groups * STATE_COPIES * model.state_bytes)
     fits = base_bytes + wish.trainer_bytes + batch_bytes <= usable
     return base_bytes if wish.may_keep_base and merges and fits else 0
 
@@ -292,4 +305,5 @@ def after_kill(plan: Plan, wish: Wish) -> int | None:
     if plan.device != "cpu" or plan.weights_bytes + plan.cache_bytes < KILL_SHARE * plan.free_bytes:
         return None
     min_tokens = _min_batch_tokens(wish, plan.context, find(plan.engine).on[plan.device].block)
+    min_tokens += wish.group_size * plan.state_tokens
     return max(min_tokens, plan.batch_tokens // 2) if plan.batch_tokens > min_tokens else None

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import msgspec
 import psutil
 
 from p2prl.engines import installed
@@ -60,7 +61,7 @@ def describe(files: ModelFiles) -> Model:
 
 
 def model_of(shape: Shape) -> Model:
-    return Model(
+    model = Model(
         num_parameters=shape.size,
         num_layers=shape.num_layers,
         num_kv_heads=shape.num_kv_heads,
@@ -69,4 +70,13 @@ def model_of(shape: Shape) -> Model:
         is_folder=shape != BUILTIN,
         num_shared=shape.num_embedded if shape.is_tied else 0,
         num_embedded=shape.num_outside + shape.num_in_experts,  # never quantised: embeddings, output layer, experts
+    )
+    if (counts := shape.counts) is None:
+        return model
+    return msgspec.structs.replace(
+        model,
+        num_embedded=shape.size - counts.num_quantisable,
+        cache_values=counts.cache_values,
+        repeated_values=0 if counts.is_packed else 2 * shape.num_heads * shape.head_dim,
+        state_bytes=counts.state_bytes,
     )

@@ -34,7 +34,6 @@ from p2prl.planning.trainer import (
     learner_memory_use,
     model_bytes,
     needs_norms,
-    num_in_layers,
     num_trained,
     runs_split_groups_twice,
     saturating_tokens,
@@ -52,8 +51,8 @@ MIN_MICRO_BATCH = 64
 RAM_SHARE = 0.9  # of all RAM, that engine and learner may have on a machine without a GPU
 CHECKPOINT_BYTES = 12  # per trained parameter: its float32 master weight and Adam's moments
 KEPT_CHECKPOINTS = 3
-# Beside a GPU, tensors pass through RAM one at a time. These are bytes for each value of the largest, the embeddings.
-LOADING_BYTES = 5  # two bf16 copies while a version is read, or one in float32 for the probe, and smaller tensors
+PROBE_BYTES = GIB // 2  # Beside a GPU, a probe takes so much RAM for its logits and for one matrix in float32.
+# A checkpoint passes through RAM one tensor at a time. These are bytes for each value of the largest, the embeddings.
 SAVING_BYTES = 16  # three 32-bit tensors while a checkpoint's master weight is put together, and the one before it
 SNAPSHOT_S = 1.0  # for each GB of a version, in which the trainer copies and hashes it
 PUBLISH_S = 4.0  # the same for its delta, with two threads, while the trainer goes on
@@ -91,6 +90,7 @@ KNOWN_GPUS = (
     Speed("RTX 4090", 24 * 10**9, 165e12, 1008e9),
     Speed("H100", 80 * 10**9, 989e12, 3350e9),
 )
+T4 = Speed("T4", 16 * 10**9, 8.1e12, 320e9)  # It stands for all cards without bfloat16, which compute in float32.
 THREAD = Speed("a processor's core", 0, 70e9, 10e9)
 LEARN_SHARE = 0.15  # fraction of peak speed that training reaches
 SAMPLING_SHARE = 0.4  # the same for generation
@@ -119,6 +119,8 @@ class Hardware(msgspec.Struct, frozen=True):
     def speed(self) -> Speed:
         if self.machine.device == "cpu":
             return Speed(THREAD.name, 0, self.threads * THREAD.flops, self.threads * THREAD.bytes_per_s)
+        if "bfloat16" not in self.machine.dtypes:
+            return T4
         # Guess the GPU from its memory: the largest known one that fits, with 5% slack.
         total_bytes = self.machine.total_bytes or self.machine.free_bytes
         return [KNOWN_GPUS[0], *(gpu for gpu in KNOWN_GPUS if gpu.memory_bytes <= 1.05 * total_bytes)][-1]
@@ -162,6 +164,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     kept_bytes: int = 0  # The trainer keeps a base model of this size on the GPU, beside the engine's.
     moved_bytes: int = 0  # So much crosses between RAM and GPU when engine and trainer take one turn each.
     load_s: float = 0.0  # the part of `turn_s` in which the engine loads a version
+    is_unsure: bool = False  # The model could not be counted, and is planned as a plain decoder.
 
     def ram_bytes(self, role: str) -> int:
         """Return the RAM that the engine and the trainer of a node in this role need."""
@@ -305,8 +308,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         num_extra = int(
             recipe.learner.training == "lora" and bool(recipe.objective.kl_base)
         )  # The base model runs too.
-        moved_bytes += 0 if kept_bytes or shape.is_rounded else num_extra * WEIGHT_BYTES * num_in_layers(shape)
-        turn_s = moved_bytes / BUS_BYTES + (2 + num_extra) * merge_s
+        moved_bytes += 0 if kept_bytes or shape.is_rounded else num_extra * WEIGHT_BYTES * shape.num_in_layers
+        turn_s = moved_bytes / BUS_BYTES + (1 if shape.is_rounded else 2 + num_extra) * merge_s
     as_run = _with_learner(recipe, gradient_checkpointing=True) if fit.checkpointed else recipe
     learn_s = 0.0 if fit.why_not else _learn_s(as_run, shape, hardware, fit.tokens) + turn_s
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
@@ -344,28 +347,43 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         pool_learn_s=learn_s,
         gradient_bytes=usual_gradient_bytes(recipe, trained),
         optimiser_s=_optimiser_s(trained, hardware),
-        engine_ram_bytes=_engine_ram(shape, hardware, engine, wish, sleeps=not fit.why_not),
+        engine_ram_bytes=_engine_ram(hardware, engine, wish, sleeps=not fit.why_not),
         learner_ram_bytes=_learner_ram(recipe, shape, hardware, fit.memory, fit.offloaded, leads=not only_helps),
         daily_download_bytes=int(86400 / version_s * delta_bytes),
         adds_checkpointing=bool(fit.checkpointed),
         kept_bytes=kept_bytes,
         moved_bytes=moved_bytes,
         load_s=load_s,
+        is_unsure=shape.is_unsure,
     )
 
 
 def plan_for_choice(recipe: Recipe, shape: Shape, hardware: Hardware) -> MachinePlan:
     """Plan in order to choose a new recipe's settings.
 
-    A script must find its swarm again, so older revisions choose as they did before GPUs sized their own work.
+    A script must find its swarm again, so each released revision chooses by the estimates of its time.
     """
-    if recipe.revision >= 3:
+    if recipe.revision > 3:
         return make_plan(recipe, shape, hardware)
-    compute = "float32" if recipe.learner.compute == "auto" else recipe.learner.compute
-    plan = make_plan(_with_learner(recipe, compute=compute), shape, hardware)
-    return (
-        msgspec.structs.replace(plan, no_learner="it needs gradient checkpointing") if plan.adds_checkpointing else plan
-    )
+    replace = msgspec.structs.replace
+    if recipe.revision < 3 and recipe.learner.compute == "auto":
+        recipe = _with_learner(recipe, compute="float32")
+    shape = replace(shape, counts=None)
+    plan = make_plan(recipe, shape, hardware)
+    if hardware.machine.device != "cuda":
+        return plan
+    # Each process converted whole embeddings in RAM.
+    num_engines = hardware.machine.num_gpus * bool(plan.engine.dtype)
+    extra_bytes = num_engines * ((5 if shape.is_tied else 7) * shape.num_embedded - PROBE_BYTES)
+    extra_bytes += (plan.training == "lora") * (5 * shape.num_embedded - PROBE_BYTES)
+    plan = make_plan(recipe, shape, replace(hardware, ram_bytes=hardware.ram_bytes - extra_bytes))
+    if recipe.revision < 3 and plan.adds_checkpointing:
+        return replace(plan, no_learner="it needs gradient checkpointing")
+    # Neither an old card nor a base in 4 bits counted as slow.
+    as_run = _with_learner(recipe, gradient_checkpointing=True) if plan.adds_checkpointing else recipe
+    modern = replace(hardware, machine=replace(hardware.machine, dtypes=WIDE))
+    learn_s = _learn_s(as_run, replace(shape, is_rounded=False), modern, plan.pass_tokens) + plan.turn_s
+    return replace(plan, learn_s=min(plan.learn_s, learn_s))
 
 
 def _with_learner(recipe: Recipe, **values: object) -> Recipe:
@@ -401,16 +419,11 @@ def _engine_memory(engine: Plan, hardware: Hardware) -> MemoryUse:
     return MemoryUse(weights=engine.weights_bytes + engine.base_bytes, cache=engine.cache_bytes, other=other)
 
 
-def _loading_bytes(shape: Shape) -> int:
-    """An output layer that is not tied is read just before the embeddings, and is still in RAM in bf16."""
-    return (LOADING_BYTES + 2 * (not shape.is_tied)) * shape.num_embedded
-
-
-def _engine_ram(shape: Shape, hardware: Hardware, engine: Plan, wish: Wish, *, sleeps: bool) -> int:
+def _engine_ram(hardware: Hardware, engine: Plan, wish: Wish, *, sleeps: bool) -> int:
     if hardware.machine.device != "cuda" or not engine.dtype:  # without a dtype, it loads no model
         return _engine_memory(engine, hardware).total
     keeps_weights = sleeps and wish.named_adapters and engine.engine == VLLM.name
-    each_gpu = CPU_OVERHEAD + _loading_bytes(shape) + keeps_weights * engine.weights_bytes
+    each_gpu = CPU_OVERHEAD + PROBE_BYTES + keeps_weights * engine.weights_bytes
     return hardware.machine.num_gpus * each_gpu
 
 
@@ -419,9 +432,9 @@ def _learner_ram(
 ) -> int:
     if hardware.machine.device != "cuda":
         return use.total
-    passing = LOADING_BYTES * shape.num_embedded
-    if recipe.learner.training == "full":
-        passing = SAVING_BYTES * shape.num_embedded if leads else _loading_bytes(shape)
+    passing = PROBE_BYTES
+    if recipe.learner.training == "full" and leads:
+        passing = SAVING_BYTES * shape.num_embedded
     if leads:  # the sum, and a decoded gradient
         passing += 2 * _sum_bytes(recipe, shape)
     return hardware.num_gpus * CPU_OVERHEAD + offloaded.total + passing
@@ -447,11 +460,11 @@ def _fit_learner(
     min_tokens = _min_micro_batch(recipe, shape)
     tokens = best = _best_micro_batch(recipe, shape, hardware)
     num_gpus = hardware.num_gpus
-    saturating = max(min_tokens, saturating_tokens(device, shape.size, needs_norms(recipe.objective)))
+    saturating = max(min_tokens, saturating_tokens(device, shape.num_in_trainer, needs_norms(recipe.objective)))
     if tokens > saturating and learner_memory_use(shape, learner, tokens).total > GROWTH_SHARE * available_bytes:
         tokens = saturating
     sum_bytes = _sum_bytes(recipe, shape) // num_gpus if leads and not takes_turns else 0
-    copy_bytes = WEIGHT_BYTES * num_in_layers(shape) if engine.base_bytes and not shape.is_rounded else 0
+    copy_bytes = WEIGHT_BYTES * shape.num_in_layers if engine.base_bytes and not shape.is_rounded else 0
     may_checkpoint = device == "cuda" and not learner.gradient_checkpointing
     checkpointing = learner.model_copy(update={"gradient_checkpointing": True})
     memory_use = partial(learner_memory_use, shape, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus)
@@ -469,9 +482,14 @@ def _fit_learner(
             break
         tokens = max(floor, int(tokens * SHRINKING[device]))
     unsharded = learner_memory_use(shape, learner, tokens, leads=leads)  # what all GPUs hold together
-    offloaded = MemoryUse(weights=unsharded.weights, optimiser=unsharded.optimiser) if takes_turns else MemoryUse()
+    tower_bytes = WEIGHT_BYTES * (shape.size - shape.num_in_trainer)  # They lie in the same file, for the engine.
+    offloaded = (
+        MemoryUse(weights=unsharded.weights + tower_bytes, optimiser=unsharded.optimiser)
+        if takes_turns
+        else MemoryUse()
+    )
     ram_bytes = _learner_ram(recipe, shape, hardware, use, offloaded, leads=leads)
-    ram_bytes += _engine_ram(shape, hardware, engine, wish, sleeps=True)
+    ram_bytes += _engine_ram(hardware, engine, wish, sleeps=True)
     why = ""
     if use.total > available_bytes:
         why = f"{use.total / 1e9:.1f} GB are needed, and {max(0, available_bytes) / 1e9:.1f} GB are free for it"
@@ -484,7 +502,9 @@ def _fit_learner(
 def _best_micro_batch(recipe: Recipe, shape: Shape, hardware: Hardware) -> int:
     """Return the micro-batch size, in tokens, if memory were unlimited."""
     device = hardware.machine.device
-    enough = fastest_tokens(device, saturating_tokens(device, shape.size, needs_norms(recipe.objective)), recipe)
+    enough = fastest_tokens(
+        device, saturating_tokens(device, shape.num_in_trainer, needs_norms(recipe.objective)), recipe
+    )
     return max(_min_micro_batch(recipe, shape), min(recipe.learner.micro_batch_tokens, enough, _num_tokens(recipe)))
 
 
@@ -510,7 +530,7 @@ def _num_rows(recipe: Recipe, shape: Shape, engine: Plan, num_engines: int) -> f
     if engine.device == "cpu":
         num_groups = min(num_groups, recipe.learner.max_in_flight)
     unfinished = USUAL_LENGTH * num_groups * recipe.sampling.group_size / num_engines
-    room = engine.batch_tokens // (recipe.max_completion_tokens + MIN_PROMPT)
+    room = engine.batch_tokens // (recipe.max_completion_tokens + MIN_PROMPT + engine.state_tokens)
     return max(1, min(unfinished, room, saturating_rows(engine.device, shape.size)))
 
 
@@ -518,7 +538,7 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
     speed = hardware.speed
     num_engines = max(1, hardware.machine.num_gpus // engine.num_gpus)
     num_rows = _num_rows(recipe, shape, engine, num_engines)
-    length = MIN_PROMPT + recipe.max_completion_tokens / 2  # on average
+    length = MIN_PROMPT + recipe.max_completion_tokens / 2 + engine.state_tokens  # on average
     cache_bytes = engine.cache_bytes / max(1, engine.batch_tokens) * num_rows * length
     # `WIDE` precisions are the unquantised ones.
     dequantised_bytes = 0 if engine.dtype in WIDE else 2 * WEIGHT_BYTES * shape.size  # written and read for each token
@@ -543,9 +563,11 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
     is_cpu = hardware.machine.device == "cpu"
     flops = hardware.num_gpus * (CPU_SHARE if is_cpu else LEARN_SHARE) * hardware.speed.flops
     training_s = 2 * passes * shape.num_active * _usual_tokens(recipe) / flops
+    num_rounds = -(-_usual_tokens(recipe) // (pass_tokens * hardware.num_gpus))
+    training_s += num_rounds * passes * transfers.unpack_s(shape, learner, hardware.speed.bytes_per_s)
     if hardware.num_gpus > 1:  # each round of micro-batches gathers the weights twice and reduces the gradient once
         sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
-        training_s += -(-_usual_tokens(recipe) // (pass_tokens * hardware.num_gpus)) * sent / BUS_BYTES
+        training_s += num_rounds * sent / BUS_BYTES
     return training_s + _optimiser_s(num_trained(shape, learner), hardware)
 
 

@@ -81,21 +81,17 @@ def needs_norms(objective: ObjectiveSection) -> bool:
     return objective.name == "vcpo" or (objective.name == "gepo_vcpo" and baseline == "min_variance")
 
 
-def num_in_layers(shape: Shape) -> int:
-    """Return the number of weights that LoRA can adapt: all but those of embeddings, output layer and experts."""
-    return shape.size - shape.num_outside - shape.num_in_experts
-
-
 def model_bytes(shape: Shape, learner: LearnerSection, num_gpus: int = 1) -> int:
     """Return the bytes of a trainer's model on each GPU, without adapters."""
-    weights = WEIGHT_BYTES * shape.size
-    in_layers = num_in_layers(shape)
+    weights = WEIGHT_BYTES * shape.num_in_trainer
+    widened = shape.counts.trainer_bytes - weights if shape.counts else WEIGHT_BYTES * shape.num_in_experts
+    in_layers = shape.num_in_layers
     if learner.training == "lora" and shape.is_rounded:  # the base model is in 4 bits
         weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
     elif num_gpus > 1:
-        unsharded = shape.num_outside + 2 * in_layers // shape.num_layers + shape.num_in_experts
+        unsharded = shape.num_in_trainer - in_layers + 2 * in_layers // shape.num_layers
         weights = (weights - WEIGHT_BYTES * shape.num_in_experts) // num_gpus + WEIGHT_BYTES * unsharded
-    return weights + WEIGHT_BYTES * shape.num_in_experts  # they are held in float32, and whole on each GPU
+    return weights + widened  # Experts are held in float32, and whole on each GPU.
 
 
 def learner_memory_use(
@@ -154,6 +150,10 @@ def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tup
     )
     transient = in_layer(TRANSIENT_BYTES[compute])
     retained = saved
+    outside = 0
+    if shape.counts:
+        in_layers, saved, outside = shape.counts.saved[learner.training][compute]
+        retained = in_layers // shape.num_layers
     if learner.gradient_checkpointing:  # only each layer's float32 input is kept
         transient = transient + saved - 4 * shape.hidden
         retained = 4 * shape.hidden
@@ -163,7 +163,7 @@ def _activation_bytes(shape: Shape, learner: LearnerSection, norms: bool) -> tup
         extra = max(0, kept - retained)
         retained = retained + extra
         transient = max(0, transient - extra)
-    return shape.num_layers * retained, transient
+    return shape.num_layers * retained + outside, transient
 
 
 def _logit_bytes(shape: Shape, learner: LearnerSection, num_sampled: int) -> int:

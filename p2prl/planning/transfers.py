@@ -10,7 +10,6 @@ from p2prl.planning.trainer import (
     OPTIMISER_BYTES,
     WEIGHT_BYTES,
     model_bytes,
-    num_in_layers,
     num_trained,
 )
 from p2prl.recipe.sections import LearnerSection
@@ -18,6 +17,7 @@ from p2prl.recipe.sections import LearnerSection
 BUS_BYTES = 10e9  # per second, between RAM and GPU
 ADAPTER_BYTES = 4  # A trainer holds its adapters in float32.
 MERGE_BYTES = 80  # The passes of `models.lora.merge` read and write so many bytes of the GPU's memory for each weight.
+DEQUANTISE_BYTES = 2.6  # Turning a weight of 4 bits into bf16 reads and writes so many.
 
 
 def engine_bytes(shape: Shape, learner: LearnerSection, engine: Plan) -> int:
@@ -37,4 +37,11 @@ def trainer_bytes(shape: Shape, learner: LearnerSection, *, keeps_base: bool, is
 
 def merge_s(shape: Shape, learner: LearnerSection, bytes_per_s: float) -> float:
     """Return the time in which a GPU with this memory bandwidth merges a version's adapters."""
-    return MERGE_BYTES * num_in_layers(shape) / bytes_per_s if learner.training == "lora" else 0.0
+    return MERGE_BYTES * shape.num_in_layers / bytes_per_s if learner.training == "lora" else 0.0
+
+
+def unpack_s(shape: Shape, learner: LearnerSection, bytes_per_s: float) -> float:
+    """Return the time in which a pass over a base in 4 bits makes its matrices. Only in bfloat16 does it not merge."""
+    if learner.training != "lora" or not shape.is_rounded:
+        return 0.0
+    return (DEQUANTISE_BYTES + MERGE_BYTES * (learner.compute != "bfloat16")) * shape.num_in_layers / bytes_per_s

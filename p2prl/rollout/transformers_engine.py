@@ -53,7 +53,7 @@ from p2prl.runtime.heap import trim_heap
 
 BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)
 FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}  # per prefill pass: a few seconds, so that heartbeats stay regular
-FILL_POSITIONS = 2**13  # tokens per prefill pass, which bounds activation memory
+FILL_POSITIONS = 2**12  # tokens per prefill pass, which bounds activation memory
 MAX_LOGITS = 2**26  # of one decoding step, which bounds its rows
 FLOAT32_WEIGHT = "float32_weight"  # the attribute of an output layer that caches its conversion
 
@@ -96,6 +96,7 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
         setup.stop_ids,
         setup.pad_id,
         batch_tokens=plan.batch_tokens,
+        state_tokens=plan.state_tokens,
         stops=stops,
         is_probed=files.folder is not None,
         may_compile=setup.compiles,
@@ -111,6 +112,7 @@ class TransformersEngine(Engine):
         pad_id: int,
         *,
         batch_tokens: int = BATCH_TOKENS,
+        state_tokens: int = 0,
         stops: StopStrings | None = None,
         is_probed: bool = False,
         may_compile: bool = True,
@@ -135,6 +137,7 @@ class TransformersEngine(Engine):
         self.name = f"transformers {transformers.__version__} torch {torch.__version__} {weights.precision}"
         self.version = None
         self.batch_tokens = batch_tokens
+        self._state_tokens = state_tokens
         config = self._module.config.get_text_config()
         self.context = max(0, getattr(config, "max_position_embeddings", None) or 0) or self.context
         self.vocab_size = config.vocab_size
@@ -275,7 +278,8 @@ class TransformersEngine(Engine):
     def _room(self) -> Room:
         shortcuts = self._shortcuts
         length_ratio = math.inf if shortcuts.slots else 2 if shortcuts.pads else 1
-        return Room(self.batch_tokens, self._max_rows, MIN_LENGTH if shortcuts.compiles else 1, length_ratio)
+        length_unit = MIN_LENGTH if shortcuts.compiles else 1
+        return Room(self.batch_tokens, self._max_rows, length_unit, length_ratio, self._state_tokens)
 
     def _admit(self) -> list[Row]:
         """Start the waiting groups that fit, give the cache a shape that holds them, and return their rows."""
@@ -308,7 +312,7 @@ class TransformersEngine(Engine):
                 f"generating {len(self._running)} x {group_size} completions failed: {str(error)[:300]}; "
                 "if memory ran out, free some, or run a recipe with a smaller model, group_size or max_new_tokens"
             ) from error
-        self.batch_tokens = num_slots * length // 2
+        self.batch_tokens = num_slots * (length + self._state_tokens) // 2
         self._waiting[:0] = [group for group in self._running if group.request.versions[0] == self.version]
         self._running = []
         self._batch = RunningBatch()

@@ -146,6 +146,8 @@ def plan_text(plan: "MachinePlan") -> str:
             f"engine and learner take turns on the GPU, which takes about {format_duration(plan.turn_s)} a version, and "
             f"moves {size(plan.moved_bytes)} between it and the RAM"
         )
+    if plan.is_unsure:
+        lines.append("these sizes are unsure: this model's memory can't be counted, so a plain decoder's is assumed")
     if engine.base_bytes:
         lines.append("the base model stays on the GPU, so a version uploads only its adapter")
     if machine.device == "cuda" and (ram_bytes := plan.ram_with_base_bytes(plan.role)):
@@ -222,7 +224,7 @@ def short_text(plan: "MachinePlan") -> str:
     learner = f"can learn, which takes {size(plan.learner_memory.total)}"
     if plan.no_learner:
         learner = f"too small to learn ({plan.no_learner}); to try it all the same: --role full"
-    return f"plan: {engine}; {learner}"
+    return f"plan: {engine}; {learner}" + "; these sizes are unsure for this model" * plan.is_unsure
 
 
 def sharing_text(recipe: "Recipe", plan: "MachinePlan", cache_bytes: int) -> str:
@@ -256,14 +258,14 @@ def rough_duration(seconds: float) -> str:
 
 def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Shape"]]:
     """Return the models and ways of training that `gpus_table` compares, by their title. By default, recipes are new."""
-    from p2prl.models.shape import MODELS
+    from p2prl.models.shape import MODELS, family_shapes
     from p2prl.operations.typical_recipe import typical_recipe
 
     rows = {}
-    for name, shape in MODELS.items():
+    for name, shape in (MODELS | family_shapes()).items():
         # Title, training mode, and whether the base model is quantised.
         modes = (("full", "full", False), ("LoRA", "lora", False), ("LoRA, 4 bits", "lora", True))
-        for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2]:
+        for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2] if name in MODELS else modes[1:2]:
             if recipe is None:
                 variant = typical_recipe(shape, {"learner.training": training, "sampling.max_new_tokens": TABLE_TOKENS})
             else:
@@ -276,12 +278,13 @@ def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Sha
 
 def gpus_table(recipe: "Recipe | None") -> str:
     """Compare models and GPUs in Markdown."""
-    from p2prl.planning.machine import KNOWN_GPUS, make_plan
+    from p2prl.operations.gpus import table_cards
+    from p2prl.planning.machine import make_plan
 
-    lines = ["| | " + " | ".join(f"{gpu.memory_bytes / 1e9:.0f} GB" for gpu in KNOWN_GPUS) + " |"]
-    lines.append("|---|" + "---|" * len(KNOWN_GPUS))
+    cards = table_cards()
+    lines = ["| | " + " | ".join(cards) + " |", "|---|" + "---|" * len(cards)]
     for title, (variant, shape) in table_rows(recipe).items():
-        plans = (make_plan(variant, shape, hypothetical_hardware(f"{gpu.memory_bytes}")) for gpu in KNOWN_GPUS)
+        plans = (make_plan(variant, shape, card) for card in cards.values())
         lines.append(f"| {title} | " + " | ".join(map(_cell_text, plans)) + " |")
     return "\n".join(lines)
 

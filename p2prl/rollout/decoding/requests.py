@@ -75,12 +75,13 @@ class Room(NamedTuple):
     num_rows: int
     length_unit: int
     length_ratio: float  # of a joining group to the batch's first
+    state_tokens: int = 0  # A slot's recurrent states take the room of so many tokens.
 
     def slot_length(self, length: int) -> int:
         return -(-length // self.length_unit) * self.length_unit
 
     def num_slots(self, length: int) -> int:
-        return min(self.num_rows, self.num_tokens // self.slot_length(length))
+        return min(self.num_rows, self.num_tokens // (self.slot_length(length) + self.state_tokens))
 
 
 def num_joining(running: Sequence[PendingGroup], num_rows: int, waiting: Sequence[PendingGroup], room: Room) -> int:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 
 import psutil
 from blake3 import blake3
@@ -19,7 +19,7 @@ from blake3 import blake3
 from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.stop_strings import StopStrings
-from p2prl.planning.engine import MIN_PROMPT, Plan
+from p2prl.planning.engine import MIN_PROMPT, STATE_COPIES, Plan
 from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Stamps, check_request, make_completion, numbers_of_row
 from p2prl.rollout.vllm.settings import Randomness, engine_args, sampling_params
@@ -108,6 +108,7 @@ class Slots:
 MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # in flight at once
 LOGITS_BYTES = 4 * 2**20  # of a completion: four float32 copies for a vocabulary of 256k
 LOGITS_SHARE = 0.1  # of the free GPU memory, at most
+MAX_PADDING = 128  # vLLM rounds the block of a recurrent state up by at most so many tokens.
 T = TypeVar("T")
 KILL_S = 5.0  # a killed process is gone at once, unless it waits for the disk
 SEED_STRIDE = 0x9E3779B97F4A7C15  # odd, so that different numbers give different seeds modulo 2**63
@@ -122,7 +123,22 @@ def max_sequences(plan: Plan) -> int:
         and max_num_seqs * LOGITS_BYTES > LOGITS_SHARE * plan.free_bytes
     ):
         max_num_seqs //= 2
+    # With recurrent layers, vLLM refuses more sequences than it has blocks, and a block may hold all of a sequence's states.
+    while plan.state_tokens and max_num_seqs * (plan.state_tokens // STATE_COPIES + MAX_PADDING) > plan.batch_tokens:
+        max_num_seqs //= 2
     return max_num_seqs
+
+
+class CacheLayout(NamedTuple):
+    block: int
+    state_tokens: int
+    shares_prompts: bool  # Only plain attention is sure to keep all of a prompt's blocks for its other completions.
+
+    def positions(self, num_prompt: int, num_completions: int, max_new_tokens: int) -> int:
+        """Return the positions that a group needs, in whole blocks. Each completion runs the prompt's last token itself."""
+        shared = (num_prompt - 1) // self.block if self.shares_prompts else 0
+        own = -(-(num_prompt + max_new_tokens + self.state_tokens) // self.block) - shared
+        return (shared + num_completions * own) * self.block
 
 
 class VllmEngine:
@@ -142,6 +158,7 @@ class VllmEngine:
         slots: Slots,
         weights: Folders,
         verifiable: bool,
+        layout: CacheLayout,
     ) -> None:
         self._llm = llm
         self.name = name
@@ -152,7 +169,7 @@ class VllmEngine:
         self._weights = weights
         self._verifiable = verifiable
         self.context: int = llm.vllm_config.model_config.max_model_len
-        self._block: int = llm.vllm_config.cache_config.block_size
+        self._layout = layout
         self._versions_by_request: dict[int, list[Version]] = {}
         self._loading = asyncio.Lock()
         self._ended = asyncio.Event()
@@ -189,7 +206,10 @@ class VllmEngine:
         num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # one block is vLLM's own
         name = f"vllm {vllm_version} {plan.device} {plan.dtype}"
         slots = Slots(num_positions, max_num_seqs)
-        return cls(llm, name, llm.model_config.get_vocab_size(), stop_ids, stops, slots, weights, verifiable)
+        model = llm.model_config
+        is_plain = not (model.is_hybrid or model.is_attention_free or model.get_sliding_window())
+        layout = CacheLayout(cache.block_size, plan.state_tokens, is_plain and cache.enable_prefix_caching)
+        return cls(llm, name, model.get_vocab_size(), stop_ids, stops, slots, weights, verifiable, layout)
 
     def stop(self) -> None:
         """Kill vLLM's processes, since a clean end would take seconds and save nothing."""
@@ -204,7 +224,8 @@ class VllmEngine:
 
     def max_completions(self, max_new_tokens: int) -> int:
         """Return how many completions of short prompts are in flight at once."""
-        return max(1, min(self._slots.num_completions, self._slots.num_positions // (max_new_tokens + MIN_PROMPT)))
+        length = max_new_tokens + MIN_PROMPT + self._layout.state_tokens
+        return max(1, min(self._slots.num_completions, self._slots.num_positions // length))
 
     async def load(self, weights: Path, version: Version) -> None:
         """Switch to other weights. Raises EngineError and keeps the old ones when it can't."""
@@ -295,17 +316,13 @@ class VllmEngine:
             del self._versions_by_request[request_id]
             self._ended.set()
 
-    def _positions(self, num_prompt: int, num_completions: int, sampling: Sampling) -> int:
-        """Return the cache positions that a group needs, in whole blocks."""
-        return num_completions * -(-(num_prompt + sampling.max_new_tokens) // self._block) * self._block
-
     def _check_room(self, num_prompt: int, num_completions: int, sampling: Sampling) -> None:
         if num_prompt + sampling.max_new_tokens > self.context:
             raise EngineError(
                 f"a prompt of {num_prompt} tokens and a completion of {sampling.max_new_tokens} are over the context of "
                 f"{self.context} that memory gives here; run a recipe with shorter ones, or free memory and restart"
             )
-        positions = self._positions(num_prompt, num_completions, sampling)
+        positions = self._layout.positions(num_prompt, num_completions, sampling.max_new_tokens)
         if positions > self._slots.num_positions or num_completions > self._slots.num_completions:
             raise EngineError(
                 f"a group of {num_completions} completions needs {positions} tokens of cache, and there is room for "
@@ -321,7 +338,7 @@ class VllmEngine:
         row_randomness: Sequence[Randomness],
     ) -> list[Completion]:
         """Return the group's completions, or none where another version was loaded before there was room."""
-        positions = self._positions(len(prompt), len(row_randomness), sampling)
+        positions = self._layout.positions(len(prompt), len(row_randomness), sampling.max_new_tokens)
         async with self._slots.take(positions, len(row_randomness)) as slot:
             if self.version != versions[0]:
                 return []

@@ -6,7 +6,6 @@ import pytest
 
 from benchmarks.gpu.fake_gpu import PROCESSES, SMALL_BYTES, cells, fake_process, faults, measure
 from p2prl.errors import ConfigError
-from p2prl.operations.gpus import hypothetical_hardware
 from p2prl.planning.machine import GPU_OVERHEAD, make_plan
 
 pytestmark = pytest.mark.slow
@@ -51,9 +50,9 @@ def test_a_cell_stays_within_its_plan(stages_of, name):
         stages = stages_of(cell, process)
         assert not list(faults(cell, process, stages))
         for stage in stages:
-            if stage.name in ("generate", "step", "wake"):
+            if stage.name in ("generate", "step") or (stage.name == "wake" and not cell.plan.engine.state_tokens):
                 assert stage.card_bytes > 0.7 * (cell.limits(process)[0] - GPU_OVERHEAD)
-                assert stage.uses_tensor_cores
+                assert stage.uses_tensor_cores == ("T4" not in name)
         if process == "trainer" and cell.plan.training == "full":  # A frozen base model only maps its file.
             assert stages[-1].ram_bytes > 0.9 * cell.plan.resting.total
 
@@ -83,7 +82,7 @@ def test_a_lora_step_moves_little_and_no_frozen_weight_comes_back(stages_of, nam
 
 def test_cells_have_the_role_and_ram_of_the_table_which_assumes_vllm():
     for cell in CELLS.values():
-        shown = make_plan(cell.recipe, cell.shape, hypothetical_hardware(str(cell.card_bytes)))
+        shown = make_plan(cell.recipe, cell.shape, cell.hardware)
         assert (cell.plan.role, cell.plan.ram_bytes(shown.role)) == (shown.role, shown.ram_bytes(shown.role))
 
 
