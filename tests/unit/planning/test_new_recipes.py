@@ -3,16 +3,17 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
-from p2prl.models.shape import MODELS
+from p2prl.models.shape import MODELS, family_shapes
 from p2prl.operations.gpus import fit, parse_gpus
 from p2prl.operations.training_choice import choose_training
 from p2prl.operations.typical_recipe import typical_recipe
 from p2prl.planning import machine
 from p2prl.planning.engine import Machine, Wish
-from p2prl.planning.machine import GPU_OVERHEAD, Hardware, make_plan, plan_node
+from p2prl.planning.machine import GPU_OVERHEAD, Hardware, make_plan, plan_for_choice, plan_node
 
 RECIPES = {name: typical_recipe(shape, {"sampling.max_new_tokens": 256}) for name, shape in MODELS.items()}
 
@@ -81,3 +82,23 @@ def test_the_ram_counts_the_base_models_file_once():
 def test_a_named_card_without_bfloat16_is_planned_without_it():
     fitted = fit(RECIPES["Qwen3 0.6B"], MODELS["Qwen3 0.6B"], parse_gpus("RTX 2070, T4, RTX 3070"))
     assert [plan.engine.dtype for _, plan in fitted.plans] == ["float32", "float32", "bfloat16"]
+
+
+@pytest.mark.parametrize(("model", "free_gb"), [("Gemma 4 E2B", 15), ("Qwen3.5 2B", 11)])
+def test_todays_models_generate_and_train_on_a_home_card(model, free_gb):
+    shape = family_shapes()[model]
+    assert make_plan(typical_recipe(shape, {"sampling.max_new_tokens": 256}), shape, card(free_gb)).role == "full"
+
+
+def test_a_gaming_pc_trains_under_wsl_and_its_old_script_keeps_its_recipe():
+    wsl = replace(card(11.8), ram_bytes=int(0.9 * 8e9))
+    assert planned("Qwen3 1.7B", wsl).role == "full"
+    released = RECIPES["Qwen3 1.7B"].model_copy(update={"revision": 3})
+    assert "RAM" in plan_for_choice(released, MODELS["Qwen3 1.7B"], wsl).no_learner
+
+
+def test_the_plan_counts_a_t4s_speed_and_what_4_bits_cost():
+    assert planned("Qwen3 1.7B", card(16, dtypes=("float32",))).learn_s > 5 * planned("Qwen3 1.7B", card(16)).learn_s
+    rounded = replace(MODELS["Qwen3 4B"], is_rounded=True)
+    old_card = card(80, dtypes=("float32",))
+    assert 1 < make_plan(RECIPES["Qwen3 4B"], rounded, old_card).learn_s / planned("Qwen3 4B", old_card).learn_s < 1.5

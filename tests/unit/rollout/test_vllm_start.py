@@ -5,7 +5,7 @@ from pathlib import Path
 
 from p2prl.engines import BUILT_IN
 from p2prl.planning.engine import Machine, Model, Plan, Wish, decide
-from p2prl.rollout.vllm.engine import max_sequences
+from p2prl.rollout.vllm.engine import CacheLayout, max_sequences
 from p2prl.rollout.vllm.settings import KEPT_COMPILED, prune_compiled
 from p2prl.rollout.vllm.weights import scratch_folder
 
@@ -38,3 +38,17 @@ def test_only_the_newest_compiled_models_stay(tmp_path: Path) -> None:
 
 def test_a_smaller_card_works_on_fewer_completions() -> None:
     assert [max_sequences(plan_for(size * 10**9)) for size in (8, 12, 24)] == [128, 256, 512]
+
+
+def test_a_hybrid_model_has_a_block_for_each_sequence() -> None:
+    """These are the sizes of Qwen3.5-4B, whose blocks have 17.3 MB."""
+    model = Model(42 * 10**8, 32, 4, 256, 2**18, True, 64 * 10**7, cache_values=16384, state_bytes=53 * 10**6)
+    for size in (16, 24, 80):
+        plan = decide(Wish(engine="vllm"), Machine("cuda", size * 10**9, frozenset(BUILT_IN)), model)
+        assert 8 <= max_sequences(plan) <= plan.cache_bytes / 17.3e6
+
+
+def test_a_groups_prompt_counts_once_and_its_states_for_each_completion() -> None:
+    assert CacheLayout(16, 0, True).positions(1000, 8, 256) == 992 + 8 * 272
+    assert CacheLayout(16, 0, True).positions(16, 8, 16) == 8 * 32
+    assert CacheLayout(16, 64, False).positions(1000, 8, 256) == 8 * (1264 + 64)

@@ -79,6 +79,8 @@ def whole(module: torch.nn.Module) -> torch.Tensor:
 @pytest.mark.parametrize("kind", KINDS)
 def test_slices_change_nothing(monkeypatch: pytest.MonkeyPatch, most: int, kind: str) -> None:
     monkeypatch.setattr(heads, "MAX_LOGITS", most)
+    for name in ("models.tensor_cores", "trainer.model.layers"):
+        monkeypatch.setattr(f"p2prl.{name}.TILE", most)
     plain, module = make(kind), make(kind)
     narrow(module)
     head = LmHead(module)

@@ -4,18 +4,18 @@ from pathlib import Path
 
 import pytest
 import torch
-from torch.nn.utils import parameters_to_vector
 
 from benchmarks.speed import step_run
 from benchmarks.speed.step import Plan
 from p2prl.models.load import prepare
-from p2prl.models.lora_rule import lora_of
+from p2prl.models.lora_rule import Lora, lora_of
 from p2prl.models.quantised import NF4, QuantisedWeight
 from p2prl.models.tensors import read_state
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import LoraSection
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
+from p2prl.trainer.model.adapters import adapt
 from p2prl.trainer.model.layers import load_bf16
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.step import apply_gradient, compute_gradient
@@ -78,15 +78,21 @@ def test_steps_are_those_of_a_base_in_bf16(
     assert packed.write_weights(tmp_path / "again") == wide.write_weights(tmp_path / "wide")
 
 
-@pytest.mark.slow
-def test_in_bfloat16_no_pass_merges_and_the_gradient_stays(recipe, source, tmp_path, monkeypatch):
-    chosen = recipe_on(recipe, source, prepare(source, tmp_path, lambda _: None).hash, compute="bfloat16")
-    wide = Policy.load(chosen, tmp_path)
-    packed = Policy(load_bf16(source, tmp_path), chosen.learner, wide.version, lora=lora_of(chosen), quantises=True)
-    for policy in (wide, packed):
-        torch.manual_seed(0)
-        policy.apply([torch.randn_like(value) for value in policy.trained], 0.05)
-    rows = collate(step_run.draw(wide, PLAN), 64)
+def test_in_bfloat16_a_layer_runs_unmerged_with_the_same_results(monkeypatch):
+    torch.manual_seed(0)
+    module = torch.nn.Sequential(torch.nn.Linear(64, 128))
+    module[0].weight.data = QuantisedWeight(module[0].weight, NF4).wide()
+    (adapter,) = adapt(module, Lora(4, 8.0, ("0",)), {}, quantises=True).values()
+    value = torch.randn(2, 5, 64, requires_grad=True)
+    for factor in (adapter.a, adapter.b):
+        torch.nn.init.normal_(factor, std=0.1)
+
+    def results(is_bfloat16):
+        with torch.autocast("cpu", enabled=is_bfloat16):
+            output = module(value).float()
+        return output, *torch.autograd.grad(output.square().sum(), (value, adapter.a, adapter.b))
+
+    exact = results(False)
     monkeypatch.delattr("p2prl.trainer.model.adapters.merge")
-    merged, unmerged = (parameters_to_vector(compute_gradient(each, rows, chosen).gradient) for each in (wide, packed))
-    assert (unmerged - merged).norm() < 0.05 * merged.norm()
+    for merged, unmerged in zip(exact, results(True), strict=True):
+        assert (unmerged - merged).norm() < 0.01 * merged.norm()
