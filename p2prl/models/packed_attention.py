@@ -65,8 +65,8 @@ def attend(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor, bia
     query, key, value = (tensor.transpose(0, 1)[None] for tensor in (query, key, value))
     num_repeats = query.shape[1] // key.shape[1]
     if num_repeats > 1 and not fuses_grouped_queries(key, is_masked=bias is not None):
-        key = key.repeat_interleave(num_repeats, 1)
-        value = value.repeat_interleave(num_repeats, 1)
+        # As in transformers, a single head is repeated without a copy.
+        key, value = (each[:, :, None].expand(-1, -1, num_repeats, -1, -1).flatten(1, 2) for each in (key, value))
     is_grouped = query.shape[1] != key.shape[1]
     output = scaled_dot_product_attention(
         query, key, value, attn_mask=bias, is_causal=bias is None, scale=layer.scale, enable_gqa=is_grouped

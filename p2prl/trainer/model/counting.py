@@ -60,7 +60,7 @@ def count(config: Any) -> Counts:
 def _slot_values(module: Any) -> int:
     sizes = []
 
-    def attention(_layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         sizes.append(key.numel() + value.numel())
         return query.new_empty(*query.shape[:2], value.shape[2])
 

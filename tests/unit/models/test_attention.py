@@ -3,6 +3,7 @@ import torch
 
 from benchmarks.gpu.gpu_assumptions import tiny_model
 from p2prl.models.attention import keep_attention_fused
+from p2prl.models.packed_attention import AttentionLayer, attend
 
 
 @pytest.mark.parametrize(
@@ -36,3 +37,11 @@ def test_grouped_attention_is_asked_only_of_a_fused_kernel(monkeypatch, is_cuda,
 def test_attention_avoids_the_kernel_that_plans_each_new_length() -> None:
     keep_attention_fused()
     assert not torch.backends.cuda.cudnn_sdp_enabled()
+
+
+@pytest.mark.parametrize("num_kv_heads", [1, 2])
+def test_repeated_heads_attend_as_grouped_ones(monkeypatch, num_kv_heads):
+    given = AttentionLayer(0, None, None), torch.randn(5, 4, 8), *torch.randn(2, 5, num_kv_heads, 8), None
+    grouped = attend(*given)
+    monkeypatch.setattr("p2prl.models.packed_attention.fuses_grouped_queries", lambda key, is_masked: False)
+    torch.testing.assert_close(attend(*given), grouped)
