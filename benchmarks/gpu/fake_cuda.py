@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 MAX_VALUES = 2**17
-TINY = 100
+TINY = 60  # Every adapter is larger, since a tiny tensor is real on the CPU and could not move.
 NEEDS_VALUES = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 aten: Any = torch.ops.aten
 DEVICE = torch.ops.prim.device.default

@@ -27,11 +27,11 @@ from p2prl.models.shape import Shape
 from p2prl.operations.gpus import table_cards
 from p2prl.planning import transfers
 from p2prl.planning.engine import Wish
-from p2prl.planning.machine import CPU_OVERHEAD, Hardware, MachinePlan, make_plan
+from p2prl.planning.machine import CPU_OVERHEAD, GPU_OVERHEAD, Hardware, MachinePlan, make_plan
 from p2prl.recipe import Recipe
 
 SMALL_BYTES = 32 * 10**6  # The plan leaves out tokens, attention masks, log-probs and the float32 of vectors.
-MAX_EXCESS = 4 / 3  # A card's plan, with its reserve, may be so many times the counted peak.
+MAX_EXCESS = 4 / 3  # A card's plan, without its reserve for CUDA, may be so many times the counted peak.
 PROCESSES = {"full": ("engine", "trainer"), "rollout": ("engine",), "learner": ("trainer",), "relay": ()}
 
 
@@ -153,7 +153,7 @@ def faults(cell: Cell, process: str, stages: Sequence[Stage]) -> Iterator[str]:
         if ends_turn and stage.left_bytes > 1.001 * kept_bytes:
             yield f"{stage.name} leaves {stage.left_bytes} bytes on the card"
     peak_bytes = max(stage.card_bytes for stage in stages)
-    if stages[-1].name in ("update", "checkpoint") and card_bytes > MAX_EXCESS * peak_bytes:
+    if stages[-1].name in ("update", "checkpoint") and card_bytes - GPU_OVERHEAD > MAX_EXCESS * peak_bytes:
         yield f"it takes only {peak_bytes / 1e9:.2f} GB of the card, not {card_bytes / 1e9:.2f}"
 
 

@@ -22,7 +22,7 @@ def test_the_page_has_the_table_that_the_command_prints(tmp_path: Path) -> None:
     assert code == 0 and text.count("Qwen3 ") == 10
     assert text in PAGE.read_text()
     code, of_recipe = p2prl(tmp_path, "plan", "qwen-five-tasks", "--table")
-    assert code == 0 and of_recipe.count("Qwen3") == 10 and of_recipe != text
+    assert code == 0 and of_recipe.count("Qwen3 ") == 10 and of_recipe != text
 
 
 def test_a_plan_adds_up(tmp_path: Path) -> None:
