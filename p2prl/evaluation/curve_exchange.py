@@ -6,8 +6,7 @@ A peer answers only if its chain has one of the asking node's newest versions.
 """
 
 import asyncio
-import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
 from itertools import chain, islice
 from typing import Annotated
 
@@ -66,6 +65,28 @@ class Attempts:
         self._count += 1
         self._due_at = now + backoff_s(self._count, POLL_S, MAX_PAUSE_S)
         return True
+
+
+def confirmed_record(
+    known: Mapping[str, StepRecord | None],
+    leader: str,
+    learners: Set[str],
+    rank_of: Callable[[Mapping[str, float]], float | None],
+) -> StepRecord | None:
+    """Return the version of a step that the learners confirm, with the lower median of their scores, which none can raise.
+
+    `known` has what each has verified. A learner that left before the score came abstains on that alone.
+    """
+    for record in filter(None, known.values()):
+        answers = {peer: other and other.version == record.version for peer, other in known.items()}
+        if not is_confirmed(answers, leader, learners):
+            continue
+        scores = {peer: other.score for peer, other in known.items() if other and answers[peer]}
+        ranks = {peer: rank for peer, score in scores.items() if (rank := rank_of(score)) is not None}
+        if not is_confirmed(answers | dict.fromkeys(scores.keys() - ranks.keys()), leader, learners):
+            return replace(record, score={})
+        return replace(record, score=scores[sorted(ranks, key=ranks.__getitem__)[(len(ranks) - 1) // 2]])
+    return None
 
 
 class CurveExchange:
@@ -144,19 +165,12 @@ class CurveExchange:
         replies = await asyncio.gather(*(self._ask_witness(peer, step) for peer in learners))
         known = {peer: reply[0] if reply else None for peer, reply in zip(learners, replies, strict=True)}
         others = set(rosters.learners()) - {self._context.me}
-        for version in {record.version for record in known.values() if record}:
-            answers = {peer: record and record.version == version for peer, record in known.items()}
-            if is_confirmed(answers, self._versions.leader, others) and num_breaks == self._table.num_breaks:
-                self._take([record for record in known.values() if record and record.version == version])
+        record = confirmed_record(known, self._versions.leader, others, self._table.rank_of)
+        if record is not None and num_breaks == self._table.num_breaks:
+            self._take(record)
 
-    def _take(self, records: Sequence[StepRecord]) -> None:
-        """Store a confirmed version with the lower median of its scores, which one learner can't raise."""
+    def _take(self, record: StepRecord) -> None:
         table = self._table
-        ranks = [-math.inf if (rank := table.rank_of(record.score)) is None else rank for record in records]
-        if not self._context.rosters.founder:  # A friend may have left before the score came.
-            ranks = [rank if rank > -math.inf else max(ranks) for rank in ranks]
-        median = sorted(ranks)[(len(ranks) - 1) // 2]
-        record = next((each for each in records if table.rank_of(each.score) == median), replace(records[0], score={}))
         own = table.get(record.step)
         if own.source == Source.UNSURE and own.record.version != record.version:
             table.drop_unsure(record.step)

@@ -69,16 +69,6 @@ def inherit_training(home: Home, document: TOMLDocument, parent: Recipe, given: 
         _convert_rate(document, adapted, size, reporter)
 
 
-def convert_given_rate(home: Home, document: TOMLDocument, given: Settings, reporter: Reporter) -> None:
-    """Convert a rate that is low even for full training, if the founder has never asked for an adapter."""
-    recipe = recipe_of(document, LABEL)
-    is_unasked = recipe.merges_with_residuals and TRAINING not in given and f" {TRAINING}=" in _listed(document)
-    if RATE in given and is_unasked and not recipe.model.source.startswith("builtin:"):
-        size = shape_of(recipe.model.source, home).size
-        if recipe.learner.learning_rate < _rate_for_all_weights(recipe, size):
-            _convert_rate(document, recipe, size, reporter)
-
-
 def _convert_rate(document: TOMLDocument, recipe: Recipe, size: int, reporter: Reporter) -> None:
     """Give the adapter the share of its usual rate that the recipe's rate is of full training's, and at most all of it."""
     given = recipe.learner.learning_rate

@@ -43,7 +43,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.settings import dotted
 from p2prl.operations.signing import find_signer, sign_successor, stopped_learners
-from p2prl.operations.stages import convert_given_rate, inherit_training
+from p2prl.operations.stages import inherit_training
 from p2prl.operations.stored_rows import num_trained_test_rows
 from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
@@ -322,7 +322,6 @@ def _edited_document(
     set_values(document, {key: value for key, value in request.settings.items() if key.startswith("reward")})
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
     renew_data(home, document, folder, given, reporter)
-    convert_given_rate(home, document, request.settings, reporter)
     keep_as_given(home, document, own_values, edited or "the edited recipe", reporter)
     return document
 

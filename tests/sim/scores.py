@@ -11,7 +11,7 @@ from p2prl.records import Version
 from tests.sim.scripted_engine import quality
 from tests.sim.swarm import Swarm
 
-NOISE = 0.04  # Learners' cross-checks tolerate this, and it moves the best version away from the newest.
+NOISE = 0.04  # This moves the best version away from the newest.
 SCORED = "the best version has the weights that were scored"
 WHOLE = "an absence leaves no gap in curves and best version"
 Scoring = Callable[[Version], float]
@@ -22,10 +22,17 @@ def score_of(version: Version) -> float:
 
 
 def scripted_scores(scoring: Scoring = score_of):
+    """Return a context in which all nodes measure these scores, also when they check a leader."""
     report = Evaluator.report
-    return mock.patch.object(
-        Evaluator, "report", lambda self, version, score: report(self, version, replace(score, reward=scoring(version)))
-    )
+    cross_check = Evaluator.cross_check
+
+    def scripted_report(evaluator, version, score):
+        return report(evaluator, version, replace(score, reward=scoring(version)))
+
+    def scripted_check(evaluator, head, score, *more):
+        cross_check(evaluator, head, replace(score, reward=scoring(head.version)), *more)
+
+    return mock.patch.multiple(Evaluator, report=scripted_report, cross_check=scripted_check)
 
 
 def misplaced(swarm: Swarm, scoring: Scoring = score_of) -> Iterator[str]:

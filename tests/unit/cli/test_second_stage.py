@@ -57,10 +57,10 @@ def test_its_rate_is_converted_if_it_was_meant_for_full_training(given, used):
     assert recipe.learner.learning_rate == pytest.approx(used, rel=0.05) and ("instead" in said) == (given != used)
 
 
-@pytest.mark.parametrize(("first", "later", "used"), [((), (), 2.5e-6), ((LORA,), (), 5e-7), ((), (LORA,), 5e-7)])
-def test_a_changed_rate_is_converted_unless_the_founder_asks_for_the_adapter(first, later, used):
-    found("--model", "folder:model", "--no-try", *first)
-    assert continued(f"{RATE}5e-7", *later)[0].learner.learning_rate == pytest.approx(used, rel=0.05)
+def test_a_changed_rate_is_used_as_given_with_a_warning_if_it_is_too_low():
+    found("--model", "folder:model", "--no-try")
+    recipe, said = continued(f"{RATE}5e-7")
+    assert recipe.learner.learning_rate == 5e-7 and "warning" in said.lower()
 
 
 @pytest.mark.parametrize(

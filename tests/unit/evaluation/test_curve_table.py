@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from p2prl.core.lineage import Lineage
 from p2prl.evaluation import curve_table
+from p2prl.evaluation.curve_exchange import confirmed_record
 from p2prl.evaluation.curve_writer import CurveWriter
 from p2prl.evaluation.curves import StepRecord
 from p2prl.evaluation.history import History
@@ -46,6 +47,17 @@ def test_a_peers_rows_replace_nothing_and_count_only_once_confirmed(table):
     assert rewards(table) == {2: 0.3} and not table.get(1).record.score and not table.has(factories.version(4))
     table.confirm(record(4, 0.7))
     assert rewards(table) == {2: 0.3, 4: 0.7} and table.has(factories.version(4))
+
+
+@pytest.mark.parametrize(
+    ("of_leader", "of_other", "taken"), [(0.5, 0.9, 0.5), (0.9, 0.5, 0.5), (0.5, None, 0.5), (None, 0.9, None)]
+)
+def test_no_single_learner_beside_the_leader_raises_a_score(table, of_leader, of_other, taken):
+    def seen(reward):
+        return record(4, reward) if reward else replace(record(4, 0), score={})
+
+    known = {"leader": seen(of_leader), "other": seen(of_other)}
+    assert confirmed_record(known, "leader", {*known, "offline"}, table.rank_of) == seen(taken)
 
 
 def test_a_version_in_a_gap_of_the_new_chain_keeps_its_own_score(table):
