@@ -160,7 +160,8 @@ class VirtualSwarm:
             timings.record_lone_step(sum(sizes.values()), self.now - began_at)
         self._speeds.appendleft({peer: 1 / timings.token_s(peer) for peer in members})
         timings.after_step(units)
-        self._controller.resize_batch([*sizes.values()], dict.fromkeys(self._members, claim))
+        workers = [self._in_flight[group_id].worker for group_id in groups]
+        self._controller.resize_batch([*sizes.values()], workers, dict.fromkeys(self._members, claim))
         return metrics | {"learners": 1 + len(members)}
 
     def _upload_s(self, num_bytes: float, num_members: int) -> float:
