@@ -62,6 +62,11 @@ def keep_if_best(states: Path, version: Version, weights: Path | None, reward: f
         best.path.unlink(missing_ok=True)
 
 
+def beats(reward: float, kept: Best | None) -> bool:
+    """Whether an older version with this reward would replace the kept one, whose name has a rounded reward."""
+    return kept is None or float(_as_text(reward)) > kept.reward
+
+
 def _as_text(reward: float) -> str:
     if reward == UNSCORED:
         return _UNSCORED_TEXT

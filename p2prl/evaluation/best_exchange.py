@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, P2prlError, PeerError, Unreachable
-from p2prl.evaluation.best import find_best
+from p2prl.evaluation.best import beats, find_best
 from p2prl.evaluation.best_keeper import BestKeeper
 from p2prl.evaluation.curve_exchange import POLL_S, Attempts, CurveExchange
 from p2prl.evaluation.curve_table import Source
@@ -71,19 +71,19 @@ class BestExchange:
     async def run(self) -> None:
         context = self._context
         attempts = Attempts()
-        whole_at = -1  # The table's `num_score_changes` when the best version was last found to be here.
+        table = self._store.table
         while True:
             await asyncio.sleep(POLL_S)
-            num_changes = self._store.table.num_score_changes
-            if num_changes == whole_at or context.pause.saves_traffic or not self._fetches:
+            if context.pause.saves_traffic or not self._fetches:
                 continue
-            better = self._better_steps()
             holders = [*dict.fromkeys((*self._curves.learners(), *self._peers.others()))][:MAX_ASKED]
-            if not better:
-                whole_at = num_changes
+            if better := self._better_steps():
+                if attempts.begin((better, set(holders)), context.now()):
+                    await self._fetch_best_of(holders)
+            elif attempts.begin(table.num_breaks, context.now()):
                 shutil.rmtree(self._folder, ignore_errors=True)
-            elif attempts.begin((better, set(holders)), context.now()):
-                await self._fetch_best_of(holders)
+                if table.num_breaks:  # The rows that filled a gap may lack a score.
+                    await self._fetch_best_of(holders)
 
     @property
     def _fetches(self) -> bool:
@@ -92,23 +92,20 @@ class BestExchange:
         is_small = context.recipe.learner.training == "lora"
         return self._keeper.is_founders_node or (context.can_learn and (is_small or not context.members))
 
-    def _kept_rank(self) -> float | None:
-        kept = find_best(self._context.home.states)
-        return kept and self._store.table.get(kept.version.step).rank
-
     def _better_steps(self) -> set[int]:
         """Return the steps with a higher score than that of the version which is kept here."""
-        kept = self._kept_rank()
+        kept = find_best(self._context.home.states)
         scores = deciding_scores(self._context.recipe, self._store.history).values()
         trained = (score for score in scores if score.step > self._versions.base.step)
         reported = {row.step for row in self._store.reported_peaks()}
-        return reported | {score.step for score in trained if kept is None or score.reward > kept}
+        return reported | {score.step for score in trained if beats(score.reward, kept)}
 
     def _is_wanted(self, version: Version) -> bool:
+        """Whether a version may be better than the kept one."""
         row = self._store.table.get(version.step)
-        kept = self._kept_rank()
+        kept = find_best(self._context.home.states)
         is_trained = version.step > self._versions.base.step and version.step >= self._store.history.judged_from
-        return is_trained and row.rank is not None and (kept is None or row.rank > kept)
+        return is_trained and (row.rank is None or beats(row.rank, kept))
 
     async def _fetch_best_of(self, holders: list[str]) -> None:
         table = self._store.table

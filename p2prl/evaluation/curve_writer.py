@@ -140,13 +140,14 @@ class CurveWriter(CurveTable):
                     row = self._scored(row, record.score, Source.REPORTED)
                 if row != known:
                     self.put(row)
-                    self.num_score_changes += row.score_source != known.score_source
 
     def confirm(self, record: StepRecord) -> None:
         """Take a version and its score as the learners have confirmed them."""
         row = self.get(record.step)
         if row.source >= Source.UNSURE and row.record.version != record.version:
             return
+        if row.score_source == Source.REPORTED and row.record.version != record.version:
+            row = self._scored(row, {}, Source.NONE)
         if row.source < Source.UNSURE:
             row = replace(row, record=replace(record, score=row.record.score), source=Source.VERIFIED)
         if record.score and row.score_source != Source.VERIFIED:

@@ -11,10 +11,11 @@ from msgspec.structs import replace
 
 from p2prl.core.lineage import Lineage
 from p2prl.evaluation import curves
-from p2prl.evaluation.curve_table import BATCH_ROWS, CurveRow, CurveTable, Source, spread_steps
+from p2prl.evaluation.curve_table import ALL_STEPS, BATCH_ROWS, CurveRow, CurveTable, Source, spread_steps
 from p2prl.evaluation.history import History
 from p2prl.recipe import Recipe
 from p2prl.records import Version
+from p2prl.versions.store import milestone_before
 
 
 class Stage(NamedTuple):
@@ -52,7 +53,11 @@ def _last_shared(table: CurveTable, start: Version, ancestors: Sequence[bytes]) 
             return row.step if has_parted else start.step
         has_parted |= bool(row.record.manifest_id)
         last = row.step - 1
-    return 0 if has_parted else start.step
+    if has_parted:
+        return 0
+    newest = table.newest(ALL_STEPS)
+    # A node that left long before may have ended on a fork, so peers supply its last steps.
+    return milestone_before(newest.step) if ancestors and newest and newest.step < start.step else start.step
 
 
 class RunCurves:

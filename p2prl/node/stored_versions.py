@@ -27,7 +27,7 @@ from p2prl.evaluation import ranking
 from p2prl.evaluation.best import Best, find_best
 from p2prl.evaluation.conditions import reward_step
 from p2prl.evaluation.cross_check import OPINIONS, Opinion, stop_of
-from p2prl.evaluation.curve_table import CurveTable, Query
+from p2prl.evaluation.curve_table import CurveTable, Query, Source
 from p2prl.evaluation.curve_writer import CurveWriter, Link, is_imported
 from p2prl.evaluation.curves import Rows
 from p2prl.evaluation.history import History
@@ -366,17 +366,24 @@ class StoredVersions:
         scores, here = self.ranked()
         first = scores[0]
         warnings = []
-        if first.step in {0, self.base.step} and first.reward >= best:
+        if first.step in {0, self.base.step} and first.reward >= best and not 0 < first.step == best_step:
             name = f"version {first.step}, where this recipe starts" if first.step else "the base model"
             warnings.append(
                 f"no trained version here is better than {name}, which has {first.reward:.3f}: export that with "
                 f"--version {first.step}"
             )
         peak = ranking.best_trained(scores)
+        catch_up = "Let the founder's node run beside a member that was online then"
         if peak is not None and peak.reward > best:
+            remedy = catch_up if peak.step > self.base.step else "A learner may have them"
+            warnings.append(f"version {peak.step} scored {peak.reward:.3f}, but its weights are not here. {remedy}")
+        elif self.curve_table.get(best_step).source == Source.UNSURE:
             warnings.append(
-                f"version {peak.step} scored {peak.reward:.3f}, but its weights are not here. The founder's node "
-                "fetches them while it runs beside a member that has them"
+                f"no peer has confirmed that version {best_step} is part of the run and has that score. {catch_up}"
+            )
+        elif self._may_have_missed_better(best):
+            warnings.append(
+                f"this node has not verified all scores from its absence, so a better version may exist. {catch_up}"
             )
         if first.step < self.base.step and self._has_schedule_moved():
             warnings.append(
@@ -391,6 +398,10 @@ class StoredVersions:
                 f"p2prl eval RECIPE --version N --against {step}"
             )
         return warnings
+
+    def _may_have_missed_better(self, best: float) -> bool:
+        reported = self.curve_table.highest(self.score_history().judged_from, self.head.step, Source.REPORTED)
+        return any((row.rank or 0.0) > best for row in reported if row.step) or bool(self.run_curves.gaps())
 
     def _has_schedule_moved(self) -> bool:
         has_moved = len({reward_step(each.recipe) for each in self._origins}) > 1

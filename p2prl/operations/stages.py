@@ -43,7 +43,9 @@ def inherit_training(home: Home, document: TOMLDocument, parent: Recipe, given: 
     if draft.model.hash != parent.model.hash or not incompatibility(parent, draft):
         return
     open_keys = _open_keys(document) - given.keys()
-    if draft.learner.training == "lora" and RATE not in {*open_keys, *given}:
+    rate = given.get(RATE)
+    suits_all_weights = isinstance(rate, int | float) and rate < LOW_SHARE * draft.learner.learning_rate
+    if draft.learner.training == "lora" and RATE not in open_keys and not suits_all_weights:
         open_keys.discard(TRAINING)  # A rate that was tuned for an adapter would ruin all weights.
     ours = dotted(draft.model_dump(mode="json"))
     # Revision 2 merges adapters as revision 1 does, and the new recipe may rely on its other rules.

@@ -79,3 +79,9 @@ def test_what_the_founder_chose_is_never_replaced(first, second, edit):
         Path("hard.toml").write_text(re.sub(rf"(?m)^{edit.split()[0]} = .*", edit, Path("hard.toml").read_text()))
     refused = p2prl(Path.cwd(), "recipe", "continue", "hard.toml")
     assert refused.exit_code and "can't continue" in refused.output
+
+
+def test_a_given_rate_for_an_adapter_never_reaches_all_weights():
+    write_stages((OLD,), ())
+    assert p2prl(Path.cwd(), "recipe", "continue", "hard.toml", f"{RATE}5e-4").exit_code
+    assert continued("hard.toml", f"{RATE}1e-6")[0].learner.training == "full"

@@ -7,12 +7,13 @@ from msgspec.structs import replace
 
 from p2prl.core.lineage import Lineage
 from p2prl.evaluation import curve_table
+from p2prl.evaluation.best import beats, find_best, keep_if_best
 from p2prl.evaluation.curve_exchange import confirmed_record
 from p2prl.evaluation.curve_writer import CurveWriter
 from p2prl.evaluation.curves import StepRecord
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score, score_metrics
-from p2prl.evaluation.run_curves import RunCurves, Stage
+from p2prl.evaluation.run_curves import RunCurves, Stage, _last_shared
 from p2prl.node.stored_versions import read_versions
 from p2prl.operations.tracking import Ledger, NewRows
 from p2prl.runtime.database import MEMORY, Database
@@ -113,3 +114,36 @@ def test_a_tracker_gets_only_new_rows_and_those_that_fill_a_gap(tmp_path):
         table.fill([record(5, 0.5)])
         ((step, values),) = rows.read(RECIPE)
     assert (step, rows.last_step) == (5, 8) and Ledger(tmp_path / "ledger", 8).unsent(step, values) == values
+
+
+def test_a_reported_score_goes_with_a_version_that_the_learners_deny(table):
+    table.fill([record(4, 0.9)])
+    table.confirm(StepRecord(4, replace(factories.version(4), term=7)))
+    assert not table.get(4).record.score
+
+
+@pytest.mark.parametrize("reward", [0.7, 0.70003, 0.7002])
+def test_only_a_version_that_would_be_kept_is_worth_fetching(tmp_path, reward):
+    keep_if_best(tmp_path, factories.version(20), None, 0.7)
+    is_wanted = beats(reward, find_best(tmp_path))
+    keep_if_best(tmp_path, factories.version(10), None, reward)
+    assert is_wanted == (find_best(tmp_path).version.step == 10) == (reward > 0.7001)
+
+
+def test_the_last_steps_before_a_distant_successor_are_not_taken_for_its_ancestors(table):
+    table.follow(0, links(*range(1, 21)))
+    assert _last_shared(table, factories.version(3000), [b"unknown"] * 1024) == 16
+
+
+@pytest.mark.parametrize(("last_seen", "word"), [(1, "confirmed"), (2, "absence")])
+def test_export_warns_while_an_absence_leaves_the_best_version_in_doubt(tmp_path, last_seen, word):
+    home = make_home(tmp_path)
+    add_versions(home, 5, (2, 5))
+    write_history(home, History({2: Score(0.6)}))
+    assert not read_versions(home).best_warnings()
+    with closing(Database(home.database)) as database:
+        table = CurveWriter(database, RECIPE)
+        chain = read_versions(home).links()
+        table.import_older(home, chain)
+        table.follow(last_seen, chain[-1:])
+    assert word in read_versions(home).best_warnings()[0]
