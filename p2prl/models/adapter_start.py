@@ -133,9 +133,8 @@ def _say(text: str) -> None:
 
 
 def main(adapter: str, base: str, target: str) -> int:
-    sys.modules.setdefault(
-        "torchao", cast(Any, None)
-    )  # Merging needs none, and peft refuses to work beside an old one.
+    # Merging needs no torchao, and peft refuses to work beside an old one.
+    sys.modules.setdefault("torchao", cast(Any, None))
     from transformers.utils.logging import disable_progress_bar
 
     disable_progress_bar()

@@ -32,6 +32,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     state_bytes: int  # Each sequence has recurrent states of this size.
     is_packed: bool
     saved: dict[str, dict[str, Saved]]  # The keys are `learner.training`, and then `learner.compute`.
+    is_quadratic: bool = False  # Without fused attention, `saved` holds only at the length that was counted.
 
 
 def find_counts(folder: Path, cache: Path) -> Counts | None:
@@ -41,6 +42,7 @@ def find_counts(folder: Path, cache: Path) -> Counts | None:
     decode = msgspec.json.Decoder(Counts | None).decode
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         return decode(path.read_bytes())
+    print("counting what this model needs of memory, which takes about a minute once", file=sys.stderr, flush=True)
     command = [sys.executable, "-P", "-m", "p2prl.trainer.model.counting", str(folder)]
     try:
         output = subprocess.run(command, capture_output=True, check=True).stdout.splitlines()[-1]

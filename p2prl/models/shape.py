@@ -265,7 +265,7 @@ def _with_counts(shape: Shape, folder: Path, name: str, cache: Path) -> Shape:
     if shape.size < COUNTED_FROM or _read(folder, name).get("model_type") in _PLAIN:
         return shape
     counts = find_counts(folder, cache)
-    return msgspec.structs.replace(shape, counts=counts, is_unsure=counts is None)
+    return msgspec.structs.replace(shape, counts=counts, is_unsure=counts is None or counts.is_quadratic)
 
 
 def _resolved(config: Any) -> dict[str, Any]:

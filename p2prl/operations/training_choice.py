@@ -3,6 +3,7 @@
 The command line, the wizard and the Python API all come here, with a model from the Hub or from a folder.
 """
 
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from p2prl.config import NodeConfig
 from p2prl.models.shape import Shape
 from p2prl.operations.document import Settings
 from p2prl.planning.engine import IDLE_GPU_SHARE
-from p2prl.planning.machine import Hardware, measure_machine, plan_for_choice
+from p2prl.planning.machine import Hardware, MachinePlan, make_plan, measure_machine, plan_for_choice
 from p2prl.recipe import LearnerSection, Recipe
 from p2prl.recipe.rates import LARGE, learning_rate, max_step_kl
 from p2prl.runtime.accelerator import first_gpu
@@ -67,15 +68,14 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     notes = []
     if hardware is not None:
         modes = [{key: value for key, value in mode.items() if f"learner.{key}" not in settings} for mode in MODES]
-        fitting = next(
-            (mode for mode in modes if _fits(recipe, mode | _sharing(recipe, mode, shape, settings), shape, hardware)),
-            None,
-        )
+        fitting = _first_fitting(recipe, modes, shape, hardware, settings, plan_for_choice)
         values |= modes[-1] if fitting is None else fitting
-        if fitting is None:
+        # A released revision chooses as it always did, but the founder is told what a node finds today.
+        needed = _first_fitting(recipe, modes, shape, hardware, settings, make_plan)
+        if needed is None:
             notes.append("This machine has too little memory to train the model. Name those that will with --cards.")
-        elif values:
-            saving = "LoRA" if "training" in values else "gradient checkpointing"
+        elif needed:
+            saving = "LoRA" if "training" in needed else "gradient checkpointing"
             notes.append(
                 f"Training fits this machine only with {saving}. If others will train, name them with --cards."
             )
@@ -97,6 +97,8 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
         notes[-1] += " The leader adapts that rate to each batch, and lowers it where needed."
     if recipe.revision > 1 and "learner.committee" not in settings:
         notes[-1] += f" {_sharing_note(learner, shape)}"
+    if shape.is_unsure:
+        notes.append("This model's memory can't be counted exactly, so it may need more than is planned.")
     if learner.training == "lora" and shape.num_idle:
         notes.append("LoRA leaves this model's experts as they are. To train them too, set learner.training=full.")
     misses_adapter = learner.training == "full" and shape.size > SENDABLE and "learner.training" not in settings
@@ -149,8 +151,20 @@ def idle_machine() -> Hardware:
     return hardware.with_free(free_bytes)
 
 
-def _fits(recipe: Recipe, mode: Settings, shape: Shape, hardware: Hardware) -> bool:
-    candidate = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=mode)})
+def _first_fitting(
+    recipe: Recipe,
+    modes: Sequence[Settings],
+    shape: Shape,
+    hardware: Hardware,
+    settings: Settings,
+    planner: Callable[[Recipe, Shape, Hardware], MachinePlan],
+) -> Settings | None:
     stays_quantised = shape.is_rounded and hardware.machine.device == "cuda"
-    plan = plan_for_choice(candidate, replace(shape, is_rounded=stays_quantised), hardware)
-    return not plan.no_learner and not plan.only_helps
+    for mode in modes:
+        learner = recipe.learner.model_copy(update={**mode, **_sharing(recipe, mode, shape, settings)})
+        plan = planner(
+            recipe.model_copy(update={"learner": learner}), replace(shape, is_rounded=stays_quantised), hardware
+        )
+        if not plan.no_learner and not plan.only_helps:
+            return mode
+    return None

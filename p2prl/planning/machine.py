@@ -164,7 +164,7 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     kept_bytes: int = 0  # The trainer keeps a base model of this size on the GPU, beside the engine's.
     moved_bytes: int = 0  # So much crosses between RAM and GPU when engine and trainer take one turn each.
     load_s: float = 0.0  # the part of `turn_s` in which the engine loads a version
-    is_unsure: bool = False  # The model could not be counted, and is planned as a plain decoder.
+    is_unsure: bool = False  # The model's memory could not be counted exactly.
 
     def ram_bytes(self, role: str) -> int:
         """Return the RAM that the engine and the trainer of a node in this role need."""
@@ -564,7 +564,10 @@ def _learn_s(recipe: Recipe, shape: Shape, hardware: Hardware, pass_tokens: int)
     flops = hardware.num_gpus * (CPU_SHARE if is_cpu else LEARN_SHARE) * hardware.speed.flops
     training_s = 2 * passes * shape.num_active * _usual_tokens(recipe) / flops
     num_rounds = -(-_usual_tokens(recipe) // (pass_tokens * hardware.num_gpus))
-    training_s += num_rounds * passes * transfers.unpack_s(shape, learner, hardware.speed.bytes_per_s)
+    unpack_s = transfers.unpack_s(
+        shape, learner, hardware.speed.bytes_per_s, has_residuals=recipe.merges_with_residuals
+    )
+    training_s += num_rounds * passes * unpack_s
     if hardware.num_gpus > 1:  # each round of micro-batches gathers the weights twice and reduces the gradient once
         sent = 2 * WEIGHT_BYTES * shape.size + GRADIENT_BYTES * num_trained(shape, learner)
         training_s += num_rounds * sent / BUS_BYTES

@@ -40,8 +40,9 @@ def merge_s(shape: Shape, learner: LearnerSection, bytes_per_s: float) -> float:
     return MERGE_BYTES * shape.num_in_layers / bytes_per_s if learner.training == "lora" else 0.0
 
 
-def unpack_s(shape: Shape, learner: LearnerSection, bytes_per_s: float) -> float:
-    """Return the time in which a pass over a base in 4 bits makes its matrices. Only in bfloat16 does it not merge."""
+def unpack_s(shape: Shape, learner: LearnerSection, bytes_per_s: float, *, has_residuals: bool) -> float:
+    """Return the time in which a pass over a base in 4 bits makes its matrices. See `trainer/model/adapters.py`."""
     if learner.training != "lora" or not shape.is_rounded:
         return 0.0
-    return (DEQUANTISE_BYTES + MERGE_BYTES * (learner.compute != "bfloat16")) * shape.num_in_layers / bytes_per_s
+    merges = learner.compute != "bfloat16" or not has_residuals
+    return (DEQUANTISE_BYTES + MERGE_BYTES * merges) * shape.num_in_layers / bytes_per_s

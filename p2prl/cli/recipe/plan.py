@@ -147,7 +147,7 @@ def plan_text(plan: "MachinePlan") -> str:
             f"moves {size(plan.moved_bytes)} between it and the RAM"
         )
     if plan.is_unsure:
-        lines.append("these sizes are unsure: this model's memory can't be counted, so a plain decoder's is assumed")
+        lines.append("these sizes are unsure: this model's memory can't be counted exactly, so it may need more")
     if engine.base_bytes:
         lines.append("the base model stays on the GPU, so a version uploads only its adapter")
     if machine.device == "cuda" and (ram_bytes := plan.ram_with_base_bytes(plan.role)):

@@ -23,7 +23,7 @@ from p2prl.models.packed_attention import AttentionLayer, may_pack, packed_logit
 from p2prl.models.quantised import quantisable_layers
 from p2prl.trainer.model.layers import narrow
 
-MAX_CPU_S = 90  # Most models take a fifth of this, but one that loops over its tokens would take far longer.
+MAX_CPU_S = 180  # Most models take a tenth of this, but one that loops over its tokens would take far longer.
 NUM_ROWS = 2**20  # Beside so many sequences, the weights that a pass saves count for nothing.
 LENGTH = 288  # This is a short prompt with a usual completion.
 WHOLE_LOGIT_BYTES = 16  # Where `LmHead` can't chunk the logits, a pass has four float32 copies of them.
@@ -53,6 +53,7 @@ def count(config: Any) -> Counts:
             state_bytes=state_bytes,
             is_packed=may_pack(module),
             saved={kind: {dtype: _saved(module, kind, dtype) for dtype in WIDE} for kind in ("lora", "full")},
+            is_quadratic=bool(cache_values) and module.config.get_text_config()._attn_implementation == "eager",
         )
 
 

@@ -40,6 +40,12 @@ def test_logits_that_cannot_be_chunked_are_counted():
     assert count(with_bias).saved["lora"]["float32"].outside > 16 * families.VOCAB_SIZE
 
 
+@pytest.mark.parametrize("attention", ["eager", "sdpa"])
+def test_attention_that_is_not_fused_is_noted(attention):
+    config = AutoConfig.for_model("phi", **families.SIZES, attn_implementation=attention)
+    assert count(config).is_quadratic == (attention == "eager")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("model", FAMILIES)
 def test_the_tables_shapes_are_current(model):

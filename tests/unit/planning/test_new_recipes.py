@@ -95,6 +95,7 @@ def test_a_gaming_pc_trains_under_wsl_and_its_old_script_keeps_its_recipe():
     assert planned("Qwen3 1.7B", wsl).role == "full"
     released = RECIPES["Qwen3 1.7B"].model_copy(update={"revision": 3})
     assert "RAM" in plan_for_choice(released, MODELS["Qwen3 1.7B"], wsl).no_learner
+    assert "machine has too little" not in str(choose_training(released, MODELS["Qwen3 1.7B"], wsl, {}).notes)
 
 
 def test_the_plan_counts_a_t4s_speed_and_what_4_bits_cost():

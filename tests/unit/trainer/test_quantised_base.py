@@ -82,7 +82,7 @@ def test_in_bfloat16_a_layer_runs_unmerged_with_the_same_results(monkeypatch):
     torch.manual_seed(0)
     module = torch.nn.Sequential(torch.nn.Linear(64, 128))
     module[0].weight.data = QuantisedWeight(module[0].weight, NF4).wide()
-    (adapter,) = adapt(module, Lora(4, 8.0, ("0",)), {}, quantises=True).values()
+    (adapter,) = adapt(module, Lora(4, 8.0, ("0",), random_residuals=True), {}, quantises=True).values()
     value = torch.randn(2, 5, 64, requires_grad=True)
     for factor in (adapter.a, adapter.b):
         torch.nn.init.normal_(factor, std=0.1)
@@ -96,3 +96,14 @@ def test_in_bfloat16_a_layer_runs_unmerged_with_the_same_results(monkeypatch):
     monkeypatch.delattr("p2prl.trainer.model.adapters.merge")
     for merged, unmerged in zip(exact, results(True), strict=True):
         assert (unmerged - merged).norm() < 0.01 * merged.norm()
+
+
+def test_an_older_recipe_never_trains_on_an_update_that_its_rounding_drops():
+    module = torch.nn.Sequential(torch.nn.Linear(64, 64, bias=False))
+    torch.nn.init.ones_(module[0].weight)
+    (adapter,) = adapt(module, Lora(4, 8.0, ("0",)), {}, quantises=True).values()
+    value = torch.tensor([[1.0, -1.0] * 32])
+    adapter.a.data[:] = value
+    adapter.b.data[:] = 1e-5
+    with torch.autocast("cpu"):
+        assert not module(value).any()
