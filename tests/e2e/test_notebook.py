@@ -10,6 +10,7 @@ import pytest
 from nbclient import NotebookClient
 
 import p2prl
+from p2prl.runtime import fork_server
 from tests import families, pythons
 from tests.e2e.test_python_api import EXAMPLE, LOCAL
 
@@ -53,7 +54,8 @@ def test_the_notebook_trains_two_runs_plots_them_and_exports_the_better(tmp_path
 def test_the_notebook_installs_p2prl_among_colabs_packages(tmp_path, monkeypatch):
     venv = tmp_path / "colab"
     python = venv / "bin/python"
-    monkeypatch.delenv("PYTHONPATH", raising=False)
+    for name in ("PYTHONPATH", fork_server.SOCKET):  # Both would lead back to the packages of this environment.
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     monkeypatch.setenv("JUPYTER_PATH", str(venv / "share/jupyter"))
     monkeypatch.setenv("PATH", str(python.parent), prepend=os.pathsep)
