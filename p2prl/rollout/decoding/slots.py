@@ -24,7 +24,7 @@ from p2prl.rollout.decoding.decoder import CacheShape, Heartbeat, to_device
 from p2prl.rollout.decoding.step import MIN_LENGTH, BucketedSteps, CompiledStep, Layers, bucket, decode_step
 
 CLEARED_COLUMNS = 32  # columns zeroed ahead of use; few, since CPU memory is committed only when written
-MAX_SPAN = 1024  # tokens, which bounds the size of a span's mask
+MAX_SPAN = 512  # tokens, which bounds a span's mask, and its attention weights on a card without a fused kernel
 
 
 class Span(NamedTuple):
