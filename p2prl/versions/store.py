@@ -518,8 +518,6 @@ class Versions:
         `after` is an older version of the chain, when learners have confirmed the chain without those in between.
         """
         self.check(manifest)
-        if manifest_id in self.tree:  # Its parent may have been pruned since it was checked.
-            return
         parent = self.tree.link(manifest.parent_id) if manifest.parent_id in self.tree else None
         is_same_term = parent and (parent.version.term, parent.learner) == (manifest.version.term, manifest.learner)
         if not is_same_term and not after:

@@ -211,7 +211,8 @@ class ManifestExchange:
                 await asyncio.sleep(0)  # a node that joins late gets thousands: let other tasks run
             signed = self._verified(data)
             after = b"" if signed.record.parent_id in self._versions.tree else before
-            self._versions.keep(signed.id, signed.record, data, after)
+            if signed.id not in self._versions.tree:  # A known one can't be checked again once its parent is pruned.
+                self._versions.keep(signed.id, signed.record, data, after)
             before = signed.id
             if request.version is None:
                 self._versions.follows(self._followed, signed.id)

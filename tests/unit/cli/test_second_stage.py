@@ -60,7 +60,7 @@ def test_its_rate_is_converted_if_it_was_meant_for_full_training(given, used):
 def test_a_changed_rate_is_used_as_given_with_a_warning_if_it_is_too_low():
     found("--model", "folder:model", "--no-try")
     recipe, said = continued(f"{RATE}5e-7")
-    assert recipe.learner.learning_rate == 5e-7 and "warning" in said.lower()
+    assert recipe.learner.learning_rate == 5e-7 and "very slowly" in said
 
 
 @pytest.mark.parametrize(
