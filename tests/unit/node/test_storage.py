@@ -67,6 +67,7 @@ async def tidied(home, limit):
         config=NodeConfig(storage=StorageSection(cache=int(limit))),
         write=lambda level, event, values: said.append(event),
     )
+    said.clear()  # Opening an older home logs its migration.
     keeper = StorageKeeper(stores.context, stores.versions)
     await keeper.before_engines_start()
     await keeper.tidy()
