@@ -77,7 +77,7 @@ __all__ = [
 ]
 
 UNSAID = 4  # the schema of a recipe that names none; raising it would move such recipes to another swarm
-REVISION = 3  # the newest value of `Recipe.revision`
+REVISION = 4  # the newest value of `Recipe.revision`
 MAX_RECIPE_BYTES = 32 * 2**10
 NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
 MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
@@ -91,7 +91,7 @@ class Recipe(Section):
     needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
     """The oldest release of p2prl that can run the recipe, like 0.2.0; empty: any that knows its keys."""
     revision: Annotated[int, Field(ge=1, le=REVISION, strict=True)] = 1
-    """The rules for prompts, rewards, evaluation and merging, on which all members agree. `p2prl recipe new` writes 3."""
+    """The rules for prompts, rewards, evaluation and merging, on which all members agree. `p2prl recipe new` writes 4."""
     invite_only: bool = False
     """Every connection needs the invite's secret, and the node that began the run can remove members. `p2prl recipe new`
     writes true, and an `admission_key` by which the file admits too, unless you set this yourself."""

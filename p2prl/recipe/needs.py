@@ -22,7 +22,7 @@ LAST_REVISION_OF_0_5 = 3
 def oldest_release(recipe: Recipe) -> str:
     """Return what `needs` should say; "" if 0.2.0, which introduced that key, is enough. It is never lowered."""
     keys = set(_written_keys(recipe))
-    if keys - RELEASED_KEYS:
+    if keys - RELEASED_KEYS or recipe.revision >= 4:
         return later_of(recipe.needs, "0.8.0")
     if keys & KEYS_OF_0_7 or recipe.revision >= 3:
         return later_of(recipe.needs, "0.7.0")
