@@ -20,6 +20,7 @@ MAX_UNIT_GROUPS = 256  # in one learner's part of a step
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
+MAX_DETAILS_BYTES = 24 * 2**10
 MAX_STRIKES = 48
 MAX_SCREENED_OUT = 4096  # groups of one version
 MAX_ANCESTORS = 1024
@@ -51,6 +52,7 @@ Reward = Annotated[float, Meta(ge=-1e18, le=1e18)]
 Text = Annotated[str, Meta(max_length=4096)]
 StopString = Annotated[str, Meta(min_length=1, max_length=64)]
 KeptBytes = Annotated[bytes, Meta(max_length=MAX_GROUP_SIZE)]  # the index of each kept completion; empty for all
+EncodedDetails = Annotated[bytes, Meta(max_length=MAX_DETAILS_BYTES)]  # See `evaluation.details`.
 Tokens = Annotated[tuple[Token, ...], Meta(max_length=2**17)]
 
 
@@ -135,6 +137,7 @@ class Manifest(Wire, frozen=True):
     pool_size: Count = 0  # A leader before 0.7 may ask for groups of this size, called pools; 0: the recipe's.
     kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=1024)] = ()  # It trained on these completions of each pool.
     alone_ms: Count = 0  # in which the leader alone would generate these rollouts and train on them; 0: not known
+    eval_details: EncodedDetails = b""  # They belong to the score in `metrics`, and come only when that has changed.
 
 
 class Sampling(Wire, frozen=True):

@@ -81,11 +81,11 @@ def confirmed_record(
         answers = {peer: other and other.version == record.version for peer, other in known.items()}
         if not is_confirmed(answers, leader, learners):
             continue
-        scores = {peer: other.score for peer, other in known.items() if other and answers[peer]}
-        ranks = {peer: rank for peer, score in scores.items() if (rank := rank_of(score)) is not None}
+        scores = {peer: other for peer, other in known.items() if other and answers[peer]}
+        ranks = {peer: rank for peer, other in scores.items() if (rank := rank_of(other.score)) is not None}
         if not is_confirmed(answers | dict.fromkeys(scores.keys() - ranks.keys()), leader, learners):
             return replace(record, score={})
-        return replace(record, score=scores[sorted(ranks, key=ranks.__getitem__)[(len(ranks) - 1) // 2]])
+        return record.with_score_of(scores[sorted(ranks, key=ranks.__getitem__)[(len(ranks) - 1) // 2]])
     return None
 
 

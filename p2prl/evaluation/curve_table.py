@@ -130,7 +130,9 @@ class CurveTable:
         steps = self.scored_steps(max(first, judged), last, MAX_SCORES, Source.VERIFIED).union(needed)
         condition = "step IN (SELECT value FROM json_each(?)) AND score_source = ?"
         rows = self._select(condition, json.dumps([*steps]), Source.VERIFIED)
-        scores = {row.step: score for row in rows if (score := score_in(row.record.score, num_sets))}
+        scores = {
+            row.step: score for row in rows if (score := score_in(row.record.score, num_sets, row.record.details))
+        }
         return History(scores, judged).up_to(last)
 
     def gaps(self, first: int, last: int) -> list[range]:

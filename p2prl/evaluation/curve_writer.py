@@ -80,7 +80,7 @@ class CurveWriter(CurveTable):
         known = self.get(manifest.version.step)
         row = replace(
             known,
-            record=replace(record_of(manifest_id, manifest), score=known.record.score),
+            record=record_of(manifest_id, manifest).with_score_of(known.record),
             source=Source.VERIFIED,
             published_at=manifest.published_at,
             groups_before=manifest.num_groups - len(manifest.group_ids),
@@ -93,20 +93,23 @@ class CurveWriter(CurveTable):
         published.read(manifest.metrics)
         start = self._recipe.start.step
         if published.newest is not None and start <= published.newest.step <= row.step:
-            self.set_score(published.newest.step, reported_score(manifest))
+            self.set_score(published.newest.step, reported_score(manifest), manifest.eval_details)
         if published.base is not None:
             self.set_first_score(start, published.base)
 
-    def set_score(self, step: int, metrics: Mapping[str, float]) -> None:
+    def set_score(self, step: int, metrics: Mapping[str, float], details: bytes = b"") -> None:
         """Set the verified score of the head's ancestor at a step. An unsure row may be another version's."""
         row = self.get(step)
-        if row.source != Source.UNSURE and (row.score_source, row.record.score) != (Source.VERIFIED, metrics):
-            self.put(self._scored(row, metrics, Source.VERIFIED))
+        if not details and row.score_source == Source.VERIFIED:
+            details = row.record.details
+        is_new = (row.score_source, row.record.score, row.record.details) != (Source.VERIFIED, metrics, details)
+        if row.source != Source.UNSURE and is_new:
+            self.put(self._scored(row, metrics, Source.VERIFIED, details))
             self.num_score_changes += 1
 
     def set_first_score(self, step: int, score: Score) -> None:
         if self.get(step).score_source != Source.VERIFIED:
-            self.set_score(step, score_metrics(step, score))
+            self.set_score(step, score_metrics(step, score), score.details.encoded())
 
     def rank_of(self, metrics: Mapping[str, float]) -> float | None:
         """Return the figure by which a score competes for the best version, if it does."""
@@ -114,10 +117,10 @@ class CurveWriter(CurveTable):
         deciding = deciding_scores(self._recipe, History({0: score} if score else {})).get(0)
         return deciding.reward if deciding and (self._recipe.has_reward_code or 0 <= deciding.reward <= 1) else None
 
-    def _scored(self, row: CurveRow, metrics: Mapping[str, float], source: Source) -> CurveRow:
+    def _scored(self, row: CurveRow, metrics: Mapping[str, float], source: Source, details: bytes = b"") -> CurveRow:
         return replace(
             row,
-            record=replace(row.record, score=dict(metrics)),
+            record=replace(row.record, score=dict(metrics), details=details),
             score_source=source if metrics else Source.NONE,
             rank=self.rank_of(metrics),
         )
@@ -135,9 +138,9 @@ class CurveWriter(CurveTable):
                 if record.version is None:  # The peer knows only a score.
                     row = known
                 elif not row.record.metrics:
-                    row = replace(row, record=replace(record, score=row.record.score))
+                    row = replace(row, record=record.with_score_of(row.record))
                 if not row.score_source:
-                    row = self._scored(row, record.score, Source.REPORTED)
+                    row = self._scored(row, record.score, Source.REPORTED, record.details)
                 if row != known:
                     self.put(row)
 
@@ -149,9 +152,9 @@ class CurveWriter(CurveTable):
         if row.score_source == Source.REPORTED and row.record.version != record.version:
             row = self._scored(row, {}, Source.NONE)
         if row.source < Source.UNSURE:
-            row = replace(row, record=replace(record, score=row.record.score), source=Source.VERIFIED)
+            row = replace(row, record=record.with_score_of(row.record), source=Source.VERIFIED)
         if record.score and row.score_source != Source.VERIFIED:
-            row = self._scored(row, record.score, Source.VERIFIED)
+            row = self._scored(row, record.score, Source.VERIFIED, record.details)
         self.put(row)
         self.num_score_changes += 1
 

@@ -9,10 +9,11 @@ from collections.abc import Iterable, Mapping
 from typing import Annotated
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from p2prl.core.lineage import Lineage
 from p2prl.evaluation.results import JUDGED_FROM, MAX_VALUE, Score, score_in
-from p2prl.records import MAX_METRICS, Count, Hash, Manifest, Name, Version, Wire
+from p2prl.records import MAX_METRICS, Count, EncodedDetails, Hash, Manifest, Name, Version, Wire
 from p2prl.step_records import FUNCTION_EVAL, FUNCTION_REWARD
 from p2prl.telemetry.figures import STEP_METRICS
 from p2prl.telemetry.status import Change, finite
@@ -34,6 +35,10 @@ class StepRecord(Wire, frozen=True):
     manifest_id: Annotated[bytes, Meta(max_length=32)] = b""
     metrics: Metrics = {}
     score: Metrics = {}
+    details: EncodedDetails = b""
+
+    def with_score_of(self, other: "StepRecord") -> "StepRecord":
+        return replace(self, score=other.score, details=other.details)
 
 
 def record_of(manifest_id: Hash, manifest: Manifest) -> StepRecord:

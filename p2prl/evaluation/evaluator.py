@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.evaluation.best_keeper import BestKeeper
+from p2prl.evaluation.details import decoded_details
 from p2prl.evaluation.results import MAX_VALUE, Score
 from p2prl.evaluation.scores import Head, Measurement
 from p2prl.evaluation.store import EvaluationStore
@@ -25,7 +26,7 @@ from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.leadership.store import Leadership
 from p2prl.models.average import write_average
 from p2prl.peers.store import Peers
-from p2prl.records import MAX_REWARD_FUNCTIONS, Name, Version, Wire
+from p2prl.records import MAX_REWARD_FUNCTIONS, EncodedDetails, Name, Version, Wire
 from p2prl.runtime import codec
 from p2prl.step_records import UNIT_RANGE
 from p2prl.versions.store import Versions
@@ -49,6 +50,7 @@ class ScoreReport(Wire, frozen=True):
     unscored: Annotated[float, Meta(ge=0, le=1)] = 0.0  # the share of completions without a reward
     functions: ByFunction = {}
     function_errors: ByFunction = {}
+    details: EncodedDetails = b""
 
 
 class EvaluationJob(NamedTuple):
@@ -229,6 +231,7 @@ class Evaluator:
                 unscored=score.unscored,
                 functions=score.functions,
                 function_errors=score.function_errors,
+                details=score.details.encoded(),
             )
             try:
                 await self._context.transport.call(leader, METHOD, codec.encode(report))
@@ -271,6 +274,7 @@ class Evaluator:
                 unscored=report.unscored,
                 functions=report.functions,
                 function_errors=report.function_errors,
+                details=decoded_details(report.details),
             )
             self._record(peer, report.version, score)
         return b""

@@ -13,7 +13,7 @@ from p2prl.errors import PeerError
 from p2prl.evaluation.scores import Head
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.leadership.store import Leadership
-from p2prl.records import MAX_METRICS, Name, Wire
+from p2prl.records import MAX_METRICS, EncodedDetails, Name, Wire
 from p2prl.runtime import codec
 from p2prl.versions.store import Versions
 
@@ -28,6 +28,7 @@ class LastResults(Wire, frozen=True):
     """What a further manifest would say about the newest evaluation."""
 
     metrics: Annotated[dict[Name, float], Meta(max_length=MAX_METRICS)]
+    details: EncodedDetails = b""
 
 
 class LastScore:
@@ -42,7 +43,9 @@ class LastScore:
 
     async def _serve(self, peer: str, body: bytes) -> bytes:
         is_same_head = body == self._versions.head_id
-        return codec.encode(LastResults(self._store.results.metrics() if is_same_head else {}))
+        return codec.encode(
+            LastResults(self._store.results.metrics() if is_same_head else {}, self._store.newest_details())
+        )
 
     async def run(self) -> None:
         """After the end, ask the leader for its result, and evaluate again while there is none, ever more rarely."""
@@ -67,6 +70,7 @@ class LastScore:
     async def _ask(self, leader: str) -> None:
         try:
             reply = await self._context.transport.call(leader, METHOD, self._versions.head_id)
-            self._store.take_last(codec.decode(reply, LastResults).metrics)
+            results = codec.decode(reply, LastResults)
+            self._store.take_last(results.metrics, results.details)
         except PeerError as error:  # releases before 0.6 don't know the method
             self._context.log.debug("the leader did not send the last score", why=str(error)[:200])

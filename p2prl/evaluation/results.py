@@ -11,6 +11,7 @@ from statistics import median
 
 import msgspec
 
+from p2prl.evaluation.details import NO_DETAILS, Details, decoded_details
 from p2prl.records import MAX_REWARD_FUNCTIONS, Manifest
 from p2prl.step_records import FUNCTION_EVAL
 
@@ -33,6 +34,7 @@ class Score(msgspec.Struct, frozen=True):
     functions: dict[str, float] = {}  # the mean of each reward function, before its weight
     # Nodes share only the error of `eval.best_by`, since a manifest's room is limited.
     function_errors: dict[str, float] = {}
+    details: Details = NO_DETAILS
 
     def is_reliable(self, usually_unscored: float = MOST_LOST) -> bool:
         """Whether enough completions got a reward. Those that survive an outage are often the short and correct ones."""
@@ -52,7 +54,8 @@ class Evaluations:
     `average`: the reward of the mean weights of the versions up to the newest evaluated one, as the leader measured it.
     """
 
-    def __init__(self, num_sets: int, start: int = 0) -> None:
+    def __init__(self, num_sets: int, start: int = 0, me: str = "") -> None:
+        self._me = me
         self._start = start
         self.num_sets = num_sets
         self.usually_unscored = 0.0  # as in `History`
@@ -98,6 +101,8 @@ class Evaluations:
             for column in zip(*(node_score.sets for node_score in scores), strict=True)
         )
         medians = tuple(median(column) if column else None for column in sets)
+        own = [each for each in scores if each is self._scores.get(self._me)]
+        typical = min(own or scores, key=lambda each: (not each.details.columns, abs(each.reward - median(rewards))))
         combined = Score(
             reward=median(rewards),
             error=median(node_score.error for node_score in scores),
@@ -105,6 +110,7 @@ class Evaluations:
             unscored=median(node_score.unscored for node_score in scores),
             functions=_medians([node_score.functions for node_score in scores]),
             function_errors=_medians([node_score.function_errors for node_score in scores]),
+            details=typical.details,
         )
         self.newest = Evaluation(step, combined, len(rewards), max(rewards) - min(rewards))
         if step == self._start and combined.is_reliable():
@@ -169,11 +175,11 @@ def score_metrics(step: int, score: Score) -> dict[str, float]:
     }
 
 
-def score_in(metrics: Mapping[str, float], num_sets: int = 0) -> Score | None:
+def score_in(metrics: Mapping[str, float], num_sets: int = 0, details: bytes = b"") -> Score | None:
     """The inverse of `score_metrics`."""
     published = Evaluations(num_sets)
     published.read(metrics)
-    return published.newest and published.newest.score
+    return published.newest and msgspec.structs.replace(published.newest.score, details=decoded_details(details))
 
 
 def _medians(by_node: Sequence[Mapping[str, float]]) -> dict[str, float]:

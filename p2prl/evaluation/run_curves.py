@@ -76,7 +76,7 @@ class RunCurves:
                 later = rows.get(row.step, row)
                 trained = later if later.source else row
                 scored = later if later.score_source else row
-                record = replace(trained.record, score=scored.record.score)
+                record = trained.record.with_score_of(scored.record)
                 rows[row.step] = replace(trained, record=record, score_source=scored.score_source)
         return [rows[step] for step in sorted(rows)]
 

@@ -45,7 +45,7 @@ class EvaluationStore:
         self.scores = Scores(section.every if section.prompts else 0, section.prompts, section.average, start, end)
         self.scores.has_other_judge = self._judges.differs
         self.scores.moved(Head(ZERO_HASH, versions.base, ""))
-        self.results = Evaluations(len(section.sets), start=start)
+        self.results = Evaluations(len(section.sets), start=start, me=context.me)
         if (head := versions.manifest(versions.head_id)) is not None:
             self.results.read(head.metrics)
         self.is_evaluating = False  # whether this node's engine is at work on an evaluation
@@ -62,7 +62,7 @@ class EvaluationStore:
         if last > (self.results.newest.step if self.results.newest else start):
             self.results.newest = Evaluation(last, self.history.scores[last])
         versions.subscribe(self._head_moved)
-        versions.set_hooks(pins=self._pins, metrics=self._metrics)
+        versions.set_hooks(pins=self._pins, metrics=self._metrics, details=self._new_details)
 
     def _last_step(self) -> int:
         return self._versions.head.step if self._versions.is_finished else self._context.recipe.learner.last_version
@@ -72,9 +72,9 @@ class EvaluationStore:
         self.results.take(peer, step, score, self._versions.head.step)
         newest = self.results.newest
         if newest is not None and newest.step == step:
-            self._record({step: self.results.metrics(self._me)})
+            self._record({step: self.results.metrics(self._me)}, newest.score.details.encoded())
         elif peer == self._me and not self.table.get(step).score_source:  # a quicker node has scored a later version
-            self._record({step: score_metrics(step, score)})
+            self._record({step: score_metrics(step, score)}, score.details.encoded())
 
     def take_average(self, step: int, reward: float) -> None:
         """Note the reward of the mean weights up to a step."""
@@ -82,12 +82,12 @@ class EvaluationStore:
         if self.results.newest is not None and self.results.newest.step == step:
             self._record({step: self.results.metrics(self._me)})
 
-    def take_last(self, metrics: Mapping[str, float]) -> None:
+    def take_last(self, metrics: Mapping[str, float], details: bytes) -> None:
         """Adopt the leader's results, if they are those of the head."""
         if metrics.get("eval_step") == self._versions.head.step:
             self.results.read({**metrics, JUDGED_FROM: self.results.judged_from})
             newest = self.results.newest
-            self._record({newest.step: self.results.metrics()} if newest else {})
+            self._record({newest.step: self.results.metrics()} if newest else {}, details)
             self.scores.on_move(self._versions.head)
 
     def reconsider(self) -> None:
@@ -95,7 +95,9 @@ class EvaluationStore:
         self._record({})
         self.scores.on_move(self._versions.head)
 
-    def _record(self, scores: Mapping[int, Mapping[str, float]], *, is_reset: bool = False) -> None:
+    def _record(
+        self, scores: Mapping[int, Mapping[str, float]], details: bytes = b"", *, is_reset: bool = False
+    ) -> None:
         """Bring the table up to the head, add scores, and read the history from it."""
         table = self.table
         versions = self._versions
@@ -108,7 +110,7 @@ class EvaluationStore:
             self.is_up_to_date = True
             for step, metrics in scores.items():
                 if versions.base.step <= step <= versions.head.step:
-                    table.set_score(step, metrics)
+                    table.set_score(step, metrics, details)
             if self.results.base is not None:
                 table.set_first_score(versions.base.step, self.results.base)
         except StoreError as error:  # The next version repeats this, and a failing disk has a notice of its own.
@@ -162,6 +164,18 @@ class EvaluationStore:
         if self._judges.differs(self._versions.head_learner):
             self.results.change_judge(self._versions.head.step + 1)
         return self.results.metrics(self._me)
+
+    def newest_details(self) -> bytes:
+        newest = self.results.newest
+        score = newest and self.history.scores.get(newest.step)
+        return score.details.encoded() if score else b""
+
+    def _new_details(self) -> bytes:
+        """Return the details of the newest score, unless the head's manifest reports that score already."""
+        head = self._versions.manifest(self._versions.head_id)
+        metrics = self.results.metrics()
+        is_reported = head and all(head.metrics.get(name) == metrics.get(name) for name in ("eval_step", "eval_nodes"))
+        return b"" if is_reported else self.newest_details()
 
     def _pins(self) -> Pins:
         scores = self.scores

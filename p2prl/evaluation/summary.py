@@ -14,6 +14,7 @@ from statistics import fmean, variance
 from msgspec.structs import replace
 
 from p2prl.environments.display import DecodedGroup
+from p2prl.evaluation.details import MAX_FOLDS, TOTAL, Column, Details
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.statistics import RewardsByPrompt, estimate
 
@@ -49,21 +50,25 @@ def score_of(groups: Sequence[DecodedGroup], functions: Sequence[str]) -> Score:
     """Return the means over prompts with their errors. At least one completion must have a reward."""
     joined = join_by_prompt(groups)
 
-    def measure(rewards: RewardsByPrompt) -> tuple[float, float]:
+    def measure(rewards: RewardsByPrompt) -> tuple[float, Column]:
         prompts = [joined[position].prompt for position in rewards]
         mean, error = estimate([fmean(each) for each in rewards.values()], prompts)
         # The means of a few prompts can agree by chance, more closely than the noise of sampling allows.
         noise = math.sqrt(sum(variance(each) / len(each) for each in rewards.values() if len(each) > 1)) / len(rewards)
-        return mean, max(error, noise)
+        folds: list[list[float]] = [[] for _ in joined[:MAX_FOLDS]]
+        for position, values in rewards.items():
+            folds[position % MAX_FOLDS].append(fmean(values))
+        return mean, Column(tuple(fmean(fold) if fold else None for fold in folds), max(error, noise), noise)
 
-    reward, error = measure(rewards_by_prompt(joined))
+    reward, total = measure(rewards_by_prompt(joined))
     by_function = {name: measure(values) for name in functions if (values := rewards_by_prompt(joined, name))}
     return Score(
         reward=reward,
-        error=error,
+        error=total.error,
         unscored=share_unscored(groups),
         functions={name: mean for name, (mean, _) in by_function.items()},
-        function_errors={name: error for name, (_, error) in by_function.items()},
+        function_errors={name: column.error for name, (_, column) in by_function.items()},
+        details=Details({TOTAL: total} | {name: column for name, (_, column) in by_function.items()}),
     )
 
 

@@ -211,6 +211,7 @@ class Versions:
         self._subscribers: list[Callable[[HeadMove], None]] = []
         self._pins: Callable[[], Pins] = Pins
         self._metrics: Callable[[], Mapping[str, float]] = dict
+        self._details: Callable[[], bytes] = bytes
         context.rosters.on_change = self.apply_roster
         self.apply_roster()
 
@@ -404,10 +405,13 @@ class Versions:
         for on_move in self._subscribers:
             on_move(move)
 
-    def set_hooks(self, *, pins: Callable[[], Pins], metrics: Callable[[], Mapping[str, float]]) -> None:
-        """Ask `pins` before anything is deleted, and add `metrics` to each manifest that this node publishes."""
+    def set_hooks(
+        self, *, pins: Callable[[], Pins], metrics: Callable[[], Mapping[str, float]], details: Callable[[], bytes]
+    ) -> None:
+        """Ask `pins` before anything is deleted, and add `metrics` and `details` to each manifest of this node."""
         self._pins = pins
         self._metrics = metrics
+        self._details = details
 
     def follow_only(self, may_follow: Callable[[Hash], bool]) -> None:
         """Ask `may_follow` before a better head is downloaded."""
@@ -561,6 +565,7 @@ class Versions:
             strikes=strikes,
             screened_out=screened_out,
             alone_ms=alone_ms,
+            eval_details=self._details(),
         )
         signed = context.sign_record(manifest)
         manifest_id = codec.signed_id(signed)

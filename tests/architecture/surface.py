@@ -14,7 +14,16 @@ import msgspec
 from p2prl import config, errors, recipe, records
 from p2prl.cli.main import COMMANDS, group
 from p2prl.core import gate
-from p2prl.evaluation import best_exchange, cross_check, curve_exchange, curves, evaluator, judge_check, last_score
+from p2prl.evaluation import (
+    best_exchange,
+    cross_check,
+    curve_exchange,
+    curves,
+    details,
+    evaluator,
+    judge_check,
+    last_score,
+)
 from p2prl.founder_code import episodes
 from p2prl.groups import exchange, reward_queue, samples, verdicts
 from p2prl.groups import exchange as digests
@@ -84,6 +93,7 @@ def wire_records() -> list[type[msgspec.Struct]]:
         lineage_exchange,
         visits,
         last_score,
+        details,
         curves,
         curve_exchange,
         best_exchange,

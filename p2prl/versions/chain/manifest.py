@@ -113,6 +113,7 @@ def make_manifest(
     strikes: tuple[str, ...] = (),  # learners whose partial gradients failed a check
     screened_out: Sequence[Hash] = (),  # surplus groups that were discarded in screening
     alone_ms: int = 0,
+    eval_details: bytes = b"",
 ) -> Manifest:
     metrics = sorted((name, value) for name, value in report.metrics.items() if math.isfinite(value))
     # Swarms with reward code or a steered rate have no members of the releases that read fewer metrics.
@@ -142,4 +143,5 @@ def make_manifest(
         strikes=strikes,
         screened_out=tuple(group_id[:PREFIX_BYTES] for group_id in screened_out),
         alone_ms=alone_ms,
+        eval_details=eval_details,
     )
