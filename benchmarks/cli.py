@@ -5,6 +5,7 @@ from typing import Any
 import click
 
 from benchmarks.gpu.fake_gpu import fake_gpu
+from benchmarks.learning.agent import agent
 from benchmarks.learning.long_run import long_run
 from benchmarks.learning.merging import merging
 from benchmarks.learning.race import race
@@ -86,6 +87,7 @@ class Benchmarks(click.Group):
         swarm,
         thinning,
         tools,
+        agent,
         version,
         wear,
         weights,

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from p2prl.api.node import Node, attach, runs, start
     from p2prl.api.recipes import make_recipe
     from p2prl.errors import ConfigError, NoDaemon, P2prlError
+    from p2prl.founder_code.agents.endpoint import Endpoint
     from p2prl.operations.results import Difference, Evaluation, Export, Successor
     from p2prl.telemetry.status import RunRow, Status
 
@@ -64,12 +65,14 @@ _EXPORTED = {  # imported at their first use, so that child processes and quick 
     "p2prl.api.node": ("Node", "attach", "runs", "start"),
     "p2prl.api.recipes": ("make_recipe",),
     "p2prl.errors": ("ConfigError", "NoDaemon", "P2prlError"),
+    "p2prl.founder_code.agents.endpoint": ("Endpoint",),
     "p2prl.operations.results": ("Difference", "Evaluation", "Export", "Successor"),
     "p2prl.telemetry.status": ("RunRow", "Status"),
 }
 __all__ = [
     "ConfigError",
     "Difference",
+    "Endpoint",
     "Evaluation",
     "Export",
     "NoDaemon",

@@ -44,6 +44,7 @@ def make_recipe(
     reward_files: PathLike | Sequence[PathLike] = (),
     tools: Sequence[Callable[..., Any]] | PathLike = (),
     environment_factory: Factory | Mapping[str, Factory] | PathLike | None = None,
+    agent: Callable[..., Any] | PathLike | None = None,
     system: str | None = None,
     base_model: PathLike | None = None,
     chat_template: PathLike | None = None,
@@ -74,6 +75,7 @@ def make_recipe(
         reward_files: files and folders that the rewards read. Every member of the swarm gets them.
         tools: functions that the model may call, as in TRL; or their file, as `tools.py:f,g`.
         environment_factory: as in TRL; or `game.py:Game`; or an OpenEnv server's URL. It makes `train` optional.
+        agent: a function of an `Endpoint` and a row that returns a reward; or `agent.py:solve`. It makes `train` optional.
         params: parameters of the data or environment, like {"grader": "number"}.
         settings: other keys of the recipe, like {"learner.learning_rate": 1e-6}, dotted or nested.
         trl_config: TRL's `GRPOConfig`, a dict or a YAML file. All other arguments override it.
@@ -82,8 +84,12 @@ def make_recipe(
         trust_code: by default the rewards are tried once here. False skips that, and True also lets this node run them.
     """
     check_name(name)
-    if train is None and environment_factory is None:
-        raise ConfigError("there are no prompts. Pass train, or an environment_factory whose reset writes them")
+    if train is None and environment_factory is None and agent is None:
+        raise ConfigError("there are no prompts. Pass train, or an agent or environment_factory that writes them")
+    if agent is not None and (tools or environment_factory):
+        raise ConfigError("an agent brings its own tools. Leave out tools and environment_factory")
+    if not (agent is None or callable(agent) or isinstance(agent, str | os.PathLike)):
+        raise ConfigError(f"agent takes a function like solve(model, **row), not a {type(agent).__name__}")
     own_settings = toml_value(without_none(settings or {}))
     if trl_config is not None and peft_config is None:
         peft_config = getattr(model, "active_peft_config", None)
@@ -97,7 +103,8 @@ def make_recipe(
         staged = Path(scratch)
         reward_file = f"{name.replace('-', '_')}_rewards.py"
         write = partial(_reward_module, Home.locate(home), path, own_settings.get("revision"))
-        code = _code_options(rewards, tools, environment_factory, Path(reward_file), write)
+        # An agent is written to the file as a factory is.
+        code = _code_options(rewards, tools, agent or environment_factory, Path(reward_file), write)
         source = code.reward_source
         files = [reward_files] if isinstance(reward_files, str | os.PathLike) else reward_files
         if not isinstance(model, str | os.PathLike):
@@ -117,7 +124,8 @@ def make_recipe(
             system=system,
             reward=code.reward,
             tools=code.tools,
-            environment_factory=code.environment_factory,
+            environment_factory=None if agent else code.environment_factory,
+            agent=code.environment_factory if agent else None,
             reward_source=source,
             reward_files=tuple(os.fspath(file) for file in files),
             reward_weights="" if reward_weights is None else ",".join(map(str, reward_weights)),

@@ -57,6 +57,11 @@ def question(recipe: "Recipe", bundle: "Bundle", folder: Path, settings: "NodeCo
         reach = f"This system lacks {lacks}, so it can reach all that you can."
     what = "tools and rewards" if recipe.has_tools else "rewards"
     tools = "  Strangers choose which of its tools run here, and with which arguments, and they read the results.\n"
+    if recipe.tools.agent:
+        what = "agent and rewards"
+        tools = (
+            "  Other members write what its agent reads and may execute, and they read all that it tells the model.\n"
+        )
     return (
         f"The {what} of {recipe.name} come from its founder's Python file {escape(recipe.reward.file)} "
         f"(hash {recipe.reward.hash[:16]}).\n"

@@ -549,7 +549,7 @@ class _Conversion:
         unused = self._result.unused_columns
         note = f"neither the prompt nor the reference uses these columns: {', '.join(unused)}"
         if self._options.has_reward:
-            note += f". Only {'reset and ' if self._options.has_reset else ''}the reward functions get them"
+            note += f". Only {'reset, an agent and ' if self._options.has_reset else ''}the reward functions get them"
         # A worked solution would give the answer away.
         hints = [name for name in unused if not any(word in name.lower() for word in ANSWERS) and fields(f"{{{name}}}")]
         if not any(map(self._num_words.get, hints)) or self._layout.has_assertions:

@@ -3,6 +3,7 @@
 The process sends `Ready` once, then one reply per request, in order.
 """
 
+import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -91,8 +92,11 @@ class Opening(msgspec.Struct, frozen=True):
     index: int
     observation: str
     tools_json: str
+    messages_json: str = ""  # an agent's first request, which replaces the prompt
 
     def added_to(self, messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+        if self.messages_json:
+            return json.loads(self.messages_json)
         *earlier, last = messages
         return [*earlier, last | {"content": last["content"] + self.observation}]
 

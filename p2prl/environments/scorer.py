@@ -186,7 +186,7 @@ class Scorer:
     def opening_prompt(self, opening: Opening) -> Prompt:
         assert self._tool_format is not None
         row_messages = opening.added_to(self._messages(opening.index))
-        messages = with_preamble(self._prompts.preamble, row_messages)
+        messages = row_messages if opening.messages_json else with_preamble(self._prompts.preamble, row_messages)
         token_ids = self._tool_format.encode_prompt(messages, json.loads(opening.tools_json))
         return Prompt(opening.index, transcript(row_messages), tuple(token_ids))
 

@@ -235,10 +235,10 @@ def _checked(result: Any, count: int) -> Values:
     items = list(result)
     if len(items) != count:
         raise BadResult(f"returned {len(items)} rewards for {count} completions; it must return one for each")
-    return [_number(item) for item in items]
+    return [as_reward(item) for item in items]
 
 
-def _number(item: Any) -> float | None:
+def as_reward(item: Any) -> float | None:
     """None and NaN mean that the function does not apply to this completion."""
     if item is None:
         return None

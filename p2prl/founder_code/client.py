@@ -157,6 +157,10 @@ class RewardClient:
             revision=self._recipe.revision,
             group_size=self._recipe.sampling.group_size,
             groups_per_step=self._recipe.learner.groups_per_step,
+            agent=tools.agent,
+            failure_reward=tools.failure_reward,
+            stop=self._recipe.sampling.stop,
+            timeout_s=self._settings.timeout_s,
         )
 
     async def score(self, group: RewardInput) -> GroupScores:
@@ -191,7 +195,7 @@ class RewardClient:
                 return replace(unscored(*shape, str(error)), queued_s=queued_s), False
             if reply.is_spent:
                 await child.stop(0.0)
-        scores = combine(reply.values, reply.errors, reward.all_weights)
+        scores = combine(reply.values, reply.errors, reward.all_weights, reply.failed)
         return replace(scores, warning=reply.warning[:MAX_ERROR_CHARACTERS], queued_s=queued_s), reply.is_spent
 
     async def ask(

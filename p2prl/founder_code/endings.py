@@ -7,6 +7,8 @@ from statistics import fmean
 ANSWER = "an answer"
 UNREADABLE_CALL = "an unreadable call"
 ENVIRONMENT = "the environment"
+AGENT = "the agent"
+AGENT_FAILURE = "a failure of the agent"
 MAX_TURNS = "environment.max_turns"
 MAX_NEW_TOKENS = "sampling.max_new_tokens"
 MAX_GIVEN_TOKENS = "environment.max_given_tokens"
@@ -25,9 +27,10 @@ CODES = (CALLS_FAIL, NO_CALLS, AT_LIMIT)
 def summarise(turns: Sequence[int], endings: Sequence[str], num_calls: int, num_failed_calls: int) -> dict[str, float]:
     """Return the metrics of some episodes. Hosts of 0.4.0 give no `endings`."""
     shares = {metric: endings.count(limit) / len(endings) for limit, (metric, _) in LIMITS.items() if endings}
+    may_lack_tools = not num_calls and (AGENT in endings or AGENT_FAILURE in endings)
     return {
         "episode_turns": fmean(turns),
-        "tool_calls": num_calls / len(turns),
+        **({} if may_lack_tools else {"tool_calls": num_calls / len(turns)}),
         "tool_failures": num_failed_calls / max(1, num_calls),
         **shares,
     }

@@ -10,6 +10,7 @@ from p2prl.config import RewardSection
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.conversation import split_turns
 from p2prl.environments.messages import ScoringItem
+from p2prl.founder_code.agents.episodes import AgentEpisodes
 from p2prl.founder_code.client import RewardClient
 from p2prl.founder_code.episodes import Episodes, LocalEpisodes, replay
 from p2prl.founder_code.tool_session import ToolSession
@@ -33,6 +34,7 @@ class EnvironmentWithCode(EnvironmentClient):
         """`limits` are the owner's settings for reward code, which runs in a second process."""
         super().__init__(recipe, home, stderr)
         self._rewards = RewardClient(recipe, home, limits or RewardSection(), stderr, has_consent=has_consent)
+        self._episodes = AgentEpisodes if recipe.tools.agent else LocalEpisodes
         self._session_keys = itertools.count()
 
     async def stop(self) -> None:
@@ -54,14 +56,16 @@ class EnvironmentWithCode(EnvironmentClient):
         if self._spec.has_tools:
             pairs = itertools.zip_longest(item.completions, item.runs, fillvalue=())
             turns = [split_turns(*pair).drawn for pair in pairs]
-            return await replay(await self.open_episodes(item.index, len(turns), item.index, item.step), turns)
+            return await replay(
+                await self.open_episodes(item.index, len(turns), item.index, item.step), turns, item.finishes
+            )
         reward_input = await self.reward_input(item)
         return await self._rewards.score(msgspec.structs.replace(reward_input, step=item.step, is_retry=item.is_retry))
 
     async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Episodes:
         """Begin a group's episodes with the recipe's tools. Raises EpisodesLost, or as `run_reward_code` does."""
         tools = self.tool_session()
-        return await LocalEpisodes.open(self, tools, self._spec.rules, index=index, size=size, seed=seed, step=step)
+        return await self._episodes.open(self, tools, self._spec.rules, index=index, size=size, seed=seed, step=step)
 
     def tool_session(self) -> ToolSession:
         return ToolSession(self._rewards, next(self._session_keys))

@@ -5,7 +5,7 @@ An episode ends with a turn that gets no reply or was cut off, with the recipe's
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from p2prl.environments.conversation import TurnRules
 from p2prl.environments.messages import Opening, ReadTurn, RewardInput, ScoringItem, ToolResults, TurnToRead
 from p2prl.errors import P2prlError
 from p2prl.founder_code import endings
-from p2prl.founder_code.messages import CallResults, Opened
+from p2prl.founder_code.messages import AgentTurn, CallResults, Opened
 from p2prl.founder_code.totals import GroupScores
 from p2prl.records import Prompt, Tokens, Wire
 
@@ -25,6 +25,10 @@ class EpisodesLost(P2prlError):
 
 class HostBusy(EpisodesLost):
     """The episodes can't begin now, but perhaps in a moment."""
+
+
+class RequestRefused(EpisodesLost):
+    """An agent's first request can't be trained on."""
 
 
 class ToolsCrashed(EpisodesLost):
@@ -115,6 +119,7 @@ class Tools(Protocol):
 
     async def reset(self, row: RewardInput, size: int, seed: int) -> Opened: ...
     async def call(self, turns: dict[int, str]) -> dict[int, CallResults]: ...
+    async def deliver(self, turns: Mapping[int, AgentTurn | None]) -> dict[int, CallResults]: ...
     async def score(self, group: RewardInput) -> GroupScores: ...
     def close(self) -> None: ...
 
@@ -144,7 +149,12 @@ class LocalEpisodes:
     ) -> "LocalEpisodes":
         try:
             opened = await tools.reset(await chat.reward_input(ScoringItem(index, (), ())), size, seed)
-            opening = Opening(index=index, observation=opened.observation, tools_json=opened.tools_json)
+            opening = Opening(
+                index=index,
+                observation=opened.observation,
+                tools_json=opened.tools_json,
+                messages_json=opened.messages_json,
+            )
             transcript = Transcript(await chat.opening_prompt(opening), size, rules)
             return cls(chat, tools, opening, transcript, step, opened.has_user)
         except BaseException:
@@ -154,8 +164,7 @@ class LocalEpisodes:
     async def reply(self, turns: Sequence[SampledTurn]) -> tuple[Tokens, ...]:
         transcript = self.transcript
         transcript.add_turns(turns)
-        due = await self._read_turns()
-        given = await self._answer(due) if due else {}
+        given = await self._play_round()
         replies = tuple(given.get(number, ()) for number in transcript.active)
         transcript.add_replies(replies)
         if not transcript.active:
@@ -197,10 +206,15 @@ class LocalEpisodes:
                 self._endings[number] = endings.MAX_TURNS
         return due
 
-    async def _answer(self, due: dict[int, str]) -> dict[int, Tokens]:
+    async def _play_round(self) -> dict[int, Tokens]:
         """Return the replies to the episodes that go on."""
+        due = await self._read_turns()
+        return await self._give(await self._tools.call(due)) if due else {}
+
+    async def _give(self, answered: dict[int, CallResults]) -> dict[int, Tokens]:
+        """Encode the results, and end the episodes that have no room for theirs."""
         transcript = self.transcript
-        called = {number: each for number, each in (await self._tools.call(due)).items() if each.messages}
+        called = {number: each for number, each in answered.items() if each.messages}
         results = [ToolResults(each.messages, transcript.parts[number][-1][-1]) for number, each in called.items()]
         given = {}
         for (number, each), reply in zip(called.items(), await self._chat.encode_results(results), strict=True):
@@ -240,13 +254,15 @@ class LocalEpisodes:
         )
 
 
-async def replay(episodes: Episodes, turns: Sequence[Sequence[Tokens]]) -> GroupScores:
+async def replay(episodes: Episodes, turns: Sequence[Sequence[Tokens]], finishes: Sequence[str] = ()) -> GroupScores:
     """Play recorded turns in new episodes, and return their rewards. Raises EpisodesLost."""
-    remaining = [list(each) for each in turns]
+    remaining = [list(map(SampledTurn, each)) for each in turns]
+    for each, finish in zip(remaining, finishes, strict=False):
+        each[-1] = replace(each[-1], is_cut=finish == "length")
     try:
         while episodes.outcome is None:
             due = [remaining[number] for number in episodes.transcript.active]
-            await episodes.reply([SampledTurn(each.pop(0)) if each else SampledTurn((), is_cut=True) for each in due])
+            await episodes.reply([each.pop(0) if each else SampledTurn((), is_cut=True) for each in due])
         return episodes.outcome.scores
     finally:
         episodes.close()

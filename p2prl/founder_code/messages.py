@@ -1,8 +1,12 @@
 """Messages between the daemon and the reward process. Its replies are checked like a peer's: it runs foreign code."""
 
+import json
+
 import msgspec
 
 from p2prl.environments.messages import RewardInput
+
+MAX_CALLS = 32  # of one turn
 
 
 class ToolRules(msgspec.Struct, frozen=True):
@@ -37,6 +41,14 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     revision: int = 1  # this and the next two are the recipe's
     group_size: int = 1
     groups_per_step: int = 1
+    agent: str = ""  # this and the next as in the recipe's [tools]
+    failure_reward: float = 0.0
+    stop: tuple[str, ...] = ()
+    timeout_s: float = 60.0
+
+    @property
+    def agent_name(self) -> str:
+        return self.agent.rpartition(":")[2]
 
 
 class Score(msgspec.Struct, frozen=True, tag=True):
@@ -61,6 +73,26 @@ class Call(msgspec.Struct, frozen=True, tag=True):
     turns: dict[int, str]  # by episode: a message with `tool_calls`, or one for the environment's user, as JSON
 
 
+class AgentTurn(msgspec.Struct, frozen=True):
+    message_json: str
+    is_cut: bool = False
+    num_prompt_tokens: int = 0
+    num_tokens: int = 0
+
+
+class Deliver(msgspec.Struct, frozen=True, tag=True):
+    """Answers the waiting requests of a group's agents. Its reply is `Called`."""
+
+    id: int
+    key: int
+    turns: dict[int, AgentTurn | None]  # by episode; None where the recipe allows no further turn
+
+
+def num_steps(turn: AgentTurn | None) -> int:
+    """Return how many times `reward.tool_timeout_s` an agent may take after this turn."""
+    return max(1, min(MAX_CALLS, len(json.loads(turn.message_json).get("tool_calls", ())))) if turn else 1
+
+
 class Close(msgspec.Struct, frozen=True, tag=True):
     """Its reply is an empty `Called`."""
 
@@ -83,6 +115,7 @@ class Scored(msgspec.Struct, frozen=True, tag=True):
     errors: tuple[str, ...]
     warning: str = ""
     is_spent: bool = False  # its memory is used up, so it must be replaced
+    failed: tuple[int, ...] = ()  # the episodes whose agent did not return
 
 
 class Opened(msgspec.Struct, frozen=True, tag=True):
@@ -93,6 +126,15 @@ class Opened(msgspec.Struct, frozen=True, tag=True):
     error: str = ""
     is_busy: bool = False  # the error may pass when other episodes end
     is_spent: bool = False
+    messages_json: str = ""  # of an agent's first request
+    ignored: tuple[str, ...] = ()  # the options of that request that have no effect
+    is_refused: bool = False  # the error is that this request can't be trained on
+
+
+class AgentFailure(msgspec.Struct, frozen=True):
+    text: str
+    is_outage: bool = False  # it says nothing about the model
+    is_refusal: bool = False  # the agent did something that can't be trained on
 
 
 class CallResults(msgspec.Struct, frozen=True):
@@ -100,6 +142,7 @@ class CallResults(msgspec.Struct, frozen=True):
     num_failed: int = 0
     is_done: bool = False  # the environment has ended the episode
     failure: str = ""  # of a call, for the owner
+    agent_failure: AgentFailure | None = None
 
 
 class Called(msgspec.Struct, frozen=True, tag=True):
@@ -109,5 +152,5 @@ class Called(msgspec.Struct, frozen=True, tag=True):
     is_spent: bool = False
 
 
-Request = Setup | Score | Open | Call | Close
+Request = Setup | Score | Open | Call | Deliver | Close
 Reply = Ready | Scored | Opened | Called

@@ -19,9 +19,10 @@ import psutil
 from msgspec.structs import replace
 
 from p2prl.errors import ConfigError
+from p2prl.founder_code.agents.box import AgentBox
 from p2prl.founder_code.calling import RewardFunctions, describe
 from p2prl.founder_code.loading import MissedFiles, confine_process, find_in_bundle, import_bundle
-from p2prl.founder_code.messages import Call, Called, Close, Open, Opened, Ready, Request, Score, Scored, Setup
+from p2prl.founder_code.messages import Call, Called, Close, Deliver, Open, Opened, Ready, Request, Score, Scored, Setup
 from p2prl.founder_code.programs import watch_programs
 from p2prl.founder_code.source import words_of
 from p2prl.founder_code.toolbox import Toolbox, environment_reward
@@ -63,9 +64,9 @@ def main(descriptor: int) -> int:
     return 0
 
 
-def _load(setup: Setup) -> tuple[RewardFunctions, Toolbox]:
+def _load(setup: Setup) -> tuple[RewardFunctions, Toolbox | AgentBox]:
     module = import_bundle(setup)
-    environment_name = setup.environment.rpartition(":")[2]
+    environment_name = setup.agent_name or setup.environment.rpartition(":")[2]
     by_name: dict[str, Any] = {
         name: environment_reward if name == environment_name else getattr(module, name, None)
         for name in setup.functions
@@ -74,6 +75,8 @@ def _load(setup: Setup) -> tuple[RewardFunctions, Toolbox]:
         raise ConfigError(f"{setup.entry} has no function {absent[0]}; correct `functions` in the recipe's [reward]")
     spellings = {word for path in Path(setup.folder).rglob("*.py") for word in words_of(path.read_bytes())}
     functions = RewardFunctions(by_name, setup, spellings)
+    if setup.agent:
+        return functions, AgentBox(find_in_bundle(setup.agent, module, setup), functions, setup)
     found = [find_in_bundle(name, module, setup) for name in setup.tools]
     tools = [tool for each in found for tool in (each if isinstance(each, list | tuple) else [each])]
     factory = find_in_bundle(setup.environment, module, setup) if setup.environment else None
@@ -81,12 +84,17 @@ def _load(setup: Setup) -> tuple[RewardFunctions, Toolbox]:
 
 
 def _serve(
-    pipe: BlockingPipe[Request], functions: RewardFunctions, toolbox: Toolbox, missed: MissedFiles, memory_bytes: int
+    pipe: BlockingPipe[Request],
+    functions: RewardFunctions,
+    toolbox: Toolbox | AgentBox,
+    missed: MissedFiles,
+    memory_bytes: int,
 ) -> None:
     """A leak is reported before it reaches the limit, since many rewards turn a MemoryError into a 0."""
     process = psutil.Process()
     first_bytes = 0
-    functions.runner.get_loop().set_default_executor(ThreadPoolExecutor(MAX_THREADS))
+    if isinstance(toolbox, Toolbox):
+        functions.runner.get_loop().set_default_executor(ThreadPoolExecutor(MAX_THREADS))
     while True:
         functions.runner.run(_until_readable(pipe.fileno()))
         request = pipe.receive()
@@ -110,12 +118,14 @@ async def _until_readable(descriptor: int) -> None:
 
 
 def _answer(
-    request: Request, functions: RewardFunctions, toolbox: Toolbox, missed: MissedFiles
+    request: Request, functions: RewardFunctions, toolbox: Toolbox | AgentBox, missed: MissedFiles
 ) -> Scored | Opened | Called:
     match request:
         case Open():
             return toolbox.open(request)
-        case Call():
+        case Deliver() if isinstance(toolbox, AgentBox):
+            return toolbox.deliver(request)
+        case Call() if isinstance(toolbox, Toolbox):
             return toolbox.call(request)
         case Close():
             toolbox.close(request.key)

@@ -10,6 +10,8 @@ from contextvars import ContextVar
 from multiprocessing.process import BaseProcess
 from typing import Any
 
+import psutil
+
 _started = ContextVar[list[Any] | None]("started", default=None)  # by the call in progress
 _GROUP_OPTIONS = ("preexec_fn", "start_new_session", "process_group")
 
@@ -46,6 +48,8 @@ def own_programs() -> Iterator[Callable[[], None]]:
 
     def kill() -> None:
         for program in started:
+            if getattr(program, "returncode", None) is not None and psutil.pid_exists(program.pid):
+                continue  # it has ended, and its id is now another program's
             with contextlib.suppress(OSError, ValueError):  # it has no group, or was closed
                 os.killpg(program.pid, signal.SIGKILL)
             with contextlib.suppress(OSError, ValueError):

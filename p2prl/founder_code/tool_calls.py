@@ -11,10 +11,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2prl.founder_code.calling import attempt, await_all, describe, redact
-from p2prl.founder_code.messages import Setup
+from p2prl.founder_code.messages import MAX_CALLS, Setup
 from p2prl.founder_code.programs import own_programs
 
-MAX_CALLS = 32  # of one turn
 TOO_SLOW = "The tool took too long."
 
 

@@ -1,7 +1,7 @@
 """The daemon's handle on one group's environment instances, which live in one reward process."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeVar
 
@@ -10,7 +10,7 @@ from p2prl.founder_code import messages
 from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS
 from p2prl.founder_code.child import RewardProcess
 from p2prl.founder_code.client import RewardClient
-from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ProcessLost, ToolsCrashed
+from p2prl.founder_code.episodes import EpisodesLost, HostBusy, ProcessLost, RequestRefused, ToolsCrashed
 from p2prl.founder_code.pool import ProcessGone
 from p2prl.founder_code.totals import GroupScores
 from p2prl.runtime.children import ChildDied
@@ -28,13 +28,23 @@ class ToolSession:
 
     async def reset(self, row: RewardInput, size: int, seed: int) -> messages.Opened:
         opened = await self._ask(partial(messages.Open, key=self._key, row=row, size=size, seed=seed), messages.Opened)
+        if opened.is_refused:
+            raise RequestRefused(opened.error[:MAX_ERROR_CHARACTERS])
         if opened.error:
             raise (HostBusy if opened.is_busy else EpisodesLost)(opened.error[:MAX_ERROR_CHARACTERS])
         return opened
 
     async def call(self, turns: dict[int, str]) -> dict[int, messages.CallResults]:
         num_calls = sum(len(json.loads(turn).get("tool_calls", ())) or 1 for turn in turns.values())
-        called = await self._ask(partial(messages.Call, key=self._key, turns=turns), messages.Called, num_calls)
+        return await self._play(messages.Call, turns, num_calls)
+
+    async def deliver(self, turns: Mapping[int, messages.AgentTurn | None]) -> dict[int, messages.CallResults]:
+        return await self._play(messages.Deliver, turns, sum(map(messages.num_steps, turns.values())))
+
+    async def _play(
+        self, kind: Callable[..., object], turns: Mapping[int, object], num_calls: int
+    ) -> dict[int, messages.CallResults]:
+        called = await self._ask(partial(kind, key=self._key, turns=turns), messages.Called, num_calls)
         if called.error or called.results.keys() != turns.keys():
             raise EpisodesLost(called.error[:MAX_ERROR_CHARACTERS] or "the reward process sent a malformed reply")
         return called.results

@@ -13,14 +13,15 @@ import json
 import random
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 from unittest.mock import patch
 
 from p2prl.errors import ConfigError
 from p2prl.founder_code.calling import RewardFunctions, accepted, attempt, describe
+from p2prl.founder_code.draws import own_draws, seed_generators
 from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened, Score, Scored, Setup
 from p2prl.founder_code.openenv_session import OpenEnvSession
 from p2prl.founder_code.session_guard import SessionGuard
@@ -41,7 +42,7 @@ class _Group:
     factory: str  # its key in a dictionary of factories, or ""
     instances: list[Any]  # None for each episode, where the recipe has only functions
     lists: list[list[Any]]  # for each call of each episode: its result if that is a list, else None
-    random_states: Sequence[Any] = ()  # of `_generators`, after its last request
+    random_states: list[Any] = field(default_factory=list)
 
 
 class Toolbox:
@@ -80,7 +81,7 @@ class Toolbox:
             return Opened(
                 request.id, error=f"{loss}. Check that it runs, and raise its max_concurrent_envs", is_busy=True
             )
-        self._functions.ran_out_of_memory |= _is_exhausted(result)
+        self._functions.ran_out_of_memory |= is_exhausted(result)
         error = str(result) if isinstance(result, ConfigError) else f"reset raised {describe(result, self._setup)}"
         return Opened(request.id, error=error)
 
@@ -102,7 +103,7 @@ class Toolbox:
         with self._own_draws(group):
             finished = run_calls(calls, self._setup, self._functions.runner)
             answered = run_calls(questions, self._setup, self._functions.runner)
-        self._functions.ran_out_of_memory |= any(_is_exhausted(result) for _, result in (*finished, *answered))
+        self._functions.ran_out_of_memory |= any(is_exhausted(result) for _, result in (*finished, *answered))
         if error := self._guard.loss or self._failure(answered):
             return Called(request.id, error=error)
         results = {}
@@ -170,9 +171,7 @@ class Toolbox:
         )
 
     def _reset(self, instance: Any, row: dict[str, Any], seed: int) -> str:
-        random.seed(seed)
-        if numpy := sys.modules.get("numpy"):
-            numpy.random.seed(seed % 2**32)
+        seed_generators(seed)
         if instance is None:
             return ""
         if isinstance(instance, OpenEnvSession):
@@ -184,14 +183,8 @@ class Toolbox:
             observation = self._functions.runner.run(observation)
         return "" if observation is None else as_text(observation, self._setup, MAX_OBSERVATION_CHARACTERS)
 
-    @contextlib.contextmanager
-    def _own_draws(self, group: _Group) -> Iterator[None]:
-        """Let a group's random numbers go on where they stopped, whichever groups were served in between."""
-        for (_, set_state), state in zip(_generators(), group.random_states, strict=False):
-            set_state(state)
-        yield
-        if not self._is_revision_1:
-            group.random_states = [get_state() for get_state, _ in _generators()]
+    def _own_draws(self, group: _Group) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._is_revision_1 else own_draws(group.random_states)
 
     def _is_done(self, instance: Any) -> bool:
         if isinstance(instance, OpenEnvSession):
@@ -234,12 +227,6 @@ def _restore_lists(chats: Sequence[list[dict[str, Any]]], lists: Sequence[list[A
                 message["content"] = result
 
 
-def _generators() -> list[tuple[Callable[[], Any], Callable[[Any], None]]]:
-    """Return the functions that get and set the state of each global random generator."""
-    numpy = sys.modules.get("numpy.random")
-    return [(random.getstate, random.setstate), *([(numpy.get_state, numpy.set_state)] if numpy else [])]
-
-
 def _renew(instance: Any, seed: int) -> None:
     """Take back the end of an instance's last episode, and give each of its random generators a stream of its own."""
     slots = (name for name, _ in inspect.getmembers(type(instance), inspect.ismemberdescriptor))
@@ -257,7 +244,7 @@ def _renew(instance: Any, seed: int) -> None:
             value.bit_generator.state = type(value.bit_generator)(list(f"{seed} {name}".encode())).state
 
 
-def _is_exhausted(error: object) -> bool:
+def is_exhausted(error: object) -> bool:
     """Whether a leak has used up this process. The error's text doesn't count, since a stranger may have chosen it."""
     return isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.EMFILE)
 

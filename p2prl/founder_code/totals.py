@@ -1,6 +1,6 @@
 """Combine the values of several reward functions into one reward for each completion. Pure."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from statistics import fmean
 
 import msgspec
@@ -31,17 +31,24 @@ class GroupScores(msgspec.Struct, frozen=True):
         return next((error for error in self.errors if error not in ("", ABSTAINED)), "")
 
 
-def combine(values: Sequence[Values], errors: Sequence[str], weights: Sequence[float]) -> GroupScores:
+def combine(
+    values: Sequence[Values], errors: Sequence[str], weights: Sequence[float], failed: Collection[int] = ()
+) -> GroupScores:
     """Sum each completion's values by weight, leaving out None as TRL does.
 
     A completion on which a function failed, or all abstained, gets the mean of the others, and so no advantage.
+    An episode whose agent `failed` gets the lowest reward of all, whatever the other functions pay for it.
     """
     reasons = [error or (ABSTAINED if set(row) <= {None} else "") for row, error in zip(values, errors, strict=True)]
     sums = [sum(weight * (value or 0.0) for weight, value in zip(weights, row, strict=True)) for row in values]
+    lowest = min((total for total, reason in zip(sums, reasons, strict=True) if not reason), default=0.0)
+    sums = [lowest if number in failed else total for number, total in enumerate(sums)]
     scored = [total for total, reason in zip(sums, reasons, strict=True) if not reason]
     neutral = fmean(scored) if len(set(scored)) > 1 else next(iter(scored), 0.0)  # equal rewards stay exactly equal
     return GroupScores(
-        totals=tuple(neutral if reason else total for total, reason in zip(sums, reasons, strict=True)),
+        totals=tuple(
+            neutral if reasons[number] and number not in failed else total for number, total in enumerate(sums)
+        ),
         values=tuple(values),
         errors=tuple(reason[:MAX_DETAIL_CHARACTERS] for reason in reasons),
     )

@@ -278,7 +278,9 @@ def describe_prompts(recipe: Recipe) -> str:
     text = "The messages of each prompt went through the tokenizer's chat template, or were plain text if it has none."
     if recipe.environment.system or recipe.environment.examples:
         text += " Begin each chat with the system prompt and few-shot turns of the recipe below."
-    if recipe.has_tools:
+    if recipe.tools.agent:
+        text += " The model was trained under an agent: serve it with OpenAI's API, and run that agent against it."
+    elif recipe.has_tools:
         text += " The model was trained to call tools: pass them to apply_chat_template as tools=[...]."
     if recipe.sampling.stop:
         text += " For the stop strings in the generation settings, call model.generate(..., tokenizer=tokenizer)."

@@ -17,6 +17,7 @@ from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.totals import ABSTAINED, detail
 from p2prl.models.shape import find_shape
 from p2prl.node.base_model import prepare_base
+from p2prl.operations.agent_check import check_agent
 from p2prl.operations.consent import require_consent
 from p2prl.operations.data_source import recall
 from p2prl.operations.inspector import read_preview
@@ -97,6 +98,8 @@ async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bo
         if not calls_reward:
             return FirstLook(preview, lacks_tools=recipe.has_tools)
         (prompt,) = await environment.prompts([0])
+        if recipe.tools.agent:
+            await check_agent(environment, recipe.environment.max_turns, reporter)
         if recipe.has_tools:
             episodes = await environment.open_episodes(index=0, size=2, seed=0, step=0)
             episodes.close()

@@ -26,6 +26,7 @@ from p2prl.models.tool_format import ToolFormat
 from p2prl.operations import trial, trl_differences
 from p2prl.operations.adapter import find_adapter, merged_source
 from p2prl.operations.admission import key_for
+from p2prl.operations.agent_check import AgentRefused
 from p2prl.operations.data_source import recall
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
 from p2prl.operations.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
@@ -95,7 +96,7 @@ class NewRecipe:
 
 def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRecipe:
     """Write the recipe to `request.path`, which must not exist. Raises ConfigError."""
-    if request.environment is None and request.environment_factory:
+    if request.environment is None and (request.environment_factory or request.agent):
         request = replace(request, environment=empty.NAME)
     own = _own_settings(request, reporter)
     request = _with_trl_config(replace(request, settings=own))
@@ -169,6 +170,9 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if shows_data or calls_reward:
         try:
             look = first_look(home, recipe, reporter, calls_reward=calls_reward)
+        except AgentRefused:
+            request.path.unlink()
+            raise
         except P2prlError as error:
             reporter.warn(str(error))
     return NewRecipe(recipe=recipe, fit=fitting, look=look)
@@ -344,7 +348,7 @@ def _task(
         del document["tools"]
         if not request.has_tools:
             reporter.warn(
-                f"The tools of {origin.name} are left out. To keep them, add --tools or --environment-factory"
+                f"The tools of {origin.name} are left out. To keep them, add --tools, --environment-factory or --agent"
             )
     if not isinstance(name, str):
         return name
@@ -545,7 +549,8 @@ def _title(recipe: Recipe) -> str:
         for member in recipe.environment.members
     )
     if recipe.environment.name == empty.NAME:
-        return f"{model} learns to act in the environment {recipe.tools.environment_name}."
+        role = "as the agent" if recipe.tools.agent else "in the environment"
+        return f"{model} learns to act {role} {recipe.tools.environment_name}."
     is_data = recipe.environment.name.startswith("dataset:")
     return f'{model} learns from the data set "{tasks}".' if is_data else f"{model} learns {tasks}."
 

@@ -66,6 +66,7 @@ def reward_file_of(home: Home, recipe: Recipe, folder: Path | None) -> RewardFil
         f"{path}:{','.join(reward.functions)}",
         files=[path.parent / name for name in reward.files],
         tool_names=[recipe.tools.environment_name],
+        agent=recipe.tools.agent,
     )
 
 

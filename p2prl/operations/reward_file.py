@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -51,6 +51,7 @@ class RewardFile:
         files: Sequence[str | Path] = (),
         source: str | None = None,
         tool_names: Collection[str] = (),
+        agent: str = "",
     ) -> None:
         if (model := _MODEL.fullmatch(choice)) and not os.path.exists(choice):
             choice = "hub_reward_model.py"
@@ -69,6 +70,8 @@ class RewardFile:
         self.source = self.bundle.files[self.bundle.entry]
         self.hash = source_hash(self.bundle.encode())
         found = outline(self.source, self.path.name, self._gathered.modules)
+        if agent:
+            found = _with_agent(found, agent, self.bundle.files)
         passed_over = tuple(name for name in found.passed_over if name not in tool_names)
         self.outline = replace(found, names=found.names.union(tool_names), passed_over=passed_over)
         self.weights = _chosen(self.outline, names, self.path.name)
@@ -139,6 +142,14 @@ class RewardFile:
             yield "log_metric and log_extra record nothing here. For a curve, add a function with the weight 0"
 
 
+def _with_agent(found: Outline, agent: str, files: Mapping[str, bytes]) -> Outline:
+    """An agent's first parameter and `prompt` need no column, and `model.client()` imports a package for it."""
+    columns = tuple(name for name in found.required.get(agent, ())[1:] if name != "prompt")
+    uses_client = any(re.search(rb"\.client\((\)|sync=)", text) for name, text in files.items() if name.endswith(".py"))
+    packages = sorted({*found.packages, "openai"}) if uses_client else found.packages
+    return replace(found, required=found.required | {agent: columns}, packages=tuple(packages))
+
+
 def split_choice(choice: str) -> tuple[Path, str] | None:
     """Split FILE.py[:NAMES]. Returns None for anything else."""
     parts = re.fullmatch(r"(.*?\.py)(?::(.*))?", choice, re.IGNORECASE)
@@ -158,6 +169,7 @@ def renew_reward(
         models=reward.models,
         files=files,
         tool_names=[recipe.tools.environment_name],
+        agent=recipe.tools.agent,
     )
     section: Any = document["reward"]
     if is_dry:

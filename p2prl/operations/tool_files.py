@@ -1,4 +1,4 @@
-"""The section [tools] of a new recipe, from `--tools FILE[:f,g]` and `--environment-factory FILE:CLASS` or a URL.
+"""The section [tools] of a new recipe, from the options `--tools`, `--environment-factory` and `--agent`.
 
 The files are read here, never imported. They join the bundle of the reward file, or take its place if there is none.
 """
@@ -19,6 +19,11 @@ from p2prl.operations.reward_file import RewardFile, split_choice
 from p2prl.recipe.presets import TOOL_REVISION
 
 _LISTS = ("tools", "TOOLS")
+_EXAMPLES = {
+    "--tools": "tools.py or tools.py:f,g",
+    "--environment-factory": "game.py:Game, or an OpenEnv server's URL",
+    "--agent": "agent.py:solve",
+}
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -33,10 +38,11 @@ class CodeRequest:
     reward_source: str | None = None  # the text of the first of these options' files, where it is not on disk yet
     tools: str | None = None
     environment_factory: str | None = None
+    agent: str | None = None
 
     @property
     def has_tools(self) -> bool:
-        return bool(self.tools or self.environment_factory)
+        return bool(self.tools or self.environment_factory or self.agent)
 
     @property
     def has_code(self) -> bool:
@@ -59,6 +65,8 @@ def is_url(environment: str) -> bool:
 
 def read_code(request: CodeRequest, name: str, reporter: Reporter) -> tuple[RewardFile, dict[str, Any]]:
     """Return the bundle with its rewards, and the section [tools] of the recipe `name`. Raises ConfigError."""
+    if request.agent:
+        return _read_agent(request, request.agent)
     factory = request.environment_factory
     source = request.reward_source
     if factory and is_url(factory):
@@ -97,6 +105,37 @@ def read_code(request: CodeRequest, name: str, reporter: Reporter) -> tuple[Rewa
     return file, section and section | {"revision": TOOL_REVISION}
 
 
+def _read_agent(request: CodeRequest, choice: str) -> tuple[RewardFile, dict[str, Any]]:
+    if request.tools or request.environment_factory:
+        raise ConfigError("an agent brings its own tools. Leave out --tools and --environment-factory")
+    entry = split_choice(request.reward or choice)
+    source = request.reward_source
+    agent = _agent(_choose(choice, "--agent", {entry[0]: source.encode()} if entry and source is not None else {}))
+    (name,) = agent.names
+    is_entry = entry is not None and os.path.abspath(agent.path) == os.path.abspath(entry[0])
+    file = RewardFile(
+        request.reward or f"{agent.path}:{name}",
+        request.reward_weights,
+        request.reward_models,
+        (*request.reward_files, *([] if is_entry else [agent.path])),
+        source,
+        tool_names=[name],
+        agent=name,
+    )
+    file.weights.setdefault(name, 1.0)
+    return file, {"agent": agent.references(file.path)[0], "revision": TOOL_REVISION}
+
+
+def _agent(chosen: _Chosen) -> _Chosen:
+    """Without a name, take the file's only public function whose first parameter is `model`."""
+    body = parse(chosen.source, chosen.path.name).body
+    public = (node for node in body if isinstance(node, _Function) and node.name[0] != "_" and node.args.args)
+    names = chosen.names or [node.name for node in public if node.args.args[0].arg == "model"]
+    if len(names) != 1:
+        raise ConfigError(f"name one function of a model and a row, like --agent {chosen.path}:{[*names, 'solve'][0]}")
+    return chosen._replace(names=names)
+
+
 def _server_file(url: str, request: CodeRequest, name: str, reporter: Reporter) -> tuple[str, str | None]:
     """Make a factory for an OpenEnv server. Returns it as FILE:NAME, and the text of the bundle's unwritten file."""
     reporter.note("Each learner must reach that server, and needs the setting reward.network = true.")
@@ -119,7 +158,7 @@ def _server_file(url: str, request: CodeRequest, name: str, reporter: Reporter) 
 
 def _choose(choice: str, option: str, unwritten: dict[Path, bytes]) -> _Chosen:
     if (parts := split_choice(choice)) is None:
-        like = "tools.py or tools.py:f,g" if option == "--tools" else "game.py:Game, or an OpenEnv server's URL"
+        like = _EXAMPLES[option]
         raise ConfigError(f"{option} takes a Python file, like {like}; not {choice!r}. Data belongs to --data")
     path, listed = parts
     if path not in unwritten and not path.is_file():

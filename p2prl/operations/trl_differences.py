@@ -13,11 +13,17 @@ def differences(recipe: Recipe, bundle: Bundle, has_native_tools: bool) -> Itera
     """`has_native_tools`: the model's own chat template shows tools."""
     code = "\n".join(text.decode(errors="replace") for name, text in bundle.files.items() if name.endswith(".py"))
     limits = recipe.environment
-    yield (
+    room = (
         f"An episode has up to {limits.max_turns} turns (environment.max_turns) of {recipe.sampling.max_new_tokens} tokens "
-        f"(sampling.max_new_tokens), and {limits.max_given_tokens} tokens of results (environment.max_given_tokens). A call "
-        "has a time limit (the setting reward.tool_timeout_s). TRL limits only the whole length by default."
+        f"(sampling.max_new_tokens), and {limits.max_given_tokens} tokens of results (environment.max_given_tokens)."
     )
+    if recipe.tools.agent:
+        yield f"{room} Between two turns, the agent has a time limit (the setting reward.tool_timeout_s)."
+        yield f"An episode whose agent crashes gets at most {recipe.tools.failure_reward:g} (tools.failure_reward)."
+        if limits.system or limits.examples:
+            yield "The model sees the system prompt and the examples only if the agent sends its argument `prompt`."
+        return
+    yield f"{room} A call has a time limit (the setting reward.tool_timeout_s). TRL limits only the whole length by default."
     if not has_native_tools:
         yield "The chat template knows no tools, which TRL would refuse. They are offered in a system message."
     if recipe.reward.format == "text":

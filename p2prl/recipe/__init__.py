@@ -220,7 +220,7 @@ class Recipe(Section):
     @property
     def has_tools(self) -> bool:
         """Whether completions are episodes with the recipe's own tools, which learners host."""
-        return bool(self.tools.functions or self.tools.environment)
+        return bool(self.tools.functions or self.tools.environment or self.tools.agent)
 
     @property
     def max_sampled_tokens(self) -> int:

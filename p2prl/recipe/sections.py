@@ -191,15 +191,26 @@ class ToolsSection(Section):
     """The fields of an OpenEnv server's observations that the model sees, like ["board", "metadata.question"]; empty: all."""
     step_rewards: Literal["sum", "last"] = "sum"
     """The reward of an OpenEnv episode: the sum of its steps' rewards, or that of its last step."""
+    agent: CodeName = ""
+    """A function that calls the model in its own loop, in place of `functions` and `environment`, and is named likewise."""
+    failure_reward: Annotated[float, Field(ge=-1e6, le=1e6)] = 0.0
+    """The most that an episode gets whose agent crashes. Lower it if the agent's own rewards can be negative."""
+
+    @model_validator(mode="after")
+    def _agent_stands_alone(self) -> "ToolsSection":
+        if self.agent and (self.functions or self.environment):
+            raise ValueError("an agent brings its own tools; remove functions and environment")
+        return self
 
     @property
     def environment_name(self) -> str:
-        return self.environment.rpartition(":")[2]
+        """The name under which the environment or the agent gives its reward."""
+        return (self.agent or self.environment).rpartition(":")[2]
 
     @property
     def rows_are_tasks(self) -> bool:
         """Whether all columns of a row make its task, since `reset` gets them, and not its prompt alone."""
-        return bool(self.environment) and self.revision > 1
+        return bool(self.agent or self.environment) and self.revision > 1
 
 
 class SamplingSection(Section):

@@ -61,8 +61,11 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
     version = versions.version(versions.last_good_step() if step is None else step)
     settings, _ = configs.load(home.config_file, os.environ, [])
     recipe = versions.recipe
-    offers_tools = recipe.has_tools and settle_consent(home, recipe, "", trust_code, settings, Terminal())
-    if recipe.has_tools and not offers_tools:
+    if recipe.tools.agent:
+        echo("You talk to the model without its agent. To watch the agent, use p2prl generate", err=True)
+    has_tools = recipe.has_tools and not recipe.tools.agent
+    offers_tools = has_tools and settle_consent(home, recipe, "", trust_code, settings, Terminal())
+    if has_tools and not offers_tools:
         echo("The model gets no tools, since their code may not run here. To offer them, add --trust-code", err=True)
     base = prepare_base_weights(versions)  # the engine needs it for any version
     tokenizer = load_tokenizer(recipe.model.source, home.models, recipe.model.tokenizer_options)

@@ -84,6 +84,9 @@ from p2prl.recipe import Recipe
     metavar="FILE:CLASS",
     help="Tools with state, as TRL's environment_factory=; or the URL of an OpenEnv server.",
 )
+@click.option(
+    "--agent", metavar="FILE:FUNCTION", help="A function that calls the model by OpenAI's API, and returns a reward."
+)
 @click.option("--system", metavar="TEXT", help="The system prompt.")
 @click.option(
     "--shots", default=0, type=click.IntRange(0, 32), help="Use this many training rows as few-shot examples."
@@ -118,7 +121,7 @@ def new(
     template_options: tuple[str, ...], test: str, reward: str | None, reward_weights: str,
     reward_models: tuple[str, ...], reward_files: tuple[str, ...], system: str | None, shots: int,
     base_model: str | None, chat_template: str | None, trust_code: bool | None, tools: str | None, factory: str | None,
-    epochs: float | None, trl_config: str | None,
+    epochs: float | None, trl_config: str | None, agent: str | None,
 ) -> None:  # fmt: skip
     """Write a new recipe. In a terminal, without options, it asks for all that it needs.
 
@@ -129,7 +132,7 @@ def new(
       p2prl recipe new letters --from smollm2-sums --env letter_counting
     """
     arguments = (name, origin, model, environment, gpus, test, reward, system, *params, *overrides, *template_options)
-    arguments += (base_model, chat_template, tools, factory, trl_config)
+    arguments += (base_model, chat_template, tools, factory, trl_config, agent)
     if any("\ud800" <= char <= "\udfff" for word in arguments for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task: Task | None = None
@@ -160,6 +163,7 @@ def new(
         reward_files=reward_files,
         tools=tools,
         environment_factory=factory,
+        agent=agent,
         trust_code=trust_code,
         gpus=gpus,
         settings=parse_params(overrides),

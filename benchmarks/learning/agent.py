@@ -1,0 +1,93 @@
+"""`bin/bench agent`: a learner, and a worker that can't import `openai`, train the example of an agent as real nodes."""
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from unittest.mock import patch
+
+import click
+import msgspec
+
+import p2prl
+from benchmarks.harness.homes import CONFIG, new_home
+from benchmarks.harness.report import Report, add_line, benchmark
+from p2prl.runtime.paths import Home
+
+EXAMPLE = Path(__file__).parents[2] / "configs" / "examples" / "directory.py"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+SETTINGS = {"sampling.max_new_tokens": 6, "learner.groups_per_step": 4, "eval.prompts": 0}
+METRICS = ("reward", "episode_turns", "ended_max_new_tokens", "age_mean")
+
+
+class AgentResult(msgspec.Struct, frozen=True):
+    versions: int
+    before: tuple[float, float]  # the held-out reward of sampled episodes, and its standard error
+    after: tuple[float, float]
+    wall_s: float
+    refused: dict[str, int]  # groups of the worker, by reason
+    metrics: dict[str, list[float]]  # by step
+
+
+@benchmark
+@click.option("--versions", default=15, show_default=True, type=click.IntRange(1))
+@click.option("--raw", type=click.Path(path_type=Path), help="Add the run to this file.")
+@click.option(
+    "--keep", type=click.Path(path_type=Path), help="Keep the nodes' homes and the export in this new folder."
+)
+def agent(report: Report, versions: int, raw: Path | None, keep: Path | None) -> None:
+    """Train SmolLM2-135M under an agent of two turns. The worker samples all episodes, and the learner runs the agent."""
+    with tempfile.TemporaryDirectory() as scratch:
+        run = _run(keep.absolute() if keep else Path(scratch), versions)
+    if raw:
+        add_line(raw, run)
+    if report.as_json:
+        report.print_json(run)
+        return
+    for version, (reward, error) in ((0, run.before), (versions, run.after)):
+        click.echo(f"version {version}: held-out reward {reward:.3f} +- {error:.3f}")
+    click.echo(f"training took {run.wall_s:.0f} s; refused groups: {run.refused or 'none'}")
+
+
+def _run(folder: Path, versions: int) -> AgentResult:
+    learner_home, worker_home = (new_home(folder / name, Home.locate(None)) for name in ("learner", "worker"))
+    data = folder / "directory.csv"
+    data.write_bytes(subprocess.check_output([sys.executable, EXAMPLE]))
+    recipe = p2prl.make_recipe(
+        "directory",
+        model=MODEL,
+        train=data,
+        agent=EXAMPLE,
+        settings=SETTINGS | {"learner.last_version": versions},
+        trust_code=False,
+        folder=folder,
+        home=learner_home,
+    )
+    with p2prl.start(recipe, home=learner_home, trust_code=True, config=CONFIG | {"node.role": "learner"}) as learner:
+        with patch.dict(os.environ, PYTHONPATH=_path_without_openai(folder / "site")):
+            worker = p2prl.start(learner.invite(), home=worker_home, trust_code=False, config=CONFIG)
+        with worker:
+            began_at = time.monotonic()
+            learner.wait_for_version(versions)
+            wall_s = time.monotonic() - began_at
+            refused = dict(worker.status().given.refused)
+    before, after = (learner.evaluate(version, samples=4) for version in (0, versions))
+    learner.export(folder / "export")
+    steps = [row for row in learner.metrics() if row["step"]]
+    return AgentResult(
+        versions=versions,
+        before=(before.reward, before.standard_error),
+        after=(after.reward, after.standard_error),
+        wall_s=wall_s,
+        refused=refused,
+        metrics={name: [round(row.get(name, 0.0), 3) for row in steps] for name in METRICS},
+    )
+
+
+def _path_without_openai(folder: Path) -> str:
+    """Return a PYTHONPATH under which no process finds that package."""
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text("import sys\n\nsys.modules['openai'] = None\n")
+    return os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))

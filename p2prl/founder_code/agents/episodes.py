@@ -1,0 +1,75 @@
+"""A group's episodes with an agent, as the daemon plays them.
+
+Unlike tools, an agent gets every turn, since any may decide its reward. If it asks for one that the recipe's limits don't
+allow, it gets an error, and may still return a reward.
+"""
+
+import json
+
+from msgspec.structs import replace
+
+from p2prl.environments.messages import ScoringItem
+from p2prl.founder_code import endings
+from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS
+from p2prl.founder_code.episodes import LocalEpisodes
+from p2prl.founder_code.messages import AgentFailure, AgentTurn
+from p2prl.founder_code.totals import GroupScores
+from p2prl.records import Tokens
+
+
+class AgentEpisodes(LocalEpisodes):
+    _warning = ""
+
+    async def _play_round(self) -> dict[int, Tokens]:
+        transcript = self.transcript
+        await self._read_turns()
+        results = await self._tools.deliver({number: await self._last_turn(number) for number in transcript.active})
+        waiting = {number: each for number, each in results.items() if not each.is_done}
+        due = {number: each for number, each in waiting.items() if transcript.may_go_on(number)}
+        for number in results.keys() - due.keys():
+            self._num_calls += len(self._messages[number][-1].get("tool_calls", ()))
+            self._endings[number] = self._ending(number, is_waiting=number in waiting)
+            if failure := results[number].agent_failure:
+                self._note_failure(number, failure)
+        given = await self._give(due)
+        if at_limit := waiting.keys() - given.keys():
+            await self._tools.deliver(dict.fromkeys(sorted(at_limit)))
+        return given
+
+    @property
+    def _offers_tools(self) -> bool:
+        return self._opening.tools_json != "[]"
+
+    async def _last_turn(self, number: int) -> AgentTurn:
+        prompt = self.transcript.prompt
+        *earlier, turn = self.transcript.parts[number]
+        messages = self._messages[number]
+        if messages[-1].get("tool_calls") and not self._offers_tools:  # such an agent reads calls from the text itself
+            (text,) = (await self._chat.reward_input(ScoringItem(prompt.index, prompt.token_ids, (turn,)))).completions
+            messages[-1] = {"role": "assistant", "content": text}
+        return AgentTurn(
+            message_json=json.dumps(messages[-1]),
+            is_cut=self.transcript.are_cut[number],
+            num_prompt_tokens=len(prompt.token_ids) + sum(map(len, earlier)),
+            num_tokens=len(turn),
+        )
+
+    def _ending(self, number: int, *, is_waiting: bool) -> str:
+        if self.transcript.are_cut[number]:
+            return endings.MAX_NEW_TOKENS
+        if is_waiting:
+            return endings.MAX_TURNS
+        is_answer = self._offers_tools and not self._messages[number][-1].get("tool_calls")
+        return self._endings[number] if is_answer else endings.AGENT
+
+    def _note_failure(self, number: int, failure: AgentFailure) -> None:
+        """The owner is warned of a refusal or an outage at once, and of crashes where most of a group has them."""
+        if not self.transcript.are_cut[number]:
+            self._endings[number] = endings.AGENT_FAILURE
+        are_most = 2 * self._endings.count(endings.AGENT_FAILURE) > len(self._endings)
+        if failure.is_refusal or failure.is_outage or are_most:
+            self._warning = failure.text[:MAX_ERROR_CHARACTERS]
+
+    async def _score(self) -> GroupScores:
+        scores = await super()._score()
+        return replace(scores, warning=self._warning or scores.warning)
