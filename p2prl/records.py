@@ -484,6 +484,7 @@ class StepInput(msgspec.Struct, frozen=True):
     pool_multiple: float = 1.0
     pools: dict[Hash, PoolSample] = {}
     steered_rate: float = 0.0  # the parent's STEERED_RATE; 0.0: it has none
+    rate_share: float = 1.0  # Recoveries from collapses have left this share of the learning rate.
 
 
 class StepReport(msgspec.Struct, frozen=True):

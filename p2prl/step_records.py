@@ -1,6 +1,6 @@
 """The records of one optimiser step, between the daemon and its trainer process. No torch, no I/O."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -25,6 +25,62 @@ STEERED_RATE = "steered_lr"  # a metric in swarms with `max_step_kl`: the learni
 REWARD_REACH = (
     2.0  # a reward that lies more than this many widths outside the range is an outlier, and is clipped there
 )
+RESTORED_STEP = (
+    "restored_step"  # Only a version that undoes a collapse has this metric: the step whose weights it took.
+)
+MAX_FUTILE_RECOVERIES = 3
+MAX_HALVINGS = 10
+
+
+class Recoveries(msgspec.Struct, frozen=True):
+    """The collapses that a chain has undone. Each version repeats this in its metrics, so that later leaders know it."""
+
+    count: int = 0
+    last_step: int = 0  # The step of the version that undid the last one.
+    score: float = 0.0  # The held-out score of the weights that it restored.
+    num_futile: int = 0  # The recoveries since the best score last rose.
+
+    @classmethod
+    def of(cls, metrics: Mapping[str, float], step: int, inherited: int = 0) -> "Recoveries":
+        """Read the metrics of the version at `step`, which any peer may have made."""
+        count, last_step, score, num_futile = (metrics.get(name, 0.0) for name in RECOVERY_METRICS)
+        if not (inherited <= count <= 2**40 and 0 <= last_step <= step and 0 <= num_futile <= count):
+            return cls(count=inherited)
+        return cls(count=int(count), last_step=int(last_step), score=score, num_futile=int(num_futile))
+
+    def in_metrics(self) -> dict[str, float]:
+        values = map(float, msgspec.structs.astuple(self))
+        return dict(zip(RECOVERY_METRICS, values, strict=True)) if self.last_step else {}
+
+    @property
+    def rate_share(self) -> float:
+        """Each recovery halves the learning rate for good."""
+        return 0.5 ** min(self.count, MAX_HALVINGS)
+
+    def allows(self, score: float) -> bool:
+        """Whether weights with this score may be restored."""
+        return self.num_futile < MAX_FUTILE_RECOVERIES or score > self.score
+
+    def after_restoring(self, step: int, score: float) -> "Recoveries":
+        num_futile = 1 if score > self.score else self.num_futile + 1
+        return Recoveries(count=self.count + 1, last_step=step, score=score, num_futile=num_futile)
+
+
+RECOVERY_METRICS = ("recoveries", "recovery_step", "recovery_score", "futile_recoveries")
+# Nodes act on the metrics with these names or prefixes, so a manifest that has too many drops others.
+_CONTROL_METRICS = frozenset(
+    {
+        *("wall_s", "wait_s", "queue_s", "tokens", "skipped", "bottleneck", "allowance", "new_allowance"),
+        *(REWARD_LOW, REWARD_HIGH, "reward_range_provisional", "reward_min_width"),
+        *(STEERED_RATE, RESTORED_STEP, *RECOVERY_METRICS),
+    }
+)
+_CONTROL_PREFIXES = ("ration_", "eval_")
+
+
+def most_needed_first(names: Iterable[str]) -> list[str]:
+    """Order the names of a step's metrics, so that a cut at the end spares those on which nodes act."""
+    return sorted(names, key=lambda name: (name not in _CONTROL_METRICS, not name.startswith(_CONTROL_PREFIXES), name))
 
 
 class LearnerRow(msgspec.Struct, frozen=True):

@@ -32,7 +32,7 @@ class Learner:
 
     def train(self, step: StepInput) -> tuple[Step, PartialGradient]:
         part = merge([compute_gradient(self.policy, collate(step, self.recipe.learner.max_age), self.recipe)])
-        made = apply_gradient(self.policy, part, self.recipe, step.rho_on, step.steered_rate)
+        made = apply_gradient(self.policy, part, self.recipe, step.rho_on, step.steered_rate, step.rate_share)
         self.rho_on = made.rho_on
         self.num_skipped += bool(made.skipped)
         return made, part

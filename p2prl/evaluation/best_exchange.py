@@ -15,6 +15,7 @@ from p2prl.evaluation.best_keeper import BestKeeper
 from p2prl.evaluation.curve_exchange import POLL_S, Attempts, CurveExchange
 from p2prl.evaluation.curve_table import Source
 from p2prl.evaluation.ranking import deciding_scores
+from p2prl.evaluation.recovery import CollapseRecovery
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.network.transport import closing
 from p2prl.peers.store import Peers
@@ -52,7 +53,9 @@ class BestExchange:
         curves: CurveExchange,
         keeper: BestKeeper,
         weights: WeightsFetcher,
+        recovery: CollapseRecovery,
     ) -> None:
+        self._recovery = recovery
         self._context = context
         self._peers = peers
         self._versions = versions
@@ -90,7 +93,8 @@ class BestExchange:
         """A fully trained model is too large for all friends to download it once more."""
         context = self._context
         is_small = context.recipe.learner.training == "lora"
-        return self._keeper.is_founders_node or (context.can_learn and (is_small or not context.members))
+        needs_it = self._keeper.is_founders_node or self._recovery.lacks_best
+        return needs_it or (context.can_learn and (is_small or not context.members))
 
     def _better_steps(self) -> set[int]:
         """Return the steps with a higher score than that of the version which is kept here."""

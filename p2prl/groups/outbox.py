@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord
-from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, SCREENED_OUT, Outcomes
+from p2prl.groups.outcomes import PASSED_OVER, QUEUE_S, SCREENED_OUT, UNDONE, Outcomes
 from p2prl.groups.table import GroupTable, StoredGroup
 from p2prl.records import Group, Hash, Version
 from p2prl.versions.store import Versions
@@ -98,7 +98,7 @@ class Outbox:
                 self.outcomes.screened_out(self._context.now(), self._context.unix() - row.made_at)
             elif reason == "too_old" and (row.id in self._in_time or self._versions.leader == self._context.me):
                 self.outcomes.lost(PASSED_OVER)
-            else:
+            elif reason != UNDONE:
                 self.outcomes.lost(reason)
 
     def grew_too_old(self, num: int) -> None:

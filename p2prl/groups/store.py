@@ -17,7 +17,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError
 from p2prl.groups import rewards
 from p2prl.groups.outbox import Outbox
-from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
 from p2prl.groups.prompt_tables import PromptTables
 from p2prl.groups.pull_queue import PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
@@ -77,6 +77,8 @@ class Groups:
         header = header_of(group, group_id, len(signed))
         self._table.save(group, header, signed, state, self._context.unix())
         self.pulls.own(group.maker, header, self._context.now())
+        if header.version.step < self._versions.recoveries_so_far.last_step:
+            self.drop([group_id], UNDONE)
         self._logged_bytes += ROW_BYTES + len(signed)
         self.ready.set()
         self.arrived_unscored.set()
@@ -278,6 +280,8 @@ class Groups:
     def _head_moved(self, move: HeadMove) -> None:
         self._mark_trained(move.returned, move.trained)
         self._screened_out(move.screened_out)
+        if move.fork_step < (recovery_step := self._versions.recoveries_so_far.last_step) or move.returned:
+            self.drop([row.id for row in self._table.to_train() if row.version.step < recovery_step], UNDONE)
 
     def _mark_trained(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""
@@ -330,7 +334,7 @@ class Groups:
         row = self._table.get(group_id)
         if reason == "duplicate" or (row is not None and row.state == "dropped" and row.reason == reason):
             return  # the latter was counted when this node dropped it
-        if reason == SCREENED_OUT:  # by a version that this node has not seen
+        if reason in (SCREENED_OUT, UNDONE):  # by a version that this node has not seen
             self.drop(self.still_waiting([group_id]), reason)
             return
         self.outbox.count_refusal(reason)

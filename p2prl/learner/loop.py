@@ -27,6 +27,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.errors import LearnerError, OutOfMemory, P2prlError
+from p2prl.evaluation.recovery import CollapseRecovery, Restoration
 from p2prl.groups import rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean
@@ -56,7 +57,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.text import quote
 from p2prl.runtime.waiting import wait_for
-from p2prl.step_records import STEERED_RATE, StepInput, StepReport
+from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase, StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
@@ -89,7 +90,9 @@ class LearnerLoop:
         gpu_lock: GpuLock,
         load: LeaderLoad,
         peers: Peers,
+        recovery: CollapseRecovery,
     ) -> None:
+        self._recovery = recovery
         self._context = context
         self._load = load
         self._progress_due_at = 0.0
@@ -161,6 +164,7 @@ class LearnerLoop:
         while context.pause.current is None or leadership.leads:
             if context.pause.reason or not leadership.leads:
                 self._interrupt()
+                self._recovery.forget()
                 context.log.clear(SHORT_NOTICE)
             if not context.fitness.num_setbacks and not leadership.leads:
                 context.log.clear(SKIPPED_NOTICE)
@@ -254,8 +258,9 @@ class LearnerLoop:
             path = str(versions.state_path(head))
             if versions.tree.link(head_id).learner != context.me:
                 self._checkpoints.optimiser_lost()
+            recovery_step = versions.recoveries_so_far.last_step
             with versions.reading(head):
-                followed = await self._request(lambda number: protocol.Follow(number, path, head))
+                followed = await self._request(lambda number: protocol.Follow(number, path, head, recovery_step))
             self._log_notes(followed.notes)
             self._loaded_id = head_id
         self._leadership.stand(True)
@@ -292,7 +297,8 @@ class LearnerLoop:
                 passed = await self._audit(await self._without_oversized(batch), self._audit_seed())
                 if passed.keys().isdisjoint(ids):
                     return
-                await self._step(passed, selection)
+                async with self._recovery.restoring() as restoration:
+                    await self._step(passed, selection, restoration)
             self._batches.last_step_at = self._context.now()
             return
         quota = self._leadership.quota()
@@ -352,7 +358,7 @@ class LearnerLoop:
         with self._versions.reading(*(state.version for state in states)):
             return await self._request(lambda number: protocol.Audit(number, audit, states))
 
-    async def _step(self, passed: dict[Hash, Group], selection: Selection) -> None:
+    async def _step(self, passed: dict[Hash, Group], selection: Selection, restoration: Restoration | None) -> None:
         """Train on the selected groups that passed the audits, and begin to publish the result."""
         versions = self._versions
         leadership = self._leadership
@@ -381,12 +387,13 @@ class LearnerLoop:
             chances=self._groups.prompts.chances(ids, groups),  # the prompts' relative sampling probabilities
             reward_range=rewards.nonzero_range(rewards.range_in(scale)),
             steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
+            rate_share=versions.recoveries_so_far.rate_share,
         )
         snapshot = versions.files.stage(versions.max_bytes)
         with contextlib.ExitStack() as unless_published:
             unless_published.callback(versions.files.unstage, snapshot)
             with self._suspecting(ids), self._stepping():
-                step, receipts, reply = await self._train(step, snapshot)
+                step, receipts, reply = await self._train(step, snapshot, restoration and restoration.weights)
             if not isinstance(reply, protocol.Trained):
                 if isinstance(reply, protocol.UntrainableBatch):
                     self._on_untrainable(reply, step.group_ids)
@@ -404,6 +411,7 @@ class LearnerLoop:
             if not follows_head or not leadership.leads or report.version.term != leadership.term:
                 self._loaded_id = None  # another head won meanwhile: the groups wait for the next step
                 return
+            report.metrics.update(self._recovery.metrics(restoration))
             made = self._account(report, step, receipts, selection, sample)
             self._publisher.begin(made, partial(self._on_publication_end, made))
             unless_published.pop_all()
@@ -414,7 +422,8 @@ class LearnerLoop:
         report = made.report
         # Without this wait, the engine would wake with the old version, only to load the new one next.
         wakes_engine = self._gpu_lock.shared and self._versions.max_bytes <= SMALL_VERSION_BYTES
-        await self._publisher.finish(None if wakes_engine else OVERLAP_FROM * report.wall_s)
+        is_recovery = RESTORED_STEP in report.metrics  # It drops the groups from which the next batch would be chosen.
+        await self._publisher.finish(None if wakes_engine or is_recovery else OVERLAP_FROM * report.wall_s)
         if self._batches.parent != report.version:
             return  # it was discarded
         await self._archive.keep(report, step)
@@ -473,15 +482,25 @@ class LearnerLoop:
             "nodes with that engine should run `p2prl recipe check`, or set rollout.engine to another one",
         )
 
-    async def _train(self, step: StepInput, snapshot: Path):
+    async def _train(self, step: StepInput, snapshot: Path, restored: DeltaBase | None):
         """Return the step as made, its partial gradients' receipts, and the trainer's reply: None for a lost round."""
         if self._shared is not None:
-            return await self._shared.make(step, self._request, self._check, partial(self._apply, snapshot))
-        return step, (), await self._apply(snapshot, step, is_summed=False)
+            return await self._shared.make(step, self._request, self._check, partial(self._apply, snapshot, restored))
+        return step, (), await self._apply(snapshot, restored, step, is_summed=False)
 
-    async def _apply(self, snapshot: Path, step: StepInput, is_summed: bool) -> protocol.Reply:
-        copied = self._standby.in_memory
-        reply = await self._request(lambda number: protocol.Train(number, step, str(snapshot), copied, is_summed))
+    async def _apply(
+        self, snapshot: Path, restored: DeltaBase | None, step: StepInput, is_summed: bool
+    ) -> protocol.Reply:
+        train = partial(
+            protocol.Train,
+            step=step,
+            snapshot=str(snapshot),
+            copied=self._standby.in_memory,
+            is_summed=is_summed,
+            recovery_step=self._versions.recoveries_so_far.last_step,
+            restored=restored,
+        )
+        reply = await self._request(train)
         if isinstance(reply, protocol.Trained):
             self._standby.release_copy()
         return reply

@@ -21,6 +21,7 @@ from p2prl.evaluation.curve_exchange import CurveExchange
 from p2prl.evaluation.evaluator import Evaluator
 from p2prl.evaluation.judge_check import JudgeCheck
 from p2prl.evaluation.last_score import LastScore
+from p2prl.evaluation.recovery import CollapseRecovery
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.episodes.host import EpisodeHost
@@ -86,6 +87,7 @@ class Loops:
         self.peers = PeersLoop(context, stores.peers, self.records, on_fatal)
         leadership = stores.leadership
         self.follower = Follower(context, stores.peers, versions, leadership.validators, lambda: leadership.members)
+        self._recovery = CollapseRecovery(context, versions, self.follower.weights, stores.evaluation)
         # Tells workers whether their groups were accepted.
         self.verdicts = Verdicts(context, stores.leadership, stores.groups)
         self.succession = Succession(stores, needs_consent)  # moves the node to a successor recipe
@@ -169,6 +171,7 @@ class Loops:
                 groups,
                 self.exchange,
                 evaluator,
+                self._recovery,
                 ports.engine,
                 ports.environment,
                 self._threads,
@@ -193,7 +196,7 @@ class Loops:
         curves = CurveExchange(*shared)
         self.supervisor.start("curves", curves.run)
         if stores.context.recipe.eval.prompts:
-            best = BestExchange(*shared, curves, evaluator.best, self.follower.weights)
+            best = BestExchange(*shared, curves, evaluator.best, self.follower.weights, self._recovery)
             self.supervisor.start("best", best.run)
             self.supervisor.start("best_offers", best.prepare_offers)
 
@@ -241,6 +244,7 @@ class Loops:
             self._gpu_lock,
             LeaderLoad(context, groups, lambda: self._ports.environment.cpu_s / self._threads),
             peers,
+            self._recovery,
         )
         self.supervisor.start("train", partial(self._run_unless_paused, self.learner.run, process))
         self.supervisor.start("standby", standby.run)

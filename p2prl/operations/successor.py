@@ -52,7 +52,7 @@ from p2prl.records import MAX_MEMBERS
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.toml_model import decode_toml
-from p2prl.step_records import STEERED_RATE
+from p2prl.step_records import STEERED_RATE, Recoveries
 from p2prl.versions.sync.model_files import list_files
 
 
@@ -416,6 +416,8 @@ def _start_from(
     }
     if rate := _steered_rate(versions.swarm_containing(step), step, recipe_of(document, "the successor")):
         section["learning_rate"] = rate
+    if count := _num_recoveries(versions, recipe_of(document, "the successor")):
+        section["recoveries"] = count
     if saved_steps:
         section["saved_steps"] = saved_steps
     staged = home.start.parent / f".{os.getpid()}"
@@ -444,6 +446,15 @@ def _steered_rate(origin: StoredVersions, step: int, draft: Recipe) -> float:
     rates = (each.metrics.get(STEERED_RATE, 0.0) for each in origin.chain if each.version.step == step)
     rate = next(rates, origin.recipe.parent.learning_rate)
     return rate if 0 < rate < learner.learning_rate else 0.0
+
+
+def _num_recoveries(versions: StoredVersions, draft: Recipe) -> int:
+    """Return how often collapses have halved the run's rate, unless the founder has now chosen another."""
+    parent = versions.recipe
+    if not draft.learner.max_step_kl or draft.learner.learning_rate != parent.learner.learning_rate:
+        return 0
+    stated = (Recoveries.of(each.metrics, each.version.step).count for each in versions.chain)
+    return max([parent.parent.recoveries, *(stated if parent.undoes_collapses else ())])
 
 
 def _write_back(path: Path, text: str, reporter: Reporter) -> None:

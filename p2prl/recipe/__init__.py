@@ -213,6 +213,11 @@ class Recipe(Section):
         return bool(self.reward.hash)
 
     @property
+    def undoes_collapses(self) -> bool:
+        """Whether the leader goes back to the best weights after a collapse. A public swarm has cross-checks instead."""
+        return self.revision >= 4 and bool(self.learner.max_step_kl and self.eval.prompts) and not self.learner.founder
+
+    @property
     def merges_with_residuals(self) -> bool:
         """Whether adapters are merged with random residuals, which is part of what a stored version means."""
         return self.learner.training == "lora" and self.revision >= 3

@@ -503,6 +503,8 @@ class ParentSection(Section):
     """The swarm that trained that version: `swarm`, or an earlier one."""
     learning_rate: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """The rate to which `learner.max_step_kl` had lowered that version's step; 0: begin with the recipe's rate."""
+    recoveries: Annotated[int, Field(ge=0, le=2**40)] = 0
+    """How many collapses the run had undone, each of which halves the learning rate. Giving another rate resets this."""
     saved_steps: Annotated[int, Field(ge=0, le=2**40)] = 0
     """With `learner.counts_rows`, the steps that grown batches had saved until that version."""
 

@@ -27,6 +27,8 @@ from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import EngineError, P2prlError
 from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
+from p2prl.evaluation.recovery import CollapseRecovery
+from p2prl.evaluation.results import Score
 from p2prl.groups.batch_selection import NEW, num_left_to, num_slots
 from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.eval_samples import keep_evaluated
@@ -59,6 +61,7 @@ class RolloutLoop:
         groups: Groups,
         exchange: GroupExchange,
         evaluator: Evaluator,
+        recovery: CollapseRecovery,
         engine: ChildPort,
         environment: EnvironmentPort,
         threads: int,
@@ -73,6 +76,7 @@ class RolloutLoop:
         self._exchange = exchange
         self._environment = environment
         self._evaluator = evaluator
+        self._recovery = recovery
         self._engine = EngineClient(engine, context.home, context.config, context.recipe, threads, context.log)
         self._gpu_lock = gpu_lock
         self._engine.sleeps = gpu_lock.shared
@@ -423,6 +427,8 @@ class RolloutLoop:
 
     async def _evaluate_when_due(self) -> None:
         """Complete the held-out prompts under a version, when it is this node's turn."""
+        if self._leadership.leads and not self._versions.is_finished:
+            await self._recovery.examine(self._score_again)
         if (job := self._evaluator.due()) is None:
             return
         self.waiting = self.waiting and "evaluating"
@@ -460,6 +466,16 @@ class RolloutLoop:
             await self._held_out.warn_if_misleading(scored)
         except (P2prlError, OSError) as error:
             log.warning("evaluation is incomplete", why=str(error)[:200])
+
+    async def _score_again(self, version: Version) -> Score:
+        """Score a version without reporting it. The next `_step` loads the head again before it samples."""
+        self.waiting = self.waiting and "evaluating"
+        await self._wait_for_batches_below(1)
+        async with self._loading:
+            await self._load(version)
+            scored = await self._held_out.score(is_cross_check=False)
+        await self._held_out.check(scored)
+        return scored.score
 
     async def _evaluate_average(self, job: EvaluationJob) -> None:
         """Score the mean weights of the last versions. The next `_step` loads the head again before it samples."""

@@ -48,11 +48,12 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
 
 
 class Follow(msgspec.Struct, frozen=True, tag=True):
-    """Load the version whose weights are at `path`."""
+    """Load the version whose weights are at `path`. The optimiser of a checkpoint before `recovery_step` is not used."""
 
     id: int
     path: str
     version: Version
+    recovery_step: int = 0
 
 
 class Manifest(msgspec.Struct, frozen=True):
@@ -77,7 +78,9 @@ class Train(msgspec.Struct, frozen=True, tag=True):
 
     The trainer writes the new weights to `snapshot`, and the daemon publishes them. Without that path, the trainer stores
     the version and the deltas that the step asks for. `copied` is a former leader's checkpoint, to take the optimiser from.
-    `is_summed`: the gradient is the sum of the `Add` requests before.
+    `is_summed`: the gradient is the sum of the `Add` requests before. `recovery_step` is as in `Follow`.
+
+    A step that undoes a collapse reports the batch's metrics as usual, but ends with the `restored` weights and a new optimiser.
     """
 
     id: int
@@ -85,6 +88,8 @@ class Train(msgspec.Struct, frozen=True, tag=True):
     snapshot: str = ""
     copied: CheckpointFile | None = None
     is_summed: bool = False
+    recovery_step: int = 0
+    restored: DeltaBase | None = None
 
 
 class Add(msgspec.Struct, frozen=True, tag=True):

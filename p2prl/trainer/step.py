@@ -203,6 +203,7 @@ def apply_gradient(
     recipe: Recipe,
     rho_on: float,
     steered_rate: float = 0.0,
+    rate_share: float = 1.0,
 ) -> Step:
     """Make one optimiser step of the merged partial gradient, which is scaled in place.
 
@@ -227,7 +228,7 @@ def apply_gradient(
         rho_on=rho_on,
     )
     allowed = allowed_rate(recipe, steered_rate)
-    size = step_size(recipe, allowed, facts, policy.version.step, policy.optimiser.warmup_factor)
+    size = step_size(recipe, allowed, facts, policy.version.step, policy.optimiser.warmup_factor, rate_share)
     rate = size.rate
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)

@@ -35,13 +35,16 @@ class StepSize(NamedTuple):
     schedule: float  # warm-up and decay
     batch: float
     entropy: float
+    recoveries: float
 
     @property
     def rate(self) -> float:
         return math.prod(self)
 
 
-def step_size(recipe: Recipe, allowed: float, facts: BatchFacts, step: int, optimiser_warmup: float = 1.0) -> StepSize:
+def step_size(
+    recipe: Recipe, allowed: float, facts: BatchFacts, step: int, optimiser_warmup: float = 1.0, rate_share: float = 1.0
+) -> StepSize:
     """Return the size of the step after version `step`. A founder's own rate has no brake, and does not follow the batch."""
     objective = recipe.objective
     learner = recipe.learner
@@ -55,6 +58,7 @@ def step_size(recipe: Recipe, allowed: float, facts: BatchFacts, step: int, opti
         schedule=optimiser_warmup * warmup_share(step, learner.warmup_steps) * remaining_share(step, learner.versions),
         batch=batch,
         entropy=min(1.0, _entropy_limit(facts.entropy, recipe) / batch) if learner.max_step_kl and batch else 1.0,
+        recoveries=rate_share,
     )
 
 

@@ -115,8 +115,8 @@ class Trainer:
         if not _continues_sum(request):
             self._sum.clear()
         match request:
-            case protocol.Follow(id, path, version):
-                return protocol.Followed(id, version, tuple(self._follow(Path(path), version)))
+            case protocol.Follow(id, path, version, recovery_step):
+                return protocol.Followed(id, version, tuple(self._follow(Path(path), version, recovery_step)))
             case protocol.Train():
                 return self._train(request)
             case protocol.Add(id, unit, _, max_norm):
@@ -172,7 +172,7 @@ class Trainer:
         self._optimiser_is_free.wait()
         self._snapshot = None
 
-    def _follow(self, path: Path, version: Version) -> list[Note]:
+    def _follow(self, path: Path, version: Version, recovery_step: int) -> list[Note]:
         """Load a version and return notes for the log."""
         loaded = self._policy.version
         if loaded == version:
@@ -190,15 +190,16 @@ class Trainer:
             self._policy.optimiser.skip_versions(loaded.step, version.step)
             if (
                 not self._has_followed and not goes_back
-            ):  # after a restart an older checkpoint may still have useful moments
-                notes += self._restore_moments()
+            ):  # After a restart, an older checkpoint may have useful moments.
+                notes += self._restore_moments(recovery_step)
         # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
         self._has_followed |= not has_later_checkpoint(self._checkpoints, version)
         return notes
 
-    def _restore_moments(self, copied: protocol.CheckpointFile | None = None) -> list[Note]:
+    def _restore_moments(self, recovery_step: int, copied: protocol.CheckpointFile | None = None) -> list[Note]:
         self._before_change()
         max_behind = protocol.max_behind(self._recipe.learner.checkpoint_every)
+        max_behind = min(max_behind, self._policy.version.step - recovery_step)
         older, faults = checkpoint.restore_moments(self._policy, self._checkpoints, max_behind, copied)
         notes = _warnings(faults)
         if older:
@@ -282,7 +283,7 @@ class Trainer:
         timestamps = [time.perf_counter()]
         rows = self._rows(step)
         is_warm = policy.optimiser.num_steps and request.copied is None
-        restored = [] if is_warm else self._restore_moments(request.copied)  # a copy from the last leader
+        restored = [] if is_warm else self._restore_moments(request.recovery_step, request.copied)
         timestamps.append(time.perf_counter())
         with contextlib.ExitStack() as stack:
             snapshot = Path(request.snapshot) if request.snapshot else None
@@ -291,6 +292,8 @@ class Trainer:
                     snapshot = stack.enter_context(held_open(snapshot))
             stack.enter_context(policy.on_compute_device())
             partial_grad, result = self._step(rows, request, snapshot, timestamps)
+            if request.restored is not None:
+                result = self._restore(request.restored, result)
             stored = self._store(step, snapshot)
         policy.version = Version(step.term, step.parent.step + 1, stored.hash)
         timestamps.append(time.perf_counter())
@@ -329,13 +332,21 @@ class Trainer:
             reserving.result()
         self._before_change()
         timestamps.append(time.perf_counter())
-        result = apply_gradient(policy, partial_grad, self._recipe, rho_on, choice.rate)
+        result = apply_gradient(policy, partial_grad, self._recipe, rho_on, choice.rate, step.rate_share)
         self._window = window.with_step(result.metrics["lr"])
         policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)  # until its weights are written
         self._parents.append(step.parent)
         timestamps.append(time.perf_counter())
         result = replace(result, metrics=result.metrics | choice.metrics, fresh_ess=fresh_ess)
         return replace(partial_grad, gradient=[]), result
+
+    def _restore(self, weights: DeltaBase, discarded: Step) -> Step:
+        """Replace the step that was just made by earlier weights."""
+        unwritten = self._policy.version
+        self._policy.follow(Path(weights.path), weights.version)
+        self._policy.version = unwritten
+        self._window = divergence.Window()
+        return replace(discarded, metrics=discarded.metrics | {"lr": 0.0, "skipped": 0.0}, skipped="")
 
     def _measure_movement(self, rows: Rows) -> tuple[divergence.Window, steering.Movement | None]:
         if not self._recipe.learner.max_step_kl:

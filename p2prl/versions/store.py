@@ -17,7 +17,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
@@ -32,7 +32,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.database import Database
 from p2prl.runtime.memory_files import MemoryFiles
-from p2prl.step_records import StepReport
+from p2prl.step_records import Recoveries, StepReport
 from p2prl.versions.chain import publish_plan, retention
 from p2prl.versions.chain.contents import max_content_bytes
 from p2prl.versions.chain.credit import decode_stored_manifest, step_row
@@ -212,6 +212,7 @@ class Versions:
         self._pins: Callable[[], Pins] = Pins
         self._metrics: Callable[[], Mapping[str, float]] = dict
         self._details: Callable[[], bytes] = bytes
+        self._cut_metrics = set[str]()  # The log has named these already.
         context.rosters.on_change = self.apply_roster
         self.apply_roster()
 
@@ -240,6 +241,14 @@ class Versions:
     def num_groups(self) -> int:
         """Number of groups that the head's chain was trained on."""
         return self.tree.link(self.head_id).num_groups
+
+    @property
+    def recoveries_so_far(self) -> Recoveries:
+        """The collapses that the head's chain has undone."""
+        recipe = self._context.recipe
+        head = self.manifest(self.head_id)
+        metrics = head.metrics if head and recipe.undoes_collapses else {}
+        return Recoveries.of(metrics, self.head.step, recipe.parent.recoveries)
 
     def age_of(self, version: Version) -> int | None:
         """Return the staleness of `version`, in versions: a lower bound if it was pruned, None if it is unknown."""
@@ -384,11 +393,7 @@ class Versions:
         """Keep a file as a dropped branch if damage has taken the head back before its version. Raises OSError."""
         if self.lost is None or not self.lost.to_step < version.step <= self.lost.from_step:
             return
-        path = self.files.saved_path(version.hash)
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with suppress(FileExistsError):
-            path.hardlink_to(weights)
-        self.files.found_state(version.hash)
+        self.files.link_state(weights, version.hash)
         now = self._context.unix()
         branch = DroppedBranch(
             head=version, fork_step=self.lost.to_step, is_exact=True, rival=self._context.me, dropped_at=now
@@ -567,6 +572,10 @@ class Versions:
             alone_ms=alone_ms,
             eval_details=self._details(),
         )
+        finite = {name[:128] for name, value in report.metrics.items() if math.isfinite(value)}
+        if cut := finite - manifest.metrics.keys() - self._cut_metrics:
+            context.log.warning("a version has too many metrics to publish", left_out=", ".join(sorted(cut))[:300])
+            self._cut_metrics |= cut
         signed = context.sign_record(manifest)
         manifest_id = codec.signed_id(signed)
         self.keep(manifest_id, manifest, signed)

@@ -145,6 +145,14 @@ class WeightStore:
             self.unstage(staged)
         self.found_state(name)
 
+    def link_state(self, weights: Path, name: Hash) -> None:
+        """Hold a verified file on the same disk as a state, without copying it. Raises OSError."""
+        path = self.saved_path(name)
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not path.exists():
+            path.hardlink_to(weights)
+        self.found_state(name)
+
     def save_state(self, name: Hash) -> None:
         """Copy a state from memory to the disk."""
         staged = self.staged_state()

@@ -14,10 +14,11 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
 from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
 from p2prl.node import branch_notices, contribution, removal_pin
+from p2prl.recipe.rates import MAX_STEP_KL
 from p2prl.trust.reputation import INNOCENT
 from tests.sim import long_run_limits, lost_versions, scores
 from tests.sim.life import Life
@@ -110,7 +111,18 @@ def scenario_of(seed: int) -> Scenario:
     scenario = _with_real_limits(seed)
     source = random.Random(f"nights {seed}")
     is_long = seed % LONG_EVERY == LONG_EVERY - 1
-    return _with_nights(source, scenario) if source.random() < NIGHTS_SHARE and not is_long else scenario
+    if source.random() >= NIGHTS_SHARE or is_long:
+        return scenario
+    return _with_collapses(random.Random(f"collapses {seed}"), _with_nights(source, scenario))
+
+
+def _with_collapses(source: random.Random, scenario: Scenario) -> Scenario:
+    """Break the model of most friends' swarms. A successor that begins with broken weights has none to go back to."""
+    has_successor = any(isinstance(event, Continue) for event in scenario.events)
+    if not scenario.is_invite_only or has_successor or source.random() < 0.25:
+        return scenario
+    collapses = (source.randint(5, 14), source.randint(25, 45))[: source.randint(1, 2)]
+    return replace(scenario, collapses=collapses, learning=replace(scenario.learning, max_step_kl=MAX_STEP_KL))
 
 
 def _with_nights(source: random.Random, scenario: Scenario) -> Scenario:
@@ -296,9 +308,12 @@ def check(scenario: Scenario, log: list[str] | None = None) -> Result:
     """Run a scenario. `log` gets the lines of all nodes' logs."""
     calm = replace(scenario, events=(), conditions=replace(scenario.conditions, tail=0.0, loss=0.0))
     calm_pace = play(calm, _measure_pace) if scenario.events else 0.0
+    collapsing = scores.Collapsing()
+    scoring = collapsing if scenario.collapses else scores.score_of
 
     async def program(swarm: Swarm) -> Result:
-        result = await _Search(swarm, calm_pace).run()
+        collapsing.swarm = swarm
+        result = await _Search(swarm, calm_pace, scoring).run()
         if log is not None:
             log.extend(
                 f"{each.at:8.1f} node {each.node} {each.level}: {each.event} {each.values}"
@@ -306,7 +321,7 @@ def check(scenario: Scenario, log: list[str] | None = None) -> Result:
             )
         return result
 
-    with scores.scripted_scores():
+    with scores.scripted_scores(scoring):
         return play(scenario, program)
 
 
@@ -359,7 +374,8 @@ def _simpler(scenario: Scenario) -> Iterator[Scenario]:
 
 
 class _Search:
-    def __init__(self, swarm: Swarm, calm_pace: float) -> None:
+    def __init__(self, swarm: Swarm, calm_pace: float, scoring: scores.Scoring) -> None:
+        self._scoring = scoring
         self._calm_pace = calm_pace
         self._swarm = swarm
         self._scenario = swarm.scenario
@@ -381,6 +397,8 @@ class _Search:
         if not self._found and self._scenario.last_night:
             await self._check_return(self._scenario.last_night)
             healed_at = swarm.now
+        if not self._found and self._scenario.collapses:
+            await self._check_recovery()
         if not self._found:
             await self._check_growth()
         if not self._found:
@@ -426,7 +444,7 @@ class _Search:
             await asyncio.sleep(max(LOOK_S, self._scenario.pace.step_s))
             self._check_handover()
             self._answer_split()
-            for detail in scores.misplaced(self._swarm):
+            for detail in scores.misplaced(self._swarm, self._scoring):
                 self._broke(scores.SCORED, detail)
             self._healthy = {number: each for number, each in self._healthy.items() if number in self._swarm.lives}
             for number, life in self._swarm.lives.items():
@@ -479,9 +497,22 @@ class _Search:
         if not is_united and not self._found:
             self._broke("one head", f"not since the return at {returned_at:.0f} s")
 
+    async def _check_recovery(self) -> None:
+        swarm = self._swarm
+        last = max(self._scenario.collapses)
+
+        def has_recovered() -> bool:
+            latest = [each.manifest.version for each in swarm.chain()[-HEAL_VERSIONS:]]
+            return all(version.step > last and self._scoring(version) != scores.BROKEN for version in latest)
+
+        if not await self._watch(has_recovered, (last + TURN_VERSIONS) * self._version_s):
+            self._broke(scores.UNDONE, f"{swarm.best().head} is still broken")
+        for detail in scores.false_recoveries(swarm, self._scoring):
+            self._broke(scores.UNDONE, detail)
+
     async def _check_scores(self) -> None:
-        if not await self._watch(lambda: not scores.unsettled(self._swarm), self._patience_s):
-            for invariant, detail in scores.unsettled(self._swarm).items():
+        if not await self._watch(lambda: not scores.unsettled(self._swarm, self._scoring), self._patience_s):
+            for invariant, detail in scores.unsettled(self._swarm, self._scoring).items():
                 self._broke(invariant, detail)
 
     def _left_out(self, since: float) -> list[int]:
@@ -629,7 +660,7 @@ class _Search:
             if times > 1:
                 self._broke("no group is trained on twice", f"{group.hex()[:8]} is in {times} versions")
         for each in recorder.given_up:
-            if each.reason not in {*INNOCENT, SCREENED_OUT}:
+            if each.reason not in {*INNOCENT, SCREENED_OUT, UNDONE}:
                 self._broke(
                     "no honest peer is blamed", f"{each.at:.0f} s: node {each.node} gave up a group as {each.reason}"
                 )

@@ -12,6 +12,7 @@ from p2prl.core.fitness import Fitness
 from p2prl.core.members import Members
 from p2prl.evaluation.curve_exchange import CurveExchange
 from p2prl.evaluation.curve_table import CurveTable
+from p2prl.evaluation.recovery import CollapseRecovery
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.store import Groups
@@ -80,6 +81,8 @@ _LONG = replace(
 )
 SCENARIOS |= {"night": replace(_LONG, num_learners=3, last_night=Night(0.0, (1, 2), long_run_limits.NIGHT_VERSIONS))}
 SCENARIOS |= {"scored fork": replace(_LONG, events=FORK.events)}
+_RECOVERING = replace(_LONG, learning=replace(_LONG.learning, max_step_kl=0.01), collapses=(9,))
+SCENARIOS |= {"collapse": replace(_RECOVERING, events=(Crash(40.0, LEADER, 30.0), Crash(110.0, LEADER, 10.0)))}
 
 
 class Mutant(NamedTuple):
@@ -184,6 +187,10 @@ MUTANTS = {
         scores.SCORED, "scored fork", CurveTable, "has", lambda _, table, version: bool(table.get(version.step).source)
     ),
     "gaps in the curves stay": Mutant(scores.WHOLE, "night", CurveExchange, "_fill", lambda *_: asyncio.sleep(0)),
+    "a collapse goes on": Mutant(scores.UNDONE, "collapse", CollapseRecovery, "_suspicion", lambda *_: None),
+    "later versions forget a recovery": Mutant(
+        scores.UNDONE, "collapse", CollapseRecovery, "metrics", lambda real, it, made: real(it, made) if made else {}
+    ),
     "lost peers are not searched for": Mutant(
         "one head", "split", PeersLoop, "search", lambda *_: asyncio.sleep(LIMIT_S)
     ),

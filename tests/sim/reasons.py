@@ -2,8 +2,9 @@
 
 from collections.abc import Iterator
 
-from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
 from p2prl.records import Hash, Version
+from p2prl.step_records import RESTORED_STEP
 from p2prl.versions.chain.manifest import short_id
 from tests.sim.scenarios import BadJudge, Remove, Scenario
 from tests.sim.trace import GivenUp, Recorder
@@ -36,6 +37,9 @@ def _is_true(end: GivenUp, recorder: Recorder, scenario: Scenario) -> bool:
     if end.reason == "unknown_host":
         removals = (each for each in scenario.events if isinstance(each, Remove) and each.at <= end.at)
         return any(each.node in scenario.learning.scorers for each in removals)
+    if end.reason == UNDONE:
+        manifests = (each.manifest for each in recorder.published.values())
+        return any(RESTORED_STEP in each.metrics and made.step < each.version.step for each in manifests)
     if end.reason == SCREENED_OUT:
         listed = (name for version in recorder.published.values() for name in version.manifest.screened_out)
         return short_id(end.group) in map(short_id, listed)

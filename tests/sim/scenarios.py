@@ -281,6 +281,7 @@ class Learning(msgspec.Struct, frozen=True):
     revision: int = REVISION
     batch_growth: int = SHARING["batch_growth"]
     counts_rows: bool = False
+    max_step_kl: float = 0.0
 
 
 class Scenario(msgspec.Struct, frozen=True):
@@ -309,6 +310,7 @@ class Scenario(msgspec.Struct, frozen=True):
     polls_rarely: bool = False  # idle loops wake up less often, so that hours are affordable
     has_owner: bool = True  # node 0 owns a swarm among friends, and the others have its invite
     shrinks_limits: bool = False  # see `long_run_limits.py`
+    collapses: tuple[int, ...] = ()  # These steps break the model; see `scores.Collapsing`.
     last_night: Night | None = None  # The fault search plays this once the swarm has healed.
 
     @property

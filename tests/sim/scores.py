@@ -1,5 +1,6 @@
 """Give each version a score that identifies its weights, and compare what nodes have stored with that."""
 
+import contextlib
 from collections.abc import Callable, Iterator
 from unittest import mock
 
@@ -7,13 +8,18 @@ from msgspec.structs import replace
 
 from p2prl.evaluation.best import find_best
 from p2prl.evaluation.evaluator import Evaluator
+from p2prl.evaluation.results import Score
 from p2prl.records import Version
+from p2prl.rollout.loop import RolloutLoop
+from p2prl.step_records import RESTORED_STEP
 from tests.sim.scripted_engine import quality
 from tests.sim.swarm import Swarm
 
 NOISE = 0.04  # This moves the best version away from the newest.
 SCORED = "the best version has the weights that were scored"
 WHOLE = "an absence leaves no gap in curves and best version"
+UNDONE = "a collapse is undone, and stays so"
+BROKEN = 0.05
 Scoring = Callable[[Version], float]
 
 
@@ -21,18 +27,69 @@ def score_of(version: Version) -> float:
     return round(quality(version.step) + NOISE * (int.from_bytes(version.hash[:2]) / 2**16 - 0.5), 4)
 
 
+class Collapsing:
+    """A scoring under which the scenario's `collapses` break the weights, and all that are trained from them."""
+
+    swarm: Swarm
+
+    def __init__(self) -> None:
+        self._by_weights: dict[bytes, float] = {}
+
+    def __call__(self, version: Version) -> float:
+        scores = self._by_weights
+        if version.hash not in scores:
+            for manifest in (each.manifest for each in self.swarm.recorder.published.values()):
+                is_broken = manifest.version.step in self.swarm.scenario.collapses
+                is_broken |= scores.setdefault(manifest.parent.hash, score_of(manifest.parent)) == BROKEN
+                scores.setdefault(manifest.version.hash, BROKEN if is_broken else score_of(manifest.version))
+        return scores.get(version.hash, score_of(version))
+
+
+@contextlib.contextmanager
 def scripted_scores(scoring: Scoring = score_of):
     """Return a context in which all nodes measure these scores, also when they check a leader."""
     report = Evaluator.report
     cross_check = Evaluator.cross_check
 
+    score_again = RolloutLoop._score_again
+
+    def scripted(score, version):
+        if isinstance(scoring, Collapsing):  # A few prompts would leave every collapse in doubt.
+            return Score(scoring(version), NOISE / 2, unscored=score.unscored)
+        return replace(score, reward=scoring(version))
+
+    async def scripted_again(loop, version):
+        return scripted(await score_again(loop, version), version)
+
     def scripted_report(evaluator, version, score):
-        return report(evaluator, version, replace(score, reward=scoring(version)))
+        return report(evaluator, version, scripted(score, version))
 
     def scripted_check(evaluator, head, score, *more):
-        cross_check(evaluator, head, replace(score, reward=scoring(head.version)), *more)
+        cross_check(evaluator, head, scripted(score, head.version), *more)
 
-    return mock.patch.multiple(Evaluator, report=scripted_report, cross_check=scripted_check)
+    with (
+        mock.patch.multiple(Evaluator, report=scripted_report, cross_check=scripted_check),
+        mock.patch.object(RolloutLoop, "_score_again", scripted_again),
+    ):
+        yield
+
+
+def false_recoveries(swarm: Swarm, scoring: Scoring) -> Iterator[str]:
+    """Yield what is wrong with the recoveries on the swarm's chain, and with the versions after them."""
+    recipe = next(iter(swarm.lives.values())).context.recipe
+    weights = {recipe.start.step: recipe.start.hash}
+    steps = []
+    for each in swarm.chain():
+        version, metrics = each.manifest.version, each.manifest.metrics
+        weights[version.step] = version.hash
+        if steps and metrics["lr"] != recipe.learner.learning_rate / 2 ** len(steps):
+            yield f"{version} has a rate of {metrics['lr']} after {len(steps)} recoveries"
+        if steps and any(swarm.recorder.made[group.id].step < steps[-1] for group in each.groups):
+            yield f"{version} was trained on rollouts from before the recovery"
+        if RESTORED_STEP in metrics:
+            steps.append(version.step)
+            if version.hash != weights[metrics[RESTORED_STEP]] or scoring(each.manifest.parent) != BROKEN:
+                yield f"{version} does not replace broken weights by those that it names"
 
 
 def misplaced(swarm: Swarm, scoring: Scoring = score_of) -> Iterator[str]:

@@ -288,7 +288,8 @@ class LearnerScript:
                 self._check_parent(step)
                 assert not is_summed or step.group_ids == sum((unit.group_ids for unit in self._summed), ())
                 self._num_steps = (self._num_steps or self._saved_steps(copied)) + 1
-                report = msgspec.structs.replace(self._train(step, snapshot), wall_s=self.takes_s(request))
+                report = self._train(step, snapshot) if request.restored is None else self._restore(request)
+                report = msgspec.structs.replace(report, wall_s=self.takes_s(request))
                 if is_summed:
                     ratios = sum((self._summed_ratios[unit.group_ids] for unit in self._summed), ())
                     report = msgspec.structs.replace(report, log_ratios=ratios)
@@ -338,7 +339,7 @@ class LearnerScript:
         """A step of the trainer's own gradient is skipped, and a partial gradient fails."""
         if isinstance(request, learning.Compute | learning.Check):
             raise P2prlError(f"{OWN_FAULT}: the gradient is not finite")
-        if not isinstance(request, learning.Train):
+        if not isinstance(request, learning.Train) or request.restored:
             return self.answer(request)
         self._check_parent(request.step)
         report = self._report(request.step, request.snapshot)
@@ -380,6 +381,11 @@ class LearnerScript:
         if step.parent != self._held:
             raise P2prlError(f"the learner holds {self._held}, not the step's parent {step.parent}")
 
+    def _restore(self, request: learning.Train) -> StepReport:
+        self._weights = read_version(Path(request.restored.path))
+        self._num_steps = 0
+        return self._report(request.step, request.snapshot)
+
     def _train(self, step: StepInput, snapshot: str) -> StepReport:
         self._weights = weights_of(self._weights, step.parent, step.term, step.group_ids)
         num_bytes = self._pace.delta_bytes
@@ -398,6 +404,8 @@ class LearnerScript:
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
         metrics["equal_reward_groups"] = sum(not group.has_advantage for group in step.groups)
         metrics["tokens"] = num_tokens
+        if self._recipe.learner.max_step_kl:
+            metrics["lr"] = self._recipe.learner.learning_rate * step.rate_share
         if step.term > step.parent.term > 0:
             metrics["optimiser_steps"] = self._num_steps
         return StepReport(

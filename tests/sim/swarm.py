@@ -166,6 +166,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             surplus=numbers.surplus,
             batch_growth=numbers.batch_growth,
             counts_rows=numbers.counts_rows,
+            max_step_kl=numbers.max_step_kl,
             last_version=numbers.last_version,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),

@@ -13,6 +13,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.evaluator import Evaluator
+from p2prl.evaluation.recovery import CollapseRecovery
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.prompt_assignment import numbers_of, prompt_index
 from p2prl.leadership import election
@@ -124,8 +125,18 @@ async def make_loop(
     environment, swarm = ScriptedEnvironment(Pace(judge_s=0.0), opened), cast("GroupExchange", Swarm())
     ports = cast("ChildPort", engine), environment
     evaluator = Evaluator(stores.context, stores.peers, stores.versions, stores.leadership, stores.evaluation)
+    recovery = CollapseRecovery(stores.context, stores.versions, None, stores.evaluation)
     return RolloutLoop(
-        stores.context, stores.versions, stores.leadership, stores.groups, swarm, evaluator, *ports, 1, GpuLock()
+        stores.context,
+        stores.versions,
+        stores.leadership,
+        stores.groups,
+        swarm,
+        evaluator,
+        recovery,
+        *ports,
+        1,
+        GpuLock(),
     ), stores
 
 

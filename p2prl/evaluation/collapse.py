@@ -1,0 +1,35 @@
+"""Decides whether a run has collapsed, and whether going back to some earlier version would undo that. Pure."""
+
+from collections.abc import Sequence
+
+from p2prl.evaluation.details import TOTAL
+from p2prl.evaluation.paired import difference, mean_of
+from p2prl.evaluation.ranking import is_penalty
+from p2prl.evaluation.results import Score
+from p2prl.recipe import Recipe
+
+NUM_EVALUATIONS = 2  # So many in a row must show a collapse.
+LOST_SHARE = 0.5  # A collapse has lost this share of the run's gain.
+MARGIN_ERRORS = 1.0  # The loss must exceed that share by so many standard errors.
+CLEAR_ERRORS = 3.0  # Any smaller gain or loss may be chance, since the best score is also the luckiest one.
+
+
+def deciding_value(recipe: Recipe, score: Score) -> float:
+    """Return the figure by which the recipe ranks versions, so that higher is better."""
+    name = recipe.eval.best_by
+    return (mean_of(score, name or TOTAL) or 0.0) * (-1 if is_penalty(recipe, name) else 1)
+
+
+def has_collapsed(recipe: Recipe, first: float, best: Score, later: Sequence[Score]) -> bool:
+    """Whether all `later` scores have clearly lost half of the gain from the run's `first` value to `best`.
+
+    A run without a clear gain must lose half of its score instead, so that a dip in its first steps does not count.
+    """
+    peak = deciding_value(recipe, best)
+    for score in later:
+        loss = peak - deciding_value(recipe, score)
+        error = difference(score, best, recipe.eval.best_by or TOTAL).error
+        gain = peak - first if peak - first > CLEAR_ERRORS * error else abs(peak)
+        if loss <= max(CLEAR_ERRORS * error, LOST_SHARE * gain + MARGIN_ERRORS * error):
+            return False
+    return True

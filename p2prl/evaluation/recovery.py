@@ -1,0 +1,188 @@
+"""Lets the leader undo a collapse of the held-out score, by publishing the best weights again as the next version.
+
+The published scores only raise a suspicion. The leader's own engine then scores the best version and the head, one right
+after the other. So neither a member's false scores nor a change in the judge can cause a recovery.
+
+The restored version is an ancestor of a valid head, and thus never one that the owner has revoked.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import NamedTuple
+
+from p2prl.core.context import NodeContext
+from p2prl.errors import P2prlError, StoreError
+from p2prl.evaluation import collapse
+from p2prl.evaluation.best import find_best, find_kept
+from p2prl.evaluation.results import Score
+from p2prl.evaluation.store import EvaluationStore
+from p2prl.records import Hash, Version
+from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase
+from p2prl.versions.store import HeadMove, Versions
+from p2prl.versions.sync.weights import WeightsFetcher
+from p2prl.versions.weight_files import why_state_invalid
+
+MAX_PAUSE = 16  # A suspicion that the leader can't confirm is checked again after at most so many evaluations.
+RECENT = 32  # The newest scores are looked for among so many scheduled evaluations.
+
+
+class Target(NamedTuple):
+    """The version to go back to, with its published score, and the head under which it was chosen."""
+
+    version: Version
+    score: float
+    head_id: Hash
+
+
+class Restoration(NamedTuple):
+    weights: DeltaBase
+    score: float
+
+
+class CollapseRecovery:
+    def __init__(
+        self, context: NodeContext, versions: Versions, weights: WeightsFetcher, store: EvaluationStore
+    ) -> None:
+        self._context = context
+        self._versions = versions
+        self._weights = weights
+        self._store = store
+        self._examined: object = None
+        self._confirmed: Target | None = None
+        self._next_check_step = 0
+        self._pause = 1
+        self.lacks_best = False  # Whether a collapse can't be undone until this node has fetched the best version.
+        versions.subscribe(self._announce)
+
+    def _announce(self, move: HeadMove) -> None:
+        for manifest in filter(None, map(self._versions.manifest, move.branch)):
+            if RESTORED_STEP in manifest.metrics and self._context.recipe.undoes_collapses:
+                self._context.log.warning(
+                    "the score had collapsed, so the run went back to its best weights, at half the learning rate",
+                    step=manifest.version.step,
+                    best_step=f"{manifest.metrics[RESTORED_STEP]:.0f}",
+                )
+
+    async def examine(self, score: Callable[[Version], Awaitable[Score]]) -> None:
+        """Look at any new evaluation, and check a collapse with the engine's `score`. Only the leader calls this."""
+        recipe = self._context.recipe
+        store = self._store
+        if not recipe.undoes_collapses or store.history is self._examined:
+            return
+        self._examined = store.history
+        try:
+            if target := self._suspicion():
+                await self._check(target, score)
+        except (P2prlError, OSError) as error:
+            self._context.log.warning("a collapse of the score can't be checked", why=str(error)[:200])
+
+    def _suspicion(self) -> Target | None:
+        recipe = self._context.recipe
+        versions = self._versions
+        scores = self._store.history.reliable()
+        values = {step: collapse.deciding_value(recipe, score) for step, score in scores.items()}
+        peak = max(values, key=values.__getitem__, default=None)
+        self.lacks_best = False
+        if peak is None or not self._store.ranked:
+            return None
+        first = self._store.ranked[0].reward
+        latest = self._latest_scores(after=max(peak, versions.recoveries_so_far.last_step))
+        if len(latest) < collapse.NUM_EVALUATIONS or not collapse.has_collapsed(recipe, first, scores[peak], latest):
+            self._pause = 1
+            self._next_check_step = 0
+            return None
+        kept = find_best(self._context.home.states)
+        here = [version for version in (kept and kept.version, versions.base) if version and version.step in values]
+        best = max(here, key=lambda version: values[version.step], default=None)
+        if best is None or values[peak] - values[best.step] > abs(values[peak] - first) / 4:
+            self.lacks_best = True
+            return None
+        is_due = versions.head.step >= self._next_check_step and self._confirmed is None
+        may_restore = versions.recoveries_so_far.allows(values[best.step])
+        return Target(best, values[best.step], versions.head_id) if is_due and may_restore else None
+
+    def _latest_scores(self, after: int) -> list[Score]:
+        """The store's own history is only a sample, whose last two scores may be far apart."""
+        section = self._context.recipe.eval
+        last = self._versions.head.step
+        recent = self._store.table.history(max(after + 1, last - RECENT * section.every), last, len(section.sets))
+        reliable = [
+            score for score in recent.scores.values() if score.is_reliable(self._store.history.usually_unscored)
+        ]
+        return reliable[-collapse.NUM_EVALUATIONS :]
+
+    async def _check(self, target: Target, score: Callable[[Version], Awaitable[Score]]) -> None:
+        """The best version comes first: a judge that returns between the two scores then favours the head."""
+        recipe = self._context.recipe
+        head = self._versions.head
+        first = self._store.ranked[0].reward
+        self._next_check_step = head.step + self._pause * recipe.eval.every
+        self._pause = min(2 * self._pause, MAX_PAUSE)
+        with self._versions.reading(head, target.version):
+            await self._provide(target.version)
+            best = await score(target.version)
+            newest = await score(head)
+        are_reliable = all(each.is_reliable(self._store.history.usually_unscored) for each in (best, newest))
+        is_confirmed = are_reliable and collapse.has_collapsed(recipe, first, best, [newest])
+        self._confirmed = target if is_confirmed else None
+        self._context.log.info(
+            "the score has collapsed" if is_confirmed else "scoring again shows no collapse",
+            best_step=target.version.step,
+            best_reward=round(best.reward, 4),
+            newest_reward=round(newest.reward, 4),
+        )
+
+    def forget(self) -> None:
+        """Drop a confirmation, which holds only while this node leads."""
+        self._confirmed = None
+        self._examined = None
+        self.lacks_best = False
+
+    @contextlib.asynccontextmanager
+    async def restoring(self) -> AsyncIterator[Restoration | None]:
+        """Give the weights that the next version must have, if it is to undo a collapse."""
+        versions = self._versions
+        target = self._confirmed
+        self._confirmed = None
+        if target is None or not self._is_current(target):
+            yield None
+            return
+        with versions.reading(target.version):
+            await self._provide(target.version)
+            yield Restoration(DeltaBase(target.version, str(versions.state_path(target.version))), target.score)
+
+    def metrics(self, restoration: Restoration | None) -> dict[str, float]:
+        """Return what the version after the head says about recoveries."""
+        before = self._versions.recoveries_so_far
+        if restoration is None:
+            return before.in_metrics()
+        step = restoration.weights.version.step
+        after = before.after_restoring(self._versions.head.step + 1, restoration.score)
+        # The brake goes back too, since its latest measurements are those of a broken policy.
+        rate = self._store.table.get(step).record.metrics.get(STEERED_RATE, self._context.recipe.learner.learning_rate)
+        return after.in_metrics() | {RESTORED_STEP: float(step), STEERED_RATE: rate}
+
+    def _is_current(self, target: Target) -> bool:
+        versions = self._versions
+        if not (versions.is_head_valid and versions.tree.is_on_chain(versions.head_id, target.head_id)):
+            return False
+        return versions.recoveries_so_far.last_step <= versions.tree.link(target.head_id).version.step
+
+    async def _provide(self, version: Version) -> None:
+        """Make a kept version's weights available at their usual path. Raises P2prlError or OSError."""
+        versions = self._versions
+        if version != versions.base and not self._store.table.has(version):
+            raise StoreError(f"version {version} is not an ancestor of the head")
+        if versions.has_state(version):
+            return
+        saved = [
+            each.path for each in find_kept(self._context.home.states) if each.version == version and each.is_saved
+        ]
+        if not saved:
+            await self._weights.rebuild(version)
+        elif why := await asyncio.to_thread(why_state_invalid, saved[0], version.hash):
+            saved[0].unlink()  # A peer's copy then replaces it.
+            raise StoreError(f"the kept weights of version {version} are damaged: {why}")
+        else:
+            versions.files.link_state(saved[0], version.hash)

@@ -1,0 +1,143 @@
+"""The leader undoes a collapse of the held-out score, and nothing that only looks like one."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+
+from p2prl.evaluation.best import find_best
+from p2prl.evaluation.evaluator import Evaluator
+from p2prl.step_records import RESTORED_STEP
+from tests.sim import scores
+from tests.sim.programs import scenario
+from tests.sim.scenarios import Pace
+from tests.sim.swarm import play
+
+pytestmark = pytest.mark.slow
+PACE = Pace(step_s=2.0, generate_s=0.5)
+
+
+def run(program, num_nodes, scoring=None, **values):
+    scoring = scoring or scores.Collapsing()
+
+    async def checked(swarm):
+        scoring.swarm = swarm
+        await program(swarm)
+        assert not list(scores.false_recoveries(swarm, scoring))
+        assert not [line for line in swarm.recorder.lines if line.level == "error"]
+
+    values = {"eval_prompts": 2, "eval_every": 4, "max_step_kl": 0.01} | values
+    with scores.scripted_scores(scoring):
+        play(scenario(num_nodes, pace=PACE, **values), checked)
+
+
+def recoveries(swarm):
+    """Return the step of each recovery, with the step that it restored."""
+    manifests = [each.manifest for each in swarm.chain()]
+    return {each.version.step: each.metrics[RESTORED_STEP] for each in manifests if RESTORED_STEP in each.metrics}
+
+
+async def reach(swarm, step):
+    assert await swarm.until(lambda: swarm.best().head.step >= step, 600, 0.5)
+
+
+def test_friends_recover_while_the_owner_is_away_and_the_next_leader_keeps_the_lower_rate():
+    async def program(swarm):
+        await reach(swarm, 14)
+        best = find_best(swarm.places[0].life.context.home.states)
+        await swarm.kill(0)
+        assert await swarm.until(lambda: recoveries(swarm), 300, 0.5)
+        ((step, restored),) = recoveries(swarm).items()
+        assert restored == best.version.step and step < 30
+        await reach(swarm, step + 2)
+        swarm.start(0)
+        await swarm.kill(swarm.leader())
+        await reach(swarm, step + 14)
+        assert len(recoveries(swarm)) == 1
+        assert {line.node for line in swarm.recorder.lines if "went back to its best" in line.event} == {0, 1, 2}
+        for life in swarm.lives.values():
+            assert not life.stores.groups.outbox.counts.too_old and not life.stores.groups.refused_here
+
+    run(program, 3, collapses=(13,))
+
+
+def test_after_three_recoveries_without_a_new_best_the_run_only_warns():
+    async def program(swarm):
+        await reach(swarm, 75)
+        assert len(recoveries(swarm)) == 3
+        assert any("collapse" in each.code for each in swarm.lives[0].status().health)
+
+    run(program, 1, collapses=tuple(range(9, 99)))
+
+
+@pytest.mark.parametrize("values", [{"max_step_kl": 0.0}, {"revision": 3}, {"num_learners": 1}])
+def test_a_given_rate_an_older_recipe_and_a_public_swarm_are_left_alone(values):
+    async def program(swarm):
+        await reach(swarm, 28)
+        assert not recoveries(swarm)
+
+    run(program, 1, collapses=(9,), **values)
+
+
+def test_a_judge_that_stops_paying_causes_no_recovery():
+    class Outage(scores.Collapsing):
+        def __call__(self, version):
+            return scores.BROKEN if self.swarm.best().head.step > 10 else super().__call__(version)
+
+    async def program(swarm):
+        await reach(swarm, 50)
+        assert not recoveries(swarm)
+        assert 1 <= sum("shows no collapse" in line.event for line in swarm.recorder.lines) <= 4
+
+    run(program, 1, Outage())
+
+
+def test_a_members_false_scores_cause_no_recovery():
+    record = Evaluator._record
+
+    def lying(evaluator, peer, version, score):
+        is_false = peer != evaluator._context.me and version.step > 10
+        record(evaluator, peer, version, replace(score, reward=-1.0) if is_false else score)
+
+    async def program(swarm):
+        await reach(swarm, 36)
+        assert not recoveries(swarm)
+        assert any("shows no collapse" in line.event for line in swarm.recorder.lines)
+
+    with mock.patch.object(Evaluator, "_record", lying):
+        run(program, 2)
+
+
+def test_a_leader_that_joined_after_the_best_version_fetches_it():
+    async def program(swarm):
+        await reach(swarm, 2)
+        await swarm.kill(1)
+        with mock.patch.object(swarm.lives[0].loops._recovery, "_suspicion", lambda: None):
+            await reach(swarm, 36)
+            swarm.start(1)
+            await reach(swarm, 44)
+        best = find_best(swarm.lives[0].context.home.states)
+        await swarm.kill(0)
+        await reach(swarm, 60)
+        assert not recoveries(swarm), "the base model is no substitute for the best version"
+        swarm.start(0)
+        assert await swarm.until(lambda: recoveries(swarm), 300, 1.0)
+        assert [*recoveries(swarm).values()] == [best.version.step] and swarm.leader() == 1
+
+    run(program, 2, collapses=(29,))
+
+
+def test_weights_that_the_owner_took_back_are_not_restored():
+    async def program(swarm):
+        await reach(swarm, 22)
+        context = swarm.lives[0].context
+        revoked = {each.manifest.version.hash for each in swarm.chain()[5:]}
+        assert find_best(context.home.states).version.hash in revoked
+        swarm.scenario = replace(swarm.scenario, collapses=(6,))
+        context.rosters.go_on_from(swarm.chain()[5].manifest.parent_id, context.identity)
+        await asyncio.sleep(5)
+        assert await swarm.until(lambda: recoveries(swarm), 300, 1.0)
+        assert revoked.isdisjoint(each.manifest.version.hash for each in swarm.chain())
+
+    run(program, 1)
