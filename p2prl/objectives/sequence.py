@@ -32,7 +32,7 @@ from p2prl.objectives.objective import (
     token_mean,
     within_completion,
 )
-from p2prl.objectives.ppo import clipped, surrogate
+from p2prl.objectives.ppo import advantage_by, clipped, surrogate
 
 # Bounds a completion's log-weight in `vespo`, as in its authors' code.
 _VESPO_LIMIT = 20.0
@@ -100,6 +100,7 @@ def vespo(
     decay_positive: float = 3.0,
     power_negative: float = 3.0,
     decay_negative: float = 2.0,
+    scale: str = "group",
 ) -> Loss:
     """-(1/N) sum_i sg(phi(e^l)) A' sum_t p, phi(w) = w^power e^(decay (1 - w)), by the sign of A'; phi(1) = 1.
 
@@ -108,7 +109,7 @@ def vespo(
     """
     require_positive(power_positive=power_positive, decay_positive=decay_positive)
     require_positive(power_negative=power_negative, decay_negative=decay_negative)
-    advantage = normalised_advantage(batch)
+    advantage = advantage_by(scale, batch)
     log_weight = sequence_log_ratio(batch, logp).clamp(-_VESPO_LIMIT, _VESPO_LIMIT)
     favoured = advantage >= 0
     power = torch.where(favoured, power_positive, power_negative)

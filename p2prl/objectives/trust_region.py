@@ -13,7 +13,7 @@ from torch import Tensor
 from p2prl.errors import BatchError
 from p2prl.objectives.batch import RATIO_LIMIT, Batch, normalised_advantage, tail_moments, token_log_ratio, token_ratio
 from p2prl.objectives.objective import Loss, objective, require_one_of, require_positive, token_mean, token_share
-from p2prl.objectives.ppo import clip_metrics, clipped, surrogate
+from p2prl.objectives.ppo import advantage_by, clip_metrics, clipped, ratio_at, surrogate
 
 # r2vpo squares the ratio: e^20 squared is finite in float32, with room for sums.
 _SQUARED_LIMIT = 20.0
@@ -22,15 +22,23 @@ _MIN_PROBABILITY = 1e-30  # before its logarithm is taken; the same in float32 a
 
 
 @objective(per="token")
-def cispo(batch: Batch, logp: Tensor, *, clip_high: float = 0.28, clip_low: float | None = None) -> Loss:
+def cispo(
+    batch: Batch,
+    logp: Tensor,
+    *,
+    clip_high: float = 0.28,
+    clip_low: float | None = None,
+    level: str = "token",
+    scale: str = "group",
+) -> Loss:
     """-(1/N) sum_i sum_t sg(clip(r, 1 - clip_low, 1 + clip_high)) A' p: every token keeps a gradient.
 
     `clip_low` None: no lower bound, as the authors ran it. Source: MiniMax-M1, arXiv 2506.13585.
     """
     require_positive(clip_high=clip_high, clip_low=clip_low)
-    ratio = token_ratio(batch, logp.detach())
+    ratio = ratio_at(level, batch, logp.detach())
     weight = ratio.clamp(None if clip_low is None else 1 - clip_low, 1 + clip_high)
-    loss = -token_mean(batch, weight * normalised_advantage(batch)[:, None] * logp)
+    loss = -token_mean(batch, weight * advantage_by(scale, batch)[:, None] * logp)
     return loss, {"token_capped_fraction": token_share(batch, weight != ratio)}
 
 

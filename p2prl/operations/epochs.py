@@ -65,6 +65,25 @@ def count_steps(document: TOMLDocument) -> None:
     document.get("learner", {}).pop("counts_rows", None)
 
 
+def extend_decay(document: TOMLDocument, before: Recipe, given: Settings, label: str, reporter: Reporter) -> None:
+    """Let a rate that decayed until the run's end decay until its later end. Warn of any other steps at a rate of 0."""
+    learner = recipe_of(document, label).learner
+    if not learner.versions or 0 < learner.last_version <= learner.versions:
+        return
+    followed_the_end = learner.versions == before.learner.versions == before.learner.last_version
+    if followed_the_end and before.revision >= 4 and "learner.versions" not in given:
+        set_values(document, {"learner.versions": learner.last_version})
+        ending = (
+            "decays until the run's new end" if learner.last_version else "no longer decays, since the run has no end"
+        )
+        reporter.note(f"learner.versions = {learner.last_version}: the learning rate {ending}.")
+    else:
+        reporter.warn(
+            f"The learning rate decays to 0 at learner.versions = {learner.versions}, so later steps learn nothing. "
+            f"To train until the run ends, set learner.versions={learner.last_version}"
+        )
+
+
 def warn_if_epochs_change(before: Recipe, after: Recipe, reporter: Reporter) -> None:
     """Warn where a recipe keeps the end of its origin, but trains on another number of rows until then."""
     last_version = after.learner.last_version

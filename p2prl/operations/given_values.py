@@ -9,12 +9,12 @@ from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.epochs import count_steps, has_schedule
 from p2prl.operations.presets import shape_of
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe.rates import low_rate_warning
+from p2prl.recipe.rates import high_rate_warning, low_rate_warning
 from p2prl.runtime.paths import Home
 
 
 def keep_as_given(home: Home, document: TOMLDocument, given: Settings, label: str, reporter: Reporter) -> None:
-    """Adapt a document that has the `given` values, and warn of a rate that does not suit its adapter."""
+    """Adapt a document that has the `given` values, and warn of a rate that does not suit its model."""
     recipe = recipe_of(document, label)
     learner = recipe.learner
     is_open = learner.counts_rows and "learner.counts_rows" not in given
@@ -28,7 +28,7 @@ def keep_as_given(home: Home, document: TOMLDocument, given: Settings, label: st
             "learner.batch_growth = 1, so that no step exceeds your learning rate. To let the batch and the rate grow "
             f"when friends share the steps, set learner.batch_growth={learner.batch_growth}."
         )
-    if recipe.merges_with_residuals:
-        with contextlib.suppress(ConfigError):  # a model that is not here yet gets this warning from its node
-            if warning := low_rate_warning(recipe, shape_of(recipe.model.source, home).size):
-                reporter.warn(warning)
+    with contextlib.suppress(ConfigError):  # The model may not be here yet.
+        size = shape_of(recipe.model.source, home).size
+        if warning := low_rate_warning(recipe, size) or high_rate_warning(recipe, size):
+            reporter.warn(warning)

@@ -116,6 +116,8 @@ def fit(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit:
 
 def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit | None:
     for changes, is_rounded in TRAINING_MODES:
+        if "compute" in changes and recipe.revision >= 4:  # A card without bfloat16 then keeps float32.
+            changes = {**changes, "compute": "auto"}
         candidate = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
         for gpu in gpus:

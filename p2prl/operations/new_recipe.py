@@ -52,7 +52,7 @@ from p2prl.operations.stages import defaults_comment
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
 from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine, prefer_adapter
-from p2prl.operations.trl_config import Translation, translate
+from p2prl.operations.trl_config import Translation, names_weights, translate, weights_by_function
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
 from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
@@ -202,8 +202,24 @@ def _trl_settings(request: RecipeRequest, translation: Translation) -> Settings:
     return {key: value for key, value in translation.settings.items() if not key.startswith(overridden)}
 
 
+def _translate(request: RecipeRequest, last_version: int = 0) -> Translation:
+    revision = 3 if request.settings.get("revision") in (1, 2, 3) else recipes.REVISION
+    return translate(request.trl_config, last_version, request.settings.get("objective.name"), revision)
+
+
+def _given_weights(request: RecipeRequest, weights: dict[str, float]) -> dict[str, float]:
+    """Return the reward functions' weights as the settings or TRL's config change them."""
+    given = request.settings.get("reward.weights")
+    if isinstance(given, list) and len(given) == len(weights) and all(type(each) in (int, float) for each in given):
+        return dict(zip(weights, given, strict=True))
+    is_open = given is None and not request.reward_weights and "reward.weights" not in _translate(request).settings
+    if is_open and weights and names_weights(request.trl_config):
+        return weights_by_function(request.trl_config, [*weights])
+    return weights
+
+
 def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
-    translation = translate(request.trl_config, objective=request.settings.get("objective.name"))
+    translation = _translate(request)
     has_end = request.epochs is not None or "learner.last_version" in request.settings
     settings = {**_trl_settings(request, translation), **request.settings}
     return replace(request, settings=settings, epochs=request.epochs if has_end else translation.epochs)
@@ -212,16 +228,26 @@ def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
 def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter: Reporter) -> None:
     """Add what depends on the length of the run, and say what became of the config."""
     recipe = recipe_of(document, str(request.path))
-    translation = translate(request.trl_config, recipe.learner.last_version, request.settings.get("objective.name"))
+    translation = _translate(request, recipe.learner.last_version)
     settings = _trl_settings(request, translation)
-    early = translate(request.trl_config).settings
+    weights = dict(zip(recipe.reward.functions, recipe.reward.all_weights, strict=True))
+    if (given := _given_weights(request, weights)) != weights:  # The functions are those of the recipe that was copied.
+        settings = {**settings, "reward.functions": [*given], "reward.weights": [*given.values()]}
+    early = _translate(request).settings
     set_values(document, {key: value for key, value in settings.items() if key not in early})
     if settings.get("learner.versions"):
         count_steps(document)
     listed = ", ".join(f"{key}={value!s:.80}" for key, value in settings.items())
     reporter.note(f"TRL's config gives {listed}. The objective is {recipe.objective.name} (objective.name).")
+    if request.trl_config.get("use_peft") and "learner.lora.targets" not in {*settings, *request.settings}:
+        reporter.note(
+            "The adapter covers all linear layers. Without target_modules, peft would adapt fewer, usually q_proj and "
+            "v_proj. To choose them, set learner.lora.targets."
+        )
     if translation.left_out:
-        reporter.warn(translation.report)
+        reporter.warn("These settings of TRL are not applied:")
+    for line in translation.report:
+        reporter.note(line)
 
 
 def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Reporter) -> None:
@@ -355,6 +381,8 @@ def _task(
     tools = {}
     if request.has_code:
         reward, tools = read_code(request, request.name, reporter)
+        if reward is not None:
+            reward.weights = _given_weights(request, reward.weights)
     source = recall(home, origin.environment.name) if is_data else None
     kept = source.chosen_params(origin.environment) if source and not request.has_code else {}
     if names := sorted(kept.keys() - request.params.keys()):

@@ -9,6 +9,7 @@ from p2prl.errors import ConfigError
 from p2prl.operations.new_recipe import NewRecipe, RecipeRequest, check_free, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.trial import PROPOSED_KEYS
+from p2prl.operations.trl_config import names_weights, translate
 from p2prl.recipe import REVISION, Recipe
 from p2prl.runtime.paths import Home
 
@@ -27,6 +28,8 @@ def script_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> New
         if draft is not None and any(_has_founded(request, draft, run) for run in runs):
             made = new_recipe(home, older, reporter)
             reporter.warn(_advice(home, request, draft, current))
+            if mistakes := _mistranslated(request, draft, current):
+                reporter.warn(f"That release mistranslated TRL's config, so this swarm differs from it in {mistakes}.")
             return made
     return new_recipe(home, request, reporter)
 
@@ -42,6 +45,22 @@ def _advice(home: Home, request: RecipeRequest, kept: Recipe, current: Recipe | 
         "This recipe keeps the settings of an earlier release, so that its swarm goes on. A new recipe has better ones: "
         f"{'; '.join(better) or f'revision {REVISION}'}. {remedy}"
     )
+
+
+def _mistranslated(request: RecipeRequest, kept: Recipe, current: Recipe | None) -> str:
+    """Name the settings in which the kept recipe does not do what TRL's config says."""
+    config = request.trl_config
+    found = []
+    if names_weights(config) and (current is None or current.reward.all_weights != kept.reward.all_weights):
+        found.append("the order of the reward weights")
+    if "objective.name" in translate(config, objective=request.settings.get("objective.name")).settings and current:
+        loss = kept.objective
+        high = 0.28 if loss.name == "cispo" else loss.clip
+        implied = {"level": "token", "scale": "raw" if loss.name == "dr_grpo" else "group", "clip_high": high}
+        in_effect = implied | loss.options
+        if loss.name != current.objective.name or not current.objective.options.items() <= in_effect.items():
+            found.append("the loss, its clip or the scaling of advantages")
+    return " and in ".join(found)
 
 
 def _known_runs(home: Home, request: RecipeRequest) -> list[Recipe]:

@@ -32,7 +32,7 @@ from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.operations.consent import settle_consent
 from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
-from p2prl.operations.epochs import check_epochs, set_epochs, warn_if_epochs_change
+from p2prl.operations.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
 from p2prl.operations.given_values import keep_as_given
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.model_checks import require_room
@@ -98,6 +98,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     if request.epochs is not None:
         step = _first_step(versions_of(home, parent, parent_text), request, reporter)
         set_epochs(home.of(parent.swarm_id), document, request.epochs, reporter, step)
+    extend_decay(document, parent, request.settings, edited or "the edited recipe", reporter)
     draft = recipe_of(document, edited or "the edited recipe")
     if request.epochs is None:
         warn_if_epochs_change(parent, draft, reporter)

@@ -3,7 +3,8 @@
 import dataclasses
 import math
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,6 +12,7 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel, NonNegativeFloat, PositiveInt, ValidationError
 
 from p2prl.errors import ConfigError
+from p2prl.recipe import REVISION
 from p2prl.recipe.sections import ALL_LINEAR
 from p2prl.recipe.trl_settings import COUNTERPARTS
 from p2prl.runtime.toml_model import decode_toml, explain
@@ -23,6 +25,16 @@ _AS_THEY_ARE = (
 _OF_MODEL_CONFIG = {"lora_r": "r", "lora_target_modules": "target_modules", "lora_modules_to_save": "modules_to_save"}
 _OBJECTIVES = ("grpo", "dr_grpo", "dapo", "cispo", "vespo")
 _OURS_BY_DEFAULT = ("loss_type", "importance_sampling_level", "epsilon", "eval_strategy")
+_SELECTING_THE_LOSS = "loss_type importance_sampling_level epsilon epsilon_high"
+_SCALES = {"group": "group", "true": "group", "none": "raw", "false": "raw"}
+_VESPO_OPTIONS = {
+    "vespo_k_pos": "power_positive",
+    "vespo_lambda_pos": "decay_positive",
+    "vespo_k_neg": "power_negative",
+    "vespo_lambda_neg": "decay_negative",
+}
+_CISPO_CAP = 5.0
+_FILLERS = frozenset({"reward", "rewards", "func", "function", "fn", "get"})
 _DERIVED = "bf16 debug peft_type peft_version base_model_name_or_path".split()
 
 
@@ -62,13 +74,12 @@ class Translation(NamedTuple):
     left_out: list[str]
 
     @property
-    def report(self) -> str:
-        """The names without a counterpart, by their reason. Their values are not shown, since one may be a token."""
+    def report(self) -> list[str]:
+        """The names that are not applied, on one line for each reason. Values are not shown, since one may be a token."""
         names: dict[str, list[str]] = {}
         for name in self.left_out:
             names.setdefault(_ROWS[name].note if name in _ROWS else "", []).append(name)
-        lines = (f"  {', '.join(each)}: {note or 'p2prl has no such setting.'}" for note, each in names.items())
-        return "\n".join(["These settings of TRL are not applied:", *lines])
+        return [f"  {', '.join(each)}: {note or 'p2prl has no such setting.'}" for note, each in names.items()]
 
 
 def read_config(config: Any) -> dict[str, Any]:
@@ -111,7 +122,9 @@ def _read_object(config: Any) -> dict[str, Any]:
     return values
 
 
-def translate(config: Mapping[str, Any], last_version: int = 0, objective: object = None) -> Translation:
+def translate(
+    config: Mapping[str, Any], last_version: int = 0, objective: object = None, revision: int = REVISION
+) -> Translation:
     """`last_version`: the end of the run, of which warm-up and decay are shares; 0 while it is unknown. Pure.
 
     If the founder names another `objective` than the config's, the settings of the loss are left out.
@@ -160,10 +173,15 @@ def translate(config: Mapping[str, Any], last_version: int = 0, objective: objec
     elif given.eval_strategy == "steps":
         used.add("eval_strategy")
 
-    for names, key, value in _objective(given, objective):
+    if revision >= 4 and names_weights(config):  # `weights_by_function` applies them.
+        del settings["reward.weights"]
+        used.add("reward_funcs")
+    for names, key, value in _objective(config, given, objective) if revision >= 4 else _loss_of_0_7(given, objective):
         put(names, value, f"objective.{key}")
     if "objective.options.clip_high" not in settings:
         used.discard("epsilon_high")
+    if settings.get("objective.name") == "gspo" and given.loss_type != "grpo":
+        used.discard("loss_type")
 
     put("use_peft learning_rate", "lora" if given.use_peft else "full")  # a rate suits only one of them
     if given.use_peft:
@@ -177,12 +195,41 @@ def translate(config: Mapping[str, Any], last_version: int = 0, objective: objec
     return Translation(settings, epochs, [name for name in config if name not in used])
 
 
-def _objective(given: _Inputs, chosen: object) -> list[tuple[str, str, object]]:
-    """Return the names of TRL, the key of [objective] and the value for each setting of the loss."""
+def _objective(config: Mapping[str, Any], given: _Inputs, chosen: object) -> list[tuple[str, str, object]]:
+    """Return the names of TRL, the key of [objective] and the value for each setting of the loss.
+
+    A config that selects the loss gets all of TRL's effective values, since the defaults here are those of the papers.
+    """
+    name = (
+        "dapo" if given.loss_type == "bnpo" else given.loss_type
+    )  # They differ only across devices and micro-batches.
+    level = given.importance_sampling_level
+    high = given.epsilon_high or given.epsilon
+    if level == "sequence" and chosen == "gspo":
+        values = {"name": "gspo", "options.clip_low": given.epsilon, "options.clip_high": high}
+        return [(_SELECTING_THE_LOSS, key, value) for key, value in values.items()]
+    is_selected = chosen == name or (chosen is None and not config.keys().isdisjoint(_SELECTING_THE_LOSS.split()))
+    if name not in _OBJECTIVES or not is_selected:
+        return []
+    scale = _SCALES.get(str(config.get("scale_rewards", "group")).lower())
+    values: dict[str, object] = {"name": name, "options.scale": scale or "group"}
+    if name == "cispo":  # TRL's value is the highest ratio itself.
+        values |= {"options.level": level, "options.clip_high": (given.epsilon_high or _CISPO_CAP) - 1}
+    elif name != "vespo":
+        values |= {"options.level": level, "clip": given.epsilon, "options.clip_high": high}
+    names = _SELECTING_THE_LOSS + " scale_rewards" * bool(scale)
+    found = [(names, key, value) for key, value in values.items()]
+    if name == "vespo":
+        found += [(theirs, f"options.{ours}", config.get(theirs)) for theirs, ours in _VESPO_OPTIONS.items()]
+    return found
+
+
+def _loss_of_0_7(given: _Inputs, chosen: object) -> list[tuple[str, str, object]]:
+    """Like `_objective`, with the mistakes that are part of the swarm ids of earlier revisions."""
     name = "gspo" if given.importance_sampling_level == "sequence" else given.loss_type
     if name not in (*_OBJECTIVES, "gspo") or chosen not in (None, name):
         return []
-    found: list[tuple[str, str, object]] = [("loss_type importance_sampling_level epsilon epsilon_high", "name", name)]
+    found: list[tuple[str, str, object]] = [(_SELECTING_THE_LOSS, "name", name)]
     high = given.epsilon_high or given.epsilon
     if name == "gspo":
         found.append(("epsilon", "options.clip_low", given.epsilon))
@@ -192,3 +239,44 @@ def _objective(given: _Inputs, chosen: object) -> list[tuple[str, str, object]]:
     if name in ("dapo", "cispo"):  # for cispo, TRL's value is the highest ratio itself
         found.append(("epsilon_high", "options.clip_high", high - (name == "cispo")))
     return found
+
+
+def names_weights(config: Mapping[str, Any]) -> bool:
+    """Whether the config says which function each of its reward weights belongs to."""
+    return all(isinstance(config.get(key), list | tuple) and config[key] for key in ("reward_funcs", "reward_weights"))
+
+
+def weights_by_function(config: Mapping[str, Any], functions: Sequence[str]) -> dict[str, float]:
+    """Return the `functions` that the config's `reward_funcs` mean, with their weights. Raises ConfigError.
+
+    Scripts often look short names up in a table, such as "format" for format_reward, so names are compared by their words.
+    """
+    names = [str(name) for name in config["reward_funcs"]]
+    try:
+        weights = dict(zip(names, map(float, config["reward_weights"]), strict=True))
+    except (TypeError, ValueError):
+        raise ConfigError("TRL's config needs one number in reward_weights for each of its reward_funcs") from None
+    found: dict[str, float] = {}
+    for matches in (
+        lambda name, function: name.rpartition(".")[2] == function,
+        lambda name, function: _words(name) == _words(function),
+        lambda name, function: _words(name) < _words(function) or _words(function) < _words(name),
+    ):
+        for name in list(weights):
+            candidates = [function for function in functions if function not in found and matches(name, function)]
+            if len(candidates) == 1 and sum(matches(other, candidates[0]) for other in weights) == 1:
+                found[candidates[0]] = weights.pop(name)
+    others = [function for function in functions if function not in found]
+    if len(others) == len(weights) and len(set(weights.values())) == 1:  # Their order makes no difference.
+        found |= dict(zip(others, weights.values(), strict=True))
+    elif weights:
+        raise ConfigError(
+            f"TRL's reward_funcs has {', '.join(weights)}, and it is unclear which of the functions {', '.join(functions)} "
+            "that means. Write the functions' own names there, or give the weights in this order as an option"
+        )
+    return {function: found[function] for function in functions if function in found}
+
+
+def _words(name: str) -> set[str]:
+    words = set(re.findall(r"[^\W_]+", name.rpartition(".")[2].lower()))
+    return words - _FILLERS or words

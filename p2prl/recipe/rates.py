@@ -19,6 +19,7 @@ RATES: dict[str, Curve] = {
 MAX_STEP_KL = 0.01
 SCHEDULE_FREE_FACTOR = 4
 LOW_SHARE = 0.2  # of an adapter's usual rate. Rates for full training are a tenth of it or less.
+HIGH_MULTIPLE = 8.0  # A given rate of this many times the usual one gets a warning.
 SMALL = 135e6  # The parameters of the model on which most rates were measured.
 LARGE = 400e6  # A larger model is trained on GPUs.
 
@@ -50,6 +51,18 @@ def low_rate_warning(recipe: Recipe, num_parameters: int) -> str:
     return (
         f"This recipe trains a LoRA adapter, which will learn very slowly at a rate of {learner.learning_rate:g}. "
         f"If that rate was meant for full training, set learner.learning_rate={usual:g} instead."
+    )
+
+
+def high_rate_warning(recipe: Recipe, num_parameters: int) -> str:
+    """Return a warning if the rate looks like one for supervised training, and otherwise ""."""
+    rate = recipe.learner.learning_rate
+    usual = learning_rate(recipe, num_parameters)
+    if rate < HIGH_MULTIPLE * usual:
+        return ""
+    return (
+        f"The learning rate of {rate:g} is {rate / usual:.0f} times the usual {usual:g} for this model, so the run may "
+        "collapse. RL needs lower rates than supervised training. Leave the rate out to get one that adapts by itself."
     )
 
 

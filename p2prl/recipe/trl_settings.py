@@ -79,8 +79,8 @@ COUNTERPARTS = (
     Counterpart(
         "loss_type importance_sampling_level",
         "objective.name=dapo",
-        "Others are `grpo`, `dr_grpo`, `cispo`, `vespo`, and `gspo` for the sequence level. The default is made for the "
-        "stale rollouts of a swarm.",
+        "Others are `grpo`, `dr_grpo`, `cispo` and `vespo`. Add `objective.options.level=sequence` for that level. "
+        "The default is made for the stale rollouts of a swarm.",
     ),
     Counterpart(
         "epsilon",
@@ -90,10 +90,27 @@ COUNTERPARTS = (
     Counterpart(
         "epsilon_high",
         "objective.options.clip_high=0.28",
-        "It is an option of `dapo`, `gspo` and `cispo`. For `cispo`, subtract 1.",
+        "For `cispo`, subtract 1. `vespo` and the default objective have no clip.",
     ),
     Counterpart(
-        "scale_rewards", "", "The objective decides it: `grpo` and `dapo` scale by group, and `dr_grpo` does not."
+        "scale_rewards",
+        "objective.options.scale=raw",
+        "TRL's losses take `group`, or `raw` for none. There is no scaling by batch, since several learners share one.",
+    ),
+    Counterpart(
+        "entropy_coef use_adaptive_entropy entropy_target",
+        "objective.entropy_floor=0.5",
+        "Set `objective.entropy_floor`, below which tokens get a bonus of `objective.entropy_weight`.",
+    ),
+    Counterpart(
+        "load_in_4bit load_in_8bit bnb_4bit_quant_type use_bnb_nested_quant",
+        "",
+        "For a base model in 4 bits, append `#nf4` to the model's name.",
+    ),
+    Counterpart(
+        "resume_from_checkpoint",
+        "",
+        "Give a checkpoint's folder as `--model`. A node resumes its own run by itself.",
     ),
     Counterpart(
         "beta",
@@ -104,7 +121,7 @@ COUNTERPARTS = (
         "sync_ref_model", "", "The reference model stays version 0, since that is the one that every learner keeps."
     ),
     Counterpart("mask_truncated_completions", "objective.mask_truncated=true"),
-    Counterpart("reward_weights", "reward.weights=[1,0.5]"),
+    Counterpart("reward_weights", "reward.weights=[1,0.5]", "In a config, they belong to the names in `reward_funcs`."),
     Counterpart("eval_steps eval_strategy", "eval.every=50", "`eval.prompts=0` turns evaluation off."),
     Counterpart(
         "metric_for_best_model load_best_model_at_end",

@@ -80,7 +80,7 @@ class Train(msgspec.Struct, frozen=True, tag=True):
     the version and the deltas that the step asks for. `copied` is a former leader's checkpoint, to take the optimiser from.
     `is_summed`: the gradient is the sum of the `Add` requests before. `recovery_step` is as in `Follow`.
 
-    A step that undoes a collapse reports the batch's metrics as usual, but ends with the `restored` weights and a new optimiser.
+    A step that undoes a collapse reports the usual metrics, but ends with the `restored` weights and a new optimiser.
     """
 
     id: int

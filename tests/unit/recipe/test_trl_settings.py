@@ -1,5 +1,6 @@
 """Every counterpart of a TRL setting can be set as the manual shows it, and TRL's names get advice."""
 
+from dataclasses import replace
 from functools import reduce
 from operator import getitem
 
@@ -11,11 +12,14 @@ from p2prl.api.process import toml_value
 from p2prl.cli.recipe.env import parse_params
 from p2prl.errors import ConfigError
 from p2prl.operations.document import editable_copy, recipe_of, set_values
+from p2prl.operations.epochs import extend_decay
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.trl_config import read_config, translate
+from p2prl.operations.script_recipe import script_recipe
+from p2prl.operations.trl_config import read_config, translate, weights_by_function
 from p2prl.recipe.trl_settings import COUNTERPARTS
 from p2prl.runtime.paths import Home
+from p2prl.trainer.step_size import remaining_share
 
 
 def edited(settings, origin="addition"):
@@ -99,16 +103,16 @@ def test_a_yaml_file_is_translated_with_one_list_of_the_rest(tmp_path, encoding)
     assert (learner.learning_rate, learner.groups_per_step, recipe.sampling.temperature) == (5e-6, 5, 0.9)
     assert (learner.last_version, learner.versions, learner.warmup_steps, recipe.eval.prompts) == (8, 8, 2, 0)
     assert (learner.training, learner.lora.rank, learner.lora.alpha) == ("lora", 4, 64)
-    assert (recipe.objective.name, recipe.objective.options) == ("cispo", {"clip_high": 4})
-    assert all(name in said[-1] for name in ("top_p", "seed", "lora_dropout", "hub_token"))
-    assert "private" not in said[-1] and "warmup" not in said[-1]
+    assert (recipe.objective.name, recipe.objective.options["clip_high"]) == ("cispo", 4)
+    assert [line.split(":")[0].strip() for line in said[-4:]] == ["top_p", "seed", "lora_dropout", "hub_token"]
+    assert "private" not in "".join(said) and "\n" not in "".join(said)
 
 
 def test_the_clips_apply_if_the_founder_names_their_objective_and_are_listed_otherwise(tmp_path):
     config = {"epsilon": 0.1, "epsilon_high": 0.4}
     request = RecipeRequest(name="a", path=tmp_path / "a.toml", trl_config=config, settings={"objective.name": "dapo"})
     objective = new_recipe(Home.locate(tmp_path), request, Reporter()).recipe.objective
-    assert (objective.name, objective.clip, objective.options) == ("dapo", 0.1, {"clip_high": 0.4})
+    assert (objective.name, objective.clip, objective.options["clip_high"]) == ("dapo", 0.1, 0.4)
     assert translate(config, objective="cispo").left_out == list(config)
 
 
@@ -126,3 +130,74 @@ def test_the_objects_of_trl_and_peft_are_translated():
     assert (learner.lora.rank, learner.lora.alpha, learner.lora.targets) == (8, 8, ("q_proj", "v_proj"))
     assert {"lr_scheduler_type", "use_dora"} <= set(found.left_out) and "top_p" not in found.left_out
     assert "objective.name" not in found.settings
+
+
+def listening():
+    reporter = Reporter()
+    reporter.said = []
+    reporter.note = reporter.said.append
+    return reporter
+
+
+@pytest.mark.parametrize(
+    ("names", "wanted"),
+    [
+        (["format", "accuracy"], {"accuracy_reward": 2, "format_reward": 1}),
+        (["rewards.code_format_reward", "cosine"], {"code_format_reward": 1, "get_cosine_scaled_reward": 2}),
+        (["code_format", "format"], {"format_reward": 2, "code_format_reward": 1}),
+    ],
+)
+def test_reward_weights_belong_to_the_functions_that_the_config_names(names, wanted):
+    functions = ["accuracy_reward", "format_reward", "code_format_reward", "get_cosine_scaled_reward"]
+    assert weights_by_function({"reward_funcs": names, "reward_weights": [1, 2]}, functions) == wanted
+    with pytest.raises(ConfigError, match="unclear"):
+        weights_by_function({"reward_funcs": names, "reward_weights": [1, 2]}, ["first", "second"])
+
+
+@pytest.mark.slow
+def test_a_script_keeps_its_mistranslated_swarm_and_is_told(tmp_path):
+    code = "def {}_reward(completions, **columns):\n    return [0.0 for _ in completions]\n"
+    (tmp_path / "r.py").write_text(code.format("accuracy") + code.format("format"))
+    config = {
+        "reward_funcs": ["format", "accuracy"],
+        "reward_weights": [0.2, 2],
+        "importance_sampling_level": "sequence",
+    }
+    request = RecipeRequest(
+        name="a", path=tmp_path / "new.toml", environment="addition", reward=str(tmp_path / "r.py"), trl_config=config
+    )
+    home = Home.locate(tmp_path / "home")
+    told = listening()
+    assert new_recipe(home, request, told).recipe.reward.weights == (2, 0.2)
+    assert "accuracy_reward (weight 2)" in "".join(told.said) and "not applied" not in "".join(told.said)
+    old = new_recipe(home, replace(request, path=tmp_path / "old.toml", settings={"revision": 3}), told).recipe
+    assert (old.reward.weights, old.objective.name, old.objective.options) == ((0.2, 2), "gspo", {})
+    again = replace(request, path=tmp_path / "again.toml", replaces=tmp_path / "old.toml")
+    assert script_recipe(home, again, told).recipe.swarm_id == old.swarm_id
+    assert "reward weights" in told.said[-1] and "clip" in told.said[-1]
+
+
+@pytest.mark.parametrize(
+    ("config", "warns"), [({"learning_rate": 5e-2}, True), ({"learning_rate": 1e-3}, False), ({}, False)]
+)
+def test_a_rate_for_supervised_training_gets_a_warning(tmp_path, config, warns):
+    told = listening()
+    new_recipe(
+        Home.locate(tmp_path), RecipeRequest(name="a", path=tmp_path / "a", trl_config=config, is_draft=True), told
+    )
+    assert any("may collapse" in line for line in told.said) == warns
+
+
+@pytest.mark.parametrize(("revision", "end"), [(4, 24), (4, 0), (3, 24)])
+def test_a_decaying_run_that_is_made_longer_goes_on_learning(revision, end):
+    _, document = editable_copy(recipes.find("addition"))
+    set_values(
+        document, {"revision": revision} | translate({"max_steps": 4, "lr_scheduler_type": "linear"}, 4).settings
+    )
+    before = recipe_of(document, "before")
+    set_values(document, {"learner.last_version": end})
+    told = listening()
+    extend_decay(document, before, {}, "after", told)
+    if revision == 3:  # Its script must sign the same successor as ever, so it only gets advice.
+        set_values(document, parse_params(told.said[0].split()[-1:]))
+    assert remaining_share(23, recipe_of(document, "after").learner.versions) > 0

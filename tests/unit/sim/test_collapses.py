@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from p2prl.evaluation.best import find_best
+from p2prl.evaluation.best import find_best, find_kept
 from p2prl.evaluation.evaluator import Evaluator
 from p2prl.step_records import RESTORED_STEP
 from tests.sim import scores
@@ -109,17 +109,15 @@ def test_a_members_false_scores_cause_no_recovery():
         run(program, 2)
 
 
-def test_a_leader_that_joined_after_the_best_version_fetches_it():
+def test_a_leader_that_lacks_the_best_version_fetches_it():
     async def program(swarm):
-        await reach(swarm, 2)
-        await swarm.kill(1)
-        with mock.patch.object(swarm.lives[0].loops._recovery, "_suspicion", lambda: None):
+        with mock.patch.object(swarm.lives[0].loops._recovery, "_suspicion", return_value=None):
             await reach(swarm, 36)
-            swarm.start(1)
-            await reach(swarm, 44)
         best = find_best(swarm.lives[0].context.home.states)
+        for kept in find_kept(swarm.lives[1].context.home.states):
+            kept.path.unlink()
         await swarm.kill(0)
-        await reach(swarm, 60)
+        await reach(swarm, 52)
         assert not recoveries(swarm), "the base model is no substitute for the best version"
         swarm.start(0)
         assert await swarm.until(lambda: recoveries(swarm), 300, 1.0)
@@ -132,12 +130,13 @@ def test_weights_that_the_owner_took_back_are_not_restored():
     async def program(swarm):
         await reach(swarm, 22)
         context = swarm.lives[0].context
-        revoked = {each.manifest.version.hash for each in swarm.chain()[5:]}
-        assert find_best(context.home.states).version.hash in revoked
+        assert find_best(context.home.states).version.step > 5
+        scoring._by_weights.clear()
         swarm.scenario = replace(swarm.scenario, collapses=(6,))
         context.rosters.go_on_from(swarm.chain()[5].manifest.parent_id, context.identity)
         await asyncio.sleep(5)
         assert await swarm.until(lambda: recoveries(swarm), 300, 1.0)
-        assert revoked.isdisjoint(each.manifest.version.hash for each in swarm.chain())
+        assert max(recoveries(swarm).values()) <= 5
 
-    run(program, 1)
+    scoring = scores.Collapsing()
+    run(program, 1, scoring)
