@@ -223,7 +223,7 @@ class Rewards(Wire, frozen=True):
     """The rewards of a group in a swarm with reward code, whose workers send 0 for all. Signed by the leader that scored it.
 
     `values[c][f]` is what the recipe's function `f` gave completion `c`, and `totals[c]` that completion's reward.
-    `errors[c]` says why it got the mean of the others instead, or is "".
+    `errors[c]` says why it has no reward of its own, or is "".
     """
 
     group_id: Hash

@@ -95,6 +95,8 @@ async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bo
     environment = EnvironmentWithCode(recipe, home, log, settings.reward, has_consent=calls_reward)
     try:
         _, preview = await read_preview(environment, recipe, home)
+        if recipe.tools.agent:  # it writes its own prompts
+            preview = replace(preview, prompt="", too_long=())
         if not calls_reward:
             return FirstLook(preview, lacks_tools=recipe.has_tools)
         (prompt,) = await environment.prompts([0])

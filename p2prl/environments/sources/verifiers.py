@@ -214,6 +214,6 @@ def _task_needs(task: Any, plain: bool) -> str:
         "prepares or clears up a runtime": kind.setup is not Task.setup or kind.finalize is not Task.finalize,
         "has a model as judge": bool(task.config.judges),
         "has rewards that need a runtime": any(runtime and runtime.default is runtime.empty for runtime in runtimes),
-        "has no rewards": not rewards,
+        "has no rewards": not rewards and plain,  # an `Env` may record them itself
     }
     return next((what for what, needed in needs.items() if needed), "")

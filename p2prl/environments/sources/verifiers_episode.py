@@ -10,7 +10,7 @@ harness, so that there are no model server, sockets or processes.
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
+from typing import Any, NoReturn
 
 from mcp.server.mcpserver import MCPServer
 from pydantic import TypeAdapter
@@ -51,8 +51,8 @@ class ConversationEnded(Exception):
     """A stop ended the conversation."""
 
 
-async def replay(env: Any, task: Any, turns: Sequence[str]) -> tuple["Conversation", bool]:
-    """Return the conversation, and whether the model is asked for another completion."""
+async def replay(env: Any, task: Any, turns: Sequence[str | None]) -> tuple["Conversation", bool]:
+    """Return the conversation, and whether the model is asked for another completion. A turn of None stops it."""
     stubs: list[AgentStub] = []
 
     def make(name: str, config: Any) -> Any:
@@ -77,7 +77,8 @@ async def replay(env: Any, task: Any, turns: Sequence[str]) -> tuple["Conversati
 
 async def scored(env: Any, task: Any, turns: Sequence[str]) -> Any:
     """Return the conversation's trace with its rewards."""
-    conversation, needs_completion = await replay(env, task, turns)
+    # Without a hook, the environment's `run` records the reward, so it must get to its end even in an unfinished game.
+    conversation, needs_completion = await replay(env, task, turns if task.hooks("reward") else [*turns, None])
     if needs_completion:
         await conversation.close("max_turns")
     episode = Episode(
@@ -90,7 +91,7 @@ async def scored(env: Any, task: Any, turns: Sequence[str]) -> Any:
 class AgentStub:
     """Stands for the environment's one agent: its `run` calls `run(task)` or `interaction(task)`, once."""
 
-    def __init__(self, name: str, config: AgentConfig, turns: Sequence[str], shared: Sequence[Any]) -> None:
+    def __init__(self, name: str, config: AgentConfig, turns: Sequence[str | None], shared: Sequence[Any]) -> None:
         """`shared` are the tool servers of the whole task set."""
         self.name = name
         self.config = config
@@ -129,7 +130,7 @@ class Conversation:
     completion.
     """
 
-    def __init__(self, task: Any, remaining_turns: list[str], info: AgentInfo) -> None:
+    def __init__(self, task: Any, remaining_turns: list[str | None], info: AgentInfo) -> None:
         self.task = task
         self._remaining_turns = remaining_turns
         self._begun = False
@@ -234,7 +235,9 @@ class Conversation:
         if not self._remaining_turns:
             self.pending = turn.tail
             raise NeedsCompletion
-        message = parse_assistant_message(self._remaining_turns.pop(0), trace.num_turns, bool(self.tools))
+        if (text := self._remaining_turns.pop(0)) is None:
+            self._stop("max_turns")
+        message = parse_assistant_message(text, trace.num_turns, bool(self.tools))
         reason = "tool_calls" if message.tool_calls else "stop"
         response = Response(id=str(trace.num_turns), created=0, model="", message=message, finish_reason=reason)
         response, _, stopped = await session.rewrite_response(response)
@@ -246,7 +249,7 @@ class Conversation:
         self._messages.append(response.message)
         return response.message.tool_calls or []
 
-    def _stop(self, reason: str) -> None:
+    def _stop(self, reason: str) -> NoReturn:
         self.trace.stop(reason)
         raise ConversationEnded
 

@@ -388,3 +388,13 @@ def test_without_the_package_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None
         monkeypatch.setitem(sys.modules, name, None)
     with pytest.raises(ConfigError, match="p2prl --install verifiers"):
         load("doubles", {}, ())
+
+
+def test_an_environment_may_record_the_reward_itself_even_of_an_unfinished_game(write) -> None:
+    recording = 'player.trace.record_reward("game", 0.25 if reply.terminated else 1.0, 1.0)'
+    text = GUESSING.replace("@vf.reward", "").replace('assert player.trace.rewards["found"] is not None', recording)
+    write("p2prl_guess", text, prompt='"Guess."', max_turns="9", seats="", opening="")
+    made = load("p2prl_guess", {}, ())
+    assert made.respond(3, ["1"]) == "try higher"
+    assert made.reward(3, ["1", "3"])[1] == "game 1, short 0.5"
+    assert made.reward(3, ["1", "2"])[1] == "game 0.25, short 0.5"
