@@ -138,21 +138,50 @@ def merge(base: Tensor, pair: Pair, lora: Lora, transposed: bool = False) -> Ten
 
     It is on base's device, but for Apple's GPUs, which have no float64: there it is on the CPU.
     """
-    result = base.detach().to("cpu" if base.is_mps else base.device, torch.bfloat16, copy=True)
+    result = torch.empty(base.shape, dtype=torch.bfloat16, device="cpu" if base.is_mps else base.device)
+    _merge_blocks(result, base, pair, lora, transposed)
+    return result
+
+
+@torch.no_grad()
+def merge_into(weight: Tensor, base: Tensor, pair: Pair, lora: Lora, transposed: bool = False) -> None:
+    """Overwrite `weight` with the result of `merge`. A CPU does so in place, which spares it two copies."""
+    if weight.is_cpu and weight.dtype in (torch.bfloat16, torch.float32):
+        _merge_blocks(weight.detach(), base, pair, lora, transposed)
+    else:
+        weight.copy_(merge(base, pair, lora, transposed))
+
+
+def _merge_blocks(result: Tensor, base: Tensor, pair: Pair, lora: Lora, transposed: bool) -> None:
+    """Write into `result`, which is bf16 or float32. All blocks share their temporaries."""
+    base = base.detach().to(result.device, torch.bfloat16)
     a, b = (factor.detach().to(result.device, torch.bfloat16).double() for factor in pair)
     left, right = (a.t(), b.t()) if transposed else (b, a)
     block = min(_BLOCK, _CPU_BLOCK * torch.get_num_threads()) if result.is_cpu else _BLOCK
     height = max(1, block // max(1, result.shape[1]))
     right = right.contiguous()
+    if not lora.random_residuals:
+        for part, weights, rows in zip(result.split(height), base.split(height), left.split(height), strict=True):
+            part.copy_((rows @ right).mul_(lora.scale).add_(weights.double()).float().bfloat16())
+        return
     row_keys, column_keys = _residual_keys(result)
-    for part, rows, keys in zip(result.split(height), left.split(height), row_keys.split(height), strict=True):
-        if lora.random_residuals:
-            bits = part.double().addmm_(rows, right, alpha=lora.scale).float().view(torch.int32)
-            bits.add_((keys * column_keys).bitwise_and_(_LOW_BITS))
-            part.view(torch.int16).copy_(bits.bitwise_right_shift_(16))
+    low_bits, high_bits, shift = torch.tensor(
+        [_LOW_BITS, ~_LOW_BITS, 16], dtype=torch.int32
+    )  # Python's ints are slower.
+    exact = right.new_empty(result[:height].shape)
+    rounded = torch.empty_like(exact, dtype=torch.float32)
+    bits = rounded.view(torch.int32)
+    residuals = exact.view(torch.int32).view(2, *exact.shape)[0]
+    words = result.view(torch.int16 if result.dtype == torch.bfloat16 else torch.int32)
+    for part, weights, rows, keys in zip(*(each.split(height) for each in (words, base, left, row_keys)), strict=True):
+        if part.shape != exact.shape:
+            exact, rounded, bits, residuals = (each[: len(part)] for each in (exact, rounded, bits, residuals))
+        rounded.copy_(exact.copy_(weights).addmm_(rows, right, alpha=lora.scale))
+        bits.add_(torch.mul(keys, column_keys, out=residuals).bitwise_and_(low_bits))
+        if part.dtype == torch.int16:
+            part.copy_(bits.bitwise_right_shift_(shift))
         else:
-            part.copy_((rows @ right).mul_(lora.scale).add_(part.double()).float())
-    return result
+            torch.bitwise_and(bits, high_bits, out=part)
 
 
 def _residual_keys(matrix: Tensor) -> tuple[Tensor, Tensor]:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from p2prl.engines import WIDE
 from p2prl.errors import BadRecord
-from p2prl.models.lora import find_targets, is_adapter_file, merge, read_pairs
+from p2prl.models.lora import find_targets, is_adapter_file, merge, merge_into, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.quantised import QuantisedWeight, quantise_layers
 from p2prl.models.tensors import copy_weight, load_into, map_state
@@ -112,5 +112,7 @@ class ModuleWeights:
                     copy_weight(weight, self._bases[name])
         for name, target in self._targets.items():
             base = self._bases[name].to(self.device)
-            merged = merge(base, pairs[name], self._lora, target.transposed)
-            (converted.get(name) or target.weight).copy_(merged)
+            if name in converted:
+                converted[name].copy_(merge(base, pairs[name], self._lora, target.transposed))
+            else:
+                merge_into(target.weight, base, pairs[name], self._lora, target.transposed)

@@ -47,7 +47,7 @@ from p2prl.rollout.engine import (
 )
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
-from p2prl.rollout.packed_weights import SHORT_TOKENS
+from p2prl.rollout.packed_weights import MIN_PACKED_TOKENS, SHORT_TOKENS
 from p2prl.runtime.accelerator import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
@@ -101,6 +101,7 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
         is_probed=files.folder is not None,
         may_compile=setup.compiles,
         has_short_completions=setup.max_new_tokens <= SHORT_TOKENS,
+        may_pack_weights=setup.max_new_tokens >= MIN_PACKED_TOKENS,
     )
 
 
@@ -117,6 +118,7 @@ class TransformersEngine(Engine):
         is_probed: bool = False,
         may_compile: bool = True,
         has_short_completions: bool = False,
+        may_pack_weights: bool = True,
     ) -> None:
         """Only an engine that `is_probed` before its first request compiles its step or packs its weights."""
         self._weights = weights
@@ -147,7 +149,7 @@ class TransformersEngine(Engine):
         self._shortcuts = Shortcuts(
             slots=slots,
             compiles=is_probed and slots and may_compile and can_capture(self._module, self._device),
-            packs=is_probed and slots and weights.pack(is_short=has_short_completions),
+            packs=is_probed and slots and may_pack_weights and weights.pack(is_short=has_short_completions),
         )
         self._compiled = CompiledStep(self._module) if self._shortcuts.compiles else None
         self._is_probing = False

@@ -20,11 +20,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
+from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, merge_into, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.quantised import NF4, QuantisedWeight
 from p2prl.trainer.model.layers import needs_weight_grad, upcast_weight
-from p2prl.trainer.parallel.ranks import copy_into
+from p2prl.trainer.parallel.ranks import copy_into, is_sharded
 
 
 @dataclass
@@ -49,8 +49,13 @@ class Adapter:
     @torch.no_grad()
     def update(self) -> None:
         """Merge the update into the layer's weight. With a quantised base, there is no such weight."""
-        if not isinstance(self.base, QuantisedWeight):
-            copy_into(self.target.weight, self.merged())
+        if isinstance(self.base, QuantisedWeight):
+            return
+        weight = self.target.weight
+        if is_sharded(weight):
+            copy_into(weight, self.merged())
+        else:
+            merge_into(weight, self.base.to(self.a.device), (self.a, self.b), self.lora, self.target.transposed)
 
     @torch.no_grad()
     def reset(self, source: torch.Generator) -> None:

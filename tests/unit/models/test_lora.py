@@ -10,7 +10,7 @@ from torch import nn
 
 from p2prl.core.lineage import incompatibility
 from p2prl.errors import BadRecord, ConfigError
-from p2prl.models.lora import Target, find_targets, is_adapter_file, merge, read_pairs
+from p2prl.models.lora import Target, find_targets, is_adapter_file, merge, merge_into, read_pairs
 from p2prl.models.lora_rule import Lora, lora_of
 from p2prl.models.tensors import write_state, write_tensors
 from p2prl.recipe import find
@@ -180,3 +180,14 @@ def test_a_shared_weight_is_refused() -> None:
         find_targets(gpt2, ("c_attn", "lm_head"))
     with pytest.raises(ConfigError, match="no linear layer named 'q_proj'"):
         find_targets(gpt2, ("c_attn", "q_proj"))
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+@pytest.mark.parametrize("has_residuals", [False, True])
+def test_merging_in_place_gives_the_same_bits(dtype, has_residuals) -> None:
+    source = torch.Generator().manual_seed(0)
+    base, a, b = (torch.randn(shape, generator=source) for shape in ((333, 257), (4, 257), (333, 4)))
+    rule = Lora(4, 0.01, (), has_residuals)
+    weight = torch.nn.Parameter(torch.zeros(257, 333, dtype=dtype).t())
+    merge_into(weight, base, (a, b), rule)
+    assert torch.equal(weight, merge(base, (a, b), rule).to(dtype))
