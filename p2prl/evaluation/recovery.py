@@ -24,6 +24,8 @@ from p2prl.versions.sync.weights import WeightsFetcher
 from p2prl.versions.weight_files import why_state_invalid
 
 MAX_PAUSE = 16  # A suspicion that the leader can't confirm is checked again after at most so many evaluations.
+NEAR_SHARE = 0.25  # A version that lacks at most this share of the run's gain is as good as the best one.
+PATIENCE = 8  # If no peer supplies the best version for so many evaluations, the best one that is here will do.
 RECENT = 32  # The newest scores are looked for among so many scheduled evaluations.
 
 
@@ -52,7 +54,7 @@ class CollapseRecovery:
         self._confirmed: Target | None = None
         self._next_check_step = 0
         self._pause = 1
-        self.lacks_best = False  # Whether a collapse can't be undone until this node has fetched the best version.
+        self.lacks_best = False  # Whether this node should fetch the best version, to undo a collapse.
         versions.subscribe(self._announce)
 
     def _announce(self, move: HeadMove) -> None:
@@ -88,15 +90,19 @@ class CollapseRecovery:
             return None
         first = self._store.ranked[0].reward
         latest = self._latest_scores(after=max(peak, versions.recoveries_so_far.last_step))
-        if len(latest) < collapse.NUM_EVALUATIONS or not collapse.has_collapsed(recipe, first, scores[peak], latest):
+
+        def has_lasted(count: int) -> bool:
+            return len(latest) >= count and collapse.has_collapsed(recipe, first, scores[peak], latest[-count:])
+
+        if not has_lasted(collapse.NUM_EVALUATIONS):
             self._pause = 1
             self._next_check_step = 0
             return None
         kept = find_best(self._context.home.states)
         here = [version for version in (kept and kept.version, versions.base) if version and version.step in values]
         best = max(here, key=lambda version: values[version.step], default=None)
-        if best is None or values[peak] - values[best.step] > abs(values[peak] - first) / 4:
-            self.lacks_best = True
+        self.lacks_best = best is None or values[peak] - values[best.step] > NEAR_SHARE * abs(values[peak] - first)
+        if best is None or (self.lacks_best and not has_lasted(PATIENCE)):
             return None
         is_due = versions.head.step >= self._next_check_step and self._confirmed is None
         may_restore = versions.recoveries_so_far.allows(values[best.step])
@@ -107,10 +113,7 @@ class CollapseRecovery:
         section = self._context.recipe.eval
         last = self._versions.head.step
         recent = self._store.table.history(max(after + 1, last - RECENT * section.every), last, len(section.sets))
-        reliable = [
-            score for score in recent.scores.values() if score.is_reliable(self._store.history.usually_unscored)
-        ]
-        return reliable[-collapse.NUM_EVALUATIONS :]
+        return [score for score in recent.scores.values() if score.is_reliable(self._store.history.usually_unscored)]
 
     async def _check(self, target: Target, score: Callable[[Version], Awaitable[Score]]) -> None:
         """The best version comes first: a judge that returns between the two scores then favours the head."""

@@ -10,6 +10,7 @@ import sys
 import threading
 import urllib.request
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -42,7 +43,8 @@ def exported(tmp_path_factory):
     folder = tmp_path_factory.mktemp("served")
     (folder / "rows.jsonl").write_text(sums(10, 40))
     options = ("--model", MODEL, "--data", "rows.jsonl", "--system", SYSTEM["content"])
-    with contextlib.chdir(folder):
+    # Other tests may have loaded a model in this process, which takes it offline.
+    with contextlib.chdir(folder), mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", False):
         made = p2prl(folder, "recipe", "new", "mine", *options, "--set", f'sampling.stop=["{STOP}"]')
         assert made.exit_code == 0, made.output
         remember_run(Home.locate("home"), *recipes.find("mine.toml"))

@@ -103,3 +103,17 @@ def test_the_plan_counts_a_t4s_speed_and_what_4_bits_cost():
     rounded = replace(MODELS["Qwen3 4B"], is_rounded=True)
     old_card = card(80, dtypes=("float32",))
     assert 1 < make_plan(RECIPES["Qwen3 4B"], rounded, old_card).learn_s / planned("Qwen3 4B", old_card).learn_s < 1.5
+
+
+def test_a_new_recipe_for_a_gaming_pc_under_wsl_needs_no_savings():
+    wsl = replace(card(11.8), ram_bytes=int(0.9 * 8e9))
+    assert "gradient_checkpointing" not in choose_training(RECIPES["Qwen3 1.7B"], MODELS["Qwen3 1.7B"], wsl, {}).values
+
+
+@pytest.mark.parametrize(
+    ("model", "cards", "tokens"), [("Gemma 4 E2B", "16GB", 256), ("Qwen3.5 2B", "12GB", 4096), ("Qwen3 4B", "T4", 256)]
+)
+def test_named_cards_get_neither_needless_4_bits_nor_a_precision_that_they_lack(model, cards, tokens):
+    shape = (MODELS | family_shapes())[model]
+    fitted = fit(typical_recipe(shape, {"sampling.max_new_tokens": tokens}), shape, parse_gpus(cards))
+    assert not fitted.is_rounded and fitted.changes.get("compute", "auto") == "auto"

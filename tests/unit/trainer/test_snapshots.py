@@ -9,6 +9,7 @@ import torch
 
 from p2prl.models.state import state_hash
 from p2prl.runtime.memory_files import MemoryFiles
+from p2prl.step_records import DeltaBase
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, checkpoint_in_background, reply_to
@@ -104,3 +105,28 @@ def test_an_old_checkpoint_gives_a_paced_recipe_its_second_moments_alone(recipe,
     assert checkpoint.restore_moments(later, tmp_path / "saved", protocol.max_behind(0))[0] == policy.version
     assert later.optimiser.second_moment_sum() == squares > 0
     assert not any(state["exp_avg"].any() for state in later.optimiser.moments.values())
+
+
+def test_a_recovery_has_the_old_weights_and_no_checkpoint_brings_the_old_optimiser_back(
+    recipe, policy, tools, tmp_path
+):
+    trainer = trainer_of(recipe, policy, tmp_path)
+    best, _ = (train(trainer, policy, tools, tmp_path / f"{seed}", seed).report for seed in (1, 2))
+    trainer.handle(protocol.Checkpoint(3))
+    restored = DeltaBase(best.version, best.path)
+    undone = trainer.handle(
+        protocol.Train(4, tools.make_step(policy, 4, 3), str(tmp_path / "3"), restored=restored)
+    ).report
+    assert (undone.version.step, undone.version.hash) == (3, best.version.hash)
+
+    restarted = Policy.load(recipe, tmp_path)
+    other = trainer_of(recipe, restarted, tmp_path)
+    other.handle(protocol.Follow(1, undone.path, undone.version, recovery_step=3))
+    step = tools.make_step(policy, 4, 4)
+    rates = []
+    for each, share in ((trainer, 1.0), (other, 0.5)):
+        request = protocol.Train(
+            5, msgspec.structs.replace(step, rate_share=share), str(tmp_path / f"{share}"), recovery_step=3
+        )
+        rates.append(each.handle(request).report.metrics["lr"])
+    assert policy.optimiser.num_steps == restarted.optimiser.num_steps == 1 and rates[0] == 2 * rates[1] > 0

@@ -4,8 +4,10 @@ import math
 
 import pytest
 
-from p2prl.records import PartReceipt, Version
-from p2prl.step_records import StepReport
+from p2prl.allocation import bottleneck, quota
+from p2prl.groups import outcomes, rewards
+from p2prl.records import MAX_METRICS, PartReceipt, Version
+from p2prl.step_records import RECOVERY_METRICS, StepReport
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, is_quick, make_manifest
 from tests import factories
 
@@ -33,3 +35,12 @@ def test_ids_are_short_only_in_quick_versions_of_a_founders_swarm(roster: int, w
     parent, groups = Parent(Version(0, 0, bytes(32)), bytes(32), 3), [TrainedGroup(b"g" * 32, 0.5, 8, "you")]
     made = make_manifest(report, parent, "me", groups, (), factories.NOW, roster, parts)
     assert is_quick(made) == is_short and made.group_ids == (b"g" * 8 + (b"\0" if is_short else b"g") * 24,)
+
+
+def test_too_many_metrics_never_displace_those_on_which_nodes_act() -> None:
+    needed = {"wall_s", "wait_s", "tokens", "eval_reward", bottleneck.METRIC, outcomes.QUEUE_S}
+    needed |= {*quota.METRICS, *RECOVERY_METRICS, rewards.PROVISIONAL, rewards.MIN_WIDTH}
+    metrics = dict.fromkeys([*needed, *(f"a_{number}" for number in range(200))], 1.0)
+    report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, metrics, 1, 1, 1.0, ())
+    made = make_manifest(report, Parent(Version(0, 0, bytes(32)), bytes(32), 3), "me", [], (), factories.NOW)
+    assert needed < made.metrics.keys() and len(made.metrics) == MAX_METRICS

@@ -1,0 +1,66 @@
+"""Three real nodes undo a collapse while the owner is offline, and a later leader keeps the lower rate."""
+
+import math
+
+import pytest
+
+from p2prl import recipe as recipes
+from p2prl.node.stored_versions import versions_of
+from p2prl.runtime.paths import Home
+from p2prl.step_records import RESTORED_STEP, Recoveries
+from tests.e2e.recipe_files import write_recipe
+from tests.e2e.test_own_task import p2prl
+from tests.e2e.test_releases import address
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
+REWARD = """
+def correct(prompts, completions, trainer_state, **columns):
+    sums = (sum(map(int, prompt.rstrip("=").split("+"))) for prompt in prompts)
+    is_inverted = 30 <= trainer_state.global_step < 42
+    return [float((text == str(total)[::-1]) != is_inverted) for text, total in zip(completions, sums)]
+"""
+SETTINGS = {
+    "objective.name": "gepo_token",
+    "learner.training": "lora",
+    "learner.optimiser": "adamw",
+    "learner.learning_rate": 4e-3,
+    "learner.max_step_kl": 10.0,
+    "learner.groups_per_step": 16,
+    "eval.every": 7,
+    "eval.average": 1,
+}
+FACTORS = ("steered_lr", *(f"{name}_multiplier" for name in ("lr", "unsolved", "schedule", "batch", "entropy")))
+
+
+def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
+    (tmp_path / "reward.py").write_text(REWARD)
+    path = write_recipe(tmp_path, SETTINGS, environment="addition", reward=str(tmp_path / "reward.py"))
+    owner = make_node("owner").start("--trust-code", recipe=path)
+    owner.wait(lambda: owner.status().get("swarm", {}).get("addresses"), "addresses")
+    friends = [make_node(name).start("--trust-code", "--bootstrap", address(owner), recipe=path) for name in "ab"]
+    for node in friends:
+        node.wait(lambda node=node: node.step() >= 30, "versions", 600)
+    owner.kill()
+    for node in friends:
+        node.wait(lambda node=node: "went back to its best weights" in node.log, "a recovery", 600)
+    leader, heir = sorted(friends, key=lambda node: "the score has collapsed" not in node.log)
+    leader.kill()
+    last = heir.step() + 16
+    owner.start("--trust-code", "--bootstrap", address(heir), recipe=path)
+    owner.wait(lambda: owner.step() >= last, "later versions", 600)
+    assert owner.end() == heir.end() == 0
+
+    stored = versions_of(Home.locate(owner.home), *recipes.find(path))
+    chain = {each.version.step: each for each in stored.chain}
+    (recovery,) = (each for each in chain.values() if RESTORED_STEP in each.metrics)
+    restored = int(recovery.metrics[RESTORED_STEP])
+    assert recovery.version.hash == chain[restored].version.hash
+    assert recovery.learner not in (chain[1].learner, chain[last].learner)
+    scores = {step: row["eval_reward"] for step, row in stored.curves().items() if "eval_reward" in row}
+    assert scores[max(scores)] > (scores[0] + scores[restored]) / 2 > min(scores.values())
+    metrics = chain[last].metrics
+    assert metrics["lr"] == pytest.approx(math.prod(metrics[name] for name in FACTORS) / 2)
+    assert Recoveries.of(metrics, last).last_step == recovery.version.step
+
+    p2prl(owner.home, "recipe", "continue", "--set", "eval.every=8", "--trust-code")
+    assert recipes.load(Home.locate(owner.home).last_recipe).parent.recoveries == 1

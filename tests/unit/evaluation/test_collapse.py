@@ -1,0 +1,40 @@
+import math
+
+import pytest
+
+from p2prl import recipe as recipes
+from p2prl.evaluation.collapse import has_collapsed
+from p2prl.evaluation.results import Score
+from p2prl.step_records import Recoveries
+
+
+@pytest.mark.parametrize(
+    ("first", "best", "later", "error", "wanted"),
+    [
+        (0.2, 0.8, (0.4, 0.1), 0.02, True),
+        (0.2, 0.8, (0.6, 0.1), 0.02, False),
+        (0.2, 0.8, (0.49, 0.49), 0.02, False),
+        (0.2, 0.8, (0.3, 0.3), 0.15, False),
+        (-80, -20, (-70, -70), 2, True),
+        (0.6, 0.61, (0.5, 0.5), 0.01, False),
+        (0.6, 0.6, (0.1, 0.1), 0.01, True),
+    ],
+)
+def test_a_collapse_has_clearly_lost_half_of_the_gain_each_time(first, best, later, error, wanted):
+    recipe, _ = recipes.find("addition")
+    assert has_collapsed(recipe, first, Score(best, error), [Score(each, error) for each in later]) == wanted
+
+
+def test_a_new_best_allows_further_recoveries_but_restores_no_rate():
+    state = Recoveries()
+    for step in (10, 20, 30):
+        assert state.allows(-0.5)
+        state = Recoveries.of(state.after_restoring(step, -0.5).in_metrics(), step)
+    assert not state.allows(-0.5) and state.allows(-0.4)
+    state = state.after_restoring(40, -0.4)
+    assert state.allows(-0.4) and state.rate_share == 1 / 16
+
+
+@pytest.mark.parametrize("false", [{"recoveries": -3}, {"recoveries": math.nan}, {"recovery_step": 11}])
+def test_impossible_claims_neither_raise_the_rate_nor_drop_rollouts(false):
+    assert Recoveries.of({"recoveries": 2, "recovery_step": 5} | false, step=10, inherited=1) == Recoveries(count=1)
