@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from p2prl.errors import ConfigError, NoDaemon, P2prlError
     from p2prl.founder_code.agents.endpoint import Endpoint
     from p2prl.operations.results import Difference, Evaluation, Export, Successor
+    from p2prl.telemetry.report import Finding, Report
     from p2prl.telemetry.status import RunRow, Status
 
 __version__ = "0.8.0"
@@ -67,6 +68,7 @@ _EXPORTED = {  # imported at their first use, so that child processes and quick 
     "p2prl.errors": ("ConfigError", "NoDaemon", "P2prlError"),
     "p2prl.founder_code.agents.endpoint": ("Endpoint",),
     "p2prl.operations.results": ("Difference", "Evaluation", "Export", "Successor"),
+    "p2prl.telemetry.report": ("Finding", "Report"),
     "p2prl.telemetry.status": ("RunRow", "Status"),
 }
 __all__ = [
@@ -75,9 +77,11 @@ __all__ = [
     "Endpoint",
     "Evaluation",
     "Export",
+    "Finding",
     "NoDaemon",
     "Node",
     "P2prlError",
+    "Report",
     "RunRow",
     "Status",
     "Successor",

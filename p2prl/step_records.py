@@ -20,6 +20,7 @@ REWARD_HIGH = "reward_high"
 REWARD_OUTLIERS = "reward_outliers"  # how many rewards were clipped
 FUNCTION_REWARD = "reward/"
 FUNCTION_EVAL = "eval_reward/"  # likewise, on held-out prompts
+SYMPTOM = "sampled_"  # This prefix marks the metrics of `evaluation/symptoms.py`.
 VARYING_FUNCTIONS = "varying_functions"  # bit N is set if the recipe's reward function N varied within some group
 STEERED_RATE = "steered_lr"  # a metric in swarms with `max_step_kl`: the learning rate before all factors
 REWARD_REACH = (

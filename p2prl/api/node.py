@@ -19,11 +19,13 @@ import psutil
 from p2prl.api.client import Daemon
 from p2prl.api.failure import read_failure
 from p2prl.api.process import call, environment, toml_value
+from p2prl.environments.display import TrainedSample
 from p2prl.errors import ConfigError, HomeLocked, NoDaemon, P2prlError
 from p2prl.operations.results import Evaluation, Export, Successor
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
 from p2prl.telemetry.progress import best_text, held_out_text, progress_text
+from p2prl.telemetry.report import Report
 from p2prl.telemetry.status import PeerRow, RunRow, Status
 
 POLL_S = 0.25
@@ -38,7 +40,7 @@ class Node:
     It stays with its run when the home starts another. `run` is a name, an id or a recipe file; without it, `Node(home)`
     always means the run that the home ran last.
 
-    `evaluate`, `export` and `continue_with` read the home's files, so they also work after `stop`, and on `Node(home)`.
+    `report`, `answers`, `evaluate`, `export` and `continue_with` read the home's files, so they need no running node.
     Leaving a `with` block stops a node that `start` began; otherwise it outlives the script.
     """
 
@@ -81,6 +83,23 @@ class Node:
         from p2prl.node.stored_versions import read_versions
 
         return [{"step": step, **values} for step, values in read_versions(self.home, self._run).curves().items()]
+
+    def report(self) -> Report:
+        """Return what `p2prl report` shows: whether the run has improved, its best version, and what went wrong."""
+        from p2prl.operations.reading import read_report
+
+        return read_report(self.home, self._run)
+
+    def answers(
+        self, version: int | None = None, *, beside: int | None = None, order: str = "newest", count: int = 4
+    ) -> list[TrainedSample]:
+        """Return groups of completions that this home has kept, as `p2prl answers` does. `order` may be best or worst."""
+        from p2prl.operations.reading import AnswersRequest, stored_answers
+
+        request = AnswersRequest(
+            run=self._run, order=order, step=_step(version), beside=_step(beside), limit=int(count)
+        )
+        return list(call(stored_answers, self.home, request).groups)
 
     def wait_for_version(self, version: int, *, timeout_s: float | None = None, progress: bool = True) -> Status:
         """Wait until the swarm has trained so many steps. Raises TimeoutError, or the error that ended the node.

@@ -45,6 +45,7 @@ SUMMARIES = {
         "doctor": "Find problems on this machine and say how to fix them.",
     },
     "Models and tasks": {
+        "report": "Say whether a run has improved, and what went wrong.",
         "answers": "Read the completions that the model was trained on.",
         "generate": "Let a model attempt some tasks, without a swarm.",
         "eval": "Score a model on the whole test set, or compare two.",
@@ -69,6 +70,7 @@ COMMANDS = {
     "demo": "p2prl.cli.demo.command:demo",
     "swarms": "p2prl.cli.swarm.swarms:swarms",
     "run": "p2prl.cli.node.run:run",
+    "report": "p2prl.cli.model.report:report",
     "runs": "p2prl.cli.model.runs:runs",
     "invite": "p2prl.cli.swarm.invite:invite",
     "swarm": "p2prl.cli.swarm.commands:swarm",

@@ -123,6 +123,10 @@ class EnvironmentClient:
         """Decode a completion's alternating policy and environment turns. Policy turns are cut as the grader sees them."""
         return (await self._request(parts=tuple(parts))).texts
 
+    async def references(self, indices: Sequence[int]) -> tuple[str, ...]:
+        replies = [await self._request(references=batch) for batch in _batches(indices)]
+        return tuple(text for reply in replies for text in reply.texts)
+
     async def verbatim(self, token_ids: tuple[int, ...]) -> str:
         return (await self._request(verbatim=(token_ids,))).texts[0]
 

@@ -105,6 +105,10 @@ class Texts(Protocol):
     async def texts(self, parts: Sequence[tuple[int, ...]]) -> tuple[str, ...]: ...
 
 
+class PromptTexts(Texts, Protocol):
+    async def prompts(self, indices: Sequence[int]) -> tuple[Prompt, ...]: ...
+
+
 async def decode_completions(
     environment: Texts, trajectories: Sequence[Trajectory], versions: Sequence[Version] = ()
 ) -> tuple[DecodedCompletion, ...]:

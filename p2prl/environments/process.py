@@ -111,7 +111,11 @@ def handle(scorer: Scorer, request: Request) -> Result | Failed:
             results=tuple(results),
             given=(*replies, *map(scorer.encode_results, request.to_encode)),
             read=tuple(map(scorer.read_turn, request.to_read)),
-            texts=(*scorer.texts(request.parts), *map(scorer.verbatim, request.verbatim)),
+            texts=(
+                *scorer.texts(request.parts),
+                *map(scorer.verbatim, request.verbatim),
+                *map(scorer.reference, request.references),
+            ),
             reward_inputs=tuple(map(scorer.reward_input, request.to_score)),
             preview=request.preview and scorer.preview(*request.preview),
         )

@@ -40,6 +40,7 @@ from p2prl.models.tool_messages import split_tools, uses_tools
 from p2prl.records import Prompt
 
 MAX_DETAIL_CHARACTERS = 256
+MAX_REFERENCE_CHARACTERS = 2000
 MAX_PREVIEWED = 2000
 CHARACTERS_A_TOKEN = 32  # on average, at most: a reply with more characters than that is not even encoded
 MAX_SLOW_COMPLETIONS = 2  # of one group; the others are not scored, here and at the group's worker
@@ -160,6 +161,14 @@ class Scorer:
             reference=_clean(next(iter(self._environment.references(0)), "")),
             too_long=tuple(warnings),
         )
+
+    def reference(self, index: int) -> str:
+        """Return a prompt's reference answer, or "" if it has none or one for each of several turns."""
+        try:
+            references = self._environment.references(index)
+        except RewardFailed:
+            return ""
+        return _clean(str(references[0])).strip()[:MAX_REFERENCE_CHARACTERS] if len(references) == 1 else ""
 
     def reward_input(self, item: ScoringItem) -> RewardInput:
         messages, tools = split_tools(with_preamble(self._prompts.preamble, self._messages(item.index)))

@@ -22,6 +22,7 @@ from p2prl.versions.chain.credit import Credit
 
 MAX_SCORES = 64  # in the even sample from which a node judges its run
 NUM_HIGHEST = 4  # The highest score may not count, if its evaluation lost many completions.
+NUM_NEWEST = 4
 BATCH_ROWS = 512
 ALL_STEPS = 2**62
 Query = Callable[[str, Sequence[Any]], list[tuple]]
@@ -115,7 +116,11 @@ class CurveTable:
             return set(newest)
         sql = f"SELECT ({scored} value ORDER BY step LIMIT 1) FROM json_each(?4)"
         spread = self._query(sql, (*values, json.dumps([*spread_steps(first, newest[0], most)])))
-        return {newest[0], *(step for (step,) in spread), *(row.step for row in self.highest(first, last, source))}
+        return {
+            *newest[:NUM_NEWEST],
+            *(step for (step,) in spread),
+            *(row.step for row in self.highest(first, last, source)),
+        }
 
     def highest(self, first: int, last: int, source: Source) -> list[CurveRow]:
         """Return the rows with the highest scores from `source`, the best first."""

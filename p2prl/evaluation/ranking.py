@@ -1,4 +1,4 @@
-"""Compares the versions of a run by their held-out scores: the best one, a collapse, a plateau. Pure.
+"""Compares the versions of a run by their held-out scores: the best one, and a plateau. Pure.
 
 Scores stay comparable across a successor unless it changes the data, prompts, rewards, tools, temperature, length limit,
 stop strings, `eval.prompts` or `revision`. A reward may also depend on `learner.last_version` or the group size. After a
@@ -7,27 +7,30 @@ both scores of that version, so `export --best` also warns if the code reads `tr
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from statistics import fmean
 
 from p2prl.evaluation.conditions import reward_step
 from p2prl.evaluation.history import History
+from p2prl.evaluation.results import Score
 from p2prl.evaluation.scores import Measurement
 from p2prl.recipe import Recipe
 
 CLEAR_ERRORS = 2.0  # standard errors of a difference
-COLLAPSE_ERRORS = 3.0  # more, since a running node tests every evaluation against the luckiest one
 PLATEAU_SCORES = 8
 Run = Sequence[tuple[Recipe, History]]  # a recipe, then the one that trained its first version, and so on
 
 
 def deciding_scores(recipe: Recipe, history: History) -> dict[int, Measurement]:
     """Return the figure that ranks each reliably scored version: its reward, or the function `eval.best_by`."""
-    scores = history.reliable()
+    return measurements(recipe, history.reliable())
+
+
+def measurements(recipe: Recipe, scores: Mapping[int, Score]) -> dict[int, Measurement]:
     if not (name := recipe.eval.best_by):
         return {step: Measurement(score.reward, score.error, step) for step, score in scores.items()}
-    sign = -1 if is_penalty(recipe, name) else 1
+    sign = sign_of(recipe, name)
     return {
         step: Measurement(sign * score.functions[name], score.function_errors.get(name, 0.0), step)
         for step, score in scores.items()
@@ -40,6 +43,10 @@ def is_penalty(recipe: Recipe, function: str) -> bool:
     return dict(zip(recipe.reward.functions, recipe.reward.weights, strict=False)).get(function, 1.0) < 0
 
 
+def sign_of(recipe: Recipe, function: str) -> int:
+    return -1 if is_penalty(recipe, function) else 1
+
+
 def score_name(recipe: Recipe) -> str:
     """Return what people are told that `deciding_scores` are."""
     if not (name := recipe.eval.best_by):
@@ -48,21 +55,27 @@ def score_name(recipe: Recipe) -> str:
 
 
 def comparable_scores(run: Run) -> list[Measurement]:
-    """Return the deciding scores in the order of their steps, back to the last change of what they measure."""
+    """Return the deciding figures of the `comparable` scores."""
+    return list(measurements(run[0][0], comparable(run)).values())
+
+
+def comparable(run: Run) -> dict[int, Score]:
+    """Return the reliable scores in the order of their steps, back to the last change of what they measure."""
     current, history = run[0]
-    scores = deciding_scores(current, history)
+    scores = history.reliable()
     for (recipe, history), (earlier, earlier_history) in pairwise(run):
         if history.judged_from or _measure(recipe) != _measure(earlier):
             break
         start = recipe.start.step
-        before = deciding_scores(current, earlier_history.up_to(start))
+        before = earlier_history.up_to(start).reliable()
         # Few reward functions depend on these settings. The version that both recipes scored shows whether these do.
         may_differ = recipe.has_reward_code and _reward_context(recipe) != _reward_context(earlier)
-        both = sorted(each[start] for each in (scores, before) if start in each)
+        measured = (measurements(current, each) for each in (scores, before))
+        both = sorted(each[start] for each in measured if start in each)
         if may_differ and both and is_clearly_worse(both[0], both[-1]):
             break
         scores = before | scores
-    return [scores[step] for step in sorted(scores)]
+    return {step: scores[step] for step in sorted(scores)}
 
 
 def _measure(recipe: Recipe) -> dict[str, object]:
@@ -99,12 +112,6 @@ def is_clearly_worse(score: Measurement, other: Measurement, num_errors: float =
         own_error = min(own_error, other.error)
     error = math.hypot(own_error, other.error or score.error)
     return other.reward - score.reward > num_errors * error
-
-
-def has_collapsed(scores: Sequence[Measurement]) -> bool:
-    """Whether the newest score lies far below an earlier one."""
-    peak = highest(scores)
-    return peak is not None and is_clearly_worse(scores[-1], peak, COLLAPSE_ERRORS)
 
 
 def plateau_since(scores: Sequence[Measurement]) -> int | None:

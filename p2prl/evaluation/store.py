@@ -13,7 +13,7 @@ from p2prl.evaluation.best import UNSCORED, Best, find_kept, find_unsaved
 from p2prl.evaluation.curve_table import CurveRow, Source
 from p2prl.evaluation.curve_writer import CurveWriter
 from p2prl.evaluation.history import History
-from p2prl.evaluation.ranking import comparable_scores, deciding_scores
+from p2prl.evaluation.ranking import comparable, deciding_scores, measurements
 from p2prl.evaluation.results import JUDGED_FROM, Evaluation, Evaluations, Score, score_in, score_metrics
 from p2prl.evaluation.run_curves import RunCurves, Stage, earlier_stages
 from p2prl.evaluation.scores import Head, Measurement, Scores
@@ -56,6 +56,7 @@ class EvaluationStore:
         self._recorded_to = start  # Up to this step, the table describes the head's chain in any case.
         self._history_of: object = None
         self.history = History()
+        self.comparable: dict[int, Score] = {}
         self.ranked: list[Measurement] = []
         self._record({})
         last = max(self.history.scores, default=-1)
@@ -125,7 +126,8 @@ class EvaluationStore:
         scores = stage.history(self._kept_steps(stage)).scores
         self.history = History(scores, self.results.judged_from).up_to(stage.last)
         self.results.usually_unscored = self.history.usually_unscored
-        self.ranked = comparable_scores([(stage.recipe, self.history), *self._earlier_scores])
+        self.comparable = comparable([(stage.recipe, self.history), *self._earlier_scores])
+        self.ranked = list(measurements(stage.recipe, self.comparable).values())
 
     def _kept_steps(self, stage: Stage) -> list[int]:
         return [kept.version.step for kept in find_kept(self._context.home.of(stage.table.swarm).states)]

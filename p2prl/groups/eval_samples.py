@@ -19,15 +19,18 @@ from p2prl.core.ports import EnvironmentPort
 from p2prl.environments.display import (
     DecodedCompletion,
     DecodedGroup,
+    PromptTexts,
     TrainedSample,
     Turn,
     cut_middle,
     decode_completions,
+    readable,
     with_endings,
 )
 from p2prl.errors import P2prlError, PeerError
 from p2prl.groups.episodes.records import receipt_of
 from p2prl.network.transport import MAX_ITEM_BYTES
+from p2prl.recipe import Recipe
 from p2prl.records import Group, Name, PeerId, Version, Wire
 from p2prl.runtime import codec
 
@@ -107,12 +110,24 @@ def read_evaluated(folder: Path, step: int) -> Evaluated | None:
     return None
 
 
+def paired_groups(
+    recipe: Recipe, first: Evaluated | None, second: Evaluated | None, task: str = ""
+) -> list[TrainedSample]:
+    """Return the groups of two versions in turns, for each prompt that both have and that contains `task`."""
+    if first is None or second is None or first.version == second.version:
+        return []
+    others = {(group.shown.index, group.shown.prompt): group for group in second.written()}
+    wanted = (group for group in first.written() if task.casefold() in group.shown.prompt.casefold())
+    pairs = [(group, other) for group in wanted if (other := others.get((group.shown.index, group.shown.prompt)))]
+    return [msgspec.structs.replace(group, shown=readable(group.shown, recipe)) for pair in pairs for group in pair]
+
+
 def _steps(folder: Path) -> list[int]:
     return sorted(int(path.name) for path in folder.glob("*") if path.name.isdecimal())
 
 
 async def shown_group(
-    environment: EnvironmentPort, group: Group, max_characters: int, prompt: str = "", endings: Sequence[str] = ()
+    environment: PromptTexts, group: Group, max_characters: int, prompt: str = "", endings: Sequence[str] = ()
 ) -> DecodedGroup:
     """Return the texts of a group, each cut to `max_characters`, or why there are none."""
     try:

@@ -9,22 +9,23 @@ signature. Long texts are truncated. Texts are untrusted, so whoever displays th
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Mapping
+from itertools import takewhile
 from typing import Annotated
 
 from msgspec import Meta
-from msgspec.structs import replace
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.display import Reading, TrainedSample, readable
+from p2prl.environments.display import PromptTexts, Reading, TrainedSample, readable
 from p2prl.errors import PeerError
-from p2prl.groups.eval_samples import MAX_BYTES, Evaluated, read_evaluated, shown_group
+from p2prl.groups.eval_samples import MAX_BYTES, Evaluated, paired_groups, read_evaluated, shown_group
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.store import Groups, reward_mean
 from p2prl.groups.table import ORDERS, SAMPLE, StoredGroup
 from p2prl.leadership.store import Leadership
 from p2prl.peers.store import Peers
+from p2prl.recipe import Recipe
 from p2prl.records import Count, Group, Hash, Name, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.identity import friendly_name
@@ -112,7 +113,9 @@ class SampleReader:
         keys |= {row.id: sort_key(order, row.version.step, row.reward_mean) for row in own}
         ids = sorted(keys, key=lambda group_id: (keys[group_id], group_id))
         groups = filter(None, (fetched.get(group_id) or self._stored(group_id) for group_id in ids))
-        samples = await self._matching_samples(groups, task, limit)
+        until = self._context.now() + SEARCH_S
+        in_time = takewhile(lambda _: self._context.now() <= until, groups)
+        samples = await matching_samples(self._environment, self._context.recipe, self._names(), in_time, task, limit)
         if task and len(samples) < limit and len(ids) >= SAMPLE and not note:
             note = f"{len(samples)} found among at most {len(ids)} groups; name a version or a peer to search others"
         return Reading(source, note, samples)
@@ -120,16 +123,7 @@ class SampleReader:
     async def compare(self, step: int | None, baseline_step: int, task: str, limit: int) -> Reading:
         """Return pairs of groups: the completions of two evaluated versions to one held-out prompt. None is the newest."""
         baseline, other = [await self._evaluated(target) for target in (baseline_step, 2**53 if step is None else step)]
-        if baseline is None or other is None or baseline.version == other.version:
-            return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
-        others = {group.shown.index: group for group in other.written()}
-        wanted = (group for group in baseline.written() if task.casefold() in group.shown.prompt.casefold())
-        pairs = [(group, others[group.shown.index]) for group in wanted if group.shown.index in others]
-        is_exact = baseline_step == baseline.version.step and step in (None, other.version.step)
-        note = "" if is_exact else "these are the nearest versions that were evaluated"
-        recipe = self._context.recipe
-        groups = (replace(group, shown=readable(group.shown, recipe)) for pair in pairs[:limit] for group in pair)
-        return Reading(other.maker, note, tuple(groups))
+        return compared(self._context.recipe, (baseline, other), (baseline_step, step), task, limit)
 
     async def _evaluated(self, step: int) -> Evaluated | None:
         """Return the completions of the version nearest to `step`, of those that this node and the leader have."""
@@ -182,23 +176,40 @@ class SampleReader:
     def _verify_record(self, body: bytes) -> codec.SignedRecord[Group]:
         return codec.verify_record(body, Group, self._context.swarm, owner=lambda group: group.maker)
 
-    async def _matching_samples(self, groups: Iterable[Group], task: str, limit: int) -> tuple[TrainedSample, ...]:
-        """Decode groups to text, and return the first `limit` that contain `task`. An empty `task` matches all."""
-        names = self._names()
-        samples = []
-        until = self._context.now() + SEARCH_S
-        for group in groups:
-            if len(samples) == limit or self._context.now() > until:
-                break
-            max_characters = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * len(group.trajectories)))
-            shown = readable(await shown_group(self._environment, group, max_characters), self._context.recipe)
-            texts = [group.environment, shown.prompt, *(completion.detail for completion in shown.answers)]
-            texts += [turn.text for completion in shown.answers for turn in completion.turns]
-            texts += [completion.readable_text for completion in shown.answers]
-            if task and not any(task.casefold() in text.casefold() for text in texts):
-                continue
-            version = group.versions[0]
-            name = names.get(group.maker) or friendly_name(group.maker)
-            at = group.made_at if math.isfinite(group.made_at) else 0.0
-            samples.append(TrainedSample(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
-        return tuple(samples)
+
+async def matching_samples(
+    environment: PromptTexts, recipe: Recipe, names: Mapping[str, str], groups: Iterable[Group], task: str, limit: int
+) -> tuple[TrainedSample, ...]:
+    """Decode groups to text, and return the first `limit` that contain `task`. An empty `task` matches all."""
+    samples = []
+    for group in groups:
+        if len(samples) == limit:
+            break
+        max_characters = min(MAX_CHARACTERS, MAX_PAGE_CHARACTERS // (limit * len(group.trajectories)))
+        shown = readable(await shown_group(environment, group, max_characters), recipe)
+        texts = [group.environment, shown.prompt, *(completion.detail for completion in shown.answers)]
+        texts += [turn.text for completion in shown.answers for turn in completion.turns]
+        texts += [completion.readable_text for completion in shown.answers]
+        if task and not any(task.casefold() in text.casefold() for text in texts):
+            continue
+        version = group.versions[0]
+        name = names.get(group.maker) or friendly_name(group.maker)
+        at = group.made_at if math.isfinite(group.made_at) else 0.0
+        samples.append(TrainedSample(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
+    return tuple(samples)
+
+
+def compared(
+    recipe: Recipe,
+    found: tuple[Evaluated | None, Evaluated | None],
+    asked: tuple[int, int | None],
+    task: str,
+    limit: int,
+) -> Reading:
+    """Pair the completions of the two versions that were found for the steps that were asked for."""
+    baseline, other = found
+    if baseline is None or other is None or baseline.version == other.version:
+        return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
+    is_exact = asked[0] == baseline.version.step and asked[1] in (None, other.version.step)
+    note = "" if is_exact else "these are the nearest versions that were evaluated"
+    return Reading(other.maker, note, tuple(paired_groups(recipe, baseline, other, task)[: 2 * limit]))

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from p2prl.environments.display import ScoredTrajectory
+from p2prl.evaluation.symptoms import symptom_metrics
 from p2prl.groups import batch_selection, rewards
 from p2prl.groups.episodes.records import episode_metrics
 from p2prl.records import Group
@@ -40,6 +41,7 @@ def rollout_metrics(
         "age_p50": age_p50,
         "age_p95": age_p95,
         "truncated_fraction": endings.count("length") / max(1, len(endings)),
+        **symptom_metrics(sample),
     }
     if was_screened:
         segments = (part for group in sample for each in group.trajectories for part in each.completion.segments)

@@ -7,28 +7,24 @@ it. Each training step makes a version.
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from itertools import islice, takewhile
+from dataclasses import replace
 from typing import NamedTuple
 
-from p2prl.evaluation.results import MAX_VALUE
+from p2prl.errors import StoreError
+from p2prl.evaluation.diagnosis import diagnose
+from p2prl.evaluation.diagnosis.facts import FactReader
 from p2prl.groups.admission import REASONS
 from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
 from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
-from p2prl.node import score_health
-from p2prl.node.episode_health import EpisodeHealth
 from p2prl.node.stores import Stores
-from p2prl.node.training_health import Clipping, Fading, FlatFunctions, Lengths, Standstill
 from p2prl.records import Hash
 from p2prl.runtime.text import quote
-from p2prl.telemetry.status import finite
-from p2prl.versions.chain.credit import decode_stored_manifest
 
 POLL_S = 2.0
 BEHIND_S = 20.0  # grace period for being too far behind, as every node is when it joins
 PATIENCE_S = 120.0  # a node is told when none of its groups was trained on for this long,
 PATIENCE_VERSIONS = 10  # or for the duration of this many steps, whichever is longer
 FIRST_VERSION_S = 1800.0  # while the time of a version is not known, unless the leader says that it fails
-MAX_READ = 64  # new versions in one update
 CODES = ("behind", "quarantined", "groups_lost", "groups_wait")
 
 SLOW_CONNECTION = "raise or remove swarm.down and swarm.up if you set them, or use a faster connection"
@@ -119,12 +115,9 @@ class Contribution:
 
     def __init__(self, stores: Stores) -> None:
         self._stores = stores
-        self._standstill = Standstill(stores.context)
-        self._clipping = Clipping(stores.context.log)
-        self._fading = Fading(stores.context.log, self._first_entropy)
-        self._lengths = Lengths(stores.context.log, stores.context.recipe)
-        self._flat_functions = FlatFunctions(stores.context.log, stores.context.recipe)
-        self._episodes = EpisodeHealth(stores.context)
+        self._reader = FactReader(stores.context.recipe, stores.evaluation.table)
+        self._diagnosed: object = None
+        self._findings: dict[str, Problem] = {}
         self._head_id: Hash = stores.versions.head_id
         self._paused_at = self._caught_up_at = self._idle_at = self._head_changed_at = stores.context.now()
 
@@ -147,10 +140,24 @@ class Contribution:
 
     def check_training(self) -> None:
         """Bring the warnings about new versions and their scores up to date."""
-        self._read_new_versions()
+        context = self._stores.context
+        versions = self._stores.versions
         evaluation = self._stores.evaluation
-        problems = score_health.find_problems(self._stores.context.recipe, evaluation.history, evaluation.ranked)
-        self._show(score_health.CODES, problems)
+        if versions.head_id != self._head_id:
+            self._head_id = versions.head_id
+            self._head_changed_at = context.now()
+        try:
+            state = versions.head_id, evaluation.table.last_change(), evaluation.history
+            if state == self._diagnosed:
+                return
+            run = self._reader.read(versions.head.step, evaluation.history, evaluation.comparable)
+        except StoreError:  # A failing disk has a notice of its own.
+            return
+        found = diagnose(replace(run, failed_call=context.measures.failed_call))
+        findings = {each.code: Problem(each.message, each.fix) for each in found}
+        self._show(self._findings | findings, findings)
+        self._findings = findings
+        self._diagnosed = state
 
     def _show(self, codes: Iterable[str], problems: Mapping[str, tuple[str, str]]) -> None:
         for code in codes:
@@ -158,25 +165,6 @@ class Contribution:
                 self._stores.context.log.notice(code, *problems[code])
             else:
                 self._stores.context.log.clear(code)
-
-    def _read_new_versions(self) -> None:
-        versions = self._stores.versions
-        new = takewhile(lambda each: each[0] != self._head_id, islice(versions.history(), MAX_READ))
-        for _, manifest in reversed(list(new)):
-            metrics = {name: value for name, value in manifest.metrics.items() if abs(value) <= MAX_VALUE}
-            for watcher in (self._standstill, self._fading, self._lengths, self._flat_functions):
-                watcher.on_version(metrics, max(1, len(manifest.group_ids)))
-            self._clipping.on_version(metrics, manifest.version.step)
-            self._episodes.on_version(metrics)
-            self._head_changed_at = self._stores.context.now()
-        self._head_id = versions.head_id
-
-    def _first_entropy(self) -> float:
-        """Every node keeps the manifest of the first version."""
-        versions = self._stores.versions
-        *_, first_id, _base_id = versions.tree.ancestors(versions.head_id)
-        signed = versions.signed(first_id)
-        return finite(decode_stored_manifest(signed).metrics).get("entropy", 0.0) if signed else 0.0
 
     def _facts(self) -> Facts:
         stores = self._stores

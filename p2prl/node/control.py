@@ -17,12 +17,15 @@ from p2prl.node.achievement import most_improved
 from p2prl.node.credit import Credits
 from p2prl.node.curve import plotted
 from p2prl.node.peer_rows import peer_rows
+from p2prl.node.report import examples_of, make_report
 from p2prl.node.run_rows import run_rows
+from p2prl.node.stored_versions import read_versions
 from p2prl.node.stores import Stores
 from p2prl.node.usage import UsageMeter
 from p2prl.peers.cards import swarm_card
 from p2prl.telemetry import figures, status
 from p2prl.telemetry.logs import LogLine, Logs
+from p2prl.telemetry.report import Report
 from p2prl.versions.chain.credit import Credit
 
 LEAVE_S = 10.0  # to finish running work
@@ -78,6 +81,15 @@ class Control:
 
     async def runs(self) -> list[status.RunRow]:
         return await asyncio.to_thread(run_rows, self._context.home)
+
+    async def report(self, run: str) -> Report:
+        """Report on a run of this home, by default this one, for whose completions the leader may be asked."""
+        report = await asyncio.to_thread(lambda: make_report(read_versions(self._context.home, run)))
+        samples = self.find_samples()
+        if report.examples or samples is None or not self._context.recipe.root_id.hex().startswith(report.id):
+            return report
+        reading = await samples.compare(None, 0, "", MAX_PROMPTS)
+        return msgspec.structs.replace(report, examples=examples_of(reading.groups))
 
     async def usage(self) -> status.Usage:
         return await asyncio.to_thread(self._usage.read, self.child_pids())

@@ -9,6 +9,7 @@ from p2prl.core.runs import all_runs
 from p2prl.errors import StoreError
 from p2prl.evaluation import curves
 from p2prl.evaluation.ranking import score_name
+from p2prl.node.report import findings_of
 from p2prl.node.stored_versions import StoredVersions, versions_of
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import RunRow
@@ -41,5 +42,6 @@ def _with_results(row: RunRow, versions: StoredVersions) -> RunRow:
         row,
         step=versions.head.step,
         is_finished=versions.is_finished,
+        findings=findings_of(versions),
         curve={name: columns[name] for name in COMPARED if name in columns},
     )

@@ -17,11 +17,13 @@ import msgspec
 from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.evaluation.curves import recipe_changes
+from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL
 from p2prl.evaluation.ranking import score_name
 from p2prl.models.card import training_summary, without_local_paths
 from p2prl.models.export_ollama import Usage
 from p2prl.models.lora_rule import lora_of
 from p2prl.node.base_model import prepare_base
+from p2prl.node.report import findings_of
 from p2prl.node.stored_versions import StoredVersions, read_versions
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Export
@@ -74,6 +76,10 @@ def export(home: Home, request: ExportRequest, reporter: Reporter) -> Export:
         versions = versions.swarm_containing(step)  # a run that changed its recipe has a swarm for each recipe
         version = versions.version(step)
         files = versions
+    trained_by = versions if request.dropped or version != versions.base else versions.of(versions.recipe.parent.origin)
+    findings = tuple(each for each in findings_of(trained_by or versions, version.step) if each.code in ABOUT_THE_MODEL)
+    for finding in findings:
+        reporter.warn(f"at version {version.step}, {finding.message}; {finding.fix}")
     home.create()
     target = request.folder.absolute()
     with _scratch(target) as scratch:
@@ -91,6 +97,7 @@ def export(home: Home, request: ExportRequest, reporter: Reporter) -> Export:
         averaged=1 + len(earlier),
         num_bytes=reply.num_bytes,
         files=reply.files,
+        findings=findings,
         url=push(target, request.repository, message, request.is_private) if request.repository else "",
     )
 

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import msgspec
 
+from p2prl.telemetry.report import Finding
+
 
 class Difference(msgspec.Struct, frozen=True):
     """The paired difference of two models' rewards, and on how many prompts the first did better and worse."""
@@ -52,6 +54,7 @@ class Export(msgspec.Struct, frozen=True):
     num_bytes: int = 0
     files: tuple[str, ...] = ()
     url: str = ""  # on the Hub
+    findings: tuple[Finding, ...] = ()
 
 
 class Successor(msgspec.Struct, frozen=True):

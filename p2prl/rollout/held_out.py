@@ -12,11 +12,13 @@ from msgspec.structs import replace
 
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.environments.display import DecodedCompletion, DecodedGroup
+from p2prl.environments.display import DecodedCompletion, DecodedGroup, decode_completions, trajectories_of
 from p2prl.environments.messages import ScoringItem, ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
 from p2prl.evaluation import conditions, probes
+from p2prl.evaluation.answers import count_answers
+from p2prl.evaluation.details import TOTAL, Answers, Details, set_column
 from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
 from p2prl.evaluation.results import MANY_LOST, Score
 from p2prl.evaluation.reward_code import RewardControl
@@ -79,6 +81,7 @@ class HeldOutScorer:
         self._is_revised = context.recipe.revision >= 2
         self._sampler = sampler.at_step(conditions.reward_step(context.recipe)) if self._is_revised else sampler
         self._samples: dict[int | None, list[int]] = {}  # by the number of the set; None: the recipe's own test set
+        self._references: dict[int, str] = {}
         self._has_probed = False
         self._environment = environment
         self._evaluator = evaluator
@@ -91,8 +94,26 @@ class HeldOutScorer:
         num_sets = 0 if is_cross_check else len(self._recipe.eval.sets)
         held_out = await self._complete(await self._sample(None), self._group_size(num_completions))
         sets = [await self._score_set(set_index) for set_index in range(num_sets)]
-        score = replace(score_of(held_out.groups, self._recipe.reward.functions), sets=tuple(sets))
+        score = score_of(held_out.groups, self._recipe.reward.functions)
+        columns = {set_column(index): each.details.columns[TOTAL] for index, each in enumerate(sets) if each}
+        answers = Answers() if is_cross_check else await self._count_answers(held_out)
+        details = Details(score.details.columns | columns, answers)
+        score = replace(score, sets=tuple(each.reward if each else None for each in sets), details=details)
         return Scored(held_out, score, await self._score_private())
+
+    async def _count_answers(self, completed: Completed) -> Answers:
+        groups = []
+        try:
+            for group, result in (pair for batch in completed.batches for pair in batch.groups if not pair[1].refused):
+                decoded = await decode_completions(self._environment, trajectories_of(group.completions, result))
+                scored = tuple(each for number, each in enumerate(decoded) if number not in result.unscored)
+                groups.append(DecodedGroup(group.prompt.index, group.prompt.text, scored))
+            new = sorted({group.index for group in groups} - self._references.keys())
+            self._references.update(zip(new, await self._environment.references(new), strict=True))
+        except P2prlError as error:  # The score counts without them.
+            self._context.log.warning("the answers of an evaluation can't be read", why=str(error)[:200])
+            return Answers()
+        return count_answers(self._recipe, groups, self._references)
 
     async def check(self, scored: Scored) -> None:
         """Raise P2prlError if failing reward code has lowered the score."""
@@ -128,10 +149,10 @@ class HeldOutScorer:
             fix = "The founder can correct it with `p2prl recipe continue --set revision=2`"
             self._context.log.notice("eval_misleads", f"the held-out reward may mislead: {'; '.join(flaws)}", fix)
 
-    async def mean_reward(self, set_index: int | None = None) -> float:
-        """Return the reward on the recipe's own test set, or on one of its `eval.sets`, which have their own graders."""
-        size = self._group_size(EVAL_COMPLETIONS) if set_index is None else EVAL_COMPLETIONS
-        return score_of((await self._complete(await self._sample(set_index), size)).groups, ()).reward
+    async def mean_reward(self) -> float:
+        """Return the reward on the recipe's own test set."""
+        completed = await self._complete(await self._sample(None), self._group_size(EVAL_COMPLETIONS))
+        return score_of(completed.groups, ()).reward
 
     async def _score_private(self) -> Score | None:
         """Return the score on the prompts that only this node knows, if it checks another learner's versions."""
@@ -151,19 +172,19 @@ class HeldOutScorer:
     def _reward_items(self, completed: Completed) -> list[ScoringItem]:
         return [item for batch in completed.batches for item in self._sampler.reward_items(batch).values()]
 
-    async def _score_set(self, set_index: int) -> float | None:
-        """Return the mean reward on one of the recipe's sets; None, and a notice, if it can't be evaluated."""
+    async def _score_set(self, set_index: int) -> Score | None:
+        """Return the score on one of the recipe's sets; None, and a notice, if it can't be evaluated."""
         log = self._context.log
         code = f"eval_set_{set_index + 1}"
         try:
-            reward = await self.mean_reward(set_index)
+            completed = await self._complete(await self._sample(set_index), EVAL_COMPLETIONS)
         except P2prlError as error:
             title = self._context.recipe.eval.sets[set_index].title
             text = f"this node can't score versions on the evaluation set {quote(title)}: {str(error)[:200]}"
             log.notice(code, text, "fix it and start the node again; all the rest goes on without it")
             return None
         log.clear(code)
-        return reward
+        return score_of(completed.groups, ())
 
     def _group_size(self, num_completions: int) -> int:
         return conditions.whole_groups(self._recipe, num_completions)[1] if self._is_revised else num_completions

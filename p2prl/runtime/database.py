@@ -297,3 +297,10 @@ def _notice(path: Path, aside: Path, why: str) -> str:
         "begun. Groups that were not trained on yet are lost. Check the disk; delete the old file when you don't "
         "need it."
     )
+
+
+class ReadOnlyDatabase(Database):
+    """Reads a node's file as it is, without checking or migrating it."""
+
+    def _prepare(self) -> None:
+        self.run("PRAGMA query_only = ON")

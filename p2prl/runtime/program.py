@@ -12,7 +12,7 @@ from pathlib import Path
 
 COMMANDS = (
     "COMMAND|answers|bench|chat|config|credit|data|demo|doctor|env|eval|export|generate|id|invite|limits|logs|paths|pause|peers|"
-    "plan|recipe|relay|resume|run|runs|service|status|stop|swarm|swarms|track|version|weights|web|--install"
+    "plan|recipe|relay|report|resume|run|runs|service|status|stop|swarm|swarms|track|version|weights|web|--install"
 )
 _WRITTEN = re.compile(rf"(?<![\w./-])p2prl(?= (?:{COMMANDS})\b)")
 

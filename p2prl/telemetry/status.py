@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from p2prl.step_records import LearnerRow
+from p2prl.telemetry.report import Finding
 
 SCHEMA = 1
 
@@ -44,6 +45,7 @@ class RunRow(msgspec.Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}  # those in which the home's runs differ
     curve: dict[str, list[float | None]] = {}  # a sample of its rewards, at the steps "t"
     problem: str = ""  # why its versions can't be read
+    findings: tuple[Finding, ...] = ()
 
 
 class Change(Record, frozen=True, kw_only=True):

@@ -27,6 +27,7 @@ from p2prl.telemetry import figures
 from p2prl.telemetry.events import TYPES, EventBuffer
 from p2prl.telemetry.logs import LogLine
 from p2prl.telemetry.metrics import Metrics
+from p2prl.telemetry.report import Report
 from p2prl.telemetry.status import (
     BeforeAndAfter,
     Change,
@@ -51,6 +52,7 @@ from p2prl.web.requests import (
     LoginBody,
     LogsQuery,
     PauseBody,
+    ReportQuery,
     RevokeBody,
     SamplesQuery,
     SeriesQuery,
@@ -81,6 +83,7 @@ class Commands(Protocol):
     async def curve(self) -> dict[str, list[float | None]]: ...
     def changes(self) -> tuple[Change, ...]: ...  # of the recipe, during the run
     async def runs(self) -> list[RunRow]: ...
+    async def report(self, run: str) -> Report: ...
     async def usage(self) -> Usage: ...
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]: ...
     # Completions that were trained on. `beside` is a version to compare that of `step` with.
@@ -141,6 +144,7 @@ def make_app(
         Route("/api/v1/curve", reply(lambda: commands.curve())),
         Route("/api/v1/changes", reply(lambda: commands.changes())),
         Route("/api/v1/runs", reply(lambda: commands.runs())),
+        Route("/api/v1/report", reply(lambda run: commands.report(run), ReportQuery)),
         Route("/api/v1/usage", reply(lambda: commands.usage())),
         Route("/api/v1/steps", reply(api.steps, StepsQuery)),
         Route("/api/v1/events", api.follow),

@@ -39,6 +39,10 @@ class SeriesQuery(msgspec.Struct):
     points: Annotated[int, Meta(ge=1, le=600)] = 600
 
 
+class ReportQuery(msgspec.Struct):
+    run: Annotated[str, Meta(pattern="^[a-z0-9-]{0,64}$")] = ""
+
+
 class StepsQuery(msgspec.Struct):
     limit: Annotated[int, Meta(ge=1, le=1000)] = 50
 

@@ -494,6 +494,9 @@ class ScriptedEnvironment:
     async def turns(self, items: Sequence[TurnItem]) -> tuple[tuple[int, ...], ...]:
         return tuple(map(self._scorer.turn, items))
 
+    async def references(self, indices: Sequence[int]) -> tuple[str, ...]:
+        return tuple(map(self._scorer.reference, indices))
+
     async def texts(self, parts: Sequence[tuple[int, ...]]) -> tuple[str, ...]:
         return self._scorer.texts(parts)
 

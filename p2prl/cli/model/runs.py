@@ -4,6 +4,7 @@ import click
 
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
+from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
 from p2prl.telemetry.status import RunRow
 
@@ -24,7 +25,9 @@ def runs(ctx: click.Context, as_json: bool) -> None:
     if wants_json(ctx, as_json):
         print_json({"schema": 1, "runs": rows})
     else:
-        echo("\n\n".join(map(_text, rows)) or f"Nothing has run here yet. Begin with: {home.command} run")
+        echo(
+            "\n\n".join(_text(home, row) for row in rows) or f"Nothing has run here yet. Begin with: {home.command} run"
+        )
 
 
 @runs.command()
@@ -39,11 +42,14 @@ def delete(ctx: click.Context, run: str, yes: bool) -> None:
     echo(f"The run {label} is deleted.")
 
 
-def _text(row: RunRow) -> str:
+def _text(home: Home, row: RunRow) -> str:
     state = row.problem or f"{'finished ' if row.is_finished else ''}at version {row.step}"
     lines = [f"{row.name} ({row.id}): {state}"]
     for which, score, step in (("best", row.best_score, row.best_step), ("last", row.last_score, row.last_step)):
         if score is not None:
             lines.append(f"  {which} {row.measure}: {score:.3f} at version {step}")
     lines += [f"  {key} = {value}" for key, value in row.settings.items()]
+    lines += [f"  ! {finding.message}" for finding in row.findings]
+    if row.findings:
+        lines.append(f"  See what helps: {home.command} report {row.id}")
     return "\n".join(map(escape, lines))

@@ -5,6 +5,7 @@ import { logs } from './logs.js';
 import { overview } from './overview.js';
 import { peers } from './peers.js';
 import { figuresOf } from './plots.js';
+import { report } from './report.js';
 import { runs } from './runs.js';
 import { training } from './training.js';
 import { weights } from './weights.js';
@@ -13,6 +14,7 @@ import { weights } from './weights.js';
 const PAGES = {
   overview: { title: 'Node', view: overview, reads: ['peers', 'credit', 'limits', 'swarms', 'usage'] },
   training: { title: 'Training', view: training, reads: [] },
+  report: { title: 'Report', view: report, reads: [] },
   runs: { title: 'Runs', view: runs, reads: [] },
   peers: { title: 'Peers', view: peers, reads: ['peers', 'members'] },
   answers: { title: 'Answers', view: answers, reads: [] },
@@ -46,6 +48,7 @@ const state = {
   curve: { t: [] },
   changes: [],
   runs: [],
+  report: null,
   credit: null,
   limits: null,
   usage: null,
@@ -59,6 +62,7 @@ const state = {
   // From the user.
   page: 'overview',
   invite: '',
+  reported: '',
   draggedPower: null,
   typedLimit: '',
   window: 900,
@@ -87,6 +91,7 @@ const actions = {
 };
 let curveOf = '';
 let runsOf = '';
+let reportOf = '';
 let improvementOf = '';
 let source = null;
 let gone = GONE;
@@ -152,6 +157,7 @@ async function refresh() {
     });
   }
   if (state.page === 'runs') await refreshRuns();
+  if (state.page === 'report') await Promise.all([refreshRuns(), refreshReport()]);
   if (state.page === 'answers') {
     if (state.reading === null) await ask(state.asked);
     else if (!state.asked.limit && scrollY < 300 && Date.now() > readAt + READ_MS) await read(state.asked); // nothing moves while somebody reads on
@@ -183,6 +189,17 @@ async function refreshRuns() {
   if (key === runsOf) return;
   show({ runs: await get('runs') });
   runsOf = key;
+}
+
+async function refreshReport() {
+  const { reported } = state;
+  const { swarm, health, training: run } = state.status;
+  const key = [reported, swarm.id, run.step, run.eval_version, run.eval_reward, health.length].join();
+  if (key === reportOf) return;
+  const found = await get(`report?run=${reported}`);
+  if (state.reported !== reported) return;
+  show({ report: found });
+  reportOf = key;
 }
 
 async function refreshSeries() {

@@ -1,0 +1,33 @@
+"""Diagnoses a run from its stored history, so that all nodes agree and a restart forgets nothing.
+
+`facts.py` reads a bounded sample of that history. The rest is pure. Completions are read where they arise, and the history
+keeps what they showed: see `evaluation/answers.py` and `evaluation/symptoms.py`.
+"""
+
+from p2prl.evaluation.diagnosis import completions, rewards, signal
+from p2prl.evaluation.diagnosis.facts import RunFacts
+from p2prl.telemetry.report import Finding
+
+# These findings describe a version's weights, and the others how its training goes.
+ABOUT_THE_MODEL = frozenset(
+    {"score_collapsed", "reward_collapsed", "function_fell", "set_fell", "one_answer", "label_never_right", "loops"}
+)
+_SIGNS_OF_AN_END = ("score_plateau", "entropy_collapsed", "little_signal")
+# A cause hides the findings that follow from it, whose advice would mislead.
+_EXPLAINS = {
+    "score_collapsed": ("reward_collapsed", "set_fell", "many_truncated", "lengths_grow", *_SIGNS_OF_AN_END),
+    "reward_collapsed": ("many_truncated", "lengths_grow", "standstill", *_SIGNS_OF_AN_END),
+    "function_fell": ("one_answer", "label_never_right", "standstill", *_SIGNS_OF_AN_END),
+    "one_answer": ("label_never_right", "standstill", *_SIGNS_OF_AN_END),
+    "label_never_right": _SIGNS_OF_AN_END,
+    "loops": ("many_truncated", "lengths_grow", "standstill", *_SIGNS_OF_AN_END),
+    "standstill": ("little_signal",),
+}
+
+
+def diagnose(run: RunFacts) -> list[Finding]:
+    """Return what is wrong with the run at its last step, with causes first."""
+    run = run.without_undone()
+    found = [finding for check in (*rewards.CHECKS, *completions.CHECKS, *signal.CHECKS) for finding in check(run)]
+    explained = {code for finding in found for code in _EXPLAINS.get(finding.code, ())}
+    return [finding for finding in found if finding.code not in explained]

@@ -1,0 +1,48 @@
+"""Builds findings, and the commands that they advise. Pure."""
+
+import shlex
+
+from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts
+from p2prl.telemetry.report import Finding
+
+EARLY_STEPS = 20
+MIN_ENTROPY_FLOOR = 0.3
+
+
+def finding(code: str, first_step: int, message: str, fix: str, command: str) -> Finding:
+    """The command takes the place of {} in `fix`."""
+    return Finding(
+        code=code, message=message, first_step=first_step, fix=fix.replace("{}", f"`{command}`"), command=command
+    )
+
+
+def go_on(run: RunFacts, *settings: str, start: str = "") -> str:
+    """Return the command that continues the run with other settings. A run near its end also gets more steps."""
+    end = run.recipe.learner.last_version
+    if end and not start and end - run.last_step < EARLY_STEPS:
+        settings += (f"learner.last_version={end + TREND_STEPS}",)
+    return " ".join(["p2prl recipe continue", *start.split(), *(f"--set {shlex.quote(each)}" for each in settings)])
+
+
+def before(run: RunFacts, first_step: int) -> str:
+    """Return the option for a version from before a fault. Of the older versions, only the recipe's first is sure to stay."""
+    step = first_step - EARLY_STEPS
+    start = run.recipe.start.step
+    return f"--version {max(start, step) if run.last_step - step < run.recipe.learner.max_age else start}"
+
+
+def lower_rate(run: RunFacts, first_step: int) -> str:
+    """A rate that breaks a model at once, even within its warm-up, is too high by far."""
+    learner = run.recipe.learner
+    is_early = first_step - run.recipe.start.step <= EARLY_STEPS
+    reached = min(1.0, max(1, first_step) / max(1, learner.warm_up))
+    share = reached / (20 if is_early else 2) / 2 ** len(run.recoveries)
+    return f"learner.learning_rate={share * learner.learning_rate:.2g}"
+
+
+def more_entropy(run: RunFacts) -> str:
+    return f"objective.entropy_floor={max(MIN_ENTROPY_FLOOR, 2 * run.recipe.objective.entropy_floor):.2g}"
+
+
+def more_room(run: RunFacts) -> str:
+    return go_on(run, f"sampling.max_new_tokens={2 * run.recipe.sampling.max_new_tokens}")

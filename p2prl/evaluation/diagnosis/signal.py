@@ -1,0 +1,154 @@
+"""Findings about batches that teach little or nothing. Pure."""
+
+from collections.abc import Iterator
+from itertools import takewhile
+from statistics import fmean
+
+from p2prl.evaluation.diagnosis.advice import finding, go_on, more_entropy, more_room
+from p2prl.evaluation.diagnosis.completions import CUT, MIN_GROUPS
+from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts, Step
+from p2prl.evaluation.diagnosis.trends import first_above, mean, training_change
+from p2prl.step_records import FUNCTION_REWARD, REWARD_HIGH, REWARD_LOW, REWARD_OUTLIERS, VARYING_FUNCTIONS
+from p2prl.telemetry.report import Finding
+
+CLIPPED_STEPS = 4
+OUTLIER_STEPS = 20
+# Rewards that are all equal are a standstill after this time, sooner at a run's start, or after this many groups.
+STANDSTILL_S = 3600.0
+START_S = 600.0
+STANDSTILL_GROUPS = 512
+CLEARLY_SOLVED = 0.9
+COLLAPSED_SHARE = 0.2
+LOW_ENTROPY = 0.25  # A model with more nats a token still explores, however many it began with.
+MOST = 0.75
+
+
+def _equal_share(step: Step) -> float:
+    return step.get("equal_reward_groups") / step.num_groups
+
+
+def _is_mostly_cut(run: RunFacts) -> bool:
+    recent = run.steps[-CLIPPED_STEPS:]
+    return mean(recent, CUT) > MOST and run.recipe.sampling.max_new_tokens > 1 and not _is_solved(run)
+
+
+def _is_solved(run: RunFacts) -> bool:
+    low, high = run.reward_range
+    return mean(run.steps[-TREND_STEPS:], "reward") >= low + CLEARLY_SOLVED * (high - low)
+
+
+def _still_learns(run: RunFacts) -> bool:
+    change = training_change(run.steps, (run.steps[0].number + run.last_step) // 2)
+    return change.change > 2 * change.error
+
+
+def _standstill(run: RunFacts) -> Iterator[Finding]:
+    equal = list(takewhile(lambda step: _equal_share(step) >= 1, reversed(run.steps)))
+    if not equal:
+        return
+    last = equal[0]
+    first = equal[-1]
+    num_groups = (last.number - first.number + 1) * mean(equal, "groups")
+    patience_s = START_S if len(equal) == len(run.steps) else STANDSTILL_S
+    has_lasted = last.get("at") - first.get("at") >= patience_s and num_groups >= MIN_GROUPS
+    if not has_lasted and num_groups < STANDSTILL_GROUPS:
+        return
+    fix = "take easier tasks with {}, or larger groups, or a model that sometimes solves them"
+    command = "p2prl recipe continue --data FILE"
+    if _is_mostly_cut(run):
+        fix = "most of them are cut off: the founder can give them more room with {}, or set sampling.stop"
+        command = more_room(run)
+    elif last.get("solved_groups") > last.num_groups / 2:
+        fix = "the tasks are solved: take harder ones with {}, or stop here"
+        if (reward := last.get("reward")) < CLEARLY_SOLVED or run.recipe.has_reward_code:
+            fix = f"the reward is {reward:.2f}. If no completion can earn more, {fix}; if one can, take easier tasks"
+    message = "nothing is learned: all completions of a prompt get the same reward"
+    yield finding("standstill", first.number, message, fix, command)
+
+
+def _entropy(run: RunFacts) -> Iterator[Finding]:
+    steps = [step for step in run.steps if step.get("entropy") > 0]  # A step without a gradient measures none.
+    if len(steps) < TREND_STEPS or (entropy := mean(steps[-TREND_STEPS:], "entropy")) >= LOW_ENTROPY:
+        return
+    highest = max(
+        steps[0].get("entropy"), *(mean(steps[first : first + 16], "entropy") for first in range(0, len(steps), 16))
+    )
+    if entropy < COLLAPSED_SHARE * highest and not _is_solved(run) and not _still_learns(run):
+        yield finding(
+            "entropy_collapsed",
+            first_above(steps, lambda step: -step.get("entropy"), -COLLAPSED_SHARE * highest),
+            f"the model hardly tries anything new: its entropy has fallen from {highest:.2g} to {entropy:.2g}, and the "
+            f"training reward stays at {mean(steps[-TREND_STEPS:], 'reward'):.2g}",
+            "if completions can earn more, the founder can let it explore with {}",
+            go_on(run, more_entropy(run)),
+        )
+
+
+def _little_signal(run: RunFacts) -> Iterator[Finding]:
+    if len(run.steps) < TREND_STEPS or (share := fmean(map(_equal_share, run.steps[-TREND_STEPS:]))) <= MOST:
+        return
+    if _is_mostly_cut(run) or _still_learns(run):
+        return
+    if _is_solved(run):
+        fix = "most tasks are solved, so the founder can stop here, or take harder ones with {}"
+        command = "p2prl recipe continue --data FILE"
+    else:
+        fix = "the founder can let the model explore with {}, or take easier tasks or a larger sampling.group_size"
+        command = go_on(run, more_entropy(run))
+    message = f"{share:.0%} of the groups teach nothing, because all their completions get the same reward"
+    yield finding("little_signal", first_above(run.steps, _equal_share, MOST), message, fix, command)
+
+
+def _clipping(run: RunFacts) -> Iterator[Finding]:
+    clipped = list(takewhile(lambda step: step.get("clip_fraction") > 0.5, reversed(run.steps)))
+    if len(clipped) >= CLIPPED_STEPS:
+        yield finding(
+            "mostly_clipped",
+            clipped[-1].number,
+            f"{mean(clipped, 'clip_fraction'):.0%} of each batch is clipped and teaches nothing, because the model has "
+            "changed too much since its rollouts were generated",
+            "the founder can look up the causes of staleness in the status, or lower the rate with {}",
+            go_on(run, f"learner.learning_rate={run.recipe.learner.learning_rate / 2:.2g}"),
+        )
+
+
+def _outlier(run: RunFacts) -> Iterator[Finding]:
+    for step in [step for step in run.steps[-OUTLIER_STEPS:] if step.get(REWARD_OUTLIERS) > 0][-1:]:
+        usual = f"{step.get(REWARD_LOW):.3g} to {step.get(REWARD_HIGH):.3g}"
+        yield finding(
+            "reward_outlier",
+            step.number,
+            f"a reward in step {step.number} lay far outside the usual range of {usual}, and was clipped",
+            "if that is not intended, the founder can find it with {} or `p2prl answers --worst`",
+            "p2prl answers --best",
+        )
+
+
+def _flat_functions(run: RunFacts) -> Iterator[Finding]:
+    reward = run.recipe.reward
+    steps = [step for step in run.steps if VARYING_FUNCTIONS in step.metrics]
+
+    def is_flat(number: int, name: str) -> bool:
+        if any(int(step.get(VARYING_FUNCTIONS)) & (1 << number) for step in steps):
+            return False
+        # It may have been learned between two steps of a long run's sample.
+        change = training_change(steps, name=FUNCTION_REWARD + name)
+        return len(steps) <= TREND_STEPS or abs(change.change) <= 4 * change.error
+
+    flat = [
+        name
+        for number, name in enumerate(reward.functions)
+        if (reward.all_weights[number] or name == run.recipe.eval.best_by) and is_flat(number, name)
+    ]
+    if flat and (num_groups := sum(step.num_groups for step in steps)) >= MIN_GROUPS:
+        yield finding(
+            "flat_reward_function",
+            steps[0].number,
+            f"nothing is learned from {', '.join(flat)}, which never varied between the completions of a prompt in "
+            f"{num_groups:.0f} groups",
+            "that is fine if the model always earns it. If not, the founder can see why with {}",
+            "p2prl answers",
+        )
+
+
+CHECKS = (_standstill, _entropy, _little_signal, _clipping, _outlier, _flat_functions)

@@ -1,0 +1,85 @@
+"""Reads from the text of reward code whether it scores each completion by itself. Pure.
+
+A recipe's id must not depend on whether its code may run, so this calls nothing. It knows the usual loops and
+comprehensions, and takes all other code for one that may compare the completions of a group.
+"""
+
+import ast
+from collections.abc import Iterator, Sequence
+
+_BATCHES = frozenset({"completions", "completion_ids", "completions_ids"})
+_MUTATING = frozenset({"append", "extend", "add", "update", "insert", "setdefault", "pop", "remove", "discard"})
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def scores_one_by_one(source: bytes, names: Sequence[str]) -> bool:
+    try:
+        module = ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError):
+        return False
+    functions = {node.name: node for node in module.body if isinstance(node, Function) and not node.decorator_list}
+    rebound = {name for node in module.body if not isinstance(node, Function) for name in _assigned(node)}
+    return all(name in functions.keys() - rebound and _Flow(functions[name]).is_elementwise() for name in names)
+
+
+def _assigned(tree: ast.AST) -> Iterator[str]:
+    """Yield a name for each assignment, other than to the variable of a comprehension."""
+    if isinstance(tree, ast.Name) and isinstance(tree.ctx, ast.Store):
+        yield tree.id
+    for child in () if isinstance(tree, ast.comprehension) else ast.iter_child_nodes(tree):
+        yield from _assigned(child)
+
+
+def _mutated(tree: ast.AST) -> Iterator[str]:
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(value=value, attr=method) if method in _MUTATING:
+                yield ast.unparse(value).partition("[")[0]
+            case ast.Subscript(value=value, ctx=ast.Store()):
+                yield ast.unparse(value).partition("[")[0]
+
+
+class _Flow:
+    """Follows the lists that have one item for each completion, which are called batches here."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._parents = {child: node for node in ast.walk(function) for child in ast.iter_child_nodes(node)}
+        self._batches = set(_BATCHES)
+        self._loops = set[ast.AST]()
+
+    def is_elementwise(self) -> bool:
+        names = [node for node in self._parents if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)]
+        followed = set[str]()
+        while new := self._batches - followed:
+            followed |= new
+            if not all(self._follow(name) for name in names if name.id in new):
+                return False
+        is_nested = any(inner in self._loops and inner is not loop for loop in self._loops for inner in ast.walk(loop))
+        return bool(self._loops) and not is_nested
+
+    def _follow(self, batch: ast.AST) -> bool:
+        """Return whether this use of a batch keeps its items apart, and note the batches that come of it."""
+        match parent := self._parents[batch]:
+            case ast.Return() | ast.Attribute(attr="append"):
+                return True
+            case ast.Assign(targets=[ast.Name(id=name)]):
+                self._batches.add(name)
+                return True
+            case ast.Call(func=ast.Name(id="zip" | "enumerate" | "list" | "map")):
+                return self._follow(parent)
+            case ast.comprehension() if isinstance(loop := self._parents[parent], ast.ListComp):
+                self._loops.add(loop)
+                return len(loop.generators) == 1 and not parent.ifs and self._follow(loop)
+            case ast.For():
+                self._loops.add(parent)
+                own = set(_assigned(parent))
+                self._batches |= set(_mutated(parent)) - own
+                others = (node for node in self._function.body if not isinstance(node, ast.For))
+                return not any(own.intersection(_assigned(node)) for node in others)
+        return self._is_printed(batch)
+
+    def _is_printed(self, node: ast.AST) -> bool:
+        while not isinstance(node, ast.stmt):
+            node = self._parents[node]
+        return ast.unparse(node).startswith("print(")

@@ -1,0 +1,160 @@
+"""Reports on a run from its home, whether its node runs or not. It blocks, so it is not for the event loop."""
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from p2prl.core.runs import Run
+from p2prl.environments.display import TrainedSample
+from p2prl.errors import StoreError
+from p2prl.evaluation import ranking
+from p2prl.evaluation.details import TOTAL, set_column
+from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL, diagnose, trends
+from p2prl.evaluation.diagnosis.facts import FactReader, RunFacts
+from p2prl.evaluation.paired import Difference, difference, mean_of
+from p2prl.groups.eval_samples import Evaluated, paired_groups, read_evaluated
+from p2prl.node.stored_versions import StoredVersions
+from p2prl.runtime.program import with_program_name
+from p2prl.telemetry.report import Example, Finding, LabelRow, Report, SampleCompletion, ScoreChange
+
+NUM_EXAMPLES = 3
+DETECTABLE_ERRORS = 2.8  # A true change of this size passes two standard errors four times in five.
+_VERDICTS = {
+    "improved": "The score has improved",
+    "worse": "The score has become worse",
+    "unclear": "The score has not clearly changed",
+}
+
+
+def findings_of(versions: StoredVersions, step: int | None = None) -> tuple[Finding, ...]:
+    """Return what a node says when this step is its newest. Raises StoreError."""
+    return _findings(_facts(versions, versions.head.step if step is None else step))
+
+
+def _findings(run: RunFacts) -> tuple[Finding, ...]:
+    return tuple(
+        replace(each, fix=with_program_name(each.fix), command=with_program_name(each.command))
+        for each in diagnose(run)
+    )
+
+
+def _facts(versions: StoredVersions, last: int) -> RunFacts:
+    stages = [stage._replace(last=min(last, stage.last)) for stage in versions.run_curves.stages]
+    run = [(stage.recipe, stage.history()) for stage in stages]
+    return FactReader(versions.recipe, versions.curve_table).read(last, run[0][1], ranking.comparable(run))
+
+
+def make_report(versions: StoredVersions) -> Report:
+    """Raises StoreError."""
+    recipe = versions.recipe
+    run = _facts(versions, versions.head.step).without_undone()
+    report = Report(
+        name=recipe.name,
+        id=Run(recipe, "").id,
+        step=versions.head.step,
+        is_finished=versions.is_finished,
+        measure=ranking.score_name(recipe),
+        findings=_findings(run),
+        labels=_labels(run),
+        examples=examples_of(_sample_pairs(versions, run)),
+    )
+    with suppress(StoreError):  # No version here has a score.
+        step, score = versions.best()
+        report = replace(report, best_step=step, best_score=score, best_warnings=tuple(versions.best_warnings()))
+    return _with_verdict(report, run)
+
+
+def _with_verdict(report: Report, run: RunFacts) -> Report:
+    steps = [step for step in run.steps if "reward" in step.metrics]
+    sign = 1
+    if len(run.scores) > 1:
+        changes = _held_out_changes(run)
+        sign = ranking.sign_of(run.recipe, run.recipe.eval.best_by)
+        span = f"from version {min(run.scores)} to version {max(run.scores)}"
+    elif len(steps) >= trends.STEP_WINDOWS[0]:
+        first, last = (trends.mean(end, "reward") for end in trends.ends(steps))
+        changes = [_change("training reward", first, last, trends.training_change(steps))]
+        span = "on training prompts, and no two versions have held-out scores"
+    else:
+        return replace(report, summary="It is too early to say whether the run improves.")
+    main = changes[0]
+    gain = sign * (main.after - main.before)
+    is_clear = main.standard_error is not None and abs(gain) > ranking.CLEAR_ERRORS * main.standard_error
+    verdict = "unclear" if not is_clear else "improved" if gain > 0 else "worse"
+    summary = f"{_VERDICTS[verdict]} {span}."
+    if main.detectable:
+        summary += f" A change of about {main.detectable:.2g} can be detected."
+    if verdict != "worse" and any(each.code in ABOUT_THE_MODEL for each in report.findings):
+        summary += " But something is wrong with the model, as the findings say."
+    return replace(report, verdict=verdict, summary=summary, changes=tuple(changes))
+
+
+def _held_out_changes(run: RunFacts) -> list[ScoreChange]:
+    recipe = run.recipe
+    names = {TOTAL: "held-out reward"} | {name: name for name in recipe.reward.functions}
+    if min(run.scores) in run.history.scores:  # An earlier recipe may have had other sets.
+        names |= {set_column(index): each.title for index, each in enumerate(recipe.eval.sets)}
+    first, *_, last = run.scores.values()
+    changes = []
+    for column in sorted(names, key=lambda column: column != recipe.eval.best_by):
+        before = mean_of(first, column)
+        after = mean_of(last, column)
+        if before is not None and after is not None:
+            changes.append(_change(names[column], before, after, difference(last, first, column)))
+    return changes
+
+
+def _change(measure: str, before: float, after: float, found: Difference) -> ScoreChange:
+    error = found.error if math.isfinite(found.error) else None
+    return ScoreChange(
+        measure=measure,
+        before=before,
+        after=after,
+        standard_error=error,
+        detectable=DETECTABLE_ERRORS * error if error else None,
+        is_paired=found.is_paired,
+    )
+
+
+def _labels(run: RunFacts) -> tuple[LabelRow, ...]:
+    scored = [score.details.answers.labels for score in run.scores.values()] or [()]
+    before = {each.label: each.right for each in scored[0]} if len(scored) > 1 else {}
+    return tuple(
+        LabelRow(
+            label=each.label,
+            num_prompts=each.num_prompts,
+            before=before.get(each.label),
+            after=each.right,
+            given=each.given,
+        )
+        for each in scored[-1]
+    )
+
+
+def evaluated_near(versions: StoredVersions, step: int) -> Evaluated | None:
+    """Return the kept held-out completions that are nearest to a step, under any recipe of the run."""
+    found = []
+    for stage in versions.run_curves.stages:
+        kept = read_evaluated(versions.home.of(stage.table.swarm).evaluated, min(step, stage.last))
+        found += [kept] if kept and kept.version.step <= stage.last else []
+    return min(found, key=lambda kept: abs(kept.version.step - step), default=None)
+
+
+def _sample_pairs(versions: StoredVersions, run: RunFacts) -> Sequence[TrainedSample]:
+    first, last = (evaluated_near(versions, end(run.scores, default=0)) for end in (min, max))
+    return paired_groups(versions.recipe, first, last)
+
+
+def examples_of(groups: Sequence[TrainedSample]) -> tuple[Example, ...]:
+    """Take the prompts whose reward has changed most in either direction, from the result of `paired_groups`."""
+    pairs = zip(groups[::2], groups[1::2], strict=True)
+    chosen = sorted(pairs, key=lambda pair: -abs(pair[1].reward_mean - pair[0].reward_mean))[:NUM_EXAMPLES]
+    return tuple(Example(prompt=new.shown.prompt, before=_typical(old), after=_typical(new)) for old, new in chosen)
+
+
+def _typical(group: TrainedSample) -> SampleCompletion:
+    completion = min(group.shown.answers, key=lambda each: abs(each.reward - group.reward_mean))
+    text = completion.readable_text or "\n".join(turn.text for turn in completion.turns)
+    return SampleCompletion(step=group.step, text=text, reward=completion.reward)
