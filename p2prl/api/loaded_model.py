@@ -5,6 +5,7 @@ import json
 import re
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,32 +16,46 @@ from p2prl.models.adapter_start import merge_layers, save_model
 from p2prl.models.hub import ADAPTER_CONFIG
 
 
-def store_model(model: Any, tokenizer: Any, parent: Path) -> Path:
-    """Return a folder in `parent` that is named by its content, so that the same weights give the same swarm."""
+def store_model(
+    model: Any, tokenizer: Any, parent: Path, *, is_dithered: bool = False, older: Sequence[str] = ()
+) -> Path:
+    """Return a folder in `parent` that is named by its content, so that the same weights give the same swarm.
+
+    `older` are the model sources of runs from before adapters were dithered. A model among them is written as it was then.
+    """
     if not hasattr(model, "get_input_embeddings"):
         raise ConfigError(
             f"a {type(model).__name__} is not a model. Pass a name, a folder, or a model of transformers or peft"
         )
     with tempfile.TemporaryDirectory(dir=parent, prefix=".") as scratch:
         staged = Path(scratch) / "model"
-        try:
-            _write_tokenizer(tokenizer, model.name_or_path, staged)
-            _write_weights(model, staged)
-        except ConfigError:
-            raise
-        except Exception as error:  # model code raises errors of every kind
-            raise ConfigError(
-                f"can't write the model: {error}. Save it and its tokenizer with save_pretrained, and pass that folder"
-            ) from error
-        digest = blake3()
-        for file in sorted(filter(Path.is_file, staged.rglob("*"))):
-            digest.update_mmap(file)
-        name = re.sub(r"[^\w.-]+", "-", Path(model.name_or_path).name) or model.config.model_type
-        folder = parent / f"{name}-{digest.hexdigest()[:12]}"
+        may_be_older = is_dithered and hasattr(model, "merge_and_unload") and bool(older)
+        name = _write(model, tokenizer, staged, is_dithered and not may_be_older)
+        if may_be_older and not any(name in source for source in older):
+            name = _write(model, tokenizer, staged, is_dithered)
+        folder = parent / name
         if not folder.is_dir():
             staged.rename(folder)
     print(f"Training starts from the model as it is now, with any adapter merged. It is in {folder}.", file=sys.stderr)
     return folder
+
+
+def _write(model: Any, tokenizer: Any, folder: Path, is_dithered: bool) -> str:
+    """Return a name for what was written."""
+    try:
+        _write_tokenizer(tokenizer, model.name_or_path, folder)
+        _write_weights(model, folder, is_dithered)
+    except ConfigError:
+        raise
+    except Exception as error:  # model code raises errors of every kind
+        raise ConfigError(
+            f"can't write the model: {error}. Save it and its tokenizer with save_pretrained, and pass that folder"
+        ) from error
+    digest = blake3()
+    for file in sorted(filter(Path.is_file, folder.rglob("*"))):
+        digest.update_mmap(file)
+    name = re.sub(r"[^\w.-]+", "-", Path(model.name_or_path).name) or model.config.model_type
+    return f"{name}-{digest.hexdigest()[:12]}"
 
 
 def _write_tokenizer(tokenizer: Any, origin: str, folder: Path) -> None:
@@ -59,7 +74,7 @@ def _write_tokenizer(tokenizer: Any, origin: str, folder: Path) -> None:
     tokenizer.save_pretrained(folder)
 
 
-def _write_weights(model: Any, folder: Path) -> None:
+def _write_weights(model: Any, folder: Path, is_dithered: bool) -> None:
     import torch
 
     is_quantised = getattr(model.config, "quantization_config", None) is not None
@@ -79,4 +94,4 @@ def _write_weights(model: Any, folder: Path) -> None:
         (folder / ADAPTER_CONFIG).write_text(json.dumps(config), "utf-8")
     else:  # its base may differ from any checkpoint, so merge a copy, for which the GPU may have no room
         on_cpu = {id(each): torch.nn.Parameter(each.detach().to("cpu", copy=True)) for each in model.parameters()}
-        save_model(merge_layers(copy.deepcopy(model, on_cpu).cpu()), folder)
+        save_model(merge_layers(copy.deepcopy(model, on_cpu).cpu(), is_dithered=is_dithered), folder)

@@ -108,7 +108,13 @@ def make_recipe(
         source = code.reward_source
         files = [reward_files] if isinstance(reward_files, str | os.PathLike) else reward_files
         if not isinstance(model, str | os.PathLike):
-            model = store_model(model, tokenizer, Path(folder).expanduser())
+            model = store_model(
+                model,
+                tokenizer,
+                Path(folder).expanduser(),
+                is_dithered=own_settings.get("revision") not in (1, 2, 3),
+                older=_older_folders(Home.locate(home), path),
+            )
         elif tokenizer is not None:
             raise ConfigError("tokenizer belongs to a loaded model. Pass the model itself, or only a chat_template")
         request = RecipeRequest(
@@ -140,6 +146,15 @@ def make_recipe(
             (target / reward_file).write_text(source, "utf-8")
         (staged / path.name).replace(path)
     return path
+
+
+def _older_folders(home: Home, path: Path) -> list[str]:
+    """Return the local models of the known recipes before revision 4."""
+    known = []
+    for file in (path, home.last_recipe, *home.recipe_files()):
+        with contextlib.suppress(ConfigError):
+            known.append(recipes.load(file))
+    return [each.model.source for each in known if each.revision < 4 and each.model.source.startswith("folder:")]
 
 
 def _model_source(model: PathLike) -> str:

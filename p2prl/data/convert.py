@@ -145,6 +145,13 @@ def _write(
         return _Conversion(files, output, options, Guesses(), progress).run(dict.fromkeys(more, TEST))
 
 
+_SOLUTION = re.compile(
+    "|".join(ANSWERS)
+    + "|rational|explan|explain|reason|justif|think|thought|deriv|proof|working|worked|formula|equation"
+    "|analysis|correct|gold|chosen|reject|generation|scratch|feedback|hint|(?<![a-z])(cot|steps?|exp|trace)(?![a-z])"
+)
+
+
 class _Conversion:
     def __init__(
         self,
@@ -551,14 +558,14 @@ class _Conversion:
         if self._options.has_reward:
             note += f". Only {'reset, an agent and ' if self._options.has_reset else ''}the reward functions get them"
         # A worked solution would give the answer away.
-        hints = [name for name in unused if not any(word in name.lower() for word in ANSWERS) and fields(f"{{{name}}}")]
+        hints = [name for name in unused if not _SOLUTION.search(name.lower()) and fields(f"{{{name}}}")]
         if not any(map(self._num_words.get, hints)) or self._layout.has_assertions:
             return note
         template = f"{{{max(hints, key=self._num_words.__getitem__)}}}"
         if any(lookup(self._first.columns, name) != _NO_PROMPT for name in fields(self._layout.template)):
             template += f"\n\n{self._layout.template}"
         assignment = shlex.quote(f"template={json.dumps(template, ensure_ascii=False)}")
-        return f"{note}. If one belongs to the question, add it like this: --param {assignment}"
+        return f"{note}. If one belongs to the question and not to its solution, add it like this: --param {assignment}"
 
 
 def _text_of(messages: Sequence[Turn]) -> str:

@@ -6,7 +6,7 @@ They reveal reward hacks, such as copying the question, before a policy finds th
 import re
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 EMPTY = "empty"
@@ -14,6 +14,8 @@ COPY = "the prompt"
 EVERY = "every answer"
 SAME = "the same answer"
 ALTERED = "altered right answer"
+RIGHT = "right answer"
+REFUSAL = "a refusal"
 MAX_LISTED = 26  # references in one baseline completion
 TOLERATED = 0.1  # margin by which a baseline may beat the best constant answer
 MAX_ALTERED = 0.5  # this and the next: the mean reward above which that baseline is reported
@@ -92,4 +94,33 @@ def exploits(means: dict[str, float]) -> list[str]:
         problems.append(f"always the same answer earns {means[SAME]:.2f}: {_ADVICE}")
     if means.get(ALTERED, 0.0) > MAX_ALTERED:
         problems.append(f"right answers with other digits, or other letters, still earn {means[ALTERED]:.2f}")
+    return problems
+
+
+def function_exploits(by_function: Mapping[str, Mapping[str, float]]) -> list[str]:
+    """Describe the baselines for which a reward function pays more than for a guess. Its values may have any scale.
+
+    One of several functions may rightly pay for brevity, so it counts only if it also tells right answers from wrong ones.
+    """
+    problems = []
+    for name, means in by_function.items():
+        low = min(0.0, *means.values())
+        high = max(means.values())
+        guess = max(means.get(SAME, low), means.get(REFUSAL, low))
+        margin = TOLERATED * (high - low)
+        grades = means.get(RIGHT, low) > means.get(ALTERED, guess) + margin
+        if grades:
+            paid = [
+                kind
+                for kind in _DESCRIPTIONS
+                if means.get(kind, low) > max(min(guess, high - 2 * margin) + margin, (low + high) / 2)
+            ]
+        else:
+            is_best = all(0 < each.get(EMPTY, 0.0) >= max(each.values()) for each in by_function.values())
+            paid = [EMPTY] if is_best else []
+        problems += [
+            f"{_DESCRIPTIONS[kind]} earns {means[kind]:.2f} from {name}: a model may learn that instead of the task. Let "
+            "the function pay less for it"
+            for kind in paid
+        ]
     return problems

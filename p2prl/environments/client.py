@@ -28,6 +28,7 @@ from p2prl.environments.messages import (
     TurnToRead,
     scoring_item_of,
 )
+from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.scorer import MAX_SLOW_COMPLETIONS, group_timeout_s, too_slow, zero_rewards
 from p2prl.environments.spec import recipe_spec
 from p2prl.recipe import Recipe, data_folders
@@ -46,6 +47,7 @@ class EnvironmentClient:
     def __init__(self, recipe: Recipe, home: Home, stderr: IO[bytes] | None = None) -> None:
         spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
         self._spec = spec
+        self._eval_completions = recipe.eval.completions
         # The process may still score a group for a task that was cancelled.
         self._patience_s = TIMEOUT_S + group_timeout_s(max(recipe.group_sizes))
         stop = msgspec.json.encode(recipe.sampling.stop).decode()
@@ -79,7 +81,9 @@ class EnvironmentClient:
         return (await self._request(preview=(context, completion_tokens))).preview
 
     async def reward_input(self, item: ScoringItem) -> RewardInput:
-        return (await self._request(to_score=(item,))).reward_inputs[0]
+        (group,) = (await self._request(to_score=(item,))).reward_inputs
+        is_spread = item.index >= HELD_OUT_FROM and len(item.completions) <= self._eval_completions
+        return msgspec.structs.replace(group, is_padded=not is_spread)
 
     async def opening_prompt(self, opening: Opening) -> Prompt:
         return (await self._request(openings=(opening,))).prompts[0]

@@ -115,6 +115,7 @@ class CheckReply(msgspec.Struct, frozen=True, tag=True):
     num_turns: int = 1  # of the longest conversation with references
     for_nothing: dict[str, float] = {}  # mean rewards of trivial baselines
     has_reward_code: bool = False
+    by_function: dict[str, dict[str, float]] = {}  # These are the baselines under reward code, where that has run.
 
 
 def open_guarded(spec: Spec, *, strict: bool) -> Guarded:

@@ -84,6 +84,7 @@ class RewardInput(msgspec.Struct, frozen=True):
     is_retry: bool = False
     chats_json: str = "[]"  # each completion as a list of messages, where it has more than its text
     num_rows: int | None = None  # that are trained on; None for a generator or a mixture
+    is_padded: bool = True  # Reward functions get a smaller group filled up with copies.
 
 
 class Opening(msgspec.Struct, frozen=True):

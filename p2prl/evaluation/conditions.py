@@ -16,6 +16,7 @@ from p2prl.environments.mixture import member_number
 from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.recipe import Recipe
 
+EVAL_COMPLETIONS = 4  # per held-out prompt: their mean has half the sampling noise of one completion
 OPEN_RUN_STEP = 1000  # stands for the end of a run that has none
 MAX_ROUNDS = 8  # of draws; a row of a set that is no larger than the sample is then missed once in 3000 times
 

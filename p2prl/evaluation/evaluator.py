@@ -131,6 +131,9 @@ class Evaluator:
         leadership = self._leadership
         # Every learner cross-checks routinely, since it recognises a collapse only by its own earlier scores.
         scores.is_scored_here = leadership.leads or self._is_validator
+        if self._context.recipe.eval.completions and self._versions.head == self._versions.base:
+            scores.postpone()  # Reading its many prompts would delay the first step.
+            return None
         if not (leadership.leads or leadership.leader) or (due := scores.take_due()) is None:
             return None
         if self._context.recipe.has_reward_code and not self._context.can_learn:

@@ -27,8 +27,8 @@ def deciding_scores(recipe: Recipe, history: History) -> dict[int, Measurement]:
     return measurements(recipe, history.reliable())
 
 
-def measurements(recipe: Recipe, scores: Mapping[int, Score]) -> dict[int, Measurement]:
-    if not (name := recipe.eval.best_by):
+def measurements(recipe: Recipe, scores: Mapping[int, Score], best_by: str | None = None) -> dict[int, Measurement]:
+    if not (name := recipe.eval.best_by if best_by is None else best_by):
         return {step: Measurement(score.reward, score.error, step) for step, score in scores.items()}
     sign = sign_of(recipe, name)
     return {
@@ -52,11 +52,6 @@ def score_name(recipe: Recipe) -> str:
     if not (name := recipe.eval.best_by):
         return "held-out reward"
     return f"{'negated ' if is_penalty(recipe, name) else ''}held-out score of {name}"
-
-
-def comparable_scores(run: Run) -> list[Measurement]:
-    """Return the deciding figures of the `comparable` scores."""
-    return list(measurements(run[0][0], comparable(run)).values())
 
 
 def comparable(run: Run) -> dict[int, Score]:

@@ -95,6 +95,11 @@ class Scores:
         first = min(self._due, key=lambda kind: self._due[kind].version.step, default=None)
         return None if first is None else self._due.pop(first)
 
+    def postpone(self) -> None:
+        """Keep the due version of the periodic schedule from being replaced by the next one."""
+        if True in self._due:
+            self._due[False] = self._due.pop(True)
+
     def repeat(self, head: Head) -> None:
         """Make a version of the periodic schedule due again."""
         self._due[True] = head

@@ -83,7 +83,7 @@ class RewardFunctions:
         arguments = self._arguments(group, chats or json.loads(group.chats_json))
         arguments |= {"environments": list(environments)} if environments else {}
         count = len(group.completions)
-        size = self._setup.group_size if self._setup.revision > 1 else max(1, count)
+        size = self._setup.group_size if self._setup.revision > 1 and group.is_padded else max(1, count)
         state = self._state(group)
         parts = [_select(arguments, positions) for positions in padded_groups(range(count), size)]
         calls = [(name, part) for part in parts for name in self._functions]

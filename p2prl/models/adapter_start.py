@@ -1,6 +1,6 @@
 """Merge a PEFT adapter into its base model, so that a swarm can start from the result of supervised fine-tuning.
 
-    python -m p2prl.models.adapter_start ADAPTER BASE_SOURCE TARGET
+    python -m p2prl.models.adapter_start ADAPTER BASE_SOURCE TARGET [dithered]
 
 It runs in a child process, since it needs torch, and prints {} or a `Failure`. peft does the merging, so its
 variants work too, such as DoRA, rsLoRA and fully trained modules. TARGET appears whole or not at all.
@@ -21,8 +21,10 @@ from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
 
+DITHERED = "dithered"
 
-def merge_adapter(adapter: Path, base: str, target: Path) -> None:
+
+def merge_adapter(adapter: Path, base: str, target: Path, *, is_dithered: bool = False) -> None:
     """Write a Hugging Face folder. Raises ConfigError if the adapter is not one of this base model."""
     kind, where = parse_source(base)
     name = f"the adapter's base model {where}"
@@ -34,7 +36,9 @@ def merge_adapter(adapter: Path, base: str, target: Path) -> None:
         staged = Path(scratch) / "merged"
         with architecture.as_config_error(f"the adapter {adapter.name} into {where}"):
             tokenizer = _tokenizer(adapter, folder)
-            model = _merged(adapter, folder, architecture.read_config(folder, name))
+            model = merge_layers(
+                _adapted(adapter, folder, architecture.read_config(folder, name)), is_dithered=is_dithered
+            )
             save_model(model, staged)
             tokenizer.save_pretrained(staged)
         for path in folder.iterdir():
@@ -67,7 +71,7 @@ def _tokenizer(adapter: Path, base: Path) -> Any:
     return tokenizer
 
 
-def _merged(adapter: Path, base: Path, config: Any) -> Any:
+def _adapted(adapter: Path, base: Path, config: Any) -> Any:
     import peft
     import transformers
     from safetensors import safe_open
@@ -97,10 +101,10 @@ def _merged(adapter: Path, base: Path, config: Any) -> Any:
             f"the adapter {adapter.name} does not fit this base model: {len(unmatched)} tensors have no counterpart, like "
             f"{unmatched[0]}. Name the model that it was trained on with --base-model"
         )
-    return merge_layers(adapted)
+    return adapted
 
 
-def merge_layers(adapted: Any) -> Any:
+def merge_layers(adapted: Any, *, is_dithered: bool = False) -> Any:
     """Turn a peft model into a plain one that computes the same."""
     import torch
 
@@ -111,12 +115,40 @@ def merge_layers(adapted: Any) -> Any:
         head.weight = torch.nn.Parameter(head.weight.detach().clone())
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*no longer tied")  # that is settled below
+        warnings.filterwarnings("ignore", ".*already merged")
+        if is_dithered:
+            _merge_dithered(adapted)
         model = adapted.merge_and_unload(safe_merge=True)
     stays_tied = bool(tied) and torch.equal(model.get_output_embeddings().weight, model.get_input_embeddings().weight)
     model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = stays_tied
     if stays_tied:
         model.tie_weights()
     return model
+
+
+def _merge_dithered(adapted: Any) -> None:
+    """Merge each LoRA layer in float32, and round it to bfloat16 at random, with a fixed seed.
+
+    A swarm's weights are bfloat16. Rounding to the nearest value would drop every update below half of its spacing.
+    """
+    import numpy as np
+    import torch
+    from peft.tuners.lora import LoraLayer
+
+    bits = np.random.PCG64(0)
+    layers: list[Any] = [layer for layer in adapted.modules() if isinstance(layer, LoraLayer)]
+    for layer in layers:
+        base = layer.get_base_layer()
+        if not hasattr(base, "weight"):
+            continue
+        dtype = base.weight.dtype
+        layer.float()
+        layer.merge(safe_merge=True)
+        exact = base.weight.data.contiguous()
+        noise = bits.random_raw(exact.numel() // 4 + 1).view(np.uint16)[: exact.numel()].astype(np.int32)
+        raised = exact.view(torch.int32) + torch.from_numpy(noise).view(exact.shape)
+        base.weight.data = (raised & -(2**16)).view(torch.float32)
+        base.to(dtype)
 
 
 def _fit_vocabulary(model: Any, shapes: dict[str, list[int]]) -> None:
@@ -132,14 +164,14 @@ def _say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def main(adapter: str, base: str, target: str) -> int:
+def main(adapter: str, base: str, target: str, rounding: str = "") -> int:
     # Merging needs no torchao, and peft refuses to work beside an old one.
     sys.modules.setdefault("torchao", cast(Any, None))
     from transformers.utils.logging import disable_progress_bar
 
     disable_progress_bar()
     try:
-        merge_adapter(Path(adapter), base, Path(target))
+        merge_adapter(Path(adapter), base, Path(target), is_dithered=rounding == DITHERED)
     except P2prlError as error:
         print(Failure.of(error).line())
         return 1

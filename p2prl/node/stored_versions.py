@@ -336,7 +336,7 @@ class StoredVersions:
             swarms.append(origin)
         return swarms
 
-    def ranked(self) -> tuple[list[Measurement], set[int]]:
+    def ranked(self, best_by: str | None = None) -> tuple[list[Measurement], set[int]]:
         """Return the run's comparable scores, and the steps of the head's ancestors whose weights are here."""
         here = {0, self.base.step}
         stages = self.run_curves.stages
@@ -344,14 +344,15 @@ class StoredVersions:
             steps = each.steps_here()[1:] + ([each.base.step] if each.home.start.exists() else [])
             steps += [kept.version.step] if (kept := each.kept_best()) else []
             here.update(step for step in steps if step <= stage.last)
-        return ranking.comparable_scores([(stage.recipe, stage.history(here)) for stage in stages]), here
+        scores = ranking.comparable([(stage.recipe, stage.history(here)) for stage in stages])
+        return list(ranking.measurements(self.recipe, scores, best_by).values()), here
 
-    def best(self) -> tuple[int, float]:
+    def best(self, best_by: str | None = None) -> tuple[int, float]:
         """Return the step and the deciding score of the best trained version whose weights are here. Raises StoreError.
 
-        The versions of earlier recipes count too, as far as their scores are comparable.
+        The versions of earlier recipes count too, as far as their scores are comparable. `best_by` replaces the recipe's.
         """
-        scores, here = self.ranked()
+        scores, here = self.ranked(best_by)
         scores = [score for score in scores if score.step in here]
         if (best := ranking.best_trained(scores) or ranking.highest(scores)) is None:
             raise StoreError(

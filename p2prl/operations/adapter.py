@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
+from p2prl.core.runs import stored_recipes
 from p2prl.errors import ConfigError
 from p2prl.models import adapter_start, hub
 from p2prl.models.load import ROUNDED, listing_hash, parse_source
@@ -94,16 +95,22 @@ def _named_base(folder: Path, reporter: Reporter) -> str:
     return f"hf:{name}@{config['revision']}" if config.get("revision") else f"hf:{name}"
 
 
-def merged_source(home: Home, adapter: Adapter, reporter: Reporter) -> str:
+def merged_source(home: Home, adapter: Adapter, reporter: Reporter, revision: int = REVISION) -> str:
     """Return the source of the base model with the adapter merged in. The same files give the same source."""
     kind, base = parse_source(adapter.base)
     digest = blake3((base if kind == "hf" else listing_hash(Path(base))).encode())
     for name in (hub.ADAPTER_CONFIG, hub.ADAPTER_WEIGHTS, *hub.SMALL_FILES):
         if (adapter.folder / name).is_file():
             digest.update_mmap(adapter.folder / name)
+    # A later stage of a run from an earlier release needs that run's model.
+    has_run = any(digest.hexdigest()[:16] in recipe.model.source for recipe, _ in stored_recipes(home))
+    rounding = "" if revision in (1, 2, 3) or has_run else adapter_start.DITHERED
+    digest.update(rounding.encode())
     target = home.cache / "merged" / digest.hexdigest()[:16] / adapter.name
     reporter.note(f"{adapter.name} is a PEFT adapter. It is merged into {base}, and training starts from the result.")
     if not target.is_dir():
         home.create()
-        asyncio.run(ask_child("the adapter", adapter_start.__name__, str(adapter.folder), adapter.base, str(target)))
+        asyncio.run(
+            ask_child("the adapter", adapter_start.__name__, str(adapter.folder), adapter.base, str(target), rounding)
+        )
     return f"folder:{target}"

@@ -30,6 +30,7 @@ from p2prl.operations.agent_check import AgentRefused
 from p2prl.operations.data_source import recall
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
 from p2prl.operations.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
+from p2prl.operations.eval_size import recheck_reward_code, spread_evaluations
 from p2prl.operations.first_look import FirstLook, first_look
 from p2prl.operations.given_values import keep_as_given
 from p2prl.operations.gpus import Fit, fit, parse_gpus
@@ -123,7 +124,11 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if request.gpus is not None:
         _prefer_adapter(home, document, origin, request, request.model)
         fitting = _fit(home, document, request, request.gpus, reporter)
-    model = request.model if adapter is None else _with_rounding(merged_source(home, adapter, reporter), request.model)
+    model = (
+        request.model
+        if adapter is None
+        else _with_rounding(merged_source(home, adapter, reporter, revision), request.model)
+    )
     if fitting is not None and fitting.is_rounded:
         model = (model or origin.model.source) + ROUNDED
     for note in set_model(document, model, home, request.template_options, request.settings, strings):
@@ -141,6 +146,10 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         warn_if_epochs_change(origin, recipe_of(document, label), reporter)
     if request.trl_config:
         _finish_trl_config(document, replace(request, settings=own), reporter)
+    if is_starter(origin):
+        spread_evaluations(home, document, request.settings)
+    else:
+        recheck_reward_code(home, document, origin, request.settings, reporter)
     _warn_of_replaced(document, own, reporter)
     set_needs(document, label)
     recipe = recipe_of(document, label)

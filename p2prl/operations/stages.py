@@ -26,7 +26,8 @@ RATE = "learner.learning_rate"
 BRAKE = "learner.max_step_kl"
 KIND_KEYS = (TRAINING, "learner.committee", "learner.part_share", "learner.gradient_checkpointing")
 ADAPTER_KEYS = ("learner.lora.rank", "learner.lora.alpha", "learner.lora.targets")
-KEYS = ("revision", *KIND_KEYS, *ADAPTER_KEYS, RATE, BRAKE)
+EVAL_KEYS = ("eval.prompts", "eval.completions")
+KEYS = ("revision", *KIND_KEYS, *ADAPTER_KEYS, RATE, BRAKE, *EVAL_KEYS)
 
 
 def defaults_comment(document: TOMLDocument, given: Collection[str]) -> str:
@@ -34,7 +35,17 @@ def defaults_comment(document: TOMLDocument, given: Collection[str]) -> str:
     if any(key.startswith("learner.lora") for key in given):
         given = {*given, TRAINING}
     written = {TRAINING: "full", **dotted(document.unwrap())}
+    if "eval.completions" not in written:
+        given = {*given, *EVAL_KEYS}
     return " ".join([COMMENT, *(f"{key}={written[key]}" for key in KEYS if key in written and key not in given)])
+
+
+def inherit_evaluations(document: TOMLDocument, parent: Recipe) -> None:
+    """Keep the scores of one task comparable, although another batch would pay for other evaluations."""
+    draft = recipe_of(document, LABEL)
+    is_same_task = (draft.environment, draft.reward.hash) == (parent.environment, parent.reward.hash)
+    if is_same_task and draft.eval.completions and parent.eval.prompts and _open_keys(document).issuperset(EVAL_KEYS):
+        set_values(document, dict(zip(EVAL_KEYS, (parent.eval.prompts, parent.eval.completions), strict=True)))
 
 
 def inherit_training(home: Home, document: TOMLDocument, parent: Recipe, given: Settings, reporter: Reporter) -> None:

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from blake3 import blake3
@@ -56,6 +57,17 @@ def common_preamble(home: Home, recipe: Recipe) -> tuple[dict[str, str], ...]:
     while shared and shared[-1]["role"] == "user":
         shared.pop()
     return tuple(shared) or own
+
+
+def held_out_size(home: Home, recipe: Recipe) -> tuple[int, float] | None:
+    """Return the number of test rows, and the mean number of characters in their prompts."""
+    if (rows := _open(home, recipe)) is None or not (count := len(rows.file.split.evaluation)):
+        return None
+    preamble = recipe_spec(recipe, ()).preamble
+    chats = (
+        with_preamble(preamble, rows.messages(HELD_OUT_FROM + row)) for row in range(0, count, 1 + count // NUM_SAMPLED)
+    )
+    return count, fmean(sum(len(message["content"]) for message in chat) for chat in chats)
 
 
 def num_trained_test_rows(home: Home, parent: Recipe, successor: Recipe) -> int:

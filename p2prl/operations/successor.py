@@ -33,6 +33,7 @@ from p2prl.operations.consent import settle_consent
 from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
+from p2prl.operations.eval_size import recheck_reward_code
 from p2prl.operations.given_values import keep_as_given
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.model_checks import require_room
@@ -43,7 +44,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.settings import dotted
 from p2prl.operations.signing import find_signer, sign_successor, stopped_learners
-from p2prl.operations.stages import inherit_training
+from p2prl.operations.stages import inherit_evaluations, inherit_training
 from p2prl.operations.stored_rows import num_trained_test_rows
 from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
@@ -96,7 +97,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     lineage = Lineage(parent, home)
     document = _edited_document(home, parent, parent_text, request, reporter)
     if request.epochs is not None:
-        step = _first_step(versions_of(home, parent, parent_text), request, reporter)
+        step = _first_step(versions_of(home, parent, parent_text), document, request, reporter)
         set_epochs(home.of(parent.swarm_id), document, request.epochs, reporter, step)
     extend_decay(document, parent, request.settings, edited or "the edited recipe", reporter)
     draft = recipe_of(document, edited or "the edited recipe")
@@ -120,7 +121,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         step = signed.recipe.start.step
         _check_start_stands(home, versions, signed)
     elif step is None:
-        step = _first_step(versions, request, reporter)
+        step = _first_step(versions, document, request, reporter)
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
     keeps_count = draft.learner.counts_rows and request.epochs is None
     saved_steps = versions.progress(step) - step if keeps_count else 0
@@ -239,11 +240,19 @@ def _run_to_continue(home: Home, request: ContinueRequest, reporter: Reporter) -
     return runs[0]
 
 
-def _first_step(versions: StoredVersions, request: ContinueRequest, reporter: Reporter) -> int:
+def _best_step(versions: StoredVersions, draft: Recipe) -> int:
+    """Choose by the successor's `eval.best_by`, where that is new."""
+    name = draft.eval.best_by
+    if name and name not in versions.recipe.reward.functions:
+        raise ConfigError(f"no version has a score of {name} yet, so --best can't follow eval.best_by. Use --version N")
+    return versions.best(name)[0]
+
+
+def _first_step(versions: StoredVersions, document: TOMLDocument, request: ContinueRequest, reporter: Reporter) -> int:
     if request.step is not None:
         return request.step
     if request.best:
-        return versions.best()[0]
+        return _best_step(versions, recipe_of(document, "the edited recipe"))
     step = versions.last_good_step()
     if step < versions.head.step:
         reporter.warn(
@@ -261,7 +270,7 @@ def _signed_before(home: Home, lineage: Lineage, draft: Recipe, request: Continu
         return None
     link = later[0]
     if link.parent.swarm_id == parent.swarm_id and not changes(link.recipe, draft):
-        step = versions_of(home, parent, "").best()[0] if request.best else request.step
+        step = _best_step(versions_of(home, parent, ""), draft) if request.best else request.step
         if step in (None, link.recipe.start.step):
             return link
     name = link.swarm.hex()[:8]
@@ -304,6 +313,7 @@ def _edited_document(
         document["invite_only"] = True
     else:
         document.pop("invite_only", None)
+    inherit_evaluations(document, parent)
     inherit_training(home, document, parent, request.settings, reporter)
     before = recipe_of(document, edited or "the edited recipe")
     folder = Path(edited).parent if edited and is_file else None
@@ -323,6 +333,8 @@ def _edited_document(
     set_values(document, {key: value for key, value in request.settings.items() if key.startswith("reward")})
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
     renew_data(home, document, folder, given, reporter)
+    if not request.is_dry:  # A dry run stores no new code to read.
+        recheck_reward_code(home, document, parent, request.settings, reporter)
     keep_as_given(home, document, own_values, edited or "the edited recipe", reporter)
     return document
 

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
 import tomlkit
@@ -19,11 +20,13 @@ from p2prl.evaluation.conditions import whole_groups
 from p2prl.evaluation.ranking import is_penalty
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.summary import flat_function_warnings, join_by_prompt, score_of
+from p2prl.evaluation.symptoms import are_solved, is_cut_harmless
 from p2prl.models.shape import find_shape
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import set_values
 from p2prl.operations.presets import LORA_RATE, SMALL_RATE
 from p2prl.operations.reporter import Reporter
+from p2prl.operations.reward_baselines import reward_exploits
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
 from p2prl.operations.training_choice import follow_batch
 from p2prl.recipe import Recipe
@@ -96,15 +99,17 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
     proposals = propose(recipe, groups, shares, find_shape(recipe.model.source, home.models).size)
     if request.writes:
         write_into(Path(request.recipe), changes(recipe, proposals))
+    exploits = reward_exploits(home, recipe)
+    caveat = " But its reward also pays for completions that ignore the task." if exploits else ""
     return Trial(
         recipe=recipe,
         num_tasks=len(groups),
         shares=shares,
-        verdict=verdict_on(recipe, score, groups, shares),
-        cut=cut_share(groups),
+        verdict=verdict_on(recipe, score, groups, shares) + caveat,
+        cut=cut_share(recipe, groups),
         proposals=proposals,
         score=score,
-        warnings=flat_function_warnings(sampled, recipe.reward.functions),
+        warnings=exploits + flat_function_warnings(sampled, recipe.reward.functions),
     )
 
 
@@ -174,9 +179,17 @@ def verdict_on(
     return f"{summary} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
 
 
-def cut_share(groups: Sequence[Sequence[DecodedCompletion]]) -> float:
+def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> float:
+    """Return the share of truncated completions, or 0 if they earn the full reward as well as any."""
     completions = [completion for group in groups for completion in group]
-    return sum(completion.finish_reason == "length" for completion in completions) / len(completions)
+    cut = [completion.finish_reason == "length" for completion in completions]
+    solved = are_solved([(completion.reward, completion.rewards) for completion in completions])
+    both = fmean(map(min, cut, solved))
+    return (
+        0.0
+        if both and recipe.revision >= 4 and is_cut_harmless(recipe, fmean(cut), both, fmean(solved))
+        else fmean(cut)
+    )
 
 
 def propose(
@@ -188,7 +201,7 @@ def propose(
     why += f"; with 8, {shares[8]:.0%}" if size > 8 else ""
     proposals = [Proposal("sampling.group_size", size, why)]
     longest = recipe.sampling.max_new_tokens
-    truncated_share = cut_share(groups)
+    truncated_share = cut_share(recipe, groups)
     lengths = sorted(completion.num_tokens for group in groups for completion in group)
     p99_length = lengths[int(0.99 * (len(lengths) - 1))]
     if recipe.environment.max_turns == 1:

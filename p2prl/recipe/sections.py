@@ -466,6 +466,8 @@ class LearnerSection(Section):
 class EvalSection(Section):
     prompts: Annotated[int, Field(ge=0, le=4096)] = 64
     """How many held-out prompts, the same each time; 0: no evaluation."""
+    completions: Annotated[int, Field(ge=0, le=256)] = 0
+    """Completions for each prompt, up to a group. 0: four, or a whole group for reward code, which may compare them."""
     every: Annotated[int, Field(ge=1)] = 20
     """Versions between evaluations."""
     nodes: Annotated[int, Field(ge=0, le=15)] = 2

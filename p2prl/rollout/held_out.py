@@ -18,6 +18,7 @@ from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
 from p2prl.evaluation import conditions, probes
 from p2prl.evaluation.answers import count_answers
+from p2prl.evaluation.conditions import EVAL_COMPLETIONS
 from p2prl.evaluation.details import TOTAL, Answers, Details, set_column
 from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
 from p2prl.evaluation.results import MANY_LOST, Score
@@ -29,7 +30,6 @@ from p2prl.rollout import group_sampler
 from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
 from p2prl.runtime.text import quote
 
-EVAL_COMPLETIONS = 4  # per held-out prompt: their mean has half the sampling noise of one completion
 CROSS_CHECK_COMPLETIONS = 1  # per prompt when another learner checks the leader: enough to detect a false score
 
 
@@ -82,6 +82,7 @@ class HeldOutScorer:
         self._sampler = sampler.at_step(conditions.reward_step(context.recipe)) if self._is_revised else sampler
         self._samples: dict[int | None, list[int]] = {}  # by the number of the set; None: the recipe's own test set
         self._references: dict[int, str] = {}
+        self._size = min(context.recipe.eval.completions, context.recipe.sampling.group_size) or EVAL_COMPLETIONS
         self._has_probed = False
         self._environment = environment
         self._evaluator = evaluator
@@ -90,7 +91,7 @@ class HeldOutScorer:
 
     async def score(self, is_cross_check: bool) -> Scored:
         """Raises P2prlError if no completion gets a reward."""
-        num_completions = CROSS_CHECK_COMPLETIONS if is_cross_check else EVAL_COMPLETIONS
+        num_completions = CROSS_CHECK_COMPLETIONS if is_cross_check else self._size
         num_sets = 0 if is_cross_check else len(self._recipe.eval.sets)
         held_out = await self._complete(await self._sample(None), self._group_size(num_completions))
         sets = [await self._score_set(set_index) for set_index in range(num_sets)]
@@ -151,7 +152,7 @@ class HeldOutScorer:
 
     async def mean_reward(self) -> float:
         """Return the reward on the recipe's own test set."""
-        completed = await self._complete(await self._sample(None), self._group_size(EVAL_COMPLETIONS))
+        completed = await self._complete(await self._sample(None), self._group_size(self._size))
         return score_of(completed.groups, ()).reward
 
     async def _score_private(self) -> Score | None:
@@ -177,7 +178,7 @@ class HeldOutScorer:
         log = self._context.log
         code = f"eval_set_{set_index + 1}"
         try:
-            completed = await self._complete(await self._sample(set_index), EVAL_COMPLETIONS)
+            completed = await self._complete(await self._sample(set_index), self._size)
         except P2prlError as error:
             title = self._context.recipe.eval.sets[set_index].title
             text = f"this node can't score versions on the evaluation set {quote(title)}: {str(error)[:200]}"
@@ -187,7 +188,8 @@ class HeldOutScorer:
         return score_of(completed.groups, ())
 
     def _group_size(self, num_completions: int) -> int:
-        return conditions.whole_groups(self._recipe, num_completions)[1] if self._is_revised else num_completions
+        is_whole = self._is_revised and not self._recipe.eval.completions
+        return conditions.whole_groups(self._recipe, num_completions)[1] if is_whole else num_completions
 
     async def _sample(self, set_index: int | None) -> Sequence[int]:
         """Return a prompt index for each group. The rows of a small test set get several groups each, against noise."""

@@ -21,7 +21,7 @@ from p2prl.environments import inspection
 from p2prl.environments.graders.revisions import NEWEST_REVISION
 from p2prl.errors import ConfigError
 from p2prl.operations.data import store_data
-from p2prl.operations.inspector import ask_inspector, check_environment
+from p2prl.operations.inspector import ask_inspector
 from p2prl.operations.task import checked_params
 from p2prl.runtime.text import escape
 
@@ -125,16 +125,18 @@ def score(
 
 @env.command()
 @click.argument("recipe")
+@consent_option
 @json_command
-def check(ctx: click.Context, recipe: str, as_json: bool) -> None:
+def check(ctx: click.Context, recipe: str, trust_code: bool | None, as_json: bool) -> None:
     """Sample 100 prompts of RECIPE's environment, score right and wrong answers, and time it.
 
     "baselines" are the rewards of trivial completions, such as a copy of the prompt. High ones invite reward hacking.
 
     The exit code is 1 if there is a problem.
     """
+    from p2prl.operations.reward_baselines import check_task
 
-    reply = check_environment(home_of(ctx), choose_recipe(home_of(ctx), recipe)[0])
+    reply = check_task(home_of(ctx), choose_recipe(home_of(ctx), recipe)[0], recipe, trust_code, Terminal())
     if wants_json(ctx, as_json):
         print_json(reply_of(reply))
     else:
@@ -172,13 +174,23 @@ def check_text(reply: "CheckReply") -> str:
             f"slowest {format_duration(reply.slowest_s)}",
         ),
     ]
-    if reply.has_reward_code:
+    verdict = "ok"
+    if reply.by_function:
         rows[3:] = [
-            ("rewards", "come from the recipe's reward file, which was not checked; `p2prl generate RECIPE` runs it")
+            (name, ",  ".join(f"{kind} {value:.3f}" for kind, value in means.items()))
+            for name, means in reply.by_function.items()
+        ]
+    elif reply.has_reward_code:
+        verdict = "the prompts are ok"
+        rows[3:] = [
+            (
+                "rewards",
+                "come from the recipe's reward file, which was not checked; without tools, --trust-code does that",
+            )
         ]
     lines = [f"{name:<14} {escape(text)}" for name, text in rows]
     return "\n".join(
-        [*lines, *(f"! {escape(problem)}" for problem in reply.problems)] if reply.problems else [*lines, "ok"]
+        [*lines, *(f"! {escape(problem)}" for problem in reply.problems)] if reply.problems else [*lines, verdict]
     )
 
 

@@ -35,7 +35,7 @@ def lower_rate(run: RunFacts, first_step: int) -> str:
     """A rate that breaks a model at once, even within its warm-up, is too high by far."""
     learner = run.recipe.learner
     is_early = first_step - run.recipe.start.step <= EARLY_STEPS
-    reached = min(1.0, max(1, first_step) / max(1, learner.warm_up))
+    reached = min(1.0, max(1, first_step) / max(1, learner.warmup_steps))
     share = reached / (20 if is_early else 2) / 2 ** len(run.recoveries)
     return f"learner.learning_rate={share * learner.learning_rate:.2g}"
 

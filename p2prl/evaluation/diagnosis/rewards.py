@@ -1,6 +1,8 @@
 """Findings about rewards that fall or no longer rise. Pure."""
 
+import math
 from collections.abc import Iterator
+from statistics import fmean, stdev
 
 from p2prl.evaluation import ranking
 from p2prl.evaluation.details import set_column
@@ -14,6 +16,8 @@ from p2prl.step_records import FUNCTION_REWARD
 from p2prl.telemetry.report import Finding
 
 LARGE_SHARE = 0.2
+SMALL_GAIN = 0.02
+PLATEAU_ERRORS = 2.5
 
 
 def _recoveries(run: RunFacts) -> Iterator[Finding]:
@@ -151,18 +155,25 @@ def _fallen_sets(run: RunFacts) -> Iterator[Finding]:
         )
 
 
+def _may_have_gained(run: RunFacts, since: int) -> bool:
+    """Slow gains hide in noise, so the held-out and the training rewards together must rule one out."""
+    scores = {step: score for step, score in run.scores.items() if step >= since}
+    listed = list(scores.values())
+    third = len(listed) // 3
+    name = run.recipe.eval.best_by
+    change, error, is_paired = pooled_difference(listed[-third:], listed[:third], name)
+    if not is_paired:
+        error = stdev(each.reward for each in ranking.measurements(run.recipe, scores).values()) * math.sqrt(2 / third)
+    training = training_change(run.steps, since, FUNCTION_REWARD + name if name else "reward")
+    weights = [1 / max(each, 1e-9) ** 2 for each in (error, training.error)]
+    gain = sign_of(run.recipe, name) * fmean([change, training.change], weights)
+    low, high = run.reward_range
+    return gain + PLATEAU_ERRORS / math.sqrt(sum(weights)) > SMALL_GAIN * (high - low)
+
+
 def _plateau(run: RunFacts) -> Iterator[Finding]:
     since = ranking.plateau_since(list(ranking.measurements(run.recipe, run.scores).values()))
-    if since is None:
-        return
-    # Slow gains hide in the noise of half a run, so neither reward may have risen since well before it.
-    earlier = (min(run.scores) + since) // 2
-    scores = [score for step, score in run.scores.items() if step >= earlier]
-    third = len(scores) // 3
-    name = run.recipe.eval.best_by
-    held_out = pooled_difference(scores[-third:], scores[:third], name)
-    training = training_change(run.steps, earlier)
-    if sign_of(run.recipe, name) * held_out.change > held_out.error or training.change > training.error:
+    if since is None or _may_have_gained(run, (min(run.scores) + since) // 2):
         return
     best, option = _best(run)
     yield finding(

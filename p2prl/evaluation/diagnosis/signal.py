@@ -19,7 +19,7 @@ START_S = 600.0
 STANDSTILL_GROUPS = 512
 CLEARLY_SOLVED = 0.9
 COLLAPSED_SHARE = 0.2
-LOW_ENTROPY = 0.25  # A model with more nats a token still explores, however many it began with.
+LOW_ENTROPY = 0.2  # A model with more nats a token still explores, however many it began with.
 MOST = 0.75
 
 
@@ -38,7 +38,7 @@ def _is_solved(run: RunFacts) -> bool:
 
 
 def _still_learns(run: RunFacts) -> bool:
-    change = training_change(run.steps, (run.steps[0].number + run.last_step) // 2)
+    change = training_change(run.steps, (3 * run.steps[0].number + run.last_step) // 4)
     return change.change > 2 * change.error
 
 
@@ -71,7 +71,7 @@ def _entropy(run: RunFacts) -> Iterator[Finding]:
     if len(steps) < TREND_STEPS or (entropy := mean(steps[-TREND_STEPS:], "entropy")) >= LOW_ENTROPY:
         return
     highest = max(
-        steps[0].get("entropy"), *(mean(steps[first : first + 16], "entropy") for first in range(0, len(steps), 16))
+        mean(steps[:4], "entropy"), *(mean(steps[first : first + 16], "entropy") for first in range(0, len(steps), 16))
     )
     if entropy < COLLAPSED_SHARE * highest and not _is_solved(run) and not _still_learns(run):
         yield finding(

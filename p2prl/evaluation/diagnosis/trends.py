@@ -17,7 +17,7 @@ from p2prl.evaluation.results import Score
 SCORE_WINDOWS = (1, 2, 4)
 STEP_WINDOWS = (4, 16, 48)
 FIRST_ERRORS = 2.75
-ERRORS_PER_DOUBLING = 0.45
+ERRORS_PER_DOUBLING = 0.5
 UNPAIRED_ERRORS = 3.0  # Such an error includes the choice of prompts, so it overstates the noise.
 TRAINING_ERRORS = 6.0
 SMALL_SHARE = 0.05

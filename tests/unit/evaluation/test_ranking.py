@@ -2,12 +2,13 @@
 
 import pytest
 
+from p2prl.evaluation.diagnosis import diagnose
+from p2prl.evaluation.diagnosis.facts import RunFacts
 from p2prl.evaluation.history import History
-from p2prl.evaluation.ranking import best_trained, comparable_scores, has_collapsed, plateau_since
+from p2prl.evaluation.ranking import best_trained, comparable, measurements, plateau_since
 from p2prl.evaluation.results import Evaluations, Score
 from p2prl.evaluation.scores import Measurement
 from p2prl.evaluation.statistics import estimate
-from p2prl.node.score_health import find_problems
 from tests import factories
 from tests.successors import successor_of
 from tests.unit.cli.homes import RECIPE
@@ -20,7 +21,7 @@ def history(rewards):
 
 
 def best(*run):
-    return best_trained(comparable_scores(run)).step
+    return best_trained(measurements(run[0][0], comparable(run)).values()).step
 
 
 @pytest.mark.parametrize(
@@ -61,12 +62,12 @@ def test_only_losses_beyond_the_usual_ones_disqualify_a_score():
         ([0.2 + 0.02 * step for step in range(20)], []),
         ([0.2, 0.5, 0.8, 0.75], []),
         ([0.2, 0.5, 0.8, 0.3], ["score_collapsed"]),
-        ([0.2, 0.5, 0.8, *[0.76, 0.79] * 8], ["score_plateau"]),
+        ([0.2, 0.5, 0.8, *[0.77, 0.78] * 8], ["score_plateau"]),
     ],
 )
 def test_a_collapse_or_a_plateau_is_told_with_the_best_version(rewards, codes):
     scores = history(enumerate(rewards))
-    problems = find_problems(RECIPE, scores, comparable_scores([(RECIPE, scores)]))
+    problems = {each.code: (each.message, each.fix) for each in diagnose(RunFacts(RECIPE, (), scores.scores))}
     assert list(problems) == codes
     assert all("version 2," in message and "--best" in fix for message, fix in problems.values())
 
@@ -92,7 +93,8 @@ def test_one_nodes_outage_does_not_spoil_the_score_of_another():
 @pytest.mark.parametrize(("prize", "prompts"), [(1.0, ["Begin."] * 32), (0.05, range(32))])
 def test_a_fall_to_zero_is_a_collapse_in_a_game_and_at_a_small_scale(prize, prompts):
     rewards = ([prize] * 29 + [0.0] * 3, [0.0] * 32)
-    assert has_collapsed([Measurement(*estimate(each, prompts), step) for step, each in enumerate(rewards)])
+    scores = {step: Score(*estimate(each, prompts)) for step, each in enumerate(rewards)}
+    assert [each.code for each in diagnose(RunFacts(RECIPE, (), scores))] == ["score_collapsed"]
 
 
 def test_a_slow_and_steady_rise_is_no_plateau():

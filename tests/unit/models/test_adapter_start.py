@@ -177,3 +177,24 @@ def test_a_model_and_an_adapter_in_one_folder_are_refused(tmp_path):
     adapted_model(tmp_path).save_pretrained(tmp_path / "base")
     with pytest.raises(ConfigError, match="both a model and an adapter"):
         load_module(f"folder:{tmp_path / 'base'}", tmp_path / "cache", torch.float32)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_a_small_update_survives_the_merge_unless_an_older_run_has_that_model(tmp_path, dtype):
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    model = load(make(tmp_path / "base"), dtype=torch.bfloat16).to(dtype)
+    adapted = peft.get_peft_model(model, peft.LoraConfig(target_modules=["up_proj"], init_lora_weights=False))
+    layer = model.model.layers[0].mlp.up_proj
+    layer.weight.data.fill_(0.75)
+    layer.lora_B.default.weight.data *= 5e-4 / layer.get_delta_weight("default").detach().std()
+    update = layer.get_delta_weight("default").detach()
+
+    def kept(folder):
+        change = load(folder, dtype=torch.bfloat16).model.layers[0].mlp.up_proj.weight.detach().float() - 0.75
+        return float((change * update).sum() / update.square().sum())
+
+    old = store_model(adapted, None, tmp_path)
+    new = store_model(adapted, None, tmp_path, is_dithered=True)
+    assert kept(old) < 0.3 and kept(new) == pytest.approx(1, abs=0.25)
+    assert store_model(adapted, None, tmp_path, is_dithered=True, older=["folder:other"]) == new
+    assert store_model(adapted, None, tmp_path, is_dithered=True, older=[f"folder:{old}"]) == old

@@ -14,6 +14,7 @@ from p2prl.core.pause import report
 from p2prl.environments.display import DecodedCompletion, DecodedGroup, Piece, Reading, TrainedSample, Turn
 from p2prl.errors import ConfigError
 from p2prl.telemetry import figures
+from p2prl.telemetry import report as r
 from p2prl.telemetry import status as s
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.logs import LogLine
@@ -204,6 +205,24 @@ class Node:
                 name="hasty", id="5b5b5b5b", step=30, curve=curve, settings={"environment.system": HOSTILE}, **scores
             ),
         ]
+
+    async def report(self, run: str) -> r.Report:
+        if run:
+            return r.Report(name="hasty", id=run, step=30, is_finished=True)
+        before, after = (r.SampleCompletion(step=step, text=HOSTILE, reward=0.5) for step in (0, 40))
+        return r.Report(
+            name="addition",
+            id="7c1e7c1e",
+            step=42,
+            summary="The score has improved.",
+            changes=(r.ScoreChange(measure=HOSTILE, before=0.3, after=0.7, standard_error=0.02, detectable=0.056),),
+            measure="held-out reward",
+            best_step=40,
+            best_score=0.7,
+            findings=(r.Finding(code="loops", message=HOSTILE, first_step=20, fix="see `p2prl answers`", command=""),),
+            labels=(r.LabelRow(label=HOSTILE, num_prompts=9, before=None, after=0.25, given=0.5),),
+            examples=(r.Example(prompt=HOSTILE, before=before, after=after),),
+        )
 
     async def usage(self) -> s.Usage:
         gpu = s.GpuUsage(name="RTX 3060", busy_share=0.97, memory_bytes=9 * 10**9, total_memory_bytes=12 * 10**9)

@@ -471,3 +471,23 @@ async def test_runs_share_their_charts_and_a_first_score_is_shown_once(page: Pag
         await page.screenshot(path=tmp_path / "runs.png")
         await check_on_a_phone(page)
         assert not complaints and await page.locator("main img").count() == 0
+
+
+@pytest.mark.slow
+async def test_the_report_shows_a_running_and_a_stopped_run_with_completions_as_text(page: Page) -> None:
+    async with served(EventBuffer()) as node:
+        complaints = complaints_of(page)
+        await log_in(page, node)
+        await page.click("nav a[href='#report']")
+        await expect(page.locator("#verdict")).to_contain_text("best version here is 40")
+        await expect(page.locator("#changes td")).to_have_text([HOSTILE, "0.300", "0.700", "0.056"])
+        await expect(page.locator("#labels td")).to_have_text([HOSTILE, "9", "-", "25.0%", "50.0%"])
+        await expect(page.locator("#findings .warn")).to_have_text(f"From step 20: {HOSTILE}.")
+        await expect(page.locator("#findings code")).to_have_text("p2prl answers")
+        await expect(page.locator("main pre")).to_have_text([HOSTILE] * 3)
+        assert await page.locator("main img").count() == 0
+        await check_on_a_phone(page)
+        await page.select_option("#verdict select", "5b5b5b5b")
+        await expect(page.locator("#verdict")).to_contain_text("has finished at version 30")
+        await expect(page.locator("#findings")).to_contain_text("No problem")
+        assert not complaints

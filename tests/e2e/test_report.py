@@ -1,0 +1,160 @@
+"""Runs go wrong on a real node, the report says why, and its advice helps. A high rate stands for hours of training."""
+
+import json
+import math
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM
+
+import p2prl
+from p2prl import recipe as recipes
+from tests import tiny_model
+from tests.e2e.test_python_api import LOCAL
+
+pytestmark = pytest.mark.slow
+END = 1
+START = 3
+QUICK = {"learner.learning_rate": 0.1, "learner.groups_per_step": 4, "sampling.max_new_tokens": 4, "eval.every": 4}
+SUMS = [{"prompt": f"{a}+{b}=", "answer": str(a + b)[::-1]} for a in range(30, 50) for b in range(30, 50)]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def markov_model(odds):
+    """Write a model in which only the last token decides the odds of the next."""
+    folder = tiny_model.make(Path("model").absolute())
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "head_dim": 4, "num_hidden_layers": 1}
+    model = LlamaForCausalLM(LlamaConfig.from_pretrained(folder, tie_word_embeddings=False, **sizes)).requires_grad_(
+        False
+    )
+    states = 2**20 * torch.eye(16)
+    model.model.embed_tokens.weight[:] = states[0]
+    model.lm_head.weight[:] = -8
+    for column, (token, following) in enumerate(({END: {END: 1}} | odds).items()):
+        model.model.embed_tokens.weight[token] = states[column]
+        for other, weight in following.items():
+            model.lm_head.weight[other, column] = math.log(weight) / 4
+    model.save_pretrained(folder)
+    return folder
+
+
+def rows(*answers, count=120, first=10):
+    return [{"prompt": f"w{first + row} w{START}", "answer": answers[row % len(answers)]} for row in range(count)]
+
+
+def command(line, code=0):
+    words = [sys.executable, "-m", "p2prl", "--home", "home", *shlex.split(line.replace("RECIPE", "case.toml"))[1:]]
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout
+
+
+def make(settings, **options):
+    return p2prl.make_recipe("case", settings=settings, trust_code=False, home="home", **options)
+
+
+def follow_advice(code, last, settings, edit=lambda: "", **options):
+    """Train, follow the advice of the one finding, and train again. Return the node, and the first report and curves."""
+    recipe = make(settings | {"learner.last_version": last}, **options)
+    with p2prl.start(recipe, home="home", config=LOCAL, trust_code=True) as node:
+        assert code in [each.code for each in node.wait_for_version(last).health]
+    report = node.report()
+    curves = node.metrics()
+    finding = next(each for each in report.findings if each.code == code)
+    command(edit() or finding.command)
+    with p2prl.start(home="home", config=LOCAL, trust_code=True) as node:
+        node.wait_for_version(last)
+    assert code not in [each.code for each in node.report().findings]
+    return node, report, curves
+
+
+def accuracy(completions, answer, **columns):
+    return [float(text.strip() in right.split()) for text, right in zip(completions, answer, strict=True)]
+
+
+def tags(completions, **columns):
+    return [float("w5" in text) for text in completions]
+
+
+def test_a_format_reward_that_wins_is_named_and_outweighed():
+    def examine_the_stopped_run():
+        assert "accuracy fell" in command("p2prl runs") and "| w5" in command("p2prl report")
+        assert "tags 1" in command("p2prl answers")
+        node = p2prl.Node("home")
+        assert [group.step for group in node.answers(beside=0, count=1)] == [0, 16]
+        assert [each.code for each in node.export("best", best=True).findings] == ["function_fell"]
+        planned = json.loads(command("p2prl recipe continue --best --set eval.best_by=accuracy --dry-run --json"))
+        scores = {row["step"]: row.get("eval_reward/accuracy", 0) for row in node.metrics()[1:]}
+        assert scores[planned["step"]] == max(scores.values()) > scores[16]
+
+    task = {"train": rows("w4", "w6"), "test": rows("w4", "w6", first=130), "rewards": [accuracy, tags]}
+    settings = QUICK | {"eval.prompts": 120, "eval.completions": 1}
+    model = markov_model({START: {4: 4, 5: 1}})
+    node, report, _ = follow_advice("function_fell", 16, settings, examine_the_stopped_run, model=model, **task)
+    assert report.changes[1].after < 0.15 < 0.4 < node.report().changes[0].after
+
+
+@pytest.mark.long
+def test_a_held_out_decline_ends_with_rows_like_the_test_set():
+    def other_rows():
+        (finding, *_) = p2prl.Node("home").report().findings
+        Path("more.jsonl").write_text("\n".join(map(json.dumps, rows("w5"))))
+        return finding.fix.split("`")[-2].replace("FILE", "more.jsonl")
+
+    task = {"train": rows("w4"), "test": rows("w4 w5", "w6", "w5", count=64, first=130), "rewards": accuracy}
+    model = markov_model({START: {4: 2, 5: 3}})
+    node, report, _ = follow_advice("score_collapsed", 16, QUICK, other_rows, model=model, **task)
+    assert (report.verdict, node.report().verdict) == ("worse", "improved")
+
+
+@pytest.mark.long
+def test_a_label_that_takes_over_is_named_and_the_others_are_tried_again():
+    answers = ["w4"] * 6 + ["w5"] * 3 + ["w6"]
+    task = {"train": rows(*answers), "test": rows(*answers, first=130), "rewards": accuracy}
+    settings = QUICK | {"learner.groups_per_step": 8, "eval.every": 8}
+    node, report, _ = follow_advice("one_answer", 32, settings, model=markov_model({START: {4: 1, 5: 1, 6: 1}}), **task)
+    assert [row.label for row in report.labels] == ["w4", "w5", "w6"]
+    assert node.report().labels[1].after > report.labels[1].after
+
+
+@pytest.mark.long
+def test_a_collapse_without_evaluations_is_avoided_at_the_advised_rate():
+    settings = {"learner.learning_rate": 0.05, "learner.optimiser": "adamw", "learner.warmup_steps": 20}
+    settings |= {"learner.groups_per_step": 4, "eval.prompts": 0}
+    node, _, curves = follow_advice("reward_collapsed", 40, settings, model="builtin:addition", train=SUMS)
+    before, after = (fmean(row["reward"] for row in each[-10:]) for each in (curves, node.metrics()))
+    assert before < 0.2 < 0.6 < after
+
+
+def write_reward(value):
+    code = (
+        f"def paid(completions, answer, **columns):\n    return [{value} for text, right in zip(completions, answer)]\n"
+    )
+    Path("paid.py").write_text(code)
+
+
+@pytest.mark.long
+def test_loops_end_once_repeated_text_earns_less():
+    write_reward("len(text) / 80")
+    settings = QUICK | {"sampling.max_new_tokens": 24, "eval.prompts": 0}
+    task = {"model": markov_model({START: {4: 1}, 4: {4: 2, END: 1}}), "train": rows("w4"), "rewards": "paid.py"}
+    node, report, curves = follow_advice("loops", 16, settings, lambda: write_reward("1 / len(text.split())"), **task)
+    assert all("max_new_tokens" not in each.fix for each in report.findings)
+    assert node.metrics()[-1]["completion_length"] < 5 < 15 < curves[-1]["completion_length"]
+
+
+def test_a_reward_that_pays_for_nothing_fails_the_check_until_it_is_strict():
+    for value, code in (("float(text in right)", 1), ("float(text == right)", 0)):
+        write_reward(value)
+        recipe = recipes.load(make({}, model="builtin:addition", train=SUMS[:100], test=SUMS[100:], rewards="paid.py"))
+        assert (recipe.eval.prompts, recipe.eval.completions) == (300, 1)
+        assert ("an empty completion earns 1.00" in command("p2prl env check RECIPE --trust-code", code)) == code

@@ -1,0 +1,154 @@
+"""What the diagnosis says of drawn histories. `tests/e2e/test_report.py` follows its advice with real nodes."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from p2prl.environments.display import DecodedGroup
+from p2prl.evaluation import symptoms
+from p2prl.evaluation.answers import count_answers
+from p2prl.evaluation.curve_table import CurveRow, CurveTable, Source
+from p2prl.evaluation.curve_writer import CurveWriter
+from p2prl.evaluation.curves import StepRecord
+from p2prl.evaluation.details import Column, Details, set_column
+from p2prl.evaluation.diagnosis import diagnose
+from p2prl.evaluation.diagnosis.facts import FactReader, Recovery, RunFacts, Step, sampled_steps
+from p2prl.evaluation.history import History
+from p2prl.evaluation.results import Score
+from p2prl.runtime.database import MEMORY, Database
+from tests.drawn_runs import CODED, completion, drawn_run, drawn_score, false_alarms
+from tests.successors import successor_of
+from tests.unit.cli.homes import RECIPE
+
+LIMIT = RECIPE.sampling.max_new_tokens
+
+
+def found(run):
+    return {each.code: each for each in diagnose(run)}
+
+
+def steps(*phases):
+    metrics = [each for count, each in phases for _ in range(count)]
+    return [Step(number, {"groups": 8, **each}) for number, each in enumerate(metrics, 1)]
+
+
+@pytest.mark.parametrize(
+    ("phases", "first_steps"),
+    [
+        ([(5, {}), (63, {"equal_reward_groups": 8})], {}),
+        ([(5, {}), (64, {"equal_reward_groups": 8})], {"standstill": 6}),
+        ([(1, {}), (1, {"equal_reward_groups": 8}), (1, {"equal_reward_groups": 8, "at": 3600})], {"standstill": 2}),
+        ([(1, {"reward_outliers": 1}), (4, {"clip_fraction": 0.8})], {"reward_outlier": 1, "mostly_clipped": 2}),
+        ([(1, {"reward_outliers": 1}), (19, {"clip_fraction": 0.8}), (1, {})], {}),
+        ([(8, {"entropy": 0.34}), (100, {"entropy": 0.05})], {"entropy_collapsed": 9}),
+        ([(8, {"entropy": 6.0}), (100, {"entropy": 1.1, "reward": 0.5})], {}),
+        ([(8, {"entropy": 0.34}), (100, {"equal_reward_groups": 7})], {"little_signal": 9}),
+        ([(8, {"completion_length": 0.3 * LIMIT}), (4, {"completion_length": 0.7 * LIMIT})], {"lengths_grow": 9}),
+        ([(4, {}), (4, {"truncated_fraction": 0.4, symptoms.SOLVED: 0.3})], {"many_truncated": 5}),
+        ([(8, {"truncated_fraction": 1.0, symptoms.SOLVED: 0.3, symptoms.CUT_SOLVED: 0.3})], {}),
+        ([(4, {}), (4, {"truncated_fraction": 0.9, symptoms.LOOPS: 0.8})], {"loops": 5}),
+        ([(4, {}), (4, {symptoms.SAME: 1.0, symptoms.SOLVED: 0.6})], {"one_answer": 5}),
+        ([(4, {}), (4, {symptoms.SAME: 1.0, symptoms.SOLVED: 1.0})], {}),
+        ([(1, {"reward": 0.8}), (40, {"reward": 0.0, "truncated_fraction": 1.0})], {"reward_collapsed": 2}),
+    ],
+)
+def test_each_sign_in_the_metrics_is_named_with_its_first_step_and_a_command(phases, first_steps):
+    findings = diagnose(RunFacts(RECIPE, steps(*phases)))
+    assert {each.code: each.first_step for each in findings} == first_steps
+    assert all(each.command.startswith("p2prl ") and each.command in each.fix for each in findings)
+
+
+@pytest.mark.parametrize(("shape", "code"), [((32, 8), "score_collapsed"), ((0, 0), "reward_collapsed")])
+def test_a_collapse_is_found_and_a_recovery_ends_it(shape, code):
+    *_, run = drawn_run(1000, lambda step: 1.0 if step < 100 else -3.0, 130, shape)
+    assert {each.code: each.first_step for each in diagnose(run)} == {code: pytest.approx(100, abs=3)}
+    (recovered,) = diagnose(replace(run, recoveries=[Recovery(130, 80)]))
+    assert recovered.code == "recovered" and "version 80" in recovered.message
+
+
+def test_harder_training_prompts_are_no_collapse():
+    *_, run = drawn_run(1000, lambda step: 1.0, 130)
+    assert not diagnose(replace(run, steps=steps((90, {"reward": 0.8}), (40, {"reward": 0.2}))))
+
+
+def test_a_decline_within_the_scores_own_errors_is_found_in_pairs():
+    rng = random.Random(0)
+    scores = {step: drawn_score(rng, [0, 1, chance] * 11, 8) for step, chance in ((0, 0.6), (10, 0.3), (20, 0.0))}
+    assert scores[0].reward - scores[20].reward < 3 * scores[20].error
+    (finding,) = diagnose(RunFacts(RECIPE, steps((8, {"reward": 0.4}), (12, {"reward": 1.0})), scores))
+    assert "training reward rose" in finding.message and "--version 0" in finding.command
+
+
+@pytest.mark.parametrize(("before", "after", "is_named"), [(0.6, 0.0, True), (-0.01, -0.05, False), (0.0, -0.5, True)])
+def test_a_function_that_is_given_up_is_named_without_evaluations_too(before, after, is_named):
+    phases = [
+        (30, {"reward": own + other, "reward/right": own, "reward/tidy": other})
+        for own, other in ((before, 0), (after, 1))
+    ]
+    assert list(found(RunFacts(CODED, steps(*phases)))) == ["function_fell"] * is_named
+
+
+def test_another_test_set_is_watched():
+    recipe = successor_of(RECIPE, eval={"sets": [{"name": "addition"}]})
+    scores = {
+        step: Score(0.5, 0.05, sets=(mean,), details=Details({set_column(0): Column((mean,) * 32, 0.05, 0.03)}))
+        for step, mean in ((0, 0.7), (20, 0.3))
+    }
+    assert list(found(RunFacts(recipe, (), scores, History(scores)))) == ["set_fell"]
+
+
+def answered(references, policy):
+    def group(index, answer):
+        text = f"Case {index} is a hard one. <answer>{answer}</answer>"
+        return DecodedGroup(index, str(index), (completion(text, right=float(answer == references[index]), tidy=1.0),))
+
+    groups = [group(index, policy(each)) for index, each in enumerate(references)]
+    return Score(0.5, 0.1, details=Details(answers=count_answers(CODED, groups, dict(enumerate(references)))))
+
+
+@pytest.mark.parametrize(
+    ("references", "policy", "code", "named"),
+    [
+        (["yes", "yes", "no"] * 10, lambda right: "yes", "one_answer", "'yes'"),
+        ([*"ABCD"] * 8, lambda right: "C", "one_answer", "'C'"),
+        ([*map(str, range(30))], lambda right: "12", "one_answer", "'12'"),
+        (["car", "home", "work"] * 10, lambda right: right.replace("car", "home"), "label_never_right", "'car'"),
+        (["yes"] * 57 + ["no"] * 3, str, None, ""),
+        (["12"] * 30, str, None, ""),
+    ],
+)
+def test_answers_are_read_from_completions_that_all_differ(references, policy, code, named):
+    scores = {0: answered(references, str)} | dict.fromkeys((20, 40, 60), answered(references, policy))
+    findings = diagnose(RunFacts(CODED, (), scores))
+    assert [(each.code, each.first_step, named in each.message) for each in findings] == [(code, 20, True)] * bool(code)
+
+
+@pytest.mark.parametrize("period", [1, 12, 150])
+def test_a_loop_is_found_after_any_beginning(period):
+    assert symptoms.is_loop([*range(2000), *[*range(period)] * 16])
+    assert not symptoms.is_loop(random.Random(period).choices(range(12), k=2000))
+
+
+def test_a_long_run_costs_few_rows_and_its_recoveries_are_found():
+    database = Database(MEMORY)
+    writer = CurveWriter(database, RECIPE)
+    for step in {*sampled_steps(1, 100_000), 100_001, *range(49_400, 50_600)}:
+        metrics = {"recoveries": float(step >= 50_003)} | ({"restored_step": 49_900.0} if step == 50_003 else {})
+        writer.put(CurveRow(StepRecord(step, metrics=metrics), Source.VERIFIED))
+    read = []
+
+    def query(sql, values):
+        read.extend(rows := database.run(sql, values))
+        return rows
+
+    reader = FactReader(RECIPE, CurveTable(query, RECIPE.swarm_id))
+    for last, most in ((100_000, 330), (100_001, 20)):
+        read.clear()
+        assert reader.read(last, History(), {}).recoveries == [(50_003, 49_900)] and len(read) < most
+    database.close()
+
+
+@pytest.mark.long
+def test_at_most_one_of_twenty_healthy_runs_gets_a_finding():
+    assert sum(bool(false_alarms(seed)) for seed in range(1000, 1020)) <= 1
