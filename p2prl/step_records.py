@@ -81,7 +81,15 @@ _CONTROL_PREFIXES = ("ration_", "eval_")
 
 def most_needed_first(names: Iterable[str]) -> list[str]:
     """Order the names of a step's metrics, so that a cut at the end spares those on which nodes act."""
-    return sorted(names, key=lambda name: (name not in _CONTROL_METRICS, not name.startswith(_CONTROL_PREFIXES), name))
+    return sorted(
+        names,
+        key=lambda name: (
+            name not in _CONTROL_METRICS,
+            not name.startswith(_CONTROL_PREFIXES),
+            name.startswith(SYMPTOM),
+            name,
+        ),
+    )
 
 
 class LearnerRow(msgspec.Struct, frozen=True):

@@ -10,10 +10,9 @@ from p2prl.evaluation.curves import bounded
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.recipe import Recipe
-from p2prl.step_records import REWARD_HIGH, REWARD_LOW
+from p2prl.step_records import RECOVERY_METRICS, RESTORED_STEP, REWARD_HIGH, REWARD_LOW
 
-RECOVERIES = "recoveries"
-RESTORED_STEP = "restored_step"
+RECOVERIES = RECOVERY_METRICS[0]
 FIRST_STEPS = 16
 SPREAD_STEPS = 192
 TREND_STEPS = 100
