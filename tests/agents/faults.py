@@ -55,6 +55,8 @@ async def obey(model, options=None):
                 await asyncio.to_thread(time.sleep, 3600)
             case "program":
                 await asyncio.to_thread(subprocess.run, ["sleep", "3600"])
+            case "sandbox":
+                await asyncio.to_thread(subprocess.Popen, ["sleep", "3600"])
             case "outage":
                 await openai.AsyncOpenAI(base_url=extra["judge"], api_key="none", max_retries=0).models.list()
             case "edit":

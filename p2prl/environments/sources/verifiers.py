@@ -17,7 +17,9 @@ import asyncio
 import inspect
 import itertools
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
@@ -164,8 +166,16 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Tasks
     obstacle = _env_needs(name, env, shared) or next(filter(None, (_task_needs(task, plain) for task in tasks)), "")
     if obstacle:
         raise ConfigError(f"{owner} {obstacle}: p2prl plays a task with one agent, by code alone; take another")
+    _cache_word_lists()
     converses = not plain or bool(shared) or any(type(task).toolsets(task.config) for task in tasks)
     return (ConversingTaskset if converses else TasksetEnvironment)(name, tasks, env)
+
+
+def _cache_word_lists() -> None:
+    """TextArena builds its dictionary anew for each game, in over a second, so replays would pass the scorer's time limit."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith("textarena.envs.") and inspect.isclass(vars(module).get("EnglishDictionary")):
+            vars(module)["EnglishDictionary"] = cache(module.EnglishDictionary)
 
 
 def _env_needs(name: str, env: Any, shared: Sequence[Any]) -> str:

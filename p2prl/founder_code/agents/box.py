@@ -1,5 +1,6 @@
 """The agents of all open groups, inside the reward process. It answers the same requests as `Toolbox`."""
 
+import atexit
 import copy
 import json
 from collections.abc import Callable, Mapping
@@ -37,6 +38,7 @@ class AgentBox:
         self._server = Server(self._scheduler.loop, setup.network)
         self._groups: dict[int, _Group] = {}
         self._stuck: list[Activity] = []
+        atexit.register(self._kill_programs)  # a daemon that was killed closes no group
 
     def open(self, request: Open) -> Opened:
         """Run each agent up to its first request. They go one after another, so that all draw the same random numbers."""
@@ -105,6 +107,11 @@ class AgentBox:
             activity.interrupt_threads()
         if len(self._stuck) > (MAX_STUCK if self._groups else 0):
             self._functions.ran_out_of_memory = True  # which makes the daemon replace this process
+
+    def _kill_programs(self) -> None:
+        for group in self._groups.values():
+            for run in group.runs:
+                run.activity.kill_programs()
 
     def _advance(self, limits_s: Mapping[AgentRun, float], advice: str) -> None:
         """Let the agents work until each waits for a turn, or is over."""

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import httpx2
@@ -17,6 +19,18 @@ from tests.tools import tool_client
 pytestmark = [pytest.mark.slow, pytest.mark.needs("verifiers")]  # which brings openai
 FAULTS = Path(__file__).parents[2] / "agents" / "faults.py"
 AGENT = f"{FAULTS}:obey"
+HOST = """
+import asyncio, pathlib, sys
+from tests.tools import tool_client
+
+async def main():
+    async with tool_client(pathlib.Path(sys.argv[1]), agent=sys.argv[2]) as client:
+        await client.say(await client.open_episodes(0, 1, 0, 0), "sandbox")
+        print("waiting", flush=True)
+        await asyncio.Event().wait()
+
+asyncio.run(main())
+"""
 
 
 async def play(client, *turns):
@@ -50,6 +64,19 @@ async def test_a_crash_or_hang_costs_one_episode_and_leaves_nothing_behind(tmp_p
         await closed(client)
         assert witness.outcome.scores.totals == (5,)
         assert not process.is_running(), "a thread that can't be ended goes with its process, once that is idle"
+
+
+@pytest.mark.long
+def test_a_killed_host_leaves_no_agent_and_no_program(tmp_path):
+    with subprocess.Popen(
+        [sys.executable, "-c", HOST, tmp_path, AGENT], cwd=FAULTS.parents[2], stdout=subprocess.PIPE
+    ) as host:
+        host.stdout.readline()
+        started = psutil.Process(host.pid).children(recursive=True)
+        names = [each.name() for each in started]
+        host.kill()
+    _, left = psutil.wait_procs(started, timeout=30)
+    assert "sleep" in names and all(each.status() == psutil.STATUS_ZOMBIE for each in left)
 
 
 async def test_a_crash_never_gains_and_an_outage_is_not_scored(tmp_path):
