@@ -23,6 +23,8 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("gepo_vcpo", {"baseline": "mean", "min_spread": 0.25}),
     ("gepo_regress", {"beta": 1.0}),
     ("gepo_token", {}),
+    ("gepo_explore", {}),
+    ("dapo", {"level": "sequence", "scale": "raw"}),
     ("a3po", {}),
     ("a3po", {"cap": 1.2, "cap_mode": "clamp", "dual_clip": 1.5}),
     ("decoupled_ppo", {}),
@@ -41,7 +43,7 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("minpro", {}),
     ("r2vpo", {}),
 ]
-NEEDS_WHOLE_GROUPS = {"vcpo", "gepo_vcpo", "gepo_regress", "gepo_token"}
+NEEDS_WHOLE_GROUPS = {"vcpo", "gepo_vcpo", "gepo_regress", "gepo_token", "gepo_explore"}
 
 
 def label(setting: tuple[str, dict[str, Any]]) -> str:

@@ -108,7 +108,7 @@ class Lockstep:
         self._trained = recipe
         folders = (str(self._folder / name) for name in ("states", "blobs", "checkpoints"))
         self._setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self.home.models), *folders, threads=1)
-        await self._trainer.start(self._setup, timeout_s=TIMEOUT_S)
+        self.equal_rewards = (await self._trainer.start(self._setup, timeout_s=TIMEOUT_S)).equal_rewards
         if self.head != self.base:
             self.head = self.base
             await self.load()
@@ -164,6 +164,7 @@ class Lockstep:
             self._scale = rewards.range_metrics(self._scale, groups, is_steady=self._trained.learner.steady)
         reward_range = rewards.range_in(self._scale)
         step = replace(self._step_of(groups), reward_range=rewards.nonzero_range(reward_range))
+        step = replace(step, mean_reward=rewards.mean_share(groups, step.reward_range))
         self.unit_costs = {}
         if units:
             step = await self._sum_gradients(step, units, leader)
@@ -233,6 +234,14 @@ class Lockstep:
         with self._stage("apply"):
             delta.apply_into(path, [self._delta], path, expected=self.head.version.hash)
         self._free(DeltaBase(self.head.version, str(path)))
+
+    def planned_step(self, groups):
+        """Return a step on these groups as a leader sees it before the training, for `gives_gradient` and `work_of`."""
+        reward_range = rewards.nonzero_range(rewards.range_in(self._scale))
+        mean_reward = rewards.mean_share(groups, reward_range)
+        return StepInput(
+            tuple(groups), (), (), self.head.version, 1, 1.0, reward_range=reward_range, mean_reward=mean_reward
+        )
 
     def _step_of(self, groups):
         parent = self.head.version

@@ -19,10 +19,10 @@ from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.recipes import with_changes
 from benchmarks.harness.report import Report, add_line, benchmark
 from p2prl import recipe as recipes
-from p2prl.allocation.screening import priority, reward_variance
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
+from p2prl.groups.rewards import gives_gradient
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy
 from p2prl.operations.presets import is_starter, write_presets
@@ -156,9 +156,8 @@ async def _train(
 async def _step(node: Lockstep, groups: Sequence[Group]) -> dict[str, float | None]:
     """Screen and select as a leader does, and train. Reward, length and signal are of all that was sampled."""
     recipe = node.recipe
-    ranked = sorted(
-        groups, key=lambda group: -priority(reward_variance([each.reward for each in group.trajectories]), recipe)
-    )
+    step = node.planned_step(groups)
+    ranked = sorted(groups, key=lambda group: not gives_gradient(group, step, node.equal_rewards))
     metrics = await node.train(ranked[: recipe.learner.groups_per_step], publishes=False)
     trajectories = [trajectory for group in groups for trajectory in group.trajectories]
     has_gradient = bool(metrics["grad_norm"])

@@ -23,12 +23,13 @@ from benchmarks.harness.lockstep import Lockstep
 from p2prl.allocation import gradients, quota
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.delays import Delays
-from p2prl.allocation.screening import Candidate, priority, reward_variance
+from p2prl.allocation.screening import Candidate
 from p2prl.allocation.supply import Queue
 from p2prl.allocation.timings import Claim
 from p2prl.allocation.window import SamplingWindow
 from p2prl.errors import P2prlError
 from p2prl.groups import batch_selection
+from p2prl.groups.rewards import gives_gradient
 from p2prl.learner.committee.shared_step import work_of
 from p2prl.operations.speed_up import broadcast_s, upload_s
 from p2prl.records import Group
@@ -94,7 +95,9 @@ class VirtualSwarm:
         controller = self._controller
         free_at = self.now
         entries, drawn = await self._wait_for_batch()
-        eligible = [self._candidate(each) for each in batch_selection.in_order(entries, b"") if each.maker != LEADER]
+        eligible = [
+            self._candidate(each, drawn) for each in batch_selection.in_order(entries, b"") if each.maker != LEADER
+        ]
         selection = controller.screen(drawn, eligible, len(entries))
         groups = {group_id: self._in_flight[group_id].group for group_id in selection.batch}
         ages = [*map(self._age, groups.values())]
@@ -123,7 +126,8 @@ class VirtualSwarm:
         began_at = self.now
         loaded_at = self._versions[-1][0] + self._load_s
         members_at = max(began_at, loaded_at)
-        sizes = {group_id: work_of(group, node.recipe) for group_id, group in groups.items()}
+        step = node.planned_step(groups.values())
+        sizes = {group_id: work_of(group, step, node.equal_rewards) for group_id, group in groups.items()}
         claim = Claim(1.0, loaded_at - began_at + waited_s, self._upload_s(node.expected_gradient_bytes(), 1))
         plan = self._controller.plan_step(sizes, dict.fromkeys(self._members, claim), waited_s)
         if plan and (unchecked := plan.learners.keys() - self._checked):
@@ -274,9 +278,10 @@ class VirtualSwarm:
             self._in_flight[group.counter.to_bytes(32)] = _Sent(peer, group, machine.free_at, scoring_s / len(groups))
         return len(groups)
 
-    def _candidate(self, entry: batch_selection.Entry) -> Candidate:
-        rewards = [each.reward for each in self._in_flight[entry.id].group.trajectories]
-        return Candidate(entry.id, entry.maker, priority(reward_variance(rewards), self._node.recipe))
+    def _candidate(self, entry: batch_selection.Entry, drawn: tuple[bytes, ...]) -> Candidate:
+        step = self._node.planned_step([self._in_flight[each].group for each in drawn])
+        has_gradient = gives_gradient(self._in_flight[entry.id].group, step, self._node.equal_rewards)
+        return Candidate(entry.id, entry.maker, float(has_gradient))
 
     async def _audit(self, group_ids: list[bytes]) -> float:
         """Audit the usual sample, and return the time that it took."""

@@ -1,7 +1,7 @@
 """Turn surplus rollouts into better batches: replace the groups without a gradient. No I/O, no clock.
 
-A group whose rewards are all equal has no advantages, and so no gradient. `batch_selection` first samples a batch at
-random, ignoring rewards, lengths and arrival times. Further waiting groups ("challengers") then compete with the sampled
+A group whose rewards are all equal has no advantages, and usually no gradient. `batch_selection` first samples a batch
+at random, ignoring rewards, lengths and arrival times. Further waiting groups ("challengers") then compete with the sampled
 ones, and the losers are screened out. Each group competes once.
 
 Screening decides which of a worker's groups are trained on, but hardly how many: its total stays within SLACK of what
@@ -13,7 +13,6 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from p2prl.recipe import Recipe
 from p2prl.records import MAX_SCREENED_OUT, Hash
 from p2prl.runtime.bounded import BoundedDict
 
@@ -23,7 +22,10 @@ SLACK = 4
 
 
 class Candidate(NamedTuple):
-    """An admitted group. Its `priority` follows from the rewards which the learner computed itself."""
+    """An admitted group. A node gives it a `priority` of 1 if it has a gradient, and otherwise 0.
+
+    Preferring a high variance instead would change what is learned, since it favours the prompts with the noisiest rewards.
+    """
 
     id: bytes
     worker: str
@@ -44,16 +46,6 @@ def reward_variance(rewards: Sequence[float]) -> float:
         return 0.0
     mean = fmean(rewards)
     return float(f"{fmean((reward - mean) ** 2 for reward in rewards):.9g}")
-
-
-def priority(variance: float, recipe: Recipe) -> float:
-    """Return the screening priority of a group whose rewards have this variance.
-
-    Preferring a high variance changes what is learned, since it favours the prompts with the noisiest rewards. So
-    only a group without a gradient loses. With a penalty, every group has one.
-    """
-    has_penalty = recipe.objective.kl_base or recipe.objective.entropy_floor or recipe.objective.options.get("kl")
-    return 1.0 if variance or has_penalty else 0.0
 
 
 def screen(sampled: Sequence[Candidate], challengers: Sequence[Candidate], balances: Mapping[str, int]) -> Screened:

@@ -41,7 +41,7 @@ class Entry(msgspec.Struct, frozen=True):
     is_new: bool = False  # few groups of its worker were checked so far
     queued: int = 0  # a new worker's position in the queue of new workers
     num_waited: int = 0  # versions since this leader first saw it
-    reward_variance: float = 0.0  # used by `allocation.screening`, ignored here
+    reward_mean: float = 0.0  # Only screening reads this.
 
     @property
     def source(self) -> str:

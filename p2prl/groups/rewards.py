@@ -23,7 +23,8 @@ from msgspec.structs import replace
 
 from p2prl.environments.display import ScoredTrajectory
 from p2prl.founder_code.totals import detail
-from p2prl.records import Group, Rewards
+from p2prl.learning_signal import EqualRewards, mean_length_of
+from p2prl.records import Group, Rewards, StepInput
 from p2prl.step_records import FUNCTION_REWARD, REWARD_HIGH, REWARD_LOW, REWARD_OUTLIERS, REWARD_REACH, UNIT_RANGE
 
 FORGETTING = 0.01  # how far a bound moves towards the step's own lowest or highest reward
@@ -145,12 +146,23 @@ def nonzero_range(reward_range: Range | None) -> Range:
 
 def normalised(group: Group, reward_range: Range) -> Group:
     """Return the group with its rewards mapped to [0, 1]."""
-    low, high = reward_range
-    scaled = (
-        replace(trajectory, reward=max(0.0, min((trajectory.reward - low) / (high - low), 1.0)))
-        for trajectory in group.trajectories
-    )
+    scaled = (replace(each, reward=share_of(each.reward, reward_range)) for each in group.trajectories)
     return replace(group, trajectories=tuple(scaled))
+
+
+def share_of(reward: float, reward_range: Range) -> float:
+    """Return a reward's place in the range, from 0 to 1."""
+    low, high = reward_range
+    return max(0.0, min((reward - low) / (high - low), 1.0))
+
+
+def mean_share(groups: Iterable[Group], reward_range: Range) -> float:
+    return fmean(share_of(reward, reward_range) for group in groups for reward in _rewards(group))
+
+
+def gives_gradient(group: Group, step: StepInput, equal_rewards: EqualRewards) -> bool:
+    reward = share_of(group.trajectories[0].reward, step.reward_range)
+    return group.has_advantage or equal_rewards.give_gradient(reward, mean_length_of(group), step.mean_reward or 0.0)
 
 
 def step_metrics(groups: Iterable[Group], reward_range: Range) -> dict[str, float]:

@@ -21,6 +21,7 @@ from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
 from p2prl.groups.prompt_tables import PromptTables
 from p2prl.groups.pull_queue import PullQueue
 from p2prl.groups.table import GroupTable, StoredGroup
+from p2prl.learning_signal import mean_length_of
 from p2prl.records import Group, GroupHeader, Hash, Rewards, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
@@ -59,6 +60,7 @@ class Groups:
         self.arrived_unscored = asyncio.Event()
         self._trained_unscored = deque[Hash](maxlen=MAX_WANTED)  # whose rewards the leader is yet to tell us
         self._scored = deque[Hash](maxlen=MAX_SCORED)
+        self.mean_lengths: dict[Hash, float] = {}  # Screening needs these. A restart forgets them.
         self.outbox = Outbox(context, versions, self._table)
         versions.subscribe(self._head_moved)
         self._drop_unreadable()
@@ -77,6 +79,7 @@ class Groups:
         header = header_of(group, group_id, len(signed))
         self._table.save(group, header, signed, state, self._context.unix())
         self.pulls.own(group.maker, header, self._context.now())
+        self.mean_lengths[group_id] = mean_length_of(group)
         if header.version.step < self._versions.recoveries_so_far.last_step:
             self.drop([group_id], UNDONE)
         self._logged_bytes += ROW_BYTES + len(signed)
@@ -280,6 +283,7 @@ class Groups:
     def _head_moved(self, move: HeadMove) -> None:
         self._mark_trained(move.returned, move.trained)
         self._screened_out(move.screened_out)
+        self.mean_lengths = {each: self.mean_lengths[each] for each in self.still_waiting(self.mean_lengths)}
         if move.fork_step < (recovery_step := self._versions.recoveries_so_far.last_step) or move.returned:
             self.drop([row.id for row in self._table.to_train() if row.version.step < recovery_step], UNDONE)
 

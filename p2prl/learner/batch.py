@@ -4,19 +4,21 @@ import asyncio
 import itertools
 import math
 from collections.abc import Callable, Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from p2prl.allocation.controller import Controller
-from p2prl.allocation.screening import Candidate, Selection, priority
+from p2prl.allocation.screening import Candidate, Selection
 from p2prl.allocation.supply import Queue
 from p2prl.core.context import NodeContext
-from p2prl.groups import batch_selection
+from p2prl.groups import batch_selection, rewards
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.learner.audit_queue import AuditQueue
 from p2prl.learner.publisher import MadeStep
+from p2prl.learning_signal import EqualRewards
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
@@ -135,7 +137,9 @@ class BatchBuilder:
             ],
         )
 
-    def screen(self, batch: tuple[Hash, ...], awaits_audit: Callable[[Hash], bool]) -> Selection:
+    def screen(
+        self, batch: tuple[Hash, ...], awaits_audit: Callable[[Hash], bool], equal_rewards: EqualRewards
+    ) -> Selection:
         """Screen the last choice.
 
         Groups of new keys don't compete, since their completions may be forged. Neither do this node's own: generating a
@@ -154,8 +158,16 @@ class BatchBuilder:
         eligible = [entry for entry in proven if entry.maker != self._context.me and not awaits_audit(entry.id)]
         backlog = sum(num for peer, num in self._groups.backlog().items() if not self._is_restricted(peer))
         ordered = batch_selection.in_order(eligible, self._secret)
-        recipe = self._context.recipe
-        candidates = [Candidate(entry.id, entry.maker, priority(entry.reward_variance, recipe)) for entry in ordered]
+        head = self._versions.manifest(self._versions.head_id)
+        reward_range = rewards.nonzero_range(rewards.range_in(head.metrics if head else {}))
+        shares = {entry.id: rewards.share_of(entry.reward_mean, reward_range) for entry in self._entries}
+        batch_mean = fmean(shares[group_id] for group_id in batch)
+
+        def has_gradient(entry: batch_selection.Entry) -> bool:
+            length = self._groups.mean_lengths.get(entry.id, 0.0)
+            return entry.has_advantage or equal_rewards.give_gradient(shares[entry.id], length, batch_mean)
+
+        candidates = [Candidate(entry.id, entry.maker, float(has_gradient(entry))) for entry in ordered]
         return self._controller.screen(batch, candidates, len(proven), backlog)
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
@@ -267,7 +279,7 @@ class BatchBuilder:
                 is_new=row.maker in waiting.new,
                 queued=FRONT if row.id in resuming and row.maker in waiting.new else positions.get(row.maker, 0),
                 num_waited=head_step - self._first_seen[row.id],
-                reward_variance=row.reward_variance,
+                reward_mean=row.reward_mean,
             )
             for row in waiting.rows
         ]

@@ -50,6 +50,7 @@ from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
 from p2prl.learner.step_metrics import reward_metrics, rollout_metrics
 from p2prl.learner.suspects import Suspects
+from p2prl.learning_signal import EqualRewards
 from p2prl.models.lora_rule import targets_warning
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, PartReceipt
@@ -110,6 +111,7 @@ class LearnerLoop:
         self._is_on_gpu = False  # whether the trainer has started, and computes on a GPU
         self._loaded_id: bytes | None = None  # the manifest whose weights the trainer has, or has made a step from
         self._was_killed = False  # by the system
+        self._equal_rewards = EqualRewards()  # The trainer declares this when it starts.
         self._suspects = Suspects()
         self._last_failure: type[Failure] = P2prlError
         self._oversized = OversizedGroups(context, groups.prompts, verdicts, leadership.knows_larger_card)
@@ -249,6 +251,7 @@ class LearnerLoop:
             )
             self._was_killed = False
             self._is_on_gpu = ready.device == "cuda"
+            self._equal_rewards = ready.equal_rewards
             self._log_notes(ready.notes)
         if self._loaded_id != versions.head_id:
             await self._publisher.finish()
@@ -278,7 +281,7 @@ class LearnerLoop:
 
     async def _step_when_full(self) -> None:
         choice = await self._batches.choose()
-        selection = self._batches.screen(choice.batch, self.audit_queue.is_due)
+        selection = self._batches.screen(choice.batch, self.audit_queue.is_due, self._equal_rewards)
         chosen = self._audits.in_step = selection.batch
         rows = (await self._batches.waiting()).rows if chosen and self._suspects.is_searching else []
         waiting = [row.id for row in rows if row.id not in choice.dropped]
@@ -375,6 +378,8 @@ class LearnerLoop:
             before = parent.metrics if parent and not is_new_judge else {}
             scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
         fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `rho_on`.
+        reward_range = rewards.nonzero_range(rewards.range_in(scale))
+        unscreened = {each: passed.get(selection.displaced.get(each, each), passed[each]) for each in ids}
         step = StepInput(
             groups=groups,
             group_ids=ids,
@@ -385,7 +390,8 @@ class LearnerLoop:
             fresh=tuple(filter(self._oversized.should_fit, fresh)),
             fresh_ess=fresh_ess,
             chances=self._groups.prompts.chances(ids, groups),  # the prompts' relative sampling probabilities
-            reward_range=rewards.nonzero_range(rewards.range_in(scale)),
+            reward_range=reward_range,
+            mean_reward=rewards.mean_share(unscreened.values(), reward_range),
             steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
             rate_share=versions.recoveries_so_far.rate_share,
         )
@@ -398,9 +404,7 @@ class LearnerLoop:
                 if isinstance(reply, protocol.UntrainableBatch):
                     self._on_untrainable(reply, step.group_ids)
                 return
-            sample = [
-                passed.get(selection.displaced.get(group_id, group_id), passed[group_id]) for group_id in step.group_ids
-            ]
+            sample = [unscreened[group_id] for group_id in step.group_ids]
             self._log_notes(reply.notes)
             report: StepReport = reply.report
             if receipts:  # the learner only merged them
@@ -485,7 +489,9 @@ class LearnerLoop:
     async def _train(self, step: StepInput, snapshot: Path, restored: DeltaBase | None):
         """Return the step as made, its partial gradients' receipts, and the trainer's reply: None for a lost round."""
         if self._shared is not None:
-            return await self._shared.make(step, self._request, self._check, partial(self._apply, snapshot, restored))
+            return await self._shared.make(
+                step, self._equal_rewards, self._request, self._check, partial(self._apply, snapshot, restored)
+            )
         return step, (), await self._apply(snapshot, restored, step, is_summed=False)
 
     async def _apply(

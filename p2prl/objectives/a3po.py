@@ -18,7 +18,7 @@ from p2prl.objectives.objective import Loss, objective, require_one_of, require_
 from p2prl.objectives.ppo import clip_metrics, clipped, surrogate
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def a3po(
     batch: Batch,
     logp: Tensor,
@@ -44,7 +44,7 @@ def a3po(
     return loss, metrics
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def decoupled_ppo(
     batch: Batch,
     logp: Tensor,

@@ -51,6 +51,7 @@ class Batch:
     # The trainer sets neither of the next two. They serve callers whose groups are weighted samples of larger ones.
     sample_weight: Tensor | None = None  # float [B], how many completions each one stands for in sums over its group
     signal_share: Tensor | float = 1.0  # float [B], a factor on the regression's pull towards the sampler
+    mean_reward: float = _PREPARED  # This is of the whole step, before any screening.
 
     @property
     def live(self) -> Tensor:
@@ -86,6 +87,7 @@ class Batch:
             "advantage": advantage,
             "num_answers": float(live.sum()),
             "num_tokens": float(mask.sum()),
+            "mean_reward": float(reward[live].mean()) if self.mean_reward is None and live.any() else 0.0,
             "group_size": size[index],
             "group_spread": group_sd(advantage, live, index, number)[index],
         }

@@ -113,7 +113,7 @@ def weight_metrics(batch: Batch, weight: Tensor, clipped: Tensor) -> Metrics:
     }
 
 
-@objective(per="answer", log_weights=used_log_weights)
+@objective(per="answer", log_weights=used_log_weights, ignores_equal_rewards=lambda options: not options["kl"])
 def gepo(
     batch: Batch,
     logp: Tensor,
@@ -156,7 +156,7 @@ def gepo(
     per="answer",
     score_norms=lambda options: options["baseline"] == "min_variance",
     log_weights=used_log_weights,
-    ignores_equal_rewards=lambda options: not options["kl"] and options["baseline"] != "min_variance",
+    ignores_equal_rewards=lambda options: not options["kl"],
 )
 def gepo_vcpo(
     batch: Batch,

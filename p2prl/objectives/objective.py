@@ -42,12 +42,14 @@ class Objective:
         log_weights: LogWeights = lambda batch, logp, _: log_ratio(batch, logp),
         whole_groups: bool = False,
         ignores_equal_rewards: bool | Callable[[Options], bool] = False,
+        explores: bool = False,
     ) -> None:
         functools.update_wrapper(self, function)
         self.name = getattr(function, "__name__", type(function).__name__)
         self.per: Per = per
         self.needs_whole_groups = whole_groups
         self._ignores_equal_rewards = ignores_equal_rewards
+        self.explores = explores
         self._function = function
         self._score_norms = score_norms
         self._log_weights = log_weights
@@ -110,8 +112,9 @@ def objective(per: Per, **declared: Any) -> Callable[[Callable[..., Loss]], Obje
     `score_norms`: whether the loss uses `batch.score_norm`; a bool, or a function of the options.
     `log_weights(batch, logp, options)`: see `Objective.log_weights`; without it, the importance ratios.
     `whole_groups`: whether the loss must get all completions of a group in one call.
-    `ignores_equal_rewards`: whether a group with equal rewards has no gradient, so that its backward pass can be skipped;
-    a bool, or a function of the options.
+    `ignores_equal_rewards`: whether a group with equal rewards has no gradient, so that screening may replace it and
+    its backward pass can be skipped; a bool, or a function of the options.
+    `explores`: whether short groups that have failed are an exception to that; see `learning_signal.py`.
     """
     return lambda function: Objective(function, per, **declared)
 

@@ -75,7 +75,7 @@ def _clipped_terms(
     )
 
 
-@objective(per="answer")
+@objective(per="answer", ignores_equal_rewards=True)
 def grpo(
     batch: Batch,
     logp: Tensor,
@@ -90,7 +90,7 @@ def grpo(
     return -completion_mean(batch, within_completion(batch, terms)), metrics
 
 
-@objective(per="answer")
+@objective(per="answer", ignores_equal_rewards=True)
 def dr_grpo(
     batch: Batch,
     logp: Tensor,
@@ -110,7 +110,7 @@ def dr_grpo(
     return -completion_mean(batch, torch.where(batch.mask, terms, 0.0 * terms).sum(1)) / max_length, metrics
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def dapo(
     batch: Batch,
     logp: Tensor,

@@ -1,16 +1,17 @@
-"""`gepo_regress` and `gepo_token`: tempered GEPO weights, with a pull towards the sampler in place of a clip.
+"""`gepo_regress` and its successors: tempered GEPO weights, with a pull towards the sampler in place of a clip.
 
 A clip ends a completion's gradient after a few steps, so a learner whose rollouts are stale stands still until newer ones
 arrive. Here a completion is pushed up or down until its odds within its group have changed, since it was sampled, by as
 much as its advantage justifies. The regression of log ratios on advantages follows OAPL (arXiv 2602.19362).
 
 Invariants: the sampler's log-probs, which a worker reports, scale a token's on-policy gradient by 0 to 2, or to 4 in
-`gepo_token`, and never reverse it. Equal rewards give no gradient.
+`gepo_token`, and never reverse it. Equal rewards give no gradient, except where `gepo_explore` explores.
 """
 
 import torch
 from torch import Tensor
 
+from p2prl.learning_signal import SHORT_TOKENS, is_short_failure
 from p2prl.objectives.batch import Batch, require_whole_groups, sequence_log_ratio, token_ratio
 from p2prl.objectives.groups import group_index, group_logsumexp, group_sum
 from p2prl.objectives.objective import (
@@ -28,6 +29,7 @@ WEIGHT_POWER = 0.5  # tempers GEPO's weights, so that the likeliest completion d
 MIN_SURPRISAL = 0.1  # nats
 LONG_TOKENS = 128
 MAX_TOKEN_WEIGHT = 2.0
+MIN_DOUBT = 0.01  # This floor on 1 - P keeps rounding errors from growing.
 ROUNDING = 1e-5  # the advantage of a completion that has all of its group's weight is 0 up to this
 
 
@@ -59,17 +61,56 @@ def gepo_token(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: flo
     the policy has lost since it was sampled. With w near 0, nothing would do so until newer rollouts arrive.
     """
     coefficient, metrics = _coefficients(batch, logp.detach(), beta, min_spread)
+    return _token_loss(batch, logp, coefficient), metrics
+
+
+@objective(per="token", whole_groups=True, ignores_equal_rewards=True, explores=True)
+def gepo_explore(
+    batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: float = 0.35, explore: float = 2.0
+) -> Loss:
+    """`gepo_token`, plus -(explore/N) sum_i f_i log(1 - P_i) over the short completions of groups that failed.
+
+    A policy that is sure of a wrong answer samples only that one, so its group has no advantages. The further term, an
+    unlikelihood loss (arXiv 1908.04319) on the completion's probability P, moves probability to the next likeliest answers.
+    It fades as P falls, so it needs no importance ratio and no target for the entropy. f is the share of the batch's mean
+    reward that the group's best completion lacks. `learning_signal.py` says which groups are short and have failed.
+
+    Short groups also get equal weights v, since GEPO's would let a likely answer gain on a better one. From twice their
+    length on, this is exactly `gepo_token`.
+    """
+    require_positive(explore=explore or None)
+    length = _group_mean(batch, batch.length * batch.live)
+    weighting = (length / SHORT_TOKENS - 1).clamp(0, 1)
+    coefficient, metrics = _coefficients(batch, logp.detach(), beta, min_spread, weighting)
+    shortfall = _shortfall(batch, length)
+    probability = logp.detach().sum(1).exp()
+    odds = probability / (1 - probability).clamp(min=MIN_DOUBT)  # This is the derivative of -log(1 - P) by log P.
+    unlikelihood = token_mean(batch, (explore * shortfall * odds)[:, None] * logp)
+    metrics |= {"explored_fraction": completion_share(batch, shortfall > 0)}
+    return _token_loss(batch, logp, coefficient) + unlikelihood, metrics
+
+
+def _shortfall(batch: Batch, mean_length: Tensor) -> Tensor:
+    """Return the f [B] of `gepo_explore`."""
+    number, index = group_index(batch.group)
+    best = batch.reward.new_zeros(number).scatter_reduce(0, index, batch.reward, "amax")[index]
+    return torch.where(is_short_failure(best, mean_length, batch.mean_reward), 1 - best / batch.mean_reward, 0.0)
+
+
+def _token_loss(batch: Batch, logp: Tensor, coefficient: Tensor) -> Tensor:
     power = (_group_mean(batch, batch.length * batch.live) / LONG_TOKENS).clamp(max=1.0)
     weight = token_ratio(batch, logp.detach()).pow(power[:, None]).clamp(max=MAX_TOKEN_WEIGHT)
     weight = torch.where(coefficient[:, None] > 0, weight.clamp(min=1.0), weight)
-    return -token_mean(batch, coefficient[:, None] * weight * logp), metrics
+    return -token_mean(batch, coefficient[:, None] * weight * logp)
 
 
-def _coefficients(batch: Batch, logp: Tensor, beta: float, min_spread: float) -> tuple[Tensor, Metrics]:
-    """Return the c [B] of `gepo_regress`."""
+def _coefficients(
+    batch: Batch, logp: Tensor, beta: float, min_spread: float, weighting: Tensor | float = 1.0
+) -> tuple[Tensor, Metrics]:
+    """Return the c [B] of `gepo_regress`. A `weighting` of 0 makes the weights v equal."""
     require_positive(beta=beta, min_spread=min_spread)
     require_whole_groups(batch, among=batch.group_spread > 0)
-    weight = tempered_weights(batch, within_completion(batch, logp))  # [B]
+    weight = tempered_weights(batch, weighting * within_completion(batch, logp))  # [B]
 
     def centred(values: Tensor) -> Tensor:
         return values - _group_total(batch, weight * values)

@@ -47,13 +47,13 @@ def _masked_log_weights(batch: Batch, logp: Tensor, options: Options) -> Tensor:
     return torch.where(ratios > math.log(options["cap"]), -torch.inf, ratios)
 
 
-@objective(per="answer")
+@objective(per="answer", ignores_equal_rewards=True)
 def reinforce(batch: Batch, logp: Tensor) -> Loss:
     """-(1/B) sum_i (1/T_i) sum_t p A, no correction for staleness: what collapses first. Source: Williams 1992."""
     return -completion_mean(batch, within_completion(batch, logp) * batch.advantage), {}
 
 
-@objective(per="answer")
+@objective(per="answer", ignores_equal_rewards=True)
 def gspo(batch: Batch, logp: Tensor, *, clip_low: float = 3e-4, clip_high: float = 4e-4) -> Loss:
     """-(1/B) sum_i min(s A', clip(s, 1 - clip_low, 1 + clip_high) A'), s = exp(lp - lq), gradient through s.
 
@@ -67,7 +67,7 @@ def gspo(batch: Batch, logp: Tensor, *, clip_low: float = 3e-4, clip_high: float
     return loss, {"clip_fraction": completion_share(batch, clipped(ratio, advantage, clip_low, clip_high))}
 
 
-@objective(per="answer", log_weights=truncated_log_weights)
+@objective(per="answer", log_weights=truncated_log_weights, ignores_equal_rewards=True)
 def tis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
     """-(1/B) sum_i sg(min(e^l, cap)) A' (1/T_i) sum_t p. Sequence level: elsewhere the name means token level.
 
@@ -80,7 +80,7 @@ def tis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
     return loss, {"capped_fraction": completion_share(batch, log_weight > math.log(cap))}
 
 
-@objective(per="answer", log_weights=_masked_log_weights)
+@objective(per="answer", log_weights=_masked_log_weights, ignores_equal_rewards=True)
 def mis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
     """`tis` with weight 0 above the cap: such a completion drops out. Sequence level too."""
     require_positive(cap=cap)
@@ -91,7 +91,7 @@ def mis(batch: Batch, logp: Tensor, *, cap: float = 2.0) -> Loss:
     return loss, {"capped_fraction": completion_share(batch, over)}
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def vespo(
     batch: Batch,
     logp: Tensor,

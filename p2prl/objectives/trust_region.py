@@ -21,7 +21,7 @@ _DPPO_THRESHOLDS = {"tv": 0.15, "kl": 0.05}
 _MIN_PROBABILITY = 1e-30  # before its logarithm is taken; the same in float32 and float64
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def cispo(
     batch: Batch,
     logp: Tensor,
@@ -42,7 +42,7 @@ def cispo(
     return loss, {"token_capped_fraction": token_share(batch, weight != ratio)}
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def m2po(batch: Batch, logp: Tensor, *, second_moment: float = 0.04) -> Loss:
     """-(1/N) sum_i sum_t M r A': M drops the fewest tokens that bring the mean of (log r)^2 under `second_moment`.
 
@@ -62,7 +62,7 @@ def m2po(batch: Batch, logp: Tensor, *, second_moment: float = 0.04) -> Loss:
     return loss, {"token_clip_fraction": token_share(batch, ~kept)}
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def dppo(
     batch: Batch, logp: Tensor, *, divergence: str = "tv", threshold: float | None = None, cap: float = 20.0
 ) -> Loss:
@@ -95,7 +95,7 @@ def _binary_kl(q: Tensor, p: Tensor) -> Tensor:
     return torch.exp(q) * (q - p) + rest
 
 
-@objective(per="token")
+@objective(per="token", ignores_equal_rewards=True)
 def minpro(batch: Batch, logp: Tensor, *, clip: float = 0.2, clip_high: float = 0.28) -> Loss:
     """-(1/N) sum_i sum_t S with the ratio m r: m_t = sg(min of r over the completion's tokens before t), 1 for the first.
 

@@ -30,7 +30,7 @@ from p2prl.objectives.objective import (
 from p2prl.objectives.sequence import truncated_log_weights
 
 
-@objective(per="answer", score_norms=True, log_weights=truncated_log_weights)
+@objective(per="answer", score_norms=True, log_weights=truncated_log_weights, ignores_equal_rewards=True)
 def vcpo(
     batch: Batch,
     logp: Tensor,

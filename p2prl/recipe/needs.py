@@ -15,6 +15,13 @@ from p2prl.runtime.releases import later_of
 
 OBJECTIVES_OF_0_4 = frozenset({"gepo_regress"})
 OBJECTIVES_OF_0_6 = frozenset({"gepo_token"})
+OPTIONS_OF_0_8 = {
+    "grpo": ("clip_high", "level", "scale"),
+    "dr_grpo": ("clip_high", "level", "scale"),
+    "dapo": ("level", "scale"),
+    "cispo": ("level", "scale"),
+    "vespo": ("scale",),
+}
 LAST_REVISION_OF_0_3 = 2  # of the data reader and the graders
 LAST_REVISION_OF_0_5 = 3
 
@@ -22,7 +29,7 @@ LAST_REVISION_OF_0_5 = 3
 def oldest_release(recipe: Recipe) -> str:
     """Return what `needs` should say; "" if 0.2.0, which introduced that key, is enough. It is never lowered."""
     keys = set(_written_keys(recipe))
-    if keys - RELEASED_KEYS or recipe.revision >= 4:
+    if keys - RELEASED_KEYS or recipe.revision >= 4 or _has_objective_of_0_8(recipe):
         return later_of(recipe.needs, "0.8.0")
     if keys & KEYS_OF_0_7 or recipe.revision >= 3:
         return later_of(recipe.needs, "0.7.0")
@@ -36,6 +43,11 @@ def oldest_release(recipe: Recipe) -> str:
     if keys & KEYS_OF_0_3 or _has_values_of_0_3(recipe):
         return later_of(recipe.needs, "0.3.0")
     return recipe.needs
+
+
+def _has_objective_of_0_8(recipe: Recipe) -> bool:
+    name = recipe.objective.name
+    return name == "gepo_explore" or not recipe.objective.options.keys().isdisjoint(OPTIONS_OF_0_8.get(name, ()))
 
 
 def _has_values_of_0_4(recipe: Recipe) -> bool:

@@ -28,7 +28,10 @@ HUB_OBJECTIVE: dict[str, Any] = {
     "options": {"beta": 1.0, "min_spread": 0.35},
 }
 REVISION_1_OBJECTIVE: dict[str, Any] = HUB_OBJECTIVE | {"name": "gepo_regress"}
-OBJECTIVES = {preset["name"]: preset for preset in (TINY_OBJECTIVE, HUB_OBJECTIVE, REVISION_1_OBJECTIVE)}
+EXPLORING_OBJECTIVE: dict[str, Any] = HUB_OBJECTIVE | {"name": "gepo_explore"}
+OBJECTIVES = {
+    preset["name"]: preset for preset in (TINY_OBJECTIVE, HUB_OBJECTIVE, REVISION_1_OBJECTIVE, EXPLORING_OBJECTIVE)
+}
 MAX_AGE = 256  # maximum staleness: 30 minutes at 10 s a version, plus time queued for a step
 SCREENING = 4  # groups generated per group trained on; most of the gain comes by 4
 HUB_SCREENING = 1  # real models get a surplus instead, which screens too

@@ -132,6 +132,7 @@ def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Row
         reward=_scaled([trajectory.reward for _, _, trajectory in rows], step),
         age=torch.from_numpy(age),
         step=step.parent.step,
+        mean_reward=step.mean_reward,  # pyright: ignore[reportArgumentType]
         is_truncated=torch.tensor([each.completion.finish_reason == "length" for _, _, each in rows], dtype=torch.bool),
     )
     return Rows(

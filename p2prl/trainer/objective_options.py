@@ -8,6 +8,7 @@ on a small batch in two micro-batches, as a step does.
 import torch
 
 from p2prl.errors import BatchError, ConfigError
+from p2prl.learning_signal import EqualRewards
 from p2prl.objectives.batch import Batch, segment_log_ratio
 from p2prl.objectives.objective import Objective
 from p2prl.objectives.registry import find_objective
@@ -25,6 +26,16 @@ def recipe_objective(recipe: Recipe) -> Objective:
     return objective.with_options(
         {name: value for name, value in common.items() if name in objective.options} | overrides
     )
+
+
+def equal_rewards_of(recipe: Recipe) -> EqualRewards:
+    """Return which groups with equal rewards have a gradient. With `fill_step`, the recipe says that none has."""
+    if recipe.objective.kl_base or recipe.objective.entropy_floor:
+        return EqualRewards(all=True)
+    if recipe.learner.fill_step:
+        return EqualRewards()
+    objective = recipe_objective(recipe)
+    return EqualRewards(all=not objective.ignores_equal_rewards, short_failures=objective.explores)
 
 
 def ignored_keys(recipe: Recipe) -> list[str]:

@@ -30,7 +30,7 @@ from p2prl.runtime.heap import skip_final_collection, trim_heap
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
-from p2prl.trainer.objective_options import check_objective, recipe_objective
+from p2prl.trainer.objective_options import check_objective, equal_rewards_of, recipe_objective
 from p2prl.trainer.parallel import cluster
 from p2prl.trainer.parallel.other_ranks import OtherRanks
 from p2prl.trainer.parallel.ranks import Ranks
@@ -91,7 +91,9 @@ def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     # Names a layer for which per-completion gradient norms (score norms) have no fast rule.
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
     notes = (f"steps are slow: score norms take one backward pass per completion, since {unknown}",) if unknown else ()
-    return learner, protocol.Ready(policy.version, device, tuple(map(protocol.Note, (*policy.notes, *notes))))
+    return learner, protocol.Ready(
+        policy.version, device, tuple(map(protocol.Note, (*policy.notes, *notes))), equal_rewards_of(recipe)
+    )
 
 
 def main(fd: int) -> int:

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
+from p2prl.learning_signal import EqualRewards
 from p2prl.records import Hash, Name, Version
 from p2prl.runtime.failure import FailureKind
 from p2prl.step_records import DeltaBase, StepInput, StepReport
@@ -167,6 +168,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
     version: Version
     device: str
     notes: tuple[Note, ...] = ()
+    equal_rewards: EqualRewards = EqualRewards()
 
 
 class Followed(msgspec.Struct, frozen=True, tag=True):

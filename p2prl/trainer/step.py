@@ -19,6 +19,7 @@ from torch import Tensor
 from p2prl.errors import BatchError
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import usable_rho_on
+from p2prl.objectives.groups import group_index, group_sum
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_completion
 from p2prl.objectives.penalties import base_kl, entropy_gap
 from p2prl.planning.trainer import saturating_tokens_for
@@ -40,7 +41,7 @@ from p2prl.trainer.micro_batches import MicroBatch, own_micro_batches, runs_prom
 from p2prl.trainer.model.layers import accumulating_in_place
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
-from p2prl.trainer.objective_options import recipe_objective
+from p2prl.trainer.objective_options import equal_rewards_of, recipe_objective
 from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.score_step import Pass, scored_step
 from p2prl.trainer.steering import allowed_rate
@@ -79,7 +80,7 @@ def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradi
         rows = with_base(policy, rows, budget)
     loss_of = partial(_summed_loss, objective, recipe.objective)
     try:
-        if _skips_equal(objective, recipe):
+        if not equal_rewards_of(recipe).all:
             partial_grad, rows = _measure_equal(policy, partial_grad, rows, recipe, loss_of)
         with accumulating_in_place(runs_prompts_apart(policy, rows) and not objective.needs_score_norms):
             return _with_gradient(policy, partial_grad, rows, recipe, loss_of)
@@ -179,19 +180,16 @@ def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, 
     return loss, metrics
 
 
-def _skips_equal(objective: Objective, recipe: Recipe) -> bool:
-    """Whether groups with equal rewards get no backward pass: the recipe says so, or they are known to have no gradient."""
-    if recipe.objective.kl_base or recipe.objective.entropy_floor:
-        return False
-    return objective.ignores_equal_rewards or recipe.learner.fill_step
-
-
 @torch.no_grad()
 def _measure_equal(
     policy: Policy, partial_grad: PartialGradient, rows: Rows, recipe: Recipe, loss_of: LossOf
 ) -> tuple[PartialGradient, Rows]:
-    """Measure the groups whose rewards are all equal, and return the rows of the others, which have a gradient."""
-    equal = rows.batch.group_spread == 0  # the standard deviation of the group's rewards
+    """Measure the groups whose equal rewards give no gradient, and return the rows of the others."""
+    batch = rows.batch
+    number, index = group_index(batch.group)
+    mean_length = group_sum(batch.length * batch.live, index, number)[index] / batch.group_size.clamp(min=1)
+    has_gradient = equal_rewards_of(recipe).give_gradient(batch.reward, mean_length, batch.mean_reward)
+    equal = (batch.group_spread == 0) & ~has_gradient
     objective = recipe_objective(recipe)
     micro_batches = own_micro_batches(policy, rows.only(equal), recipe.learner.micro_batch_tokens)
     return _run(policy, partial_grad, rows, micro_batches, objective, loss_of), rows.only(~equal)

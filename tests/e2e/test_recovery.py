@@ -37,7 +37,7 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
     path = write_recipe(tmp_path, SETTINGS, environment="addition", reward=str(tmp_path / "reward.py"))
     owner = make_node("owner").start("--trust-code", recipe=path)
     owner.wait(lambda: owner.status().get("swarm", {}).get("addresses"), "addresses")
-    friends = [make_node(name).start("--trust-code", "--bootstrap", address(owner), recipe=path) for name in "ab"]
+    friends = [make_node(name).start("--trust-code", "--join", address(owner), recipe=path) for name in "ab"]
     for node in friends:
         node.wait(lambda node=node: node.step() >= 30, "versions", 600)
     owner.kill()
@@ -46,7 +46,7 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
     leader, heir = sorted(friends, key=lambda node: "the score has collapsed" not in node.log)
     leader.kill()
     last = heir.step() + 16
-    owner.start("--trust-code", "--bootstrap", address(heir), recipe=path)
+    owner.start("--trust-code", "--join", address(heir), recipe=path)
     owner.wait(lambda: owner.step() >= last, "later versions", 600)
     assert owner.end() == heir.end() == 0
 

@@ -89,7 +89,7 @@ def test_padding_has_no_influence(name: str, options: dict, seed: int) -> None:
     assert not padded[:, -3:].any()
 
 
-@objectives_but("dppo", "gepo_regress", "gepo_token")  # the shift changes the probabilities or entropy that they use
+@objectives_but("dppo", "gepo_regress", "gepo_token", "gepo_explore")  # The shift changes their probabilities.
 @few
 @seeds
 def test_a_constant_on_a_group_changes_no_gradient(name: str, options: dict, seed: int) -> None:
@@ -138,7 +138,7 @@ def no_tokens() -> dict:
     }
 
 
-@objectives_but("r2vpo", "kl")  # their penalties pull whatever the rewards
+@objectives_but("r2vpo", "kl", "gepo_explore")  # their penalties pull whatever the rewards
 @few
 @seeds
 def test_equal_rewards_and_groups_of_one_have_no_gradient(name: str, options: dict, seed: int) -> None:

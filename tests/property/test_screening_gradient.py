@@ -10,7 +10,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from p2prl.allocation.screening import Candidate, priority, reward_variance, screen
+from p2prl.allocation.screening import Candidate, reward_variance, screen
 from p2prl.recipe import find
 from p2prl.records import Segment, Trajectory
 from p2prl.step_records import StepInput
@@ -78,5 +78,5 @@ def test_screening_keeps_the_direction_where_a_preference_for_noisy_rewards_woul
     ]
     random.Random(0).shuffle(groups)
     wanted = gradient(groups, recipe)
-    assert cosine_with(lambda variance: priority(variance, recipe)) > 0.98
+    assert cosine_with(bool) > 0.98
     assert cosine_with(lambda variance: variance) < 0.5

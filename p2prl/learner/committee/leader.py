@@ -266,7 +266,7 @@ def unit_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
 
 
 def lot_of(step: StepInput, unit: GroupIds) -> Lot:
-    return Lot(unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range)
+    return Lot(unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range, mean_reward=step.mean_reward)
 
 
 def unit_number(unit: GroupIds) -> int:

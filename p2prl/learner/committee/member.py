@@ -92,6 +92,7 @@ class CommitteeMember:
             term=0,
             rho_on=1.0,
             reward_range=nonzero_range(unit.reward_range),
+            mean_reward=unit.mean_reward,
         )
         async with self._gpu_lock.learn():  # This pauses an engine that shares the GPU.
             path = await self.gradient_file(parent_id, step, compute)

@@ -23,6 +23,7 @@ from p2prl.allocation.timings import MAX_LEARNERS, Claim
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import LearnerError, PeerError
+from p2prl.groups.rewards import gives_gradient
 from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import download
 from p2prl.learner.committee.leader import (
@@ -34,9 +35,9 @@ from p2prl.learner.committee.leader import (
     unit_of,
 )
 from p2prl.learner.committee.round import Round, Unit
+from p2prl.learning_signal import EqualRewards
 from p2prl.peers.store import Peers
 from p2prl.planning.machine import usual_gradient_bytes
-from p2prl.recipe import Recipe
 from p2prl.records import Group, Hash, PartReceipt, Version
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
@@ -52,7 +53,7 @@ SAMPLE_EVERY = 32  # Once in this many shared steps, the leader recomputes one g
 MAX_NORM_RATIO = 4.0  # A gradient is recomputed if it is this many times as large as any recent verified one.
 NORM_HISTORY = 32
 LOAD_TIME_HISTORY = 64  # A member's latency in loading a version is measured for this many recent versions.
-FORWARD_SHARE = 1 / 3  # A group with equal rewards needs only the forward pass, which is this share of the work.
+FORWARD_SHARE = 1 / 3  # A group without a gradient needs only the forward pass, which is this share of the work.
 Request = Callable[[Callable[[int], protocol.Request]], Awaitable[protocol.Reply]]
 # This makes the optimiser step. Its flag is `Train.is_summed`.
 Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]
@@ -80,9 +81,9 @@ class _Contact:
     heard_at: float
 
 
-def work_of(group: Group, recipe: Recipe) -> float:
+def work_of(group: Group, step: StepInput, equal_rewards: EqualRewards) -> float:
     """Return the work for a group's gradient, in tokens."""
-    has_gradient = group.has_advantage or recipe.objective.kl_base or recipe.objective.entropy_floor
+    has_gradient = gives_gradient(group, step, equal_rewards)
     return max(1.0, num_tokens(group) * (1.0 if has_gradient else FORWARD_SHARE))
 
 
@@ -121,13 +122,15 @@ class SharedSteps:
         for method, handler in ((WORK_UNIT, self._on_work_request), (PARTIAL, self._on_partial), (BUSY, self._on_busy)):
             context.transport.serve(method, handler)
 
-    async def make(self, step: StepInput, request: Request, check: Check, apply: Apply) -> Outcome:
+    async def make(
+        self, step: StepInput, equal_rewards: EqualRewards, request: Request, check: Check, apply: Apply
+    ) -> Outcome:
         """Return the step as made, its receipts, and the trainer's last reply: None if the step is no longer wanted."""
         now = self._context.now
         began_at = now()
         waited_s = began_at - self._made_at.get(step.parent, began_at)
         sizes = {
-            name: work_of(group, self._context.recipe) for name, group in zip(step.group_ids, step.groups, strict=True)
+            name: work_of(group, step, equal_rewards) for name, group in zip(step.group_ids, step.groups, strict=True)
         }
         self._committee.begin_step()
         plan = self._plan(sizes, waited_s)

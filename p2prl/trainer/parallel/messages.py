@@ -56,6 +56,7 @@ class Lot(Wire, frozen=True):
     ] = ()
     reward_range: tuple[Reward, Reward] = UNIT_RANGE
     kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # as `Manifest.kept`
+    mean_reward: Annotated[float, Meta(ge=0, le=1)] | None = None  # See `StepInput`.
 
 
 class PartOffer(Wire, frozen=True):

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 from statistics import fmean
 
 import pytest
@@ -9,6 +10,8 @@ from msgspec.structs import replace
 
 from p2prl.allocation.screening import SLACK
 from p2prl.groups.outcomes import SCREENED_OUT
+from p2prl.learning_signal import EqualRewards
+from p2prl.trainer import protocol
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -90,3 +93,21 @@ def test_the_quota_stops_growing_where_the_reward_code_does_not_keep_up():
 
     learning = replace(LEARNING, groups_per_step=2, max_in_flight=32, is_dictated=False, scorers=(0,))
     play(replace(SWARM, num_nodes=3, num_learners=1, learning=learning, pace=replace(PACE, judge_s=0.6)), program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "declared", [EqualRewards(), EqualRewards(short_failures=True), EqualRewards(all=True)], ids=str
+)
+def test_screening_keeps_the_equal_rewards_that_the_trainer_learns_from(monkeypatch, declared):
+    """A quarter of the pairs fail together, and a quarter succeed together."""
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.5)
+    monkeypatch.setattr(protocol, "Ready", partial(protocol.Ready, equal_rewards=declared))
+
+    async def program(swarm: Swarm) -> None:
+        await last_versions(swarm, 8, after=14)
+        means = [swarm.recorder.made[group.id].reward_mean for each in swarm.chain()[14:] for group in each.groups]
+        failed, solved = (means.count(reward) / len(means) > 0.13 for reward in (0, 1))
+        assert (failed, solved) == (declared.all or declared.short_failures, declared.all)
+
+    play(replace(SWARM, num_nodes=4, learning=replace(LEARNING, is_dictated=False)), program)

@@ -23,8 +23,8 @@ from tests.unit.trainer.conftest import make_step
 from tests.unit.trainer.test_partials import relative_error
 
 
-def trainer_of(folder, name="addition-lora", **learner):
-    values = find(name)[0].model_dump(by_alias=True) | {"revision": 2, "objective": presets.HUB_OBJECTIVE}
+def trainer_of(folder, name="addition-lora", objective=presets.HUB_OBJECTIVE, **learner):
+    values = find(name)[0].model_dump(by_alias=True) | {"revision": 2, "objective": objective}
     values["learner"] |= {"committee": 3, "part_share": 1.0, "max_step_kl": 1e-5, "warmup_steps": 8} | learner
     values["learner"] |= {"groups_per_step": 6}
     recipe = Recipe.model_validate(values)
@@ -164,3 +164,20 @@ def test_damaged_dense_blocks_are_refused_or_finite():
         with contextlib.suppress(BadRecord):
             (run,) = dense.decode(memoryview(damaged), 600, 4)
             assert np.isfinite(run.values).sum() == 600
+
+
+@pytest.mark.parametrize(("low", "high"), [(0.0, 1.0), (-70.0, 30.0)])
+def test_a_member_with_only_failed_groups_explores_as_a_lone_learner_would(tmp_path, low, high):
+    lone, leader, member = (trainer_of(tmp_path, objective=presets.EXPLORING_OBJECTIVE, part_bits=8) for _ in range(3))
+    step = make_step(lone._policy, 4, 0)
+    groups = tuple(
+        replace(group, trajectories=tuple(replace(each, reward=reward) for each in group.trajectories))
+        for group, reward in zip(step.groups, (high, high, low, low), strict=True)
+    )
+    step = replace(step, groups=groups, reward_range=(low, high))
+    _, wanted = applied(lone, protocol.Train(0, step))
+    step = replace(step, mean_reward=0.5)
+    leader.handle(protocol.Add(0, unit_of(step, step.group_ids[:2]), is_first=True))
+    leader.handle(protocol.Add(0, computed(member, step, step.group_ids[2:], tmp_path / "a"), is_first=False))
+    report, gradient = applied(leader, protocol.Train(0, step, is_summed=True))
+    assert 0 < relative_error(gradient, wanted) < 0.02 and report.metrics["explored_fraction"] == 0.5
