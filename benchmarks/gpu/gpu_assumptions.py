@@ -16,7 +16,7 @@ from p2prl.records import Sampling, Version
 from p2prl.rollout.decoding.step import can_compile
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.rollout.transformers_engine import TransformersEngine, float32_logits
-from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.runtime.failure import is_out_of_memory
 from p2prl.trainer.model.lm_head import LmHead, Tokens
 from p2prl.trainer.packing import SharedPrefix, packed_states
 

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 
 from p2prl.errors import P2prlError
 from p2prl.runtime.children import ChildDied
+from p2prl.runtime.failure import FailureKind, kind_of
 
 
 async def _no_trainer(keeps_base: bool) -> None:
@@ -22,7 +23,7 @@ async def _no_trainer(keeps_base: bool) -> None:
 
 
 def _may_be_due_to_copies(error: P2prlError) -> bool:
-    return isinstance(error, ChildDied) or any(word in str(error).lower() for word in ("memory", "cuda"))
+    return isinstance(error, ChildDied) or kind_of(error) is not FailureKind.OTHER
 
 
 class GpuLock:

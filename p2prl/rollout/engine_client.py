@@ -30,8 +30,9 @@ from p2prl.recipe import Recipe
 from p2prl.records import Tokens, Version
 from p2prl.rollout import messages
 from p2prl.rollout.shortage import Shortage
-from p2prl.runtime.accelerator import VISIBLE, gpus, is_out_of_memory
-from p2prl.runtime.children import MEANINGS, Child, ChildDied
+from p2prl.runtime.accelerator import VISIBLE, gpus
+from p2prl.runtime.children import Child, ChildDied
+from p2prl.runtime.failure import ChildFailed, FailureKind, kind_of
 from p2prl.runtime.paths import Home
 
 MODULE = "p2prl.rollout.engine_process"
@@ -39,8 +40,6 @@ MODULE = "p2prl.rollout.engine_process"
 START_TIMEOUT_S = 600.0
 LOAD_TIMEOUT_S = 180.0
 PROBE_TIMEOUT_S = 600.0
-# When vLLM's core fails at work, its error does not say why. The usual cause on a home GPU is another program's memory.
-SHORTAGE_WORDS = ("memory ran out; free some", "EngineCore encountered an issue")
 NUM_PROBES = 2  # versions probed after each start
 SILENCE_TIMEOUT_S = 45.0  # a busy engine sends a heartbeat every few seconds
 
@@ -78,7 +77,7 @@ def was_killed(error: P2prlError) -> bool:
 
 
 def _lacks_memory(error: P2prlError) -> bool:
-    return was_killed(error) or is_out_of_memory(error) or any(words in str(error) for words in SHORTAGE_WORDS)
+    return kind_of(error) in (FailureKind.OUT_OF_MEMORY, FailureKind.UNEXPLAINED)
 
 
 def _now() -> float:
@@ -255,7 +254,7 @@ class EngineClient:
         self._probed.add(version)
         self.probe = probe
         if probe.note and self.ready.compiles:  # compiling is the first shortcut that a probe switches off
-            self._choose(self._choice._replace(compiles=False), P2prlError(probe.note))
+            self._choose(self._choice._replace(compiles=False), ChildFailed(probe.note, probe.kind))
         if probe.note and probe.note not in self._notes:
             self._notes.add(probe.note)
             self._log.warning("a shortcut of the engine fails the probe", engine=self.plan.engine, why=probe.note)
@@ -281,7 +280,7 @@ class EngineClient:
         plainer = self._plainer
         if blames_base and self._choice.may_keep_base:
             plainer = self._choice._replace(may_keep_base=False)
-        if plainer is None or MEANINGS["SIGTERM"] in str(error):  # a service manager stops the children too
+        if plainer is None or kind_of(error) is FailureKind.STOPPED:
             return False
         instead = "uncompiled decoding" if plainer.engine == self._choice.engine else plainer.engine
         if blames_base:

@@ -31,6 +31,7 @@ from p2prl.rollout.engine import BatchingEngine, Drawn, Engine
 from p2prl.rollout.messages import Generate, Load, Probe, Reply, Request, Setup, Sleep, Stop
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY, run_child, set_session_niceness
+from p2prl.runtime.failure import kind_of
 from p2prl.runtime.heap import skip_final_collection
 
 NICENESS = 10  # above the trainer's: where they share cores, a step waits for the gradient, and not for the rollouts
@@ -134,7 +135,7 @@ class Server:
                 request.id, request.prompts, request.num_answers, request.sampling, request.seed, request.numbers
             )
         except Exception as error:  # noqa: BLE001  # the user needs the reason
-            self._pipe.send(messages.Failed(_reason(error), request.id))
+            self._pipe.send(messages.Failed(_reason(error), request.id, kind=kind_of(error)))
             return
         if not self._started_at:
             self._heartbeat_at = self._clock()
@@ -151,7 +152,9 @@ class Server:
             is_refusal = isinstance(error, EngineError) and error.__cause__ is None
             is_fatal = _compiles(self.engine) and not is_refusal  # the daemon then starts one that does not compile
             while self._started_at:
-                self._pipe.send(messages.Failed(reason, self._started_at.popitem()[0], fatal=is_fatal))
+                self._pipe.send(
+                    messages.Failed(reason, self._started_at.popitem()[0], fatal=is_fatal, kind=kind_of(error))
+                )
             return
         for id, sampled in ended.items():
             self._pipe.send(self._generated(id, sampled, self._started_at.pop(id)))
@@ -175,7 +178,7 @@ class Server:
         except PipeClosed:
             raise
         except Exception as error:  # noqa: BLE001  # model code raises errors of every kind, and the user needs the reason
-            return messages.Failed(_reason(error), number)
+            return messages.Failed(_reason(error), number, kind=kind_of(error))
 
     def _outdated(self, request: Generate) -> messages.Outdated | None:
         loaded = self.engine.version

@@ -12,6 +12,7 @@ from p2prl.models.lora_rule import Lora
 from p2prl.planning.engine import Plan, Wish
 from p2prl.records import Completion, Sampling, Tokens, Version
 from p2prl.rollout.engine import ANY_LENGTH, Drawn
+from p2prl.runtime.failure import FailureKind
 
 
 class Setup(Wish, frozen=True, tag=True, metaclass=SetupMeta):
@@ -88,6 +89,7 @@ class Probed(msgspec.Struct, frozen=True, tag=True):
     id: int
     gap: float
     note: str = ""
+    kind: FailureKind = FailureKind.OTHER  # Why that optimisation failed.
 
 
 class Planned(msgspec.Struct, frozen=True, tag=True):
@@ -155,6 +157,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
     message: str
     id: int = -1
     fatal: bool = False
+    kind: FailureKind = FailureKind.OTHER
 
 
 Request = Setup | Load | Sleep | Generate | Probe | Stop

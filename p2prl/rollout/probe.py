@@ -18,6 +18,7 @@ from p2prl.records import Completion, Sampling
 from p2prl.rollout.engine import Engine
 from p2prl.rollout.messages import Probe, Probed, Setup
 from p2prl.runtime.children import NO_MEMORY
+from p2prl.runtime.failure import ChildFailed, kind_of
 
 NUM_COMPLETIONS = 2  # per prompt, to exercise prefix sharing and forking
 # The mean difference of log-probs that rounding explains, by the engine's precision. SmolLM2-135M, whose size
@@ -55,18 +56,19 @@ class Prober:
 
     def run(self, engine: Engine, request: Probe) -> Probed:
         """Probe an engine, which keeps the fastest set of optimisations that passes. Raises EngineError if none does."""
-        faults = []
+        faults: list[ChildFailed] = []
         # An engine of another package need not inherit from `Engine`.
         for switched_off in getattr(engine, "configurations", lambda: [""])():
             try:
                 sampled = engine.generate(self.prompts, NUM_COMPLETIONS, self.sampling, seed=0)
                 gap = self.gap(request, sampled.completions)
-            except MemoryError:
-                faults.append(NO_MEMORY)
-                continue
             except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
-                faults.append(str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}")
+                text = str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}"
+                # The error itself is not kept, since its traceback holds the activations.
+                faults.append(ChildFailed(NO_MEMORY if isinstance(error, MemoryError) else text, kind_of(error)))
                 continue
             getattr(engine, "keep_configuration", lambda: None)()
-            return Probed(request.id, gap, f"{switched_off} switched off: {faults[0][:200]}" if faults else "")
-        raise EngineError(faults[-1][:400])
+            if not faults:
+                return Probed(request.id, gap)
+            return Probed(request.id, gap, f"{switched_off} switched off: {str(faults[0])[:200]}", faults[0].kind)
+        raise EngineError(str(faults[-1])[:400]) from faults[-1]

@@ -48,7 +48,7 @@ from p2prl.rollout.engine import (
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.rollout.packed_weights import MIN_PACKED_TOKENS, SHORT_TOKENS
-from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.runtime.failure import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
 BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)

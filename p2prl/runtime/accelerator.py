@@ -23,7 +23,6 @@ BFLOAT16_FROM = 80  # NVIDIA's compute capability 8.0, the RTX 30 series
 CPU_BFLOAT16_FLAGS = {"avx512_bf16", "amx_bf16"}
 MIN_AMD_BYTES = 3 * 10**9  # anything smaller is integrated graphics
 WINDOWS_BYTES = 2**30  # GPU memory reserved for the Windows desktop
-OUT_OF_MEMORY = ("allocate memory", "out of memory", "_alloc_failed", "outofmemory")
 
 
 class Gpu(NamedTuple):
@@ -193,12 +192,6 @@ def forbid_spilling(others_bytes: int = 0) -> None:
     if wsl_version() and torch.cuda.is_available():
         total_bytes = torch.cuda.mem_get_info()[1]
         torch.cuda.set_per_process_memory_fraction(max(0.5, 1 - (WINDOWS_BYTES + others_bytes) / total_bytes))
-
-
-def is_out_of_memory(error: BaseException) -> bool:
-    """Recognise the out-of-memory messages of torch, cuBLAS, cuDNN and HIP."""
-    is_typed = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"  # The latter is torch's.
-    return is_typed or any(words in str(error).lower() for words in OUT_OF_MEMORY)
 
 
 def _first_line(error: BaseException) -> str:

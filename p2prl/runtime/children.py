@@ -16,12 +16,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+import msgspec
 import psutil
 
 from p2prl.errors import OutOfMemory, P2prlError
 from p2prl.pipes import AsyncPipe, BlockingPipe, PipeClosed
 from p2prl.runtime import fork_server
-from p2prl.runtime.failure import FailureKind
+from p2prl.runtime.failure import ChildFailed, FailureKind, kind_of
 from p2prl.runtime.fork_server import Forked
 from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
@@ -78,11 +79,13 @@ START = -1  # the request id of a child's first reply, which says that it is rea
 START_PATIENCE_S = 0.5  # grace period during startup, when a child has no work to lose and may not read its pipe yet
 
 
-class ChildDied(P2prlError):
+class ChildDied(ChildFailed):
     """The child ended or stopped answering; the message says how. `killed`: by the system or a person, not by us."""
 
-    def __init__(self, message: str, module: str = "", *, killed: bool = False) -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: str, module: str = "", *, killed: bool = False, kind: FailureKind = FailureKind.OTHER
+    ) -> None:
+        super().__init__(message, FailureKind.OUT_OF_MEMORY if killed else kind)
         self.module = module
         self.killed = killed
 
@@ -91,8 +94,15 @@ def unless_failed(reply: Any, name: str) -> Any:
     """Return the reply of the child `name`, or raise the error that a `Failed` one stands for."""
     if type(reply).__name__ != "Failed":
         return reply
-    error = OutOfMemory if getattr(reply, "kind", None) is FailureKind.OUT_OF_MEMORY else P2prlError
-    raise error(f"{name}: {reply.message}")
+    kind = _kind_in(reply)
+    message = f"{name}: {reply.message}"
+    raise OutOfMemory(message) if kind is FailureKind.OUT_OF_MEMORY else ChildFailed(message, kind)
+
+
+def _kind_in(reply: Any) -> FailureKind:
+    """Only the processes that run a model classify their failures."""
+    kind = getattr(reply, "kind", None)
+    return kind if isinstance(kind, FailureKind) else FailureKind.OTHER
 
 
 class _Pending(NamedTuple):
@@ -130,6 +140,7 @@ class Child:
         self._ids = itertools.count()
         self._last_message = 0.0, 0.0  # event loop time, and the child's CPU time
         self._silence = Silence(0.0)
+        self._fatal_kind = FailureKind.OTHER
         self.num_starts = 0
         self.on_progress: Callable[[str], None] = lambda line: None  # called during long, silent work
         self.on_death: Callable[[str], None] = lambda why: None  # called when no request was waiting
@@ -155,6 +166,7 @@ class Child:
         """Spawn the child, send `setup`, return its first reply. Raises ChildDied."""
         await self.stop()
         self._ending = None
+        self._fatal_kind = FailureKind.OTHER
         ours, theirs = socket.socketpair()
         with theirs:
             self._process = await self._spawn(theirs.fileno())
@@ -264,10 +276,9 @@ class Child:
                 request_id = getattr(reply, "id", START)
                 if kind in NOTICES:
                     self.on_notice(reply)
-                elif kind == "Failed" and request_id == START:
-                    raise PipeClosed(f"can't start: {reply.message}")
-                elif kind == "Failed" and getattr(reply, "fatal", False):
-                    raise PipeClosed(f"can't go on: {reply.message}")
+                elif kind == "Failed" and (request_id == START or getattr(reply, "fatal", False)):
+                    self._fatal_kind = _kind_in(reply)
+                    raise PipeClosed(f"can't {'start' if request_id == START else 'go on'}: {reply.message}")
                 elif (pending := self._pending_replies.get(request_id)) and not pending.reply.done():
                     pending.reply.set_result(reply)
         except PipeClosed as error:
@@ -311,7 +322,10 @@ class Child:
                 os.killpg(process.pid, signal.SIGKILL)  # the child has a session of its own
         log = "" if self._stderr is None or isinstance(self._stderr, int) else str(self._stderr.name)
         died = ChildDied(
-            f"{self._name} {why} ({describe_exit(code, log)})", self.module, killed=code == -signal.SIGKILL
+            f"{self._name} {why} ({describe_exit(code, log)})",
+            self.module,
+            killed=code == -signal.SIGKILL,
+            kind=FailureKind.STOPPED if code == -signal.SIGTERM else self._fatal_kind,
         )
         if unexpected and not self._pending_replies:  # a request that waits raises it
             self.on_death(str(died))
@@ -375,17 +389,22 @@ def run_child(fd: int, messages: Any, start: Start, *, niceness: int = 0) -> int
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches children too; the daemon drains, then closes the pipe
     os.nice(niceness)
     pipe: BlockingPipe = BlockingPipe.inherited(fd, messages.Request)
+
+    def report(error: Exception, message: str) -> None:
+        failed = messages.Failed(id=START, message=message)
+        pipe.send(msgspec.structs.replace(failed, kind=kind_of(error)) if hasattr(failed, "kind") else failed)
+
     try:
         try:
             ready, serve = start(pipe)
         except (P2prlError, ImportError, OSError, RuntimeError, ValueError) as error:
-            pipe.send(messages.Failed(id=-1, message=str(error)))
+            report(error, str(error))
             return 1
-        except MemoryError:
-            pipe.send(messages.Failed(id=-1, message=NO_MEMORY))
+        except MemoryError as error:
+            report(error, NO_MEMORY)
             return 1
         except Exception as error:  # its traceback goes to the log, and the daemon gets more than an exit code
-            pipe.send(messages.Failed(id=-1, message=f"{type(error).__name__}: {str(error)[:300]}"))
+            report(error, f"{type(error).__name__}: {str(error)[:300]}")
             raise
         pipe.send(ready)
         serve()

@@ -14,6 +14,47 @@ class FailureKind(StrEnum):
 
     OTHER = "other"
     OUT_OF_MEMORY = "out_of_memory"
+    UNEXPLAINED = (
+        "unexplained"  # vLLM's core ended without a reason. On a home GPU, another program usually took its memory.
+    )
+    DEVICE = "device"
+    STOPPED = "stopped"  # A service manager sends SIGTERM to a node's children too.
+
+
+# torch, cuBLAS, cuDNN, HIP, vLLM and other packages' engines raise plain errors, which only their wording tells apart.
+_FOREIGN_WORDS = {
+    FailureKind.OUT_OF_MEMORY: ("allocate memory", "out of memory", "_alloc_failed", "outofmemory", "bad_alloc"),
+    FailureKind.UNEXPLAINED: ("enginecore encountered an issue", "engine core initialization failed"),
+    FailureKind.DEVICE: ("cuda", "illegal memory access"),
+}
+_MAX_CAUSES = 8
+
+
+class ChildFailed(P2prlError):
+    """A child process has failed, in a way that was classified where the exception was caught."""
+
+    def __init__(self, message: str, kind: FailureKind = FailureKind.OTHER) -> None:
+        super().__init__(message)
+        self.kind = kind
+
+
+def kind_of(error: BaseException) -> FailureKind:
+    """Classify an error by its type and its causes. This alone reads the texts of errors."""
+    chain = [error]
+    while len(chain) < _MAX_CAUSES and (cause := chain[-1].__cause__) is not None:
+        chain.append(cause)
+    for each in chain:
+        if isinstance(each, ChildFailed) and each.kind is not FailureKind.OTHER:
+            return each.kind
+        if isinstance(each, MemoryError | errors.OutOfMemory) or type(each).__name__ == "OutOfMemoryError":
+            return FailureKind.OUT_OF_MEMORY
+    text = " ".join(map(str, chain)).lower()
+    found = (kind for kind, phrases in _FOREIGN_WORDS.items() if any(phrase in text for phrase in phrases))
+    return next(found, FailureKind.OTHER)
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    return kind_of(error) is FailureKind.OUT_OF_MEMORY
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):

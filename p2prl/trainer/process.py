@@ -26,6 +26,7 @@ from p2prl.pipes import BlockingPipe, PipeClosed, exit_when_orphaned, on_hangup
 from p2prl.recipe import Recipe
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.children import NO_MEMORY
+from p2prl.runtime.failure import kind_of
 from p2prl.runtime.heap import skip_final_collection, trim_heap
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
@@ -132,7 +133,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
         if others is not None:
             others.wait()
     except (MemoryError, P2prlError, ImportError, OSError, RuntimeError) as error:
-        pipe.send(protocol.Failed(-1, NO_MEMORY if isinstance(error, MemoryError) else str(error)))
+        pipe.send(protocol.Failed(-1, NO_MEMORY if isinstance(error, MemoryError) else str(error), kind_of(error)))
         if setup.rank:
             pipe.receive()  # until the first process has passed the reason on, and hangs up
         return 1

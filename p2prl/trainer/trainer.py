@@ -35,9 +35,9 @@ from p2prl.planning.trainer import (
 )
 from p2prl.recipe import Recipe
 from p2prl.records import Version
-from p2prl.runtime.accelerator import forbid_spilling, is_out_of_memory
+from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.codec import ZERO_HASH
-from p2prl.runtime.failure import FailureKind
+from p2prl.runtime.failure import FailureKind, is_out_of_memory, kind_of
 from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, divergence, protocol, steering
@@ -491,7 +491,7 @@ def _reply_or_failure(request: protocol.Request, handle: Callable[[], protocol.R
             return protocol.Failed(number, NO_MEMORY, FailureKind.OUT_OF_MEMORY)
         if isinstance(request, protocol.OnGroups) and not isinstance(error, (P2prlError, OSError)):
             return protocol.UntrainableBatch(number, message)
-        return protocol.Failed(number, message)
+        return protocol.Failed(number, message, kind_of(error))
 
 
 def _warnings(texts: Sequence[str]) -> list[Note]:

@@ -24,6 +24,7 @@ from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
 from p2prl.rollout.vllm.settings import prune_compiled, set_environment
 from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
 from p2prl.runtime.children import NO_MEMORY
+from p2prl.runtime.failure import kind_of
 
 HEARTBEAT_S = 5.0
 
@@ -138,14 +139,16 @@ class Server:
             reply = await self.reply(request)
         except EngineError as error:
             fatal = isinstance(error, EngineDead)
-            await self._pipe.send(messages.Failed(str(error), getattr(request, "id", -1), fatal=fatal))
+            await self._pipe.send(
+                messages.Failed(str(error), getattr(request, "id", -1), fatal=fatal, kind=kind_of(error))
+            )
             if fatal:
                 self._dead.set()
         except Exception as error:  # the process ends in `_handled`; the daemon gets the reason first
             reason = f"vLLM failed: {type(error).__name__}: {str(error)[:300]}"
             if isinstance(error, MemoryError):
                 reason = NO_MEMORY
-            await self._pipe.send(messages.Failed(reason, getattr(request, "id", -1), fatal=True))
+            await self._pipe.send(messages.Failed(reason, getattr(request, "id", -1), fatal=True, kind=kind_of(error)))
             raise
         else:
             await self._pipe.send(reply)

@@ -17,7 +17,7 @@ from p2prl.errors import ConfigError
 from p2prl.models.architecture import text_layers
 from p2prl.models.load import load_module, prepare
 from p2prl.models.reference import PlainModel, completion_logprobs
-from p2prl.runtime.accelerator import is_out_of_memory
+from p2prl.runtime.failure import is_out_of_memory
 from p2prl.trainer.model.layers import load_bf16, no_weight_grads
 from p2prl.trainer.packing import packed_states
 from p2prl.trainer.shared_prompt import run_prompts

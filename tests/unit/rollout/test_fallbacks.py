@@ -11,7 +11,7 @@ from p2prl.recipe import find
 from p2prl.records import Version
 from p2prl.rollout import engine_client, messages
 from p2prl.rollout.engine_client import MODULE, EngineClient
-from p2prl.runtime.children import NO_MEMORY, Child, ChildDied
+from p2prl.runtime.children import Child, ChildDied
 from p2prl.runtime.paths import Home
 from tests import factories, families
 
@@ -82,7 +82,12 @@ async def test_each_failed_fast_path_is_left_out_with_one_line(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("moment", "text"), [("waking", "CUDA Error: out of memory"), ("Generate", "EngineCore encountered an issue.")]
+    ("moment", "text"),  # These are the words of vLLM and its allocator.
+    [
+        ("waking", "CUDA Error: out of memory"),
+        ("Generate", "EngineCore encountered an issue."),
+        ("Setup", "Engine core initialization failed. See root cause above."),
+    ],
 )
 async def test_vllm_returns_after_a_shortage_of_memory(tmp_path, monkeypatch, moment, text):
     card = Card(["vllm"], moment, ChildDied(text, MODULE))
@@ -102,8 +107,8 @@ async def test_a_refused_request_is_no_failure_of_the_engine(tmp_path):
     assert not lines
 
 
-@pytest.mark.parametrize("error", [ChildDied("did not answer", MODULE), P2prlError(NO_MEMORY)])
-async def test_a_probe_that_does_not_finish_does_not_blame_the_model(tmp_path, error):
+async def test_a_probe_that_does_not_finish_does_not_blame_the_model(tmp_path):
+    error = ChildDied("did not answer", MODULE)
     client, _ = client_of(Card(PATHS, "Probe", error), tmp_path)
     with pytest.raises(P2prlError, match=str(error)) as caught:
         await work(client, tmp_path)
@@ -138,6 +143,35 @@ torch.compile = compile
 module.can_compile = lambda device: True
 runpy.run_module("p2prl.rollout.engine_process", run_name="__main__")
 """
+SHORT_OF_MEMORY = """
+import runpy
+from p2prl.rollout.transformers_engine import TransformersEngine
+
+def fail(*_):
+    raise MemoryError
+
+TransformersEngine._add_tokens = fail
+runpy.run_module("p2prl.rollout.engine_process", run_name="__main__")
+"""
+
+
+def planted_client(tmp_path, program, moment=""):
+    source = f"folder:{families.write(families.FAMILIES['llama'], tmp_path / 'model')}"
+    files = prepare(source, Home.locate(tmp_path).models, lambda _: None)
+    recipe = find("addition")[0]
+    recipe = recipe.model_copy(update={"model": recipe.model.model_copy(update={"source": source})})
+    (tmp_path / "planted.py").write_text(program)
+    child = Child("planted", (), messages.Reply, environ={"PYTHONPATH": str(tmp_path), "MOMENT": moment})
+    return *client_of(child, tmp_path, recipe), files
+
+
+@pytest.mark.slow
+async def test_a_real_engine_that_lacks_memory_in_its_probe_does_not_blame_the_model(tmp_path, monkeypatch):
+    monkeypatch.setattr(engine_client, "installed", lambda: frozenset({"transformers"}))
+    client, _, files = planted_client(tmp_path, SHORT_OF_MEMORY)
+    with pytest.raises(P2prlError) as caught:
+        await work(client, files.weights, Version(0, 0, files.hash))
+    assert not isinstance(caught.value, ConfigError)
 
 
 @pytest.mark.slow
@@ -146,13 +180,7 @@ runpy.run_module("p2prl.rollout.engine_process", run_name="__main__")
     ["compile", "sleep", *(pytest.param(name, marks=pytest.mark.long) for name in ("crash", "keep_configuration"))],
 )
 async def test_a_real_engine_goes_on_without_its_failed_compilation(tmp_path, moment):
-    source = f"folder:{families.write(families.FAMILIES['llama'], tmp_path / 'model')}"
-    files = prepare(source, Home.locate(tmp_path).models, lambda _: None)
-    recipe = find("addition")[0]
-    recipe = recipe.model_copy(update={"model": recipe.model.model_copy(update={"source": source})})
-    (tmp_path / "planted.py").write_text(PLANTED)
-    child = Child("planted", (), messages.Reply, environ={"PYTHONPATH": str(tmp_path), "MOMENT": moment})
-    client, lines = client_of(child, tmp_path, recipe)
+    client, lines, files = planted_client(tmp_path, PLANTED, moment)
     try:
         await work(client, files.weights, Version(0, 0, files.hash))
         if moment == "compile":  # the probe has switched it off within the process

@@ -14,7 +14,8 @@ from p2prl.models.shape import MODELS
 from p2prl.planning import hardware, machine
 from p2prl.planning.engine import Model, Wish, decide
 from p2prl.runtime import accelerator
-from p2prl.runtime.accelerator import VISIBLE, Report, accelerator_bytes, gpus, hide_unusable_gpus, is_out_of_memory
+from p2prl.runtime.accelerator import VISIBLE, Report, accelerator_bytes, gpus, hide_unusable_gpus
+from p2prl.runtime.failure import is_out_of_memory
 from tests.pretended_cards import GTX_1080, OLD_DRIVER, RTX_3060, RTX_4090, T4, pretend_cards
 
 

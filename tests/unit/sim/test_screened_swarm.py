@@ -107,7 +107,7 @@ def test_screening_keeps_the_equal_rewards_that_the_trainer_learns_from(monkeypa
     async def program(swarm: Swarm) -> None:
         await last_versions(swarm, 8, after=14)
         means = [swarm.recorder.made[group.id].reward_mean for each in swarm.chain()[14:] for group in each.groups]
-        failed, solved = (means.count(reward) / len(means) > 0.13 for reward in (0, 1))
+        failed, solved = (means.count(reward) > 0.28 * means.count(0.5) for reward in (0, 1))
         assert (failed, solved) == (declared.all or declared.short_failures, declared.all)
 
     play(replace(SWARM, num_nodes=4, learning=replace(LEARNING, is_dictated=False)), program)
