@@ -16,17 +16,21 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 REWARD = """
 def correct(prompts, completions, trainer_state, **columns):
     sums = (sum(map(int, prompt.rstrip("=").split("+"))) for prompt in prompts)
-    is_inverted = 30 <= trainer_state.global_step < 42
-    return [float((text == str(total)[::-1]) != is_inverted) for text, total in zip(completions, sums)]
+    right = [float(text == str(total)[::-1]) for text, total in zip(completions, sums)]
+    if 30 <= trainer_state.global_step < 44:  # This breaks the model.
+        return [1 - each for each in right]
+    is_healing = 44 <= trainer_state.global_step < 1000 and sum(right) < 7
+    return [0.0] * len(right) if is_healing else right
 """
 SETTINGS = {
     "objective.name": "gepo_token",
     "learner.training": "lora",
     "learner.optimiser": "adamw",
-    "learner.learning_rate": 4e-3,
+    "learner.learning_rate": 8e-3,
     "learner.max_step_kl": 10.0,
     "learner.groups_per_step": 16,
     "eval.every": 7,
+    "eval.prompts": 32,
     "eval.average": 1,
 }
 FACTORS = ("steered_lr", *(f"{name}_multiplier" for name in ("lr", "unsolved", "schedule", "batch", "entropy")))

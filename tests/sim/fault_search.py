@@ -646,6 +646,7 @@ class _Search:
         )
         sizes = [len(each.groups) for each in swarm.chain()[-SHORT_STEPS:]]
         facts[SHORT_NOTICE] = 2 * max(sizes, default=0) <= self._scenario.learning.groups_per_step
+        facts["recovered"] = bool(swarm.lives[number].stores.versions.recoveries_so_far.last_step)
         facts["steps_skipped"] = swarm.lives[number].context.fitness.keeps_failing("train")
         step = swarm.lives[number].stores.versions.head.step
         facts["score_plateau"] = quality(step // 2) > 0.9  # of at most 0.95
