@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from unittest.mock import patch
 
@@ -26,21 +25,17 @@ class AgentResult(msgspec.Struct, frozen=True):
     versions: int
     before: tuple[float, float]  # the held-out reward of sampled episodes, and its standard error
     after: tuple[float, float]
-    wall_s: float
-    refused: dict[str, int]  # groups of the worker, by reason
     metrics: dict[str, list[float]]  # by step
 
 
 @benchmark
 @click.option("--versions", default=15, show_default=True, type=click.IntRange(1))
 @click.option("--raw", type=click.Path(path_type=Path), help="Add the run to this file.")
-@click.option(
-    "--keep", type=click.Path(path_type=Path), help="Keep the nodes' homes and the export in this new folder."
-)
+@click.option("--keep", type=click.Path(path_type=Path), help="Keep the nodes' homes in this new folder.")
 def agent(report: Report, versions: int, raw: Path | None, keep: Path | None) -> None:
     """Train SmolLM2-135M under an agent of two turns. The worker samples all episodes, and the learner runs the agent."""
     with tempfile.TemporaryDirectory() as scratch:
-        run = _run(keep.absolute() if keep else Path(scratch), versions)
+        run = _measure(_train(keep.absolute() if keep else Path(scratch), versions), versions)
     if raw:
         add_line(raw, run)
     if report.as_json:
@@ -48,10 +43,9 @@ def agent(report: Report, versions: int, raw: Path | None, keep: Path | None) ->
         return
     for version, (reward, error) in ((0, run.before), (versions, run.after)):
         click.echo(f"version {version}: held-out reward {reward:.3f} +- {error:.3f}")
-    click.echo(f"training took {run.wall_s:.0f} s; refused groups: {run.refused or 'none'}")
 
 
-def _run(folder: Path, versions: int) -> AgentResult:
+def _train(folder: Path, versions: int) -> p2prl.Node:
     learner_home, worker_home = (new_home(folder / name, Home.locate(None)) for name in ("learner", "worker"))
     data = folder / "directory.csv"
     data.write_bytes(subprocess.check_output([sys.executable, EXAMPLE]))
@@ -69,19 +63,19 @@ def _run(folder: Path, versions: int) -> AgentResult:
         with patch.dict(os.environ, PYTHONPATH=_path_without_openai(folder / "site")):
             worker = p2prl.start(learner.invite(), home=worker_home, trust_code=False, config=CONFIG)
         with worker:
-            began_at = time.monotonic()
             learner.wait_for_version(versions)
-            wall_s = time.monotonic() - began_at
-            refused = dict(worker.status().given.refused)
+            click.echo(f"refused groups: {dict(worker.status().given.refused) or 'none'}", err=True)
+            worker.stop(timeout_s=600)  # on a busy core, its engine may still load the last version
+    return learner
+
+
+def _measure(learner: p2prl.Node, versions: int) -> AgentResult:
     before, after = (learner.evaluate(version, samples=4) for version in (0, versions))
-    learner.export(folder / "export")
     steps = [row for row in learner.metrics() if row["step"]]
     return AgentResult(
         versions=versions,
         before=(before.reward, before.standard_error),
         after=(after.reward, after.standard_error),
-        wall_s=wall_s,
-        refused=refused,
         metrics={name: [round(row.get(name, 0.0), 3) for row in steps] for name in METRICS},
     )
 
