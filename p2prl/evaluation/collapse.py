@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from p2prl.evaluation.details import TOTAL
 from p2prl.evaluation.paired import difference, mean_of
-from p2prl.evaluation.ranking import is_penalty
+from p2prl.evaluation.ranking import sign_of
 from p2prl.evaluation.results import Score
 from p2prl.recipe import Recipe
 
@@ -17,19 +17,22 @@ CLEAR_ERRORS = 3.0  # Any smaller gain or loss may be chance, since the best sco
 def deciding_value(recipe: Recipe, score: Score) -> float:
     """Return the figure by which the recipe ranks versions, so that higher is better."""
     name = recipe.eval.best_by
-    return (mean_of(score, name or TOTAL) or 0.0) * (-1 if is_penalty(recipe, name) else 1)
+    return (mean_of(score, name or TOTAL) or 0.0) * sign_of(recipe, name)
 
 
-def has_collapsed(recipe: Recipe, first: float, best: Score, later: Sequence[Score]) -> bool:
-    """Whether all `later` scores have clearly lost half of the gain from the run's `first` value to `best`.
+def has_collapsed(recipe: Recipe, first: Score, best: Score, later: Sequence[Score]) -> bool:
+    """Whether all `later` scores have clearly lost half of the gain from the run's `first` score to `best`.
 
-    A run without a clear gain must lose half of its score instead, so that a dip in its first steps does not count.
+    A run without a clear gain must lose a quarter of its score instead, so that a dip in its first steps does not count.
     """
     peak = deciding_value(recipe, best)
+    column = recipe.eval.best_by or TOTAL
+    gain = peak - deciding_value(recipe, first)
+    is_clear = gain > CLEAR_ERRORS * difference(best, first, column).error
+    min_loss = LOST_SHARE * (gain if is_clear else max(gain, abs(peak) / 2))
     for score in later:
         loss = peak - deciding_value(recipe, score)
-        error = difference(score, best, recipe.eval.best_by or TOTAL).error
-        gain = peak - first if peak - first > CLEAR_ERRORS * error else abs(peak)
-        if loss <= max(CLEAR_ERRORS * error, LOST_SHARE * gain + MARGIN_ERRORS * error):
+        error = difference(score, best, column).error
+        if loss <= max(CLEAR_ERRORS * error, min_loss + MARGIN_ERRORS * error):
             return False
     return True

@@ -86,9 +86,9 @@ class CollapseRecovery:
         values = {step: collapse.deciding_value(recipe, score) for step, score in scores.items()}
         peak = max(values, key=values.__getitem__, default=None)
         self.lacks_best = False
-        if peak is None or not self._store.ranked:
+        if peak is None:
             return None
-        first = self._store.ranked[0].reward
+        first, *_ = self._store.comparable.values()
         latest = self._latest_scores(after=max(peak, versions.recoveries_so_far.last_step))
 
         def has_lasted(count: int) -> bool:
@@ -101,7 +101,8 @@ class CollapseRecovery:
         kept = find_best(self._context.home.states)
         here = [version for version in (kept and kept.version, versions.base) if version and version.step in values]
         best = max(here, key=lambda version: values[version.step], default=None)
-        self.lacks_best = best is None or values[peak] - values[best.step] > NEAR_SHARE * abs(values[peak] - first)
+        gain = values[peak] - collapse.deciding_value(recipe, first)
+        self.lacks_best = best is None or values[peak] - values[best.step] > NEAR_SHARE * abs(gain)
         if best is None or (self.lacks_best and not has_lasted(PATIENCE)):
             return None
         is_due = versions.head.step >= self._next_check_step and self._confirmed is None
@@ -119,7 +120,7 @@ class CollapseRecovery:
         """The best version comes first: a judge that returns between the two scores then favours the head."""
         recipe = self._context.recipe
         head = self._versions.head
-        first = self._store.ranked[0].reward
+        first, *_ = self._store.comparable.values()
         self._next_check_step = head.step + self._pause * recipe.eval.every
         self._pause = min(2 * self._pause, MAX_PAUSE)
         with self._versions.reading(head, target.version):

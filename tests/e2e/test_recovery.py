@@ -17,16 +17,16 @@ REWARD = """
 def correct(prompts, completions, trainer_state, **columns):
     sums = (sum(map(int, prompt.rstrip("=").split("+"))) for prompt in prompts)
     right = [float(text == str(total)[::-1]) for text, total in zip(completions, sums)]
-    if 30 <= trainer_state.global_step < 44:  # This breaks the model.
+    if 30 <= trainer_state.global_step < 42:  # This breaks the model.
         return [1 - each for each in right]
-    is_healing = 44 <= trainer_state.global_step < 1000 and sum(right) < 7
-    return [0.0] * len(right) if is_healing else right
+    return [1.0] * len(right) if 42 <= trainer_state.global_step < 80 else right  # It must not heal by training.
 """
+RECOVERED = "went back to its best weights"
 SETTINGS = {
     "objective.name": "gepo_token",
     "learner.training": "lora",
     "learner.optimiser": "adamw",
-    "learner.learning_rate": 8e-3,
+    "learner.learning_rate": 5e-3,
     "learner.max_step_kl": 10.0,
     "learner.groups_per_step": 16,
     "eval.every": 7,
@@ -46,10 +46,11 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
         node.wait(lambda node=node: node.step() >= 30, "versions", 600)
     owner.kill()
     for node in friends:
-        node.wait(lambda node=node: "went back to its best weights" in node.log, "a recovery", 600)
+        node.wait(lambda node=node: RECOVERED in node.log or node.step() > 110, "a recovery", 600)
+        assert RECOVERED in node.log
     leader, heir = sorted(friends, key=lambda node: "the score has collapsed" not in node.log)
     leader.kill()
-    last = heir.step() + 16
+    last = max(86, heir.step() + 10)
     owner.start("--trust-code", "--join", address(heir), recipe=path)
     owner.wait(lambda: owner.step() >= last, "later versions", 600)
     assert owner.end() == heir.end() == 0

@@ -22,7 +22,9 @@ from p2prl.step_records import Recoveries
 )
 def test_a_collapse_has_clearly_lost_half_of_the_gain_each_time(first, best, later, error, wanted):
     recipe, _ = recipes.find("addition")
-    assert has_collapsed(recipe, first, Score(best, error), [Score(each, error) for each in later]) == wanted
+    assert (
+        has_collapsed(recipe, Score(first, error), Score(best, error), [Score(each, error) for each in later]) == wanted
+    )
 
 
 def test_a_new_best_allows_further_recoveries_but_restores_no_rate():
