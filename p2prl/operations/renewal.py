@@ -1,9 +1,12 @@
 """Bring a founder's changes into a copy of a recipe: functions added to its reward file, and changed data."""
 
+import json
+import os
 from pathlib import Path
 
 from tomlkit import TOMLDocument
 
+from p2prl.data import canonical
 from p2prl.errors import ConfigError
 from p2prl.founder_code import consent
 from p2prl.founder_code.gather import gather
@@ -17,7 +20,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_file import RewardFile, renew_reward
 from p2prl.operations.task import kept_keys, make_task, names_data
 from p2prl.recipe import Recipe
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import Home, replace_file
 
 LABEL = "the edited recipe"
 
@@ -104,7 +107,7 @@ def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: D
         name,
         params,
         reporter,
-        test=given.test or source.test,
+        test=given.test or _earlier_test(home, recipe, source.test),
         reward=reward,
         num_shots=source.num_shots,
         has_reset=recipe.tools.rows_are_tasks,
@@ -118,6 +121,20 @@ def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: D
     if model and (template := FolderTokenizer(model, recipe.model.tokenizer_options).template):
         for note in set_format(document, recipe, template, strings):
             reporter.note(note)
+
+
+def _earlier_test(home: Home, recipe: Recipe, name: str) -> str:
+    """Return the run's test set. If its file is gone, as that of a script's rows is, the converted data still has them."""
+    data = _data_file(home, recipe)
+    if not os.path.isabs(name) or os.path.exists(name) or data is None or not canonical.is_canonical(data):
+        return name
+    added = (*canonical.OWN_COLUMNS, canonical.CHAT, canonical.TOOLS)
+    with data.open("rb") as lines:
+        rows = (row for row in map(json.loads, lines) if row[canonical.SPLIT] == "test")
+        text = "\n".join(json.dumps({key: value for key, value in row.items() if key not in added}) for row in rows)
+    copy = home.cache / "test-rows" / data.name
+    replace_file(copy, text.encode())
+    return str(copy)
 
 
 def _data_file(home: Home, recipe: Recipe) -> Path | None:

@@ -85,6 +85,7 @@ def tags(completions, **columns):
     return [float("w5" in text) for text in completions]
 
 
+@pytest.mark.long
 def test_a_format_reward_that_wins_is_named_and_outweighed():
     def examine_the_stopped_run():
         assert "accuracy fell" in command("p2prl runs") and "| w5" in command("p2prl report")
@@ -126,7 +127,6 @@ def test_a_label_that_takes_over_is_named_and_the_others_are_tried_again():
     assert node.report().labels[1].after > report.labels[1].after
 
 
-@pytest.mark.long
 def test_a_collapse_without_evaluations_is_avoided_at_the_advised_rate():
     settings = {"learner.learning_rate": 0.05, "learner.optimiser": "adamw", "learner.warmup_steps": 20}
     settings |= {"learner.groups_per_step": 4, "eval.prompts": 0}

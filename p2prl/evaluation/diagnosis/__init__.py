@@ -13,10 +13,11 @@ ABOUT_THE_MODEL = frozenset(
     {"score_collapsed", "reward_collapsed", "function_fell", "set_fell", "one_answer", "label_never_right", "loops"}
 )
 _SIGNS_OF_AN_END = ("score_plateau", "entropy_collapsed", "little_signal")
+_SIGNS_OF_DAMAGE = ("label_never_right", "many_truncated", "lengths_grow", "standstill")
 # A cause hides the findings that follow from it, whose advice would mislead.
 _EXPLAINS = {
-    "score_collapsed": ("reward_collapsed", "set_fell", "many_truncated", "lengths_grow", *_SIGNS_OF_AN_END),
-    "reward_collapsed": ("many_truncated", "lengths_grow", "standstill", *_SIGNS_OF_AN_END),
+    "score_collapsed": ("reward_collapsed", "set_fell", *_SIGNS_OF_DAMAGE, *_SIGNS_OF_AN_END),
+    "reward_collapsed": ("one_answer", *_SIGNS_OF_DAMAGE, *_SIGNS_OF_AN_END),
     "function_fell": ("one_answer", "label_never_right", "standstill", *_SIGNS_OF_AN_END),
     "one_answer": ("label_never_right", "standstill", *_SIGNS_OF_AN_END),
     "label_never_right": _SIGNS_OF_AN_END,

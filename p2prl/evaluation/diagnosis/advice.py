@@ -3,10 +3,11 @@
 import shlex
 
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts
+from p2prl.evaluation.diagnosis.trends import mean
 from p2prl.telemetry.report import Finding
 
 EARLY_STEPS = 20
-MIN_ENTROPY_FLOOR = 0.3
+SHORT_TOKENS = 8
 
 
 def finding(code: str, first_step: int, message: str, fix: str, command: str) -> Finding:
@@ -40,8 +41,15 @@ def lower_rate(run: RunFacts, first_step: int) -> str:
     return f"learner.learning_rate={share * learner.learning_rate:.2g}"
 
 
-def more_entropy(run: RunFacts) -> str:
-    return f"objective.entropy_floor={max(MIN_ENTROPY_FLOOR, 2 * run.recipe.objective.entropy_floor):.2g}"
+def more_entropy(run: RunFacts) -> list[str]:
+    """The floor holds for every token, so long completions bear only a low one, at a low weight."""
+    objective = run.recipe.objective
+    is_short = 0 < mean(run.steps[-EARLY_STEPS:], "completion_length") <= SHORT_TOKENS
+    floor, weight = (0.5, 1.0) if is_short else (0.3, 0.1)
+    return [
+        f"objective.entropy_floor={max(floor, objective.entropy_floor):.2g}",
+        f"objective.entropy_weight={max(weight, 2 * objective.entropy_weight):.2g}",
+    ]
 
 
 def more_room(run: RunFacts) -> str:

@@ -64,7 +64,7 @@ def _one_answer(run: RunFacts) -> Iterator[Finding]:
         f"one answer has taken over since version {first}: {evidence}",
         "the founder can go back and keep the model exploring with {}. It also helps if each answer is right for equally "
         "many training rows",
-        go_on(run, more_entropy(run), start=before(run, first)),
+        go_on(run, *more_entropy(run), start=before(run, first)),
     )
 
 
@@ -94,7 +94,7 @@ def _lost_labels(run: RunFacts) -> Iterator[Finding]:
             f"{favourite.given:.0%} of its completions",
             "it can't learn an answer that it never tries. The founder can let it explore with {}, or explain those "
             "answers in the prompt",
-            go_on(run, more_entropy(run)),
+            go_on(run, *more_entropy(run)),
         )
 
 

@@ -109,8 +109,10 @@ def _traded_functions(run: RunFacts) -> Iterator[Finding]:
     is_held_out = len(run.scores) > 1
     traded: dict[str, Fall] = {}
     texts = []
+    # A founder who gives the deciding function more weight than another has chosen between them.
+    least = abs(weights.get(run.recipe.eval.best_by, 0.0))
     for name, weight in list(weights.items()) if len(weights) > 1 else ():
-        if (fall := _function_fall(run, name, weight)) is None:
+        if abs(weight) < least or (fall := _function_fall(run, name, weight)) is None:
             continue
         if is_held_out:
             total = difference(run.scores[max(run.scores)], run.scores[fall.peak_step])

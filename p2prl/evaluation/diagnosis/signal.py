@@ -80,7 +80,7 @@ def _entropy(run: RunFacts) -> Iterator[Finding]:
             f"the model hardly tries anything new: its entropy has fallen from {highest:.2g} to {entropy:.2g}, and the "
             f"training reward stays at {mean(steps[-TREND_STEPS:], 'reward'):.2g}",
             "if completions can earn more, the founder can let it explore with {}",
-            go_on(run, more_entropy(run)),
+            go_on(run, *more_entropy(run)),
         )
 
 
@@ -94,7 +94,7 @@ def _little_signal(run: RunFacts) -> Iterator[Finding]:
         command = "p2prl recipe continue --data FILE"
     else:
         fix = "the founder can let the model explore with {}, or take easier tasks or a larger sampling.group_size"
-        command = go_on(run, more_entropy(run))
+        command = go_on(run, *more_entropy(run))
     message = f"{share:.0%} of the groups teach nothing, because all their completions get the same reward"
     yield finding("little_signal", first_above(run.steps, _equal_share, MOST), message, fix, command)
 

@@ -79,7 +79,8 @@ def training_fall(steps: Sequence[Step], name: str, is_large: Callable[[Fall], b
         recent = slice(-width, None)
         after = fmean(values[recent])
         # A rate that is far too high leaves only the first steps intact.
-        for peak in (_highest_window(values[:-width], 16), slice(0, 4), slice(0, 1)):
+        peaks = (_highest_window(values[:-width], 16), slice(0, 4), slice(0, 1))
+        for peak in sorted(peaks, key=lambda peak: -fmean(values[peak])):
             before = fmean(values[peak])
             middle = (before + after) / 2
             fall = Fall(steps[peak][0].number - 1, 0, sign * before, sign * after, 0.0)
@@ -88,7 +89,7 @@ def training_fall(steps: Sequence[Step], name: str, is_large: Callable[[Fall], b
             noise = max(_noise(steps, name), _noise(steps[recent], name))
             error = noise * math.hypot(_error_share(steps[peak]), _error_share(steps[recent]))
             if fall.size > TRAINING_ERRORS * error:
-                return fall._replace(first_step=steps[_onset(values, peak.stop, middle)].number, error=error)
+                return fall._replace(first_step=steps[_onset(values, peak.start + 1, middle)].number, error=error)
     return None
 
 

@@ -85,3 +85,16 @@ def test_a_given_rate_for_an_adapter_never_reaches_all_weights():
     write_stages((OLD,), ())
     assert p2prl(Path.cwd(), "recipe", "continue", "hard.toml", f"{RATE}5e-4").exit_code
     assert continued("hard.toml", f"{RATE}1e-6")[0].learner.training == "full"
+
+
+def test_evaluations_fit_the_batch_and_a_second_stage_keeps_them():
+    options = ("--model", "folder:model", "--no-try")
+    parent = found(*options)
+    sizes = {}
+    for name, setting in (("small", "learner.groups_per_step=2"), ("given", "eval.prompts=20"), ("old", "revision=3")):
+        run("recipe", "new", name, "--env", "rows.jsonl", "--test", "test.jsonl", *options, "--set", setting)
+        section = recipes.load(Path(f"{name}.toml")).eval
+        sizes[name] = section.prompts, section.completions
+    assert (sizes["given"], sizes["old"]) == ((20, 0), (32, 0))
+    assert 32 <= sizes["small"][0] * sizes["small"][1] < parent.eval.prompts * parent.eval.completions <= 128
+    assert continued("small.toml")[0].eval == parent.eval

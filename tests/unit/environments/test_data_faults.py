@@ -132,3 +132,12 @@ def test_the_note_on_operands_advises_no_grader_beside_reward_functions(tmp_path
     file = jsonl(tmp_path / "a.jsonl", [{"question": question, "a": 1, "b": 2, "c": 3, "answer": 2}])
     notes = converted(file, options=ConvertOptions(has_reward=True))[1]
     assert "--param template" in notes and "--param grader" not in notes
+
+
+@pytest.mark.parametrize("column", ["rationale", "Explanation", "cot", "reasoning_steps", "story"])
+def test_no_hint_puts_a_worked_solution_into_the_prompt(tmp_path, column):
+    file = DataFile(tmp_path / "a.csv", "")
+    file.path.write_text(
+        f"question,{column},answer\n" + "".join(f"{n}+0?,Ann has {n} and gets no more,{n}\n" for n in range(9))
+    )
+    assert (f"{{{column}}}" in converted(file)[1]) == (column == "story")

@@ -26,6 +26,7 @@ READS = [
     "curve",
     "changes",
     "usage",
+    "report",
     "steps",
     "logs",
     "answers",
