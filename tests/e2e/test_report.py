@@ -121,8 +121,8 @@ def test_a_held_out_decline_ends_with_rows_like_the_test_set():
 def test_a_label_that_takes_over_is_named_and_the_others_are_tried_again():
     answers = ["w4"] * 6 + ["w5"] * 3 + ["w6"]
     task = {"train": rows(*answers), "test": rows(*answers, first=130), "rewards": accuracy}
-    settings = QUICK | {"learner.groups_per_step": 8, "eval.every": 8}
-    node, report, _ = follow_advice("one_answer", 32, settings, model=markov_model({START: {4: 1, 5: 1, 6: 1}}), **task)
+    settings = QUICK | {"learner.groups_per_step": 8, "eval.every": 6, "eval.prompts": 120, "eval.completions": 2}
+    node, report, _ = follow_advice("one_answer", 24, settings, model=markov_model({START: {4: 1, 5: 1, 6: 1}}), **task)
     assert [row.label for row in report.labels] == ["w4", "w5", "w6"]
     assert node.report().labels[1].after > report.labels[1].after
 

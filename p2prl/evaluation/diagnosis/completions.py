@@ -38,7 +38,7 @@ def _recent(run: RunFacts) -> Sequence[Step]:
 def _has_one_answer(score: Score) -> bool:
     answers = score.details.answers
     others = 1 - answers.fair_share
-    return round(others * answers.num_prompts) >= MIN_PROMPTS and 1 - answers.share <= 0.2 * others
+    return round(others * answers.num_prompts) >= MIN_PROMPTS and 1 - answers.share <= min(0.2, 0.4 * others)
 
 
 def _one_answer(run: RunFacts) -> Iterator[Finding]:
