@@ -20,6 +20,7 @@ from benchmarks.learning.warm_start import warm_start
 from benchmarks.learning.workers import workers
 from benchmarks.reasoning.animals import animals
 from benchmarks.reasoning.study import reasoning
+from benchmarks.routing.study import routing
 from benchmarks.speed.history import history
 from benchmarks.speed.node import node
 from benchmarks.speed.rollout import rollout
@@ -76,6 +77,7 @@ class Benchmarks(click.Group):
         replay,
         rollout,
         rounding,
+        routing,
         scale,
         sharing,
         shop,

@@ -30,6 +30,7 @@ def test_each_listed_benchmark_is_there() -> None:
         "replay",
         "rollout",
         "rounding",
+        "routing",
         "scale",
         "sharing",
         "shop",
