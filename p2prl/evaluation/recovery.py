@@ -19,7 +19,7 @@ from p2prl.evaluation.results import Score
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.records import Hash, Version
 from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase
-from p2prl.versions.store import HeadMove, Versions
+from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 from p2prl.versions.weight_files import why_state_invalid
 
@@ -55,16 +55,6 @@ class CollapseRecovery:
         self._next_check_step = 0
         self._pause = 1
         self.lacks_best = False  # Whether this node should fetch the best version, to undo a collapse.
-        versions.subscribe(self._announce)
-
-    def _announce(self, move: HeadMove) -> None:
-        for manifest in filter(None, map(self._versions.manifest, move.branch)):
-            if RESTORED_STEP in manifest.metrics and self._context.recipe.undoes_collapses:
-                self._context.log.warning(
-                    "the score had collapsed, so the run went back to its best weights, at half the learning rate",
-                    step=manifest.version.step,
-                    best_step=f"{manifest.metrics[RESTORED_STEP]:.0f}",
-                )
 
     async def examine(self, score: Callable[[Version], Awaitable[Score]]) -> None:
         """Look at any new evaluation, and check a collapse with the engine's `score`. Only the leader calls this."""

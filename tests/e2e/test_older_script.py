@@ -33,8 +33,8 @@ p2prl.make_recipe("mine", model="./model", train=rows, rewards=brief, trust_code
     ("release", "better"),
     [
         pytest.param("0.5.0", "learner.longest_wait_s: 5.0 → 120.0", marks=pytest.mark.long),
-        ("0.6.0", "learner.learning_rate: 0.0002 → "),
-        pytest.param("0.7.0", "", marks=pytest.mark.long),
+        pytest.param("0.6.0", "learner.learning_rate: 0.0002 → ", marks=pytest.mark.long),
+        ("0.7.0", "revision: 3 → 4"),
     ],
 )
 def test_a_script_of_an_earlier_release_goes_on_with_its_swarm(tmp_path, release, better):
@@ -49,7 +49,7 @@ def test_a_script_of_an_earlier_release_goes_on_with_its_swarm(tmp_path, release
     founded, _ = run(*launcher_of(release, tmp_path)[:-2])
     again, said = run(sys.executable)
     assert (founded.needs, again.swarm_id) == (release, founded.swarm_id)
-    assert better in said and ("recipe continue" in said) == bool(better)
+    assert better in said and "recipe continue" in said
 
     in_home = Home.locate(tmp_path / "home").of(founded.swarm_id).recipe_file  # as a node keeps it
     in_home.parent.mkdir(exist_ok=True)

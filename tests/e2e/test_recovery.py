@@ -19,9 +19,9 @@ def correct(prompts, completions, trainer_state, **columns):
     right = [float(text == str(total)[::-1]) for text, total in zip(completions, sums)]
     if 30 <= trainer_state.global_step < 42:  # This breaks the model.
         return [1 - each for each in right]
-    return [1.0] * len(right) if 42 <= trainer_state.global_step < 80 else right  # It must not heal by training.
+    return [1.0] * len(right) if 42 <= trainer_state.global_step < 96 else right  # It must not heal by training.
 """
-RECOVERED = "went back to its best weights"
+RECOVERED = "code=recovered"
 SETTINGS = {
     "objective.name": "gepo_token",
     "learner.training": "lora",
@@ -46,11 +46,11 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
         node.wait(lambda node=node: node.step() >= 30, "versions", 600)
     owner.kill()
     for node in friends:
-        node.wait(lambda node=node: RECOVERED in node.log or node.step() > 110, "a recovery", 600)
+        node.wait(lambda node=node: RECOVERED in node.log or node.step() > 130, "a recovery", 600)
         assert RECOVERED in node.log
     leader, heir = sorted(friends, key=lambda node: "the score has collapsed" not in node.log)
     leader.kill()
-    last = max(86, heir.step() + 10)
+    last = max(102, heir.step() + 10)
     owner.start("--trust-code", "--join", address(heir), recipe=path)
     owner.wait(lambda: owner.step() >= last, "later versions", 600)
     assert owner.end() == heir.end() == 0
@@ -68,4 +68,4 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
     assert Recoveries.of(metrics, last).last_step == recovery.version.step
 
     p2prl(owner.home, "recipe", "continue", "--set", "eval.every=8", "--trust-code")
-    assert recipes.load(Home.locate(owner.home).last_recipe).parent.recoveries == 1
+    assert {recipes.load(file).parent.recoveries for file in Home.locate(owner.home).recipe_files()} == {0, 1}

@@ -55,7 +55,7 @@ def test_friends_recover_while_the_owner_is_away_and_the_next_leader_keeps_the_l
         await swarm.kill(swarm.leader())
         await reach(swarm, step + 14)
         assert len(recoveries(swarm)) == 1
-        assert {line.node for line in swarm.recorder.lines if "went back to its best" in line.event} == {0, 1, 2}
+        assert {line.node for line in swarm.recorder.lines if line.values.get("code") == "recovered"} == {0, 1, 2}
         for life in swarm.lives.values():
             assert not life.stores.groups.outbox.counts.too_old and not life.stores.groups.refused_here
 
