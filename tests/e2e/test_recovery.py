@@ -5,6 +5,7 @@ import math
 import pytest
 
 from p2prl import recipe as recipes
+from p2prl.core.runs import find_run
 from p2prl.node.stored_versions import versions_of
 from p2prl.runtime.paths import Home
 from p2prl.step_records import RESTORED_STEP, Recoveries
@@ -68,4 +69,4 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
     assert Recoveries.of(metrics, last).last_step == recovery.version.step
 
     p2prl(owner.home, "recipe", "continue", "--set", "eval.every=8", "--trust-code")
-    assert {recipes.load(file).parent.recoveries for file in Home.locate(owner.home).recipe_files()} == {0, 1}
+    assert find_run(Home.locate(owner.home), "")[0].parent.recoveries == 1

@@ -75,6 +75,7 @@ GROWTH_ROUNDS = 8  # a table leaks if it grows in each of them
 MAX_TASKS = 64  # of a node
 HISTORY = {  # tables without a `maxlen` that grow with the run, and their limits
     "Versions.known": 1024,
+    "FactReader._steps": 512,
     "VersionTree._links": 4096,
     "VersionTree._by_version": 4096,
     "VersionTree._chain": 4096,
