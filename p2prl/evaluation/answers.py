@@ -58,7 +58,7 @@ def _reader(references: Sequence[str], are_labels: bool) -> Callable[[str], str]
     spelled = {each.casefold(): each for each in references}
 
     def read(text: str) -> str:
-        found = pattern.findall(text[-END_CHARACTERS:])
+        found: list[str] = pattern.findall(text[-END_CHARACTERS:])
         return spelled.get(found[-1].casefold(), found[-1]) if found else text
 
     return read

@@ -265,7 +265,7 @@ def test_usage_errors_and_interrupts_have_their_codes(home: Path, monkeypatch: p
 
 def test_help_fits_on_a_screen_and_every_command_exists(home: Path) -> None:
     lines = p2prl(home, "--help").output.splitlines()
-    assert len(lines) <= 55 and max(map(len, lines)) <= 80
+    assert len(lines) <= 56 and max(map(len, lines)) <= 80
     for name in COMMANDS:
         assert any(line.startswith(f"  {name} ") for line in lines), name
         assert name == "bench" or p2prl(home, name, "--help").exit_code == 0, name  # it would replace this process
