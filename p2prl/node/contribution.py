@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from p2prl.errors import StoreError
 from p2prl.evaluation.diagnosis import diagnose
-from p2prl.evaluation.diagnosis.facts import FactReader
+from p2prl.evaluation.diagnosis.facts import TREND_STEPS, FactReader
 from p2prl.groups.admission import REASONS
 from p2prl.groups.outcomes import PASSED_OVER, SCREENED_OUT, TRAINED
 from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
@@ -155,6 +155,8 @@ class Contribution:
             return
         found = diagnose(replace(run, failed_call=context.measures.failed_call))
         findings = {each.code: Problem(each.message, each.fix) for each in found}
+        if run.recoveries and run.last_step - run.recoveries[-1].step > TREND_STEPS:
+            del findings["recovered"]  # The report keeps it, but the node is healthy again.
         self._show(self._findings | findings, findings)
         self._findings = findings
         self._diagnosed = state
