@@ -33,8 +33,14 @@ class AgentEpisodes(LocalEpisodes):
                 self._note_failure(number, failure)
         given = await self._give(due)
         if at_limit := waiting.keys() - given.keys():
-            await self._tools.deliver(dict.fromkeys(sorted(at_limit)))
+            await self._end_at_limit(sorted(at_limit))
         return given
+
+    async def _end_at_limit(self, numbers: list[int]) -> None:
+        """A crash is no news here, since few agents catch the limit's error."""
+        for results in (await self._tools.deliver(dict.fromkeys(numbers))).values():
+            if (failure := results.agent_failure) and (failure.is_refusal or failure.is_outage):
+                self._warning = failure.text[:MAX_ERROR_CHARACTERS]
 
     @property
     def _offers_tools(self) -> bool:

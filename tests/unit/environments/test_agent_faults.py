@@ -108,6 +108,14 @@ async def test_an_agent_gets_every_turn_and_may_catch_the_limit(tmp_path):
         assert (await client.run_reward_code(first_turn_only)).totals == (0,)
 
 
+async def test_a_bad_reward_after_a_limit_is_named(tmp_path):
+    async with tool_client(tmp_path, agent=AGENT) as client:
+        episodes = await client.open_episodes(0, 1, 0, 0)
+        while episodes.outcome is None:
+            await client.say(episodes, "text at the limit")
+        assert "returned str" in episodes.outcome.scores.warning
+
+
 async def test_a_retry_gets_the_same_turn_and_a_key_ends_with_its_episode(tmp_path):
     async with tool_client(tmp_path, {"network": True}, agent=AGENT) as client:
         episodes = await client.open_episodes(0, 4, 0, 0)
