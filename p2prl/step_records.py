@@ -67,8 +67,7 @@ class Recoveries(msgspec.Struct, frozen=True):
         return Recoveries(count=self.count + 1, last_step=step, score=score, num_futile=num_futile)
 
 
-RECOVERIES = "recoveries"
-RECOVERY_METRICS = (RECOVERIES, "recovery_step", "recovery_score", "futile_recoveries")
+RECOVERY_METRICS = ("recoveries", "recovery_step", "recovery_score", "futile_recoveries")
 # Nodes act on the metrics with these names or prefixes, so a manifest that has too many drops others.
 _CONTROL_METRICS = frozenset(
     {
@@ -77,7 +76,7 @@ _CONTROL_METRICS = frozenset(
         *(STEERED_RATE, RESTORED_STEP, *RECOVERY_METRICS),
     }
 )
-_CONTROL_PREFIXES = ("ration_", "eval_", SYMPTOM, "solved_", "truncated_")
+_CONTROL_PREFIXES = ("ration_", "eval_")
 
 
 def most_needed_first(names: Iterable[str]) -> list[str]:
