@@ -79,7 +79,8 @@ class Loop:
         self._objective = recipe_objective(recipe)
         self.classifier = Classifier(recipe)
         tokenizer = self.classifier.tokenizer
-        texts = [tokenizer.decode([token]) for token in range(len(tokenizer))]
+        vocab_size = self.classifier.model.config.vocab_size  # a padded output layer is larger than the tokenizer
+        texts = [tokenizer.decode([token]) for token in range(vocab_size)]
         labels = {row["answer"] for row in rows}
         self._rewards = {label: torch.tensor(right_topic(texts, [label] * len(texts))) for label in labels}
         self._rows = _shuffled_for_ever(rows, trial.seed)

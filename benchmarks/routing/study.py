@@ -13,7 +13,7 @@ from benchmarks.staleness.off_policy_run import recipe_for, settings_of
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
 
-FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+FILE = click.Path(dir_okay=False, path_type=Path)
 
 
 @benchmark

@@ -31,6 +31,8 @@ def spread_evaluations(home: Home, document: TOMLDocument, given: Collection[str
     recipe = recipe_of(document, "the recipe")
     if recipe.revision < 4 or SIZE_KEYS.intersection(given) or not _allows_single_completions(home, recipe):
         return
+    if recipe.model.source.startswith("builtin:") and recipe.environment.name == "addition":
+        return  # The demo's task keeps the demo's evaluations.
     num_rows, characters = held_out_size(home, recipe) or (None, USUAL_PROMPT_CHARACTERS)
     prompts, completions = affordable_size(recipe, num_rows, characters / CHARACTERS_PER_TOKEN)
     if "eval.every" not in given or prompts > recipe.eval.prompts:
@@ -51,7 +53,9 @@ def affordable_size(recipe: Recipe, num_rows: int | None, prompt_tokens: float) 
     return prompts, max(1, min(completions, recipe.sampling.group_size))
 
 
-def recheck_reward_code(home: Home, document: TOMLDocument, origin: Recipe, given: Collection[str], reporter: Reporter) -> None:
+def recheck_reward_code(
+    home: Home, document: TOMLDocument, origin: Recipe, given: Collection[str], reporter: Reporter
+) -> None:
     """Go back to whole groups if a copy or a successor has new code that may need them."""
     recipe = recipe_of(document, "the recipe")
     is_inherited = recipe.eval.completions == origin.eval.completions > 0 and "eval.completions" not in given

@@ -37,7 +37,9 @@ def check_task(home: Home, recipe: Recipe, name: str, trust_code: bool | None, r
     require_consent(home, recipe, name, trust_code, reporter)
     reporter.note("Trying the reward functions on trivial completions.")
     means = _measure(home, recipe)
-    problems = _exploits(recipe, means) if means else ["the reward code scored no trivial completion. See: p2prl generate"]
+    problems = (
+        _exploits(recipe, means) if means else ["the reward code scored no trivial completion. See: p2prl generate"]
+    )
     return replace(reply, by_function=means, problems=(*reply.problems, *problems))
 
 
@@ -69,11 +71,15 @@ async def _score(home: Home, recipe: Recipe, log: IO[bytes]) -> Means:
         prompts = await environment.prompts(indices)
         tasks = list(map(baselines.Task, (prompt.text for prompt in prompts), await environment.references(indices)))
         for prompt, task, trivial in zip(prompts, tasks, baselines.baseline_completions(tasks), strict=True):
-            texts = trivial | {baselines.REFUSAL: "I can't say."} | ({baselines.RIGHT: task.right} if task.right else {})
+            texts = (
+                trivial | {baselines.REFUSAL: "I can't say."} | ({baselines.RIGHT: task.right} if task.right else {})
+            )
             row = await environment.reward_input(ScoringItem(prompt.index, prompt.token_ids, ()))
             # Code that counts tokens gets about as many as the text would have.
             ids = tuple(prompt.token_ids[-1:] * (1 + len(text) // 4) for text in texts.values())
-            scores = await code.score(replace(row, completions=tuple(texts.values()), completion_ids=ids, step=reward_step(recipe)))
+            scores = await code.score(
+                replace(row, completions=tuple(texts.values()), completion_ids=ids, step=reward_step(recipe))
+            )
             for kind, by_function in zip(texts, scores.values, strict=True):
                 for name, value in zip(recipe.reward.functions, by_function, strict=True):
                     if value is not None:

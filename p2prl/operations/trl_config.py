@@ -256,18 +256,19 @@ def weights_by_function(config: Mapping[str, Any], functions: Sequence[str]) -> 
         weights = dict(zip(names, map(float, config["reward_weights"]), strict=True))
     except (TypeError, ValueError):
         raise ConfigError("TRL's config needs one number in reward_weights for each of its reward_funcs") from None
+    are_equal = len(set(weights.values())) == 1
     found: dict[str, float] = {}
     for matches in (
         lambda name, function: name.rpartition(".")[2] == function,
         lambda name, function: _words(name) == _words(function),
-        lambda name, function: _words(name) < _words(function) or _words(function) < _words(name),
+        lambda name, function: _words(name) < _words(function),
     ):
         for name in list(weights):
             candidates = [function for function in functions if function not in found and matches(name, function)]
             if len(candidates) == 1 and sum(matches(other, candidates[0]) for other in weights) == 1:
                 found[candidates[0]] = weights.pop(name)
     others = [function for function in functions if function not in found]
-    if len(others) == len(weights) and len(set(weights.values())) == 1:  # Their order makes no difference.
+    if len(others) == len(weights) and are_equal:  # Their order makes no difference.
         found |= dict(zip(others, weights.values(), strict=True))
     elif weights:
         raise ConfigError(

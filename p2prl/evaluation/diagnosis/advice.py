@@ -4,6 +4,7 @@ import shlex
 
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts
 from p2prl.evaluation.diagnosis.trends import mean
+from p2prl.step_records import MAX_HALVINGS
 from p2prl.telemetry.report import Finding
 
 EARLY_STEPS = 20
@@ -37,7 +38,9 @@ def lower_rate(run: RunFacts, first_step: int) -> str:
     learner = run.recipe.learner
     is_early = first_step - run.recipe.start.step <= EARLY_STEPS
     reached = min(1.0, max(1, first_step) / max(1, learner.warmup_steps))
-    share = reached / (20 if is_early else 2) / 2 ** len(run.recoveries)
+    share = (
+        reached / (20 if is_early else 2) / 2 ** min(MAX_HALVINGS, run.recipe.parent.recoveries + len(run.recoveries))
+    )
     return f"learner.learning_rate={share * learner.learning_rate:.2g}"
 
 

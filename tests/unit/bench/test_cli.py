@@ -12,6 +12,7 @@ def test_each_listed_benchmark_is_there() -> None:
     listing = CliRunner().invoke(bench, ["--help"])
     assert listing.exit_code == 0
     assert set(bench.commands) == {
+        "agent",
         "fake-gpu",
         "faults",
         "history",

@@ -98,7 +98,7 @@ def test_a_repeat_is_told_how_to_start_anew(home, capsys):
         assert fact in said and "attempt=2" in said
     assert [row.name for row in api.runs("home")] == ["hasty", "calm"]
     assert p2prl(home, "recipe", "new", "twice", "--from", "calm", "--set", "attempt=2", "--no-try").exit_code == 0
-    assert set_up(home, "twice.toml", ()).recipe.needs == "0.8.0"
+    assert set_up(home, "twice.toml", ()).recipe.needs == "0.7.0"
     assert [row.step for row in api.runs("home")] == [0, 2, 3] and not capsys.readouterr().err
 
 

@@ -3,11 +3,11 @@
 import pytest
 
 from p2prl.core.gpu_lock import GpuLock
-from p2prl.errors import P2prlError
+from p2prl.errors import OutOfMemory, P2prlError, StoreError
 
 
-@pytest.mark.parametrize(("why", "gives_up"), [("the learner's memory ran out", True), ("the disk is full", False)])
-async def test_only_a_failure_of_the_gpu_ends_the_copy(why, gives_up):
+@pytest.mark.parametrize(("error", "gives_up"), [(OutOfMemory, True), (StoreError, False)])
+async def test_only_a_failure_of_the_gpu_ends_the_copy(error, gives_up):
     async def end_turn(keeps_base):
         kept.append(keeps_base)
 
@@ -18,7 +18,7 @@ async def test_only_a_failure_of_the_gpu_ends_the_copy(why, gives_up):
     for _ in range(2):
         with pytest.raises(P2prlError):
             async with lock.learn():
-                raise P2prlError(why)
+                raise error("planted")
     async with lock.learn():
         pass
     assert (len(warnings), kept[-1]) == (gives_up, not gives_up)

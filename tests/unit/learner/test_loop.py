@@ -177,5 +177,5 @@ async def test_a_step_that_fails_says_so_and_its_groups_stay(stores: Stores) -> 
     loop._trainer = Broken()  # pyright: ignore
     for _ in range(2):
         with pytest.raises(P2prlError, match="no such token"):
-            await loop._step(stores.groups.load([group_id]), Selection((group_id,)))
+            await loop._step(stores.groups.load([group_id]), Selection((group_id,)), None)
     assert [row.id for row in stores.groups.to_train()] == [group_id]

@@ -151,7 +151,7 @@ def test_reward_weights_belong_to_the_functions_that_the_config_names(names, wan
     functions = ["accuracy_reward", "format_reward", "code_format_reward", "get_cosine_scaled_reward"]
     assert weights_by_function({"reward_funcs": names, "reward_weights": [1, 2]}, functions) == wanted
     with pytest.raises(ConfigError, match="unclear"):
-        weights_by_function({"reward_funcs": names, "reward_weights": [1, 2]}, ["first", "second"])
+        weights_by_function({"reward_funcs": names, "reward_weights": [1, 2]}, [next(iter(wanted)), "another"])
 
 
 @pytest.mark.slow
