@@ -8,24 +8,17 @@ from pathlib import Path
 from unittest.mock import patch
 
 import click
-import msgspec
 
 import p2prl
 from benchmarks.harness.homes import CONFIG, new_home
-from benchmarks.harness.report import Report, add_line, benchmark
+from benchmarks.harness.report import Report, benchmark
+from benchmarks.learning.before_after import measure, store_and_print
 from p2prl.runtime.paths import Home
 
 EXAMPLE = Path(__file__).parents[2] / "configs" / "examples" / "directory.py"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SETTINGS = {"sampling.max_new_tokens": 6, "learner.groups_per_step": 4, "eval.prompts": 0}
 METRICS = ("reward", "episode_turns", "ended_max_new_tokens", "age_mean")
-
-
-class AgentResult(msgspec.Struct, frozen=True):
-    versions: int
-    before: tuple[float, float]  # the held-out reward of sampled episodes, and its standard error
-    after: tuple[float, float]
-    metrics: dict[str, list[float]]  # by step
 
 
 @benchmark
@@ -35,14 +28,8 @@ class AgentResult(msgspec.Struct, frozen=True):
 def agent(report: Report, versions: int, raw: Path | None, keep: Path | None) -> None:
     """Train SmolLM2-135M under an agent of two turns. The worker samples all episodes, and the learner runs the agent."""
     with tempfile.TemporaryDirectory() as scratch:
-        run = _measure(_train(keep.absolute() if keep else Path(scratch), versions), versions)
-    if raw:
-        add_line(raw, run)
-    if report.as_json:
-        report.print_json(run)
-        return
-    for version, (reward, error) in ((0, run.before), (versions, run.after)):
-        click.echo(f"version {version}: held-out reward {reward:.3f} +- {error:.3f}")
+        learner = _train(keep.absolute() if keep else Path(scratch), versions)
+        store_and_print(report, measure(learner, versions, METRICS, samples=4), raw)
 
 
 def _train(folder: Path, versions: int) -> p2prl.Node:
@@ -67,17 +54,6 @@ def _train(folder: Path, versions: int) -> p2prl.Node:
             click.echo(f"refused groups: {dict(worker.status().given.refused) or 'none'}", err=True)
             worker.stop(timeout_s=600)  # on a busy core, its engine may still load the last version
     return learner
-
-
-def _measure(learner: p2prl.Node, versions: int) -> AgentResult:
-    before, after = (learner.evaluate(version, samples=4) for version in (0, versions))
-    steps = [row for row in learner.metrics() if row["step"]]
-    return AgentResult(
-        versions=versions,
-        before=(before.reward, before.standard_error),
-        after=(after.reward, after.standard_error),
-        metrics={name: [round(row.get(name, 0.0), 3) for row in steps] for name in METRICS},
-    )
 
 
 def _path_without_openai(folder: Path) -> str:

@@ -9,7 +9,8 @@ import msgspec
 
 import p2prl
 from benchmarks.harness.homes import CONFIG
-from benchmarks.harness.report import Report, add_line, benchmark
+from benchmarks.harness.report import Report, benchmark
+from benchmarks.learning.before_after import BeforeAfter, measure, store_and_print
 
 TASK = Path(__file__).parents[1] / "tasks" / "lookup.py"
 SETTINGS = {
@@ -26,13 +27,9 @@ NUM_HELD_OUT = 256
 METRICS = ("reward", "episode_turns", "tool_calls", "tool_failures", "age_mean")
 
 
-class ToolRun(msgspec.Struct, frozen=True):
-    versions: int
-    before: tuple[float, float]  # the held-out reward of sampled episodes, and its standard error
-    after: tuple[float, float]
+class ToolRun(BeforeAfter, frozen=True):
     wall_s: float
     refused: dict[str, int]  # groups of the worker, by reason
-    metrics: dict[str, list[float]]  # by step
 
 
 @benchmark
@@ -42,14 +39,11 @@ def tools(report: Report, versions: int, raw: Path | None) -> None:
     """Train a tiny model to look up values with a tool. The worker samples all episodes, and the learner hosts them."""
     with tempfile.TemporaryDirectory() as scratch:
         run = _run(Path(scratch), versions)
-    if raw:
-        add_line(raw, run)
-    if report.as_json:
-        report.print_json(run)
-        return
-    for version, (reward, error) in ((0, run.before), (versions, run.after)):
-        click.echo(f"version {version}: held-out reward {reward:.3f} +- {error:.3f} on {NUM_HELD_OUT} tables")
-    click.echo(f"training took {run.wall_s:.0f} s; refused groups: {run.refused or 'none'}")
+    store_and_print(report, run, raw)
+    if not report.as_json:
+        click.echo(
+            f"{NUM_HELD_OUT} held-out tables; training took {run.wall_s:.0f} s; refused groups: {run.refused or 'none'}"
+        )
 
 
 def _run(folder: Path, versions: int) -> ToolRun:
@@ -75,13 +69,5 @@ def _run(folder: Path, versions: int) -> ToolRun:
         learner.wait_for_version(versions)
         wall_s = time.monotonic() - began_at
         refused = dict(worker.status().given.refused)
-    before, after = (learner.evaluate(version, limit=NUM_HELD_OUT) for version in (0, versions))
-    steps = [row for row in learner.metrics() if row["step"]]
-    return ToolRun(
-        versions=versions,
-        before=(before.reward, before.standard_error),
-        after=(after.reward, after.standard_error),
-        wall_s=wall_s,
-        refused=refused,
-        metrics={name: [round(row.get(name, 0.0), 3) for row in steps] for name in METRICS},
-    )
+    scores = measure(learner, versions, METRICS, limit=NUM_HELD_OUT)
+    return ToolRun(**msgspec.structs.asdict(scores), wall_s=wall_s, refused=refused)

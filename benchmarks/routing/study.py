@@ -29,6 +29,10 @@ def routing(
 
     An arm is an objective with changes, like default,seed=1,stale=32 or grpo,learner.learning_rate=2e-4.
     """
+    for file in (recipe_file, train_file, held_out_file):
+        if not file.exists():
+            raise click.UsageError(f"{file} does not exist. configs/examples/README.md shows how to make it.")
+
     import torch
 
     from benchmarks.routing.loop import Run, Trial, train

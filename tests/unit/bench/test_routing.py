@@ -62,3 +62,10 @@ def test_a_study_stores_each_arm_once(recipe_file, tmp_path):
     words = [recipe_file, tmp_path / "rows", tmp_path / "rows", *arms, "--raw", tmp_path / "runs"]
     assert CliRunner().invoke(routing, [*map(str, words)], catch_exceptions=False).exit_code == 0
     assert [[*json.loads(line)["held_out"]] for line in (tmp_path / "runs").read_text().splitlines()] == [["6"], ["2"]]
+
+
+def test_a_study_names_a_missing_file(recipe_file, tmp_path):
+    words = [recipe_file, tmp_path / "absent", tmp_path / "absent", "grpo", "--raw", tmp_path / "runs"]
+    result = CliRunner().invoke(routing, [*map(str, words)], catch_exceptions=False)
+    assert result.exit_code == 2
+    assert "absent does not exist" in result.output
