@@ -44,7 +44,8 @@ def find_problems(metrics: Mapping[str, float], failure: str = "") -> dict[str, 
             f"{share:.0%} of the tool calls fail" + (f", such as: {failure}" if failure else ""),
             "read the errors with p2prl answers or p2prl generate, and correct the tool or the learner's reward.* settings",
         )
-    if metrics.get("tool_calls") == 0 and metrics.get("episode_turns") == 1:
+    are_all_cut_off = metrics.get("ended_max_new_tokens") == 1  # Then no turn had room to finish a call.
+    if metrics.get("tool_calls") == 0 and metrics.get("episode_turns") == 1 and not are_all_cut_off:
         problems[NO_CALLS] = (
             "the model calls no tool, so it can't learn to use one",
             "take a model that was trained for tools, or teach it the format with a supervised warm start (docs/tools.md)",

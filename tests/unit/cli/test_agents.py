@@ -57,10 +57,10 @@ def test_the_commands_name_the_limits_and_refuse_what_no_worker_can_run(tmp_path
 
     said = p2prl("generate ladder.toml --trust-code --count 1 --engine transformers").output
     assert "ended by sampling.max_new_tokens" in " ".join(said.split())
-    assert "calls no tool" in said and "raise sampling.max_new_tokens" in said
+    assert "calls no tool" not in said and "raise sampling.max_new_tokens" in said
     scored = json.loads(p2prl("eval ladder.toml --limit 1 --greedy --engine transformers --json").stdout)
     assert scored["ended_by"] == {"sampling.max_new_tokens": 4}  # one whole group
-    assert ["never varies" in warning for warning in scored["warnings"]] == [False, False, True]
+    assert ["never varies" in warning for warning in scored["warnings"]] == [False, True]
 
 
 @pytest.mark.parametrize(

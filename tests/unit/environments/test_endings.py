@@ -15,6 +15,7 @@ from p2prl.groups.episodes.backoff import MAX_PAUSE_S, Backoff
         (3, endings.ANSWER, 0, 0, {}),  # a conversation
         (5, endings.MAX_TURNS, 16, 0, {endings.AT_LIMIT: "raise environment.max_turns"}),
         (1, endings.MAX_GIVEN_TOKENS, 4, 0, {endings.AT_LIMIT: "dropped"}),
+        (1, endings.MAX_NEW_TOKENS, 0, 0, {endings.AT_LIMIT: "raise sampling.max_new_tokens"}),
     ],
 )
 def test_a_warning_names_its_remedy(turns, ended_by, num_calls, num_failed, expected):
