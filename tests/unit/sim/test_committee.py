@@ -65,7 +65,7 @@ def test_each_next_leader_has_a_recent_optimiser() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("members", "wanted"), [("roster", {0, 1}), ("any", {0, 1, 2, 3})])
 def test_strangers_compute_parts_where_the_recipe_lets_them(members: str, wanted: set[int]) -> None:
-    trace = four(48.0 if members == "any" else 28.0, members=members, num_learners=2)
+    trace = four(60.0 if members == "any" else 28.0, members=members, num_learners=2)
     assert learners(trace) == wanted
     for stranger in wanted - {0, 1}:
         checks = [checked for step in trace.chain for node, checked in step.parts if node == stranger]

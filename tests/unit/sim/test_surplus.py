@@ -65,7 +65,8 @@ def test_a_leader_that_also_generates_asks_for_no_workers_while_batches_wait():
         for step in range(1, 7):
             await last_versions(swarm, step, after=0)
             seen.append(swarm.lives[0].status().training)
-        assert {each.bottleneck for each in seen if each.buffered >= 3 * LEARNING.groups_per_step} == {"training"}
+        full = 3 * LEARNING.groups_per_step  # A queue shows in the diagnosis at the end of the step that is under way.
+        assert {after.bottleneck for during, after in pairwise(seen) if during.buffered >= full} == {"training"}
 
     play(replace(SWARM, pace=replace(PACE, group_s=0.2), learning=replace(LEARNING, surplus=1)), program)
 
