@@ -41,12 +41,19 @@ async def check_agent(environment: EnvironmentWithCode, max_turns: int, reporter
         reference = str(json.loads(row.columns_json).get("reference", 1))
         messages = [{"content": "Let me see."}, _call_of(tools[0]["function"]) if tools else {"content": reference}]
         turns = {number: AgentTurn(json.dumps({"role": "assistant", **each})) for number, each in enumerate(messages)}
+        failures = []
         for _ in range(min(MAX_ROUNDS, max_turns)):
             for number, results in (await session.deliver(turns)).items():
                 if results.agent_failure and results.agent_failure.is_refusal:
                     raise AgentRefused(results.agent_failure.text)
+                if results.agent_failure:
+                    failures.append(results.agent_failure.text)
                 if results.is_done:
                     del turns[number]
+        if len(failures) == len(messages):
+            reporter.warn(
+                f"The agent failed on both made-up episodes, so its later requests are unchecked: {failures[-1]}"
+            )
 
 
 def _call_of(tool: dict[str, Any]) -> dict[str, Any]:

@@ -69,6 +69,8 @@ async def obey(model, options=None):
                 await client.responses.create(model=model.name, input="Go.")
             case "text":
                 return "good"
+            case "nothing":
+                return None
             case "repeat":
                 reply = (await ask()).choices[0].message.content
             case "insist":

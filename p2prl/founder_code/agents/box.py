@@ -92,6 +92,11 @@ class AgentBox:
             group.runs[number].reward = lowest
         with own_draws(group.random_states):
             values, errors = self._functions.score(request.input, group.runs)
+        if lowest < self._setup.failure_reward:
+            self._functions.warning = (
+                f"{self._setup.agent_name} returned {lowest:g}, but a crash gets up to {self._setup.failure_reward:g}, so "
+                "crashes can raise the score. Set tools.failure_reward to the lowest possible reward"
+            )
         errors = tuple(outages.get(number, error) for number, error in enumerate(errors))
         return Scored(request.id, values, errors, failed=tuple(failures))
 

@@ -82,7 +82,11 @@ class AgentRun:
                 result = agent(self._endpoint, **accepted(agent, row))
             else:
                 result = await asyncio.to_thread(agent, self._endpoint, **accepted(agent, row))
-            reward = as_reward(await result if inspect.isawaitable(result) else result)
+            if inspect.isawaitable(result):
+                result = await result
+            if result is None and len(self._setup.functions) == 1:  # Giving up would otherwise earn the group's mean.
+                raise BadResult("returned None, and there is no reward function. Return a number on every path")
+            reward = as_reward(result)
         except Interrupted:
             return  # `AgentBox` finds it out of time
         except BadResult as error:

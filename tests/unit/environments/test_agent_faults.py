@@ -85,7 +85,10 @@ async def test_a_crash_never_gains_and_an_outage_is_not_scored(tmp_path):
         rows = [{"options": {"judge": f"http://127.0.0.1:{judge.getsockname()[1]}"}}]
         options = {"agent": AGENT, "reward": f"{FAULTS}:length", "recipe": {"tools": {"failure_reward": -2}}}
         async with tool_client(tmp_path, {"network": True}, rows, **options) as client:
-            assert (await play(client, "crash", "-9", "1")).scores.totals == (-7, -7, 2)
+            scores = (await play(client, "crash", "-9", "1")).scores
+            assert scores.totals == (-7, -7, 2) and "tools.failure_reward" in scores.warning
+            scores = (await play(client, "nothing", "-2")).scores
+            assert scores.totals == (7, 0) and not scores.warning
             scores = (await play(client, "crash", "crash")).scores
             assert scores.values == ((5, -2),) * 2 and "ValueError" in scores.warning and "faults.py" in scores.warning
             scores = (await play(client, "outage", "1", "5")).scores
@@ -144,6 +147,7 @@ async def test_what_can_not_be_trained_on_is_named(tmp_path):
         "reword": "message 2 had 'assistant: reword', and then 'assistant: other words'",
         "responses": "OpenAIChatCompletionsModel",
         "text": "returned str",
+        "nothing": "returned None",
         "address": "reward.network",
     }
     async with tool_client(tmp_path, rows=[{}, *({"options": each} for each in first.values())], agent=AGENT) as client:
