@@ -21,27 +21,28 @@ class _Product(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, value: Tensor, layer: "Frozen") -> Tensor:
         ctx.layer = layer
-        return FLOAT32.multiply(value, layer.packed)
+        return FLOAT32.multiply(value.to(layer.packed.dtype), layer.packed).float()
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        return FLOAT32.multiply(gradients[0].contiguous(), ctx.layer.transposed), None
+        transposed = ctx.layer.transposed
+        return FLOAT32.multiply(gradients[0].to(transposed.dtype).contiguous(), transposed).float(), None
 
 
 class Frozen(nn.Module):
-    def __init__(self, layer: nn.Linear) -> None:
+    def __init__(self, layer: nn.Linear, dtype: torch.dtype) -> None:
         super().__init__()
         assert layer.bias is None
-        self.packed = FLOAT32.pack(layer.weight.float())
-        self.transposed = FLOAT32.pack(layer.weight.t().contiguous().float())
+        self.packed = FLOAT32.pack(layer.weight.to(dtype))
+        self.transposed = FLOAT32.pack(layer.weight.t().contiguous().to(dtype))
 
     def forward(self, value: Tensor) -> Tensor:
         return _Product.apply(value, self)
 
 
 class Adapted(Frozen):
-    def __init__(self, layer: nn.Linear, rank: int, alpha: float) -> None:
-        super().__init__(layer)
+    def __init__(self, layer: nn.Linear, dtype: torch.dtype, rank: int, alpha: float) -> None:
+        super().__init__(layer, dtype)
         self.a = nn.Parameter(nn.init.kaiming_uniform_(torch.empty(rank, layer.in_features), a=5**0.5))
         self.b = nn.Parameter(torch.zeros(layer.out_features, rank))
         self._scale = alpha / rank
@@ -52,15 +53,15 @@ class Adapted(Frozen):
 
 
 class Classifier:
-    def __init__(self, recipe: Recipe) -> None:
+    def __init__(self, recipe: Recipe, dtype: torch.dtype) -> None:
         """Load the recipe's model, which must have Llama's structure. torch's seed initialises the adapter."""
         name = recipe.model.source.partition(":")[2].partition("@")[0]
         self.tokenizer = transformers.AutoTokenizer.from_pretrained(name)
         self.model = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.bfloat16).requires_grad_(False)
-        self.model.lm_head = Frozen(self.model.lm_head)
+        self.model.lm_head = Frozen(self.model.lm_head, dtype)
         lora = recipe.learner.lora
         for path in [path for path, layer in self.model.named_modules() if type(layer) is nn.Linear]:
-            self.model.set_submodule(path, Adapted(self.model.get_submodule(path), lora.rank, lora.alpha))
+            self.model.set_submodule(path, Adapted(self.model.get_submodule(path), dtype, lora.rank, lora.alpha))
         self.weights = [each for each in self.model.float().parameters() if each.requires_grad]
 
     def logprobs(self, prompts: Sequence[str]) -> Tensor:

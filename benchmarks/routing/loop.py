@@ -46,6 +46,7 @@ class Trial(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     bonus: float = 0.0  # The weight of an exact entropy bonus.
     floor: float = 1.0  # The entropy at which that bonus ends, in nats.
     failed: bool = False  # Only groups without a right answer get the bonus.
+    bfloat16: bool = False  # Multiply by frozen matrices in bfloat16, as GPUs do. A CPU with AMX is then much faster.
 
 
 class Score(msgspec.Struct, frozen=True):
@@ -77,7 +78,7 @@ class Loop:
         self._recipe = recipe
         self._trial = trial
         self._objective = recipe_objective(recipe)
-        self.classifier = Classifier(recipe)
+        self.classifier = Classifier(recipe, torch.bfloat16 if trial.bfloat16 else torch.float32)
         tokenizer = self.classifier.tokenizer
         vocab_size = self.classifier.model.config.vocab_size  # a padded output layer is larger than the tokenizer
         texts = [tokenizer.decode([token]) for token in range(vocab_size)]

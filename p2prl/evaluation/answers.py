@@ -2,10 +2,10 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import fmean
 
-from p2prl.environments.display import DecodedCompletion, DecodedGroup
+from p2prl.environments.display import DecodedGroup
 from p2prl.evaluation.details import MAX_ANSWER_CHARACTERS, MAX_LABELS, Answers, LabelScore
 from p2prl.evaluation.summary import join_by_prompt
 from p2prl.recipe import Recipe
@@ -15,6 +15,8 @@ MIN_PROMPTS = 8
 PROMPTS_PER_LABEL = 3
 END_CHARACTERS = 400
 _NUMBER = re.compile(r"-?\d+(?:[.,]\d+)*")
+# A label is no part of a longer word. That says nothing in Thai, Lao, Japanese, Chinese and Korean, where words touch.
+_LETTER = r"[^\W\u0e00-\u0eff\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af]"
 
 
 def count_answers(recipe: Recipe, groups: Sequence[DecodedGroup], references: Mapping[int, str]) -> Answers:
@@ -27,8 +29,9 @@ def count_answers(recipe: Recipe, groups: Sequence[DecodedGroup], references: Ma
     completions = [each for group in groups for each in group.answers if each.is_scored]
     wanted = [references[group.index] for group in groups for _ in group.rewards]
     texts = [" ".join(turn.text for turn in each.turns if turn.drawn).strip() for each in completions]
-    given = list(map(_reader(list(counts), are_labels), texts))
-    right = _are_right(recipe, completions, wanted, given)
+    columns = [[each.rewards.get(name) or 0.0 for each in completions] for name in recipe.reward.functions]
+    readings = [list(map(_reader(list(counts), are_labels, is_last=is_last), texts)) for is_last in (True, False)]
+    given, right = _best_reading(readings, wanted, columns or [[each.reward for each in completions]])
     fair_share = max(counts.values(), default=1) / len(groups)
     # One answer can't be right for more than its share, so the rewards must read the completions in another way.
     is_misread = fmean(right) > (1 + fair_share) / 2
@@ -45,12 +48,12 @@ def count_answers(recipe: Recipe, groups: Sequence[DecodedGroup], references: Ma
     return Answers(len(groups), truncate(commonest, MAX_ANSWER_CHARACTERS), times / len(given), fair_share, labels)
 
 
-def _reader(references: Sequence[str], are_labels: bool) -> Callable[[str], str]:
-    """Return what finds a completion's answer: its last label or number, or else its whole text."""
+def _reader(references: Sequence[str], are_labels: bool, *, is_last: bool) -> Callable[[str], str]:
+    """Return what finds a completion's answer: its last or first label or number, or else its whole text."""
     if are_labels:
         choices = "|".join(map(re.escape, sorted(references, key=len, reverse=True)))
         has_letters = any(len(label) == 1 for label in references)  # The option A is not the word "a".
-        pattern = re.compile(rf"(?<!\w)(?:{choices})(?!\w)", 0 if has_letters else re.IGNORECASE)
+        pattern = re.compile(rf"(?<!{_LETTER})(?:{choices})(?!{_LETTER})", 0 if has_letters else re.IGNORECASE)
     elif references and all(len(_NUMBER.findall(each)) == 1 for each in references):
         pattern = _NUMBER
     else:
@@ -58,20 +61,41 @@ def _reader(references: Sequence[str], are_labels: bool) -> Callable[[str], str]
     spelled = {each.casefold(): each for each in references}
 
     def read(text: str) -> str:
-        found: list[str] = pattern.findall(text[-END_CHARACTERS:])
-        return spelled.get(found[-1].casefold(), found[-1]) if found else text
+        found: list[str] = (
+            pattern.findall(text[-END_CHARACTERS:])[::-1] if is_last else pattern.findall(text[:END_CHARACTERS])
+        )
+        return spelled.get(found[0].casefold(), found[0]) if found else text
 
     return read
 
 
-def _are_right(
-    recipe: Recipe, completions: Sequence[DecodedCompletion], wanted: Sequence[str], given: Sequence[str]
-) -> list[bool]:
-    """Judge by the reward function that best agrees with the references, so that a format reward doesn't count."""
-    matches = [each == other for each, other in zip(wanted, given, strict=True)]
-    columns = [[each.rewards.get(name) or 0.0 for each in completions] for name in recipe.reward.functions]
-    verdicts = []
-    for column in columns or [[each.reward for each in completions]]:
-        middle = (min(column) + max(column)) / 2 if len(set(column)) > 1 else 0.0
-        verdicts.append([value > (middle if columns else 0.5) for value in column])
-    return max(verdicts, key=lambda column: sum(each == other for each, other in zip(column, matches, strict=True)))
+def _best_reading(
+    readings: Sequence[list[str]], wanted: Sequence[str], columns: Sequence[Sequence[float]]
+) -> tuple[list[str], list[bool]]:
+    """Return the answers and which of them are right, by the reading and the reward function that agree best.
+
+    So a format reward doesn't judge, and "1/5" is not read as 5.
+    """
+    rewards_vary = any(len(set(column)) > 1 for column in columns)
+    candidates = []
+    for given in readings:
+        matches = [each == other for each, other in zip(wanted, given, strict=True)]
+        for right in _verdicts(columns, matches, is_readable=not set(wanted).isdisjoint(given)):
+            agreement = sum(each == other for each, other in zip(right, matches, strict=True))
+            is_confirmed = rewards_vary and len(set(right)) > 1
+            candidates.append(((agreement, is_confirmed, sum(matches)), given, right))
+    return max(candidates, key=lambda each: each[0])[1:]
+
+
+def _verdicts(columns: Sequence[Sequence[float]], matches: list[bool], *, is_readable: bool) -> Iterator[list[bool]]:
+    """Yield each way in which a reward function may say which completions are right."""
+    varying = [column for column in columns if len(set(column)) > 1]
+    for column in varying:
+        ordered = sorted(column)
+        yield [value > (ordered[0] + ordered[-1]) / 2 for value in column]
+        if (lowest_right := ordered[-sum(matches)]) > ordered[0]:  # Partial credit may lie above the middle.
+            yield [value >= lowest_right for value in column]
+    if not varying:
+        yield matches if is_readable else [all(column[0] > 0.5 for column in columns)] * len(matches)
+    elif len(varying) < len(columns) and (is_readable or not all(map(any, columns))):
+        yield [fmean(matches) > 0.5] * len(matches)

@@ -23,16 +23,24 @@ def deciding_value(recipe: Recipe, score: Score) -> float:
 def has_collapsed(recipe: Recipe, first: Score, best: Score, later: Sequence[Score]) -> bool:
     """Whether all `later` scores have clearly lost half of the gain from the run's `first` score to `best`.
 
-    A run without a clear gain must lose a quarter of its score instead, so that a dip in its first steps does not count.
+    A run without a clear gain must lose a quarter of its `_height` instead, so that a dip in its first steps does not count.
     """
     peak = deciding_value(recipe, best)
     column = recipe.eval.best_by or TOTAL
     gain = peak - deciding_value(recipe, first)
     is_clear = gain > CLEAR_ERRORS * difference(best, first, column).error
-    min_loss = LOST_SHARE * (gain if is_clear else max(gain, abs(peak) / 2))
+    min_loss = LOST_SHARE * (gain if is_clear else max(gain, _height(recipe, best, later) / 2))
     for score in later:
         loss = peak - deciding_value(recipe, score)
         error = difference(score, best, column).error
         if loss <= max(CLEAR_ERRORS * error, min_loss + MARGIN_ERRORS * error):
             return False
     return True
+
+
+def _height(recipe: Recipe, best: Score, later: Sequence[Score]) -> float:
+    """Return how far the best score lies above the worst prompt's, since a reward of 0 need not mean anything."""
+    name = recipe.eval.best_by
+    columns = filter(None, (score.details.columns.get(name or TOTAL) for score in (best, *later)))
+    values = (mean * sign_of(recipe, name) for column in columns for mean in column.means if mean is not None)
+    return abs(deciding_value(recipe, best) - min(values, default=0.0))

@@ -19,6 +19,9 @@ def scores_one_by_one(source: bytes, names: Sequence[str]) -> bool:
         return False
     functions = {node.name: node for node in module.body if isinstance(node, Function) and not node.decorator_list}
     rebound = {name for node in module.body if not isinstance(node, Function) for name in _assigned(node)}
+    helpers = (node for node in ast.walk(module) if isinstance(node, Function) and node.name not in names)
+    if any(map(_may_remember, helpers)):
+        return False
     return all(name in functions.keys() - rebound and _Flow(functions[name]).is_elementwise() for name in names)
 
 
@@ -39,6 +42,20 @@ def _mutated(tree: ast.AST) -> Iterator[str]:
                 yield ast.unparse(value).partition("[")[0]
 
 
+def _lasting(tree: ast.AST) -> set[str]:
+    """Return the containers that a loop or a function changes, and has not made itself."""
+    own = set(_assigned(tree))
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(value=ast.Name() | ast.Subscript() | ast.Call(func=ast.Attribute(attr="get"))):
+                own -= set(_assigned(node))
+    return set(_mutated(tree)) - own
+
+
+def _may_remember(helper: Function) -> bool:
+    return bool(_lasting(helper)) or any(isinstance(node, ast.Global | ast.Nonlocal) for node in ast.walk(helper))
+
+
 class _Flow:
     """Follows the lists that have one item for each completion, which are called batches here."""
 
@@ -56,7 +73,7 @@ class _Flow:
             if not all(self._follow(name) for name in names if name.id in new):
                 return False
         is_nested = any(inner in self._loops and inner is not loop for loop in self._loops for inner in ast.walk(loop))
-        return bool(self._loops) and not is_nested
+        return bool(self._loops) and not is_nested and all(map(str.isidentifier, self._batches))
 
     def _follow(self, batch: ast.AST) -> bool:
         """Return whether this use of a batch keeps its items apart, and note the batches that come of it."""
@@ -70,11 +87,12 @@ class _Flow:
                 return self._follow(parent)
             case ast.comprehension() if isinstance(loop := self._parents[parent], ast.ListComp):
                 self._loops.add(loop)
+                self._batches |= _lasting(loop)
                 return len(loop.generators) == 1 and not parent.ifs and self._follow(loop)
             case ast.For():
                 self._loops.add(parent)
                 own = set(_assigned(parent))
-                self._batches |= set(_mutated(parent)) - own
+                self._batches |= _lasting(parent)
                 others = (node for node in self._function.body if not isinstance(node, ast.For))
                 return not any(own.intersection(_assigned(node)) for node in others)
         return self._is_printed(batch)

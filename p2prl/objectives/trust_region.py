@@ -35,7 +35,7 @@ def cispo(
 
     `clip_low` None: no lower bound, as the authors ran it. Source: MiniMax-M1, arXiv 2506.13585.
     """
-    require_positive(clip_high=clip_high, clip_low=clip_low)
+    require_positive(clip_low=clip_low, **{"1 + clip_high": 1 + clip_high})  # TRL allows a highest ratio below 1.
     ratio = ratio_at(level, batch, logp.detach())
     weight = ratio.clamp(None if clip_low is None else 1 - clip_low, 1 + clip_high)
     loss = -token_mean(batch, weight * advantage_by(scale, batch)[:, None] * logp)

@@ -53,7 +53,7 @@ from p2prl.operations.stages import defaults_comment
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
 from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine, prefer_adapter
-from p2prl.operations.trl_config import Translation, names_weights, translate, weights_by_function
+from p2prl.operations.trl_config import Translation, names_functions, names_weights, translate, weights_by_function
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
 from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
@@ -216,7 +216,7 @@ def _translate(request: RecipeRequest, last_version: int = 0) -> Translation:
     return translate(request.trl_config, last_version, request.settings.get("objective.name"), revision)
 
 
-def _given_weights(request: RecipeRequest, weights: dict[str, float]) -> dict[str, float]:
+def _given_weights(request: RecipeRequest, weights: dict[str, float], reporter: Reporter) -> dict[str, float]:
     """Return the reward functions' weights as the settings or TRL's config change them."""
     given = request.settings.get("reward.weights")
     if isinstance(given, list) and len(given) == len(weights) and all(type(each) in (int, float) for each in given):
@@ -224,6 +224,16 @@ def _given_weights(request: RecipeRequest, weights: dict[str, float]) -> dict[st
     is_open = given is None and not request.reward_weights and "reward.weights" not in _translate(request).settings
     if is_open and weights and names_weights(request.trl_config):
         return weights_by_function(request.trl_config, [*weights])
+    if (
+        is_open
+        and weights
+        and names_functions(request.trl_config)
+        and request.settings.get("revision") not in (1, 2, 3)
+    ):
+        try:
+            return {name: weights[name] for name in weights_by_function(request.trl_config, [*weights])}
+        except ConfigError as error:  # Earlier releases accepted such a config.
+            reporter.warn(f"All reward functions are used. {error}")
     return weights
 
 
@@ -240,7 +250,9 @@ def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter:
     translation = _translate(request, recipe.learner.last_version)
     settings = _trl_settings(request, translation)
     weights = dict(zip(recipe.reward.functions, recipe.reward.all_weights, strict=True))
-    if (given := _given_weights(request, weights)) != weights:  # The functions are those of the recipe that was copied.
+    if (
+        given := _given_weights(request, weights, reporter)
+    ) != weights:  # The functions are those of the recipe that was copied.
         settings = {**settings, "reward.functions": [*given], "reward.weights": [*given.values()]}
     early = _translate(request).settings
     set_values(document, {key: value for key, value in settings.items() if key not in early})
@@ -391,7 +403,7 @@ def _task(
     if request.has_code:
         reward, tools = read_code(request, request.name, reporter)
         if reward is not None:
-            reward.weights = _given_weights(request, reward.weights)
+            reward.weights = _given_weights(request, reward.weights, Reporter())  # The later call warns.
     source = recall(home, origin.environment.name) if is_data else None
     kept = source.chosen_params(origin.environment) if source and not request.has_code else {}
     if names := sorted(kept.keys() - request.params.keys()):

@@ -9,7 +9,7 @@ from p2prl.errors import ConfigError
 from p2prl.operations.new_recipe import NewRecipe, RecipeRequest, check_free, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.trial import PROPOSED_KEYS
-from p2prl.operations.trl_config import names_weights, translate
+from p2prl.operations.trl_config import names_functions, names_weights, translate
 from p2prl.recipe import REVISION, Recipe
 from p2prl.runtime.paths import Home
 
@@ -53,6 +53,8 @@ def _mistranslated(request: RecipeRequest, kept: Recipe, current: Recipe | None)
     found = []
     if names_weights(config) and (current is None or current.reward.all_weights != kept.reward.all_weights):
         found.append("the order of the reward weights")
+    elif names_functions(config) and current and current.reward.functions != kept.reward.functions:
+        found.append("the choice of reward functions")
     if "objective.name" in translate(config, objective=request.settings.get("objective.name")).settings and current:
         loss = kept.objective
         high = 0.28 if loss.name == "cispo" else loss.clip

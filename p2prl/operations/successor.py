@@ -127,6 +127,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     saved_steps = versions.progress(step) - step if keeps_count else 0
     if not request.removal:  # a finished run may need a new owner too
         _check_schedule(draft, step, saved_steps)
+    _warn_if_rate_returns(versions, draft, reporter)
     for peer in stopped_learners(versions):
         reporter.warn(
             f"The other learners have stopped {friendly_name(peer)}, so it is not a learner of the successor."
@@ -468,6 +469,16 @@ def _num_recoveries(versions: StoredVersions, draft: Recipe) -> int:
         return 0
     stated = (Recoveries.of(each.metrics, each.version.step).count for each in versions.chain)
     return max([parent.parent.recoveries, *(stated if parent.undoes_collapses else ())])
+
+
+def _warn_if_rate_returns(versions: StoredVersions, draft: Recipe, reporter: Reporter) -> None:
+    count = _num_recoveries(versions, versions.recipe)
+    halved = versions.recipe.learner.learning_rate * Recoveries(count=count).rate_share
+    if count and not _num_recoveries(versions, draft) and draft.learner.learning_rate > halved:
+        reporter.warn(
+            f"This run has collapsed before, which lowered its learning rate to {halved:g}. The new recipe raises it to "
+            f"{draft.learner.learning_rate:g}, so it may collapse again."
+        )
 
 
 def _write_back(path: Path, text: str, reporter: Reporter) -> None:

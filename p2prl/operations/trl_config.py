@@ -175,6 +175,7 @@ def translate(
 
     if revision >= 4 and names_weights(config):  # `weights_by_function` applies them.
         del settings["reward.weights"]
+    if revision >= 4 and names_functions(config):
         used.add("reward_funcs")
     for names, key, value in _objective(config, given, objective) if revision >= 4 else _loss_of_0_7(given, objective):
         put(names, value, f"objective.{key}")
@@ -241,6 +242,10 @@ def _loss_of_0_7(given: _Inputs, chosen: object) -> list[tuple[str, str, object]
     return found
 
 
+def names_functions(config: Mapping[str, Any]) -> bool:
+    return isinstance(config.get("reward_funcs"), list | tuple) and bool(config["reward_funcs"])
+
+
 def names_weights(config: Mapping[str, Any]) -> bool:
     """Whether the config says which function each of its reward weights belongs to."""
     return all(isinstance(config.get(key), list | tuple) and config[key] for key in ("reward_funcs", "reward_weights"))
@@ -253,7 +258,7 @@ def weights_by_function(config: Mapping[str, Any], functions: Sequence[str]) -> 
     """
     names = [str(name) for name in config["reward_funcs"]]
     try:
-        weights = dict(zip(names, map(float, config["reward_weights"]), strict=True))
+        weights = dict(zip(names, map(float, config.get("reward_weights") or [1] * len(names)), strict=True))
     except (TypeError, ValueError):
         raise ConfigError("TRL's config needs one number in reward_weights for each of its reward_funcs") from None
     are_equal = len(set(weights.values())) == 1

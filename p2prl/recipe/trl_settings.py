@@ -17,7 +17,9 @@ class Counterpart(NamedTuple):
 
 COUNTERPARTS = (
     Counterpart(
-        "model_name_or_path dataset_name reward_funcs", "", "Give the model, the data and the rewards as arguments."
+        "model_name_or_path dataset_name reward_funcs",
+        "",
+        "Give the model, the data and the rewards as arguments. A config's `reward_funcs` chooses among those.",
     ),
     Counterpart(
         "learning_rate",

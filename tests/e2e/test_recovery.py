@@ -9,6 +9,7 @@ from p2prl.core.runs import find_run
 from p2prl.node.stored_versions import versions_of
 from p2prl.runtime.paths import Home
 from p2prl.step_records import RESTORED_STEP, Recoveries
+from tests.e2e import test_generate
 from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_own_task import p2prl
 from tests.e2e.test_releases import address
@@ -68,5 +69,9 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
     assert metrics["lr"] == pytest.approx(math.prod(metrics[name] for name in FACTORS) / 2)
     assert Recoveries.of(metrics, last).last_step == recovery.version.step
 
+    lower = f"learner.learning_rate={0.9 * stored.recipe.learner.learning_rate}"
+    assert (
+        "collapsed before" in test_generate.p2prl(owner.home, "recipe", "continue", "--set", lower, "--dry-run").stderr
+    )
     p2prl(owner.home, "recipe", "continue", "--set", "eval.every=8", "--trust-code")
     assert find_run(Home.locate(owner.home), "")[0].parent.recoveries == 1

@@ -4,6 +4,7 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.evaluation.collapse import has_collapsed
+from p2prl.evaluation.details import TOTAL, Column, Details
 from p2prl.evaluation.results import Score
 from p2prl.step_records import Recoveries
 
@@ -25,6 +26,17 @@ def test_a_collapse_has_clearly_lost_half_of_the_gain_each_time(first, best, lat
     assert (
         has_collapsed(recipe, Score(first, error), Score(best, error), [Score(each, error) for each in later]) == wanted
     )
+
+
+@pytest.mark.parametrize("offset", [0, -0.6, 100])
+def test_a_collapse_without_a_gain_does_not_depend_on_the_offset_of_rewards(offset):
+    def score(num_right):
+        means = tuple(offset + (prompt < num_right) for prompt in range(1000))
+        return Score(offset + num_right / 1000, 0.015, details=Details({TOTAL: Column(means, 0.015, 0.0)}))
+
+    recipe, _ = recipes.find("addition")
+    assert has_collapsed(recipe, score(600), score(600), [score(300)])
+    assert not has_collapsed(recipe, score(600), score(600), [score(520)])
 
 
 def test_a_new_best_allows_further_recoveries_but_restores_no_rate():

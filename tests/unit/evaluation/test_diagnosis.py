@@ -124,6 +124,28 @@ def test_answers_are_read_from_completions_that_all_differ(references, policy, c
     assert [(each.code, each.first_step, named in each.message) for each in findings] == [(code, 20, True)] * bool(code)
 
 
+@pytest.mark.parametrize(
+    ("labels", "form"), [("12345", "{}/5"), ("12345", "From 1 to 5, it is {}"), ("好中差劣优", "这条评论是{}评")]
+)
+@pytest.mark.parametrize(
+    "reward", [lambda miss: float(not miss), lambda miss: 1 - miss / 4, lambda miss: -miss, lambda miss: 0.3]
+)
+def test_label_scores_do_not_depend_on_the_form_of_answers_and_rewards(labels, form, reward):
+    def group(index):
+        given = (0, 1, 3, 3, 0)[index % 5]
+        answer = completion(form.format(labels[given]), right=reward(abs(given - index % 5)), tidy=1.0)
+        return DecodedGroup(index, str(index), (answer,))
+
+    answers = count_answers(CODED, [*map(group, range(30))], dict(enumerate(labels * 6)))
+    assert [each.right for each in answers.labels] == [1, 1, 0, 1, 0] and answers.share == 0.4
+
+
+def test_a_completion_without_a_penalty_can_be_solved():
+    values = [{"right": 1, "long": 0}, {"right": 1, "long": -0.5}, {"right": 0, "long": 0}]
+    assert symptoms.are_solved([(sum(each.values()), each) for each in values]) == [True, False, False]
+    assert symptoms.are_solved([(1, {"right": 0, "tidy": 1})]) == [False]
+
+
 @pytest.mark.parametrize("period", [1, 12, 150])
 def test_a_loop_is_found_after_any_beginning(period):
     assert symptoms.is_loop([*range(2000), *[*range(period)] * 16])

@@ -175,6 +175,11 @@ def test_a_script_keeps_its_mistranslated_swarm_and_is_told(tmp_path):
     again = replace(request, path=tmp_path / "again.toml", replaces=tmp_path / "old.toml")
     assert script_recipe(home, again, told).recipe.swarm_id == old.swarm_id
     assert "reward weights" in told.said[-1] and "clip" in told.said[-1]
+    for name, wanted in (("format", ("format_reward",)), ("other", old.reward.functions)):
+        told = listening()
+        named = replace(request, path=tmp_path / f"{name}.toml", trl_config={"reward_funcs": [name]})
+        assert new_recipe(home, named, told).recipe.reward.functions == wanted
+        assert sum("unclear" in line for line in told.said) == (name == "other")
 
 
 @pytest.mark.parametrize(
