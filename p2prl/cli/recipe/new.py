@@ -22,8 +22,26 @@ from p2prl.operations.trial import NUM_TASKS, TrialRequest, try_recipe
 from p2prl.operations.trl_config import read_config
 from p2prl.recipe import Recipe
 
+OPTION_GROUPS = {
+    "Model": "--model --base-model --chat-template --template-option",
+    "Prompts": "--data --test --system --shots --param",
+    "Rewards": "--reward --reward-files --reward-weights --reward-model --trust-code",
+    "Tools and agents": "--tools --environment-factory --agent",
+    "Training": "--from --trl-config --epochs --cards --set --try",
+}
 
-@click.command()
+
+class _WithGroups(click.Command):
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = {each.opts[0]: row for each in self.get_params(ctx) if (row := each.get_help_record(ctx))}
+        for title, names in OPTION_GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([rows.pop(name) for name in names.split()])
+        with formatter.section("Other options"):
+            formatter.write_dl([*rows.values()])
+
+
+@click.command(cls=_WithGroups)
 @click.argument("name", required=False)
 @click.option(
     "--from",
