@@ -6,7 +6,6 @@ needed within seconds or never, so they stay in memory where there is room.
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -14,12 +13,11 @@ import msgspec
 from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import P2prlError
+from p2prl.learner.trainer_client import TrainerClient
 from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO, CHECKPOINT_VERSIONS, checkpoint_interval_s
 from p2prl.records import Version
 from p2prl.trainer import protocol
 from p2prl.versions.store import Versions
-
-Request = Callable[[Callable[[int], protocol.Checkpoint]], Awaitable[protocol.Checkpointed]]
 
 
 class Checkpoints:
@@ -45,7 +43,7 @@ class Checkpoints:
         """Ask for a checkpoint after the next step, for the standby."""
         self._is_requested = True
 
-    async def after_step(self, version: Version, request: Request, *, is_last: bool) -> None:
+    async def after_step(self, version: Version, trainer: TrainerClient, *, is_last: bool) -> None:
         """Begin a checkpoint of the trainer's `version`, if one is due."""
         learner = self._context.recipe.learner
         self._num_unsaved += 1
@@ -55,11 +53,11 @@ class Checkpoints:
             interval_s = checkpoint_interval_s(self._versions.max_bytes)
             is_regular = self.is_owed and self._context.now() - self._saved_at >= interval_s
         if is_regular or is_last:
-            await self.begin(request)
+            await self.begin(trainer)
         elif self._is_requested and not self.is_saving:
-            await self.begin(request, is_for_standby=True)
+            await self.begin(trainer, is_for_standby=True)
 
-    async def begin(self, request: Request, *, is_for_standby: bool = False) -> None:
+    async def begin(self, trainer: TrainerClient, *, is_for_standby: bool = False) -> None:
         """Send the request, before any other that follows this call."""
         await self.finish()
         self._is_requested = False
@@ -69,7 +67,7 @@ class Checkpoints:
         if in_memory is None:
             self._saved_at = self._context.now()
             self._num_unsaved = 0
-        self._task = asyncio.create_task(self._save(request, in_memory), name="checkpoint")
+        self._task = asyncio.create_task(self._save(trainer, in_memory), name="checkpoint")
         await asyncio.sleep(0)
 
     async def finish(self) -> None:
@@ -80,9 +78,11 @@ class Checkpoints:
         """Note that the trainer no longer has the optimiser state of this node's steps."""
         self._num_unsaved = 0
 
-    async def _save(self, request: Request, in_memory: Path | None) -> None:
+    async def _save(self, trainer: TrainerClient, in_memory: Path | None) -> None:
         try:
-            self.newest = (await request(lambda number: protocol.Checkpoint(number, str(in_memory or "")))).file
+            reply = await trainer.request(lambda number: protocol.Checkpoint(number, str(in_memory or "")))
+            assert isinstance(reply, protocol.Checkpointed)
+            self.newest = reply.file
         except P2prlError as error:
             self._context.log.error("no checkpoint", why=str(error)[:300])  # but the versions are published
         finally:

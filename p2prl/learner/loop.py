@@ -12,7 +12,6 @@ Its worker is blamed only if the trainer failed on its data, and not for lack of
 import asyncio
 import contextlib
 import math
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -25,7 +24,6 @@ from p2prl.allocation.controller import Controller
 from p2prl.allocation.screening import Selection
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
-from p2prl.core.ports import ChildPort
 from p2prl.errors import LearnerError, OutOfMemory, P2prlError
 from p2prl.evaluation.recovery import CollapseRecovery, Restoration
 from p2prl.groups import rewards
@@ -39,7 +37,7 @@ from p2prl.learner.audits import DelegatedAudits
 from p2prl.learner.batch import SHORT_NOTICE, BatchBuilder
 from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
-from p2prl.learner.committee.shared_step import SharedSteps
+from p2prl.learner.committee.shared_step import Outcome, SharedSteps
 from p2prl.learner.engine_check import EngineCheck
 from p2prl.learner.handover import Handover
 from p2prl.learner.load import LeaderLoad
@@ -50,12 +48,10 @@ from p2prl.learner.staleness import split_staleness
 from p2prl.learner.standby import Standby
 from p2prl.learner.step_metrics import reward_metrics, rollout_metrics
 from p2prl.learner.suspects import Suspects
-from p2prl.learning_signal import EqualRewards
-from p2prl.models.lora_rule import targets_warning
+from p2prl.learner.trainer_client import TrainerClient
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
-from p2prl.runtime.children import ChildDied
 from p2prl.runtime.text import quote
 from p2prl.runtime.waiting import wait_for
 from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase, StepInput, StepReport
@@ -64,7 +60,6 @@ from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
-STEP_TIMEOUT_S = 900.0
 PROGRESS_S = 60.0  # between two lines of progress in the log
 POLL_S = 0.1
 SKIPPED_NOTICE = "steps_skipped"
@@ -86,7 +81,7 @@ class LearnerLoop:
         committee: Committee,
         member: CommitteeMember,
         standby: Standby,
-        learner: ChildPort,
+        trainer: TrainerClient,
         threads: int,
         gpu_lock: GpuLock,
         load: LeaderLoad,
@@ -101,17 +96,11 @@ class LearnerLoop:
         self._leadership = leadership
         self._groups = groups
         self._verdicts = verdicts
-        self._trainer = learner  # the trainer process
-        self._threads = threads
+        self._trainer = trainer
         self._committee = committee
         self._member = member
         self._standby = standby
         self._gpu_lock = gpu_lock
-        gpu_lock.end_turn = self._end_turn
-        self._is_on_gpu = False  # whether the trainer has started, and computes on a GPU
-        self._loaded_id: bytes | None = None  # the manifest whose weights the trainer has, or has made a step from
-        self._was_killed = False  # by the system
-        self._equal_rewards = EqualRewards()  # The trainer declares this when it starts.
         self._suspects = Suspects()
         self._last_failure: type[Failure] = P2prlError
         self._oversized = OversizedGroups(context, groups.prompts, verdicts, leadership.knows_larger_card)
@@ -134,7 +123,7 @@ class LearnerLoop:
         )
         self._checkpoints = standby.checkpoints
         self.handover = Handover(
-            context, peers, versions, leadership, lambda: self._loaded_id if learner.alive else None
+            context, peers, versions, leadership, lambda: trainer.loaded_id if trainer.alive else None
         )
         self.last: dict[str, float] = {}  # metrics of our last published step
 
@@ -161,7 +150,7 @@ class LearnerLoop:
         leadership.stand(False)  # not a candidate in elections for now
         self._versions.settle()  # saves the newest versions again, in case of an earlier crash
         leadership.stand(leadership.leads and self._trainer.alive)  # one failed step does not end a term
-        self._loaded_id = None  # after a failure the state of the learner is unknown
+        self._trainer.forget_weights()  # after a failure the state of the learner is unknown
         self._interrupt()
         while context.pause.current is None or leadership.leads:
             if context.pause.reason or not leadership.leads:
@@ -181,11 +170,10 @@ class LearnerLoop:
                 if self._trainer.alive and not leadership.leads:
                     await self._checkpoints.finish()
                     await self._trainer.stop()
-                    self._loaded_id = None
                 await asyncio.sleep(POLL_S * 5)
                 continue
             await self._prepare_trainer()
-            if (loaded_id := self._loaded_id) is None or loaded_id != self._versions.head_id:
+            if (loaded_id := self._trainer.loaded_id) is None or loaded_id != self._versions.head_id:
                 if helps and loaded_id is not None:
                     self._member.report_late(loaded_id)
                 continue  # the head moved while the trainer was loading it
@@ -198,7 +186,7 @@ class LearnerLoop:
                     await self._step_when_full()
                 except OutOfMemory as error:
                     self._oversized.memory_ran_out()
-                    self._loaded_id = None  # The step may have failed while its weights were written.
+                    self._trainer.forget_weights()  # The step may have failed while its weights were written.
                     self._count_failure(error)
             elif not (helps and await self._member.help(loaded_id, self._versions.head, self._compute)):
                 if loaded_id == self._versions.head_id:
@@ -212,7 +200,7 @@ class LearnerLoop:
 
     async def _hand_over(self) -> None:
         await self._publisher.finish()
-        if self.handover.is_due and self._loaded_id == self._versions.head_id:
+        if self.handover.is_due and self._trainer.holds_head:
             await self.handover.complete()
             self._interrupt()
 
@@ -220,68 +208,25 @@ class LearnerLoop:
         await self._publisher.finish()
         await self._prepare_trainer()  # takes back a step that was discarded
         if self._checkpoints.is_owed:
-            await self._checkpoints.begin(self._request)
+            await self._checkpoints.begin(self._trainer)
 
     async def _prepare_trainer(self) -> None:
         """Start the trainer process if none is running, and make it load the head's weights."""
-        context = self._context
         versions = self._versions
         if not self._trainer.alive:
-            self._loaded_id = None
-            self._is_on_gpu = False
             self._checkpoints.optimiser_lost()
-            if warning := targets_warning(context.recipe.learner):
-                context.log.warning(warning)
-            await asyncio.to_thread(versions.files.sweep, os.getpid())  # temporary files of the previous process
-            ready: protocol.Ready = await self._trainer.start(
-                protocol.Setup(
-                    recipe_json=context.recipe.model_dump_json(by_alias=True),
-                    models_cache=str(context.home.models),
-                    states=str(context.home.states),
-                    blobs=str(context.home.blobs),
-                    checkpoints=str(context.home.checkpoints),
-                    threads=self._threads,
-                    was_killed=self._was_killed,
-                    shares_gpu=self._gpu_lock.shared,
-                    pass_tokens=context.config.learner.pass_tokens,
-                    num_ranks=0 if context.config.learner.gpus == "all" else 1,
-                    keep_checkpoints=context.config.storage.keep_checkpoints,
-                ),
-                timeout_s=STEP_TIMEOUT_S,  # a large model, a slow disk, a busy machine
-            )
-            self._was_killed = False
-            self._is_on_gpu = ready.device == "cuda"
-            self._equal_rewards = ready.equal_rewards
-            self._log_notes(ready.notes)
-        if self._loaded_id != versions.head_id:
+            await self._trainer.start()
+        if not self._trainer.holds_head:
             await self._publisher.finish()
             await versions.wait_for_weights()
-            head_id = versions.head_id
-            head = versions.head
-            path = str(versions.state_path(head))
-            if versions.tree.link(head_id).learner != context.me:
+            if versions.tree.link(versions.head_id).learner != self._context.me:
                 self._checkpoints.optimiser_lost()
-            recovery_step = versions.recoveries_so_far.last_step
-            with versions.reading(head):
-                followed = await self._request(lambda number: protocol.Follow(number, path, head, recovery_step))
-            self._log_notes(followed.notes)
-            self._loaded_id = head_id
+            await self._trainer.load_head()
         self._leadership.stand(True)
-
-    async def _request(self, make):
-        try:
-            return await self._trainer.request(make, timeout_s=STEP_TIMEOUT_S)
-        except ChildDied as error:
-            self._was_killed = error.killed
-            raise
-
-    async def _end_turn(self, keeps_base: bool) -> None:
-        if self._is_on_gpu and self._trainer.alive:
-            await self._request(lambda number: protocol.EndTurn(number, keeps_base))
 
     async def _step_when_full(self) -> None:
         choice = await self._batches.choose()
-        selection = self._batches.screen(choice.batch, self.audit_queue.is_due, self._equal_rewards)
+        selection = self._batches.screen(choice.batch, self.audit_queue.is_due, self._trainer.equal_rewards)
         chosen = self._audits.in_step = selection.batch
         rows = (await self._batches.waiting()).rows if chosen and self._suspects.is_searching else []
         waiting = [row.id for row in rows if row.id not in choice.dropped]
@@ -292,7 +237,7 @@ class LearnerLoop:
         # Groups that screening displaced are audited too: they earn their workers batch slots, and count in the mean
         # reward.
         batch = await self._batches.load((*ids, *selection.displaced.values()))
-        if self._loaded_id != self._versions.head_id:
+        if not self._trainer.holds_head:
             return  # the head moved meanwhile
         self._groups.drop(choice.dropped, "too_old")
         if batch:
@@ -312,13 +257,13 @@ class LearnerLoop:
             await wait_for(self._groups.ready.wait(), min(max(choice.wait_s, MIN_S), POLL_S))
 
     async def _without_oversized(self, batch: dict[Hash, Group]) -> dict[Hash, Group]:
-        if self._loaded_id != self._versions.head_id:
+        if not self._trainer.holds_head:
             return {}  # The head moved during the wait for the GPU.
         parent = self._batches.parent
 
         async def attempt(groups: dict[Hash, Group]) -> protocol.Reply:
             unit = msgspec.structs.replace(self._unit_of(groups), parent=parent)
-            return await self._request(lambda number: protocol.Add(number, unit, is_first=True))
+            return await self._trainer.request(lambda number: protocol.Add(number, unit, is_first=True))
 
         with self._suspecting(tuple(batch)):
             return await self._oversized.sift(batch, attempt)
@@ -341,7 +286,7 @@ class LearnerLoop:
 
     async def _audit(self, batch: dict[Hash, Group], seed: Hash) -> dict[Hash, Group]:
         """Audit some groups of a batch; return those to train on. None are added: new keys could keep us auditing."""
-        if self._loaded_id != self._versions.head_id:
+        if not self._trainer.holds_head:
             return {}  # the head moved during an audit, or the wait for the GPU
         batch, due = self.audit_queue.plan(batch, seed)
         if not due:
@@ -356,10 +301,10 @@ class LearnerLoop:
         self._on_untrainable(reply, audit.group_ids)
         return {}
 
-    async def _score(self, audit: StepInput):
+    async def _score(self, audit: StepInput) -> protocol.Reply:
         states = self.audit_queue.states(audit)
         with self._versions.reading(*(state.version for state in states)):
-            return await self._request(lambda number: protocol.Audit(number, audit, states))
+            return await self._trainer.request(lambda number: protocol.Audit(number, audit, states))
 
     async def _step(self, passed: dict[Hash, Group], selection: Selection, restoration: Restoration | None) -> None:
         """Train on the selected groups that passed the audits, and begin to publish the result."""
@@ -405,15 +350,14 @@ class LearnerLoop:
                     self._on_untrainable(reply, step.group_ids)
                 return
             sample = [unscreened[group_id] for group_id in step.group_ids]
-            self._log_notes(reply.notes)
             report: StepReport = reply.report
             if receipts:  # the learner only merged them
                 report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
             report.metrics.update(reward_metrics(sample, scale, was_selected=bool(selection.displaced)))
             await self._publisher.finish()  # of the parent
-            follows_head = self._loaded_id == versions.head_id and step.parent == versions.head
+            follows_head = self._trainer.holds_head and step.parent == versions.head
             if not follows_head or not leadership.leads or report.version.term != leadership.term:
-                self._loaded_id = None  # another head won meanwhile: the groups wait for the next step
+                self._trainer.forget_weights()  # another head won meanwhile: the groups wait for the next step
                 return
             report.metrics.update(self._recovery.metrics(restoration))
             made = self._account(report, step, receipts, selection, sample)
@@ -437,16 +381,15 @@ class LearnerLoop:
         self._committee.suspicion.assess(step, made.receipts, report.log_ratios)
         self._check_engines(step, report)
         self._batches.record_step(len(step.groups))
-        await self._checkpoints.after_step(report.version, self._request, is_last=self._batches.is_finished)
+        await self._checkpoints.after_step(report.version, self._trainer, is_last=self._batches.is_finished)
 
     def _on_publication_end(self, made: MadeStep, is_published: bool) -> None:
         if not is_published:
-            self._loaded_id = None
+            self._trainer.forget_weights()
             return
         self.last = made.report.metrics
         self._record_outcome(was_skipped=bool(made.report.metrics.get("skipped")))
-        if self._loaded_id is not None:  # else the trainer has ended meanwhile
-            self._loaded_id = self._versions.head_id
+        self._trainer.on_step_published()
         self._committee.record_version(made.receipts, made.report.wall_s)
         self._log_progress()
 
@@ -486,12 +429,10 @@ class LearnerLoop:
             "nodes with that engine should run `p2prl recipe check`, or set rollout.engine to another one",
         )
 
-    async def _train(self, step: StepInput, snapshot: Path, restored: DeltaBase | None):
+    async def _train(self, step: StepInput, snapshot: Path, restored: DeltaBase | None) -> Outcome:
         """Return the step as made, its partial gradients' receipts, and the trainer's reply: None for a lost round."""
         if self._shared is not None:
-            return await self._shared.make(
-                step, self._equal_rewards, self._request, self._check, partial(self._apply, snapshot, restored)
-            )
+            return await self._shared.make(step, self._trainer, self._check, partial(self._apply, snapshot, restored))
         return step, (), await self._apply(snapshot, restored, step, is_summed=False)
 
     async def _apply(
@@ -506,7 +447,7 @@ class LearnerLoop:
             recovery_step=self._versions.recoveries_so_far.last_step,
             restored=restored,
         )
-        reply = await self._request(train)
+        reply = await self._trainer.request(train)
         if isinstance(reply, protocol.Trained):
             self._standby.release_copy()
         return reply
@@ -524,11 +465,11 @@ class LearnerLoop:
     async def _compare(self, unit: StepInput) -> protocol.Reply:
         before = self._batches.state_before()
         with self._versions.reading(*([before.version] if before else [])):
-            return await self._request(lambda number: protocol.Check(number, unit, unit.parts[0].path, before))
+            return await self._trainer.request(lambda number: protocol.Check(number, unit, unit.parts[0].path, before))
 
     async def _compute(self, unit: StepInput, path: Path) -> bool:
         """Write the partial gradient of a work unit; return False when its groups can't be trained on."""
-        reply = await self._request(lambda number: protocol.Compute(number, unit, str(path)))
+        reply = await self._trainer.request(lambda number: protocol.Compute(number, unit, str(path)))
         if isinstance(reply, protocol.UntrainableBatch) and self._leadership.leads:
             self._on_untrainable(reply, unit.group_ids)
         return isinstance(reply, protocol.Computed)
@@ -628,8 +569,3 @@ class LearnerLoop:
         elif context.now() >= self._progress_due_at:
             self._progress_due_at = context.now() + PROGRESS_S
             context.log.info("trained a new version", step=self._versions.head.step)
-
-    def _log_notes(self, notes: tuple[protocol.Note, ...]) -> None:
-        log = self._context.log
-        for note in notes:
-            (log.warning if note.is_warning else log.info)("learner", note=note.text)

@@ -35,6 +35,7 @@ from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
+from p2prl.learner.trainer_client import TrainerClient
 from p2prl.node.branch_notices import BranchNotices
 from p2prl.node.contribution import Contribution
 from p2prl.node.losses import Losses
@@ -239,7 +240,7 @@ class Loops:
             committee,
             member,
             standby,
-            process,
+            TrainerClient(context, versions, process, self._threads, self._gpu_lock),
             self._threads,
             self._gpu_lock,
             LeaderLoad(context, groups, lambda: self._ports.environment.cpu_s / self._threads),

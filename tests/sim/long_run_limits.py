@@ -84,7 +84,7 @@ UNCHANGED = {
     "They end a wait for something that hangs, however long the run is.": (
         "groups.episodes.host.MAX_TURN_S",
         "groups.episodes.remote.MAX_ROUND_S",
-        "learner.loop.STEP_TIMEOUT_S",
+        "learner.trainer_client.STEP_TIMEOUT_S",
         "learner.standby.COPY_S",
         "node.contribution.FIRST_VERSION_S",
         "node.hub_download.CONVERT_S",

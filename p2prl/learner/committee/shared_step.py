@@ -35,6 +35,7 @@ from p2prl.learner.committee.leader import (
     unit_of,
 )
 from p2prl.learner.committee.round import Round, Unit
+from p2prl.learner.trainer_client import TrainerClient
 from p2prl.learning_signal import EqualRewards
 from p2prl.peers.store import Peers
 from p2prl.planning.machine import usual_gradient_bytes
@@ -54,7 +55,6 @@ MAX_NORM_RATIO = 4.0  # A gradient is recomputed if it is this many times as lar
 NORM_HISTORY = 32
 LOAD_TIME_HISTORY = 64  # A member's latency in loading a version is measured for this many recent versions.
 FORWARD_SHARE = 1 / 3  # A group without a gradient needs only the forward pass, which is this share of the work.
-Request = Callable[[Callable[[int], protocol.Request]], Awaitable[protocol.Reply]]
 # This makes the optimiser step. Its flag is `Train.is_summed`.
 Apply = Callable[[StepInput, bool], Awaitable[protocol.Reply]]
 Outcome = tuple[StepInput, tuple[PartReceipt, ...], protocol.Reply | None]
@@ -122,15 +122,14 @@ class SharedSteps:
         for method, handler in ((WORK_UNIT, self._on_work_request), (PARTIAL, self._on_partial), (BUSY, self._on_busy)):
             context.transport.serve(method, handler)
 
-    async def make(
-        self, step: StepInput, equal_rewards: EqualRewards, request: Request, check: Check, apply: Apply
-    ) -> Outcome:
+    async def make(self, step: StepInput, trainer: TrainerClient, check: Check, apply: Apply) -> Outcome:
         """Return the step as made, its receipts, and the trainer's last reply: None if the step is no longer wanted."""
         now = self._context.now
         began_at = now()
         waited_s = began_at - self._made_at.get(step.parent, began_at)
         sizes = {
-            name: work_of(group, step, equal_rewards) for name, group in zip(step.group_ids, step.groups, strict=True)
+            name: work_of(group, step, trainer.equal_rewards)
+            for name, group in zip(step.group_ids, step.groups, strict=True)
         }
         self._committee.begin_step()
         plan = self._plan(sizes, waited_s)
@@ -140,7 +139,7 @@ class SharedSteps:
             gathering = _Gathering(
                 step, Round(self._context.me, plan, sizes, self._timings, began_at), set(plan.sampled)
             )
-            if failure := await self._gather(gathering, request, check):
+            if failure := await self._gather(gathering, trainer, check):
                 return failure
             step = unit_of(step, [group for unit in gathering.added for group in unit])
             receipts = tuple(gathering.added.values())
@@ -199,7 +198,7 @@ class SharedSteps:
             if contact.asked_at >= since and peer in infos and self._committee.may_work(peer)
         }
 
-    async def _gather(self, gathering: _Gathering, request: Request, check: Check) -> Outcome | None:
+    async def _gather(self, gathering: _Gathering, trainer: TrainerClient, check: Check) -> Outcome | None:
         """Sum the gradients of all groups in the trainer. Return an outcome only if the step can't be made."""
         step = gathering.step
         self._open = gathering
@@ -211,11 +210,11 @@ class SharedSteps:
                 self._drop_silent(gathering.round)
                 if gathering.arrived:
                     peer, unit, path = gathering.arrived.popleft()
-                    await self._add_arrival(gathering, peer, unit, path, request, check)
+                    await self._add_arrival(gathering, peer, unit, path, trainer, check)
                     # The file is usually deleted before it has reached the disk.
                     await asyncio.to_thread(path.unlink, missing_ok=True)
                 elif unit := gathering.round.assign(self._context.me, self._context.now()):
-                    reply = await self._add_own(gathering, unit, request)
+                    reply = await self._add_own(gathering, unit, trainer)
                     if not isinstance(reply, protocol.Added):
                         return unit_of(step, unit), (), reply
                 else:
@@ -233,9 +232,11 @@ class SharedSteps:
             if peer in current.units and contact.heard_at < deadline:
                 current.drop(peer)
 
-    async def _add_own(self, gathering: _Gathering, unit: GroupIds, request: Request) -> protocol.Reply:
+    async def _add_own(self, gathering: _Gathering, unit: GroupIds, trainer: TrainerClient) -> protocol.Reply:
         context = self._context
-        reply = await request(lambda number: protocol.Add(number, unit_of(gathering.step, unit), not gathering.added))
+        reply = await trainer.request(
+            lambda number: protocol.Add(number, unit_of(gathering.step, unit), not gathering.added)
+        )
         if isinstance(reply, protocol.Added):
             gathering.round.record_offer(context.me, context.now())
             gathering.round.record_arrival(context.me, context.now())
@@ -244,7 +245,7 @@ class SharedSteps:
         return reply
 
     async def _add_arrival(
-        self, gathering: _Gathering, peer: str, group_ids: GroupIds, path: Path, request: Request, check: Check
+        self, gathering: _Gathering, peer: str, group_ids: GroupIds, path: Path, trainer: TrainerClient, check: Check
     ) -> None:
         """Add a member's gradient or refuse it. A large norm is no fault, but a reason to compute the gradient again."""
         size = len(group_ids)
@@ -252,7 +253,7 @@ class SharedSteps:
 
         async def add(max_norm: float) -> protocol.Reply:
             began_at = self._context.now()
-            reply = await request(lambda number: protocol.Add(number, unit, not gathering.added, max_norm))
+            reply = await trainer.request(lambda number: protocol.Add(number, unit, not gathering.added, max_norm))
             self._timings.record_add_time(self._context.now() - began_at)
             return reply
 

@@ -15,6 +15,7 @@ from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.batch import RHO_ON_GROUPS, BatchBuilder
 from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
+from p2prl.learner.trainer_client import TrainerClient
 from p2prl.node.stores import Stores
 from p2prl.records import Version
 from tests import factories
@@ -35,7 +36,7 @@ class TwoClocks:
         return self.wall
 
 
-def loop_of(stores: Stores) -> LearnerLoop:
+def loop_of(stores: Stores, process: Any = None) -> LearnerLoop:
     nothing: Any = None
     return LearnerLoop(
         stores.context,
@@ -47,7 +48,7 @@ def loop_of(stores: Stores) -> LearnerLoop:
         SimpleNamespace(strikes=tuple),
         nothing,
         SimpleNamespace(checkpoints=None, in_memory=None),
-        nothing,
+        TrainerClient(stores.context, stores.versions, process, 1, GpuLock()),
         1,
         GpuLock(),
         LeaderLoad(stores.context, stores.groups, float),
@@ -173,8 +174,7 @@ async def test_a_step_that_fails_says_so_and_its_groups_stay(stores: Stores) -> 
         async def request(self, make, *, timeout_s: float):
             raise P2prlError("no such token")
 
-    group_id, loop = made(stores, 0, stores.versions.head), loop_of(stores)
-    loop._trainer = Broken()  # pyright: ignore
+    group_id, loop = made(stores, 0, stores.versions.head), loop_of(stores, Broken())
     for _ in range(2):
         with pytest.raises(P2prlError, match="no such token"):
             await loop._step(stores.groups.load([group_id]), Selection((group_id,)), None)
