@@ -13,4 +13,6 @@ bottleneck  diagnoses what limits the run.
 
 quota       carries the leader's limits to the workers, and applies them there.
 window      decides how many groups a worker samples at once.
+
+`sampling_limits` combines all of a worker's limits into the number of groups that it may begin.
 """

@@ -139,17 +139,18 @@ class RationCredit:
         self._credit = chance
         self._step: int | None = None
 
-    def take(self, num_groups: int, quota: Quota, tier: int | None, step: int) -> int:
-        """Return how many of these groups may begin while the swarm is at this step, and count them as begun."""
+    def available(self, quota: Quota, tier: int | None, step: int) -> int | None:
+        """Return how many groups may begin while the swarm is at this step, or None if this tier has no ration."""
         num_versions = 0 if self._step is None else max(0, step - self._step)
         self._step = step
         ration = quota.ration(tier)
         if math.isinf(ration):
-            return num_groups
+            return None
         self._credit = min(self._credit + ration * num_versions, 1 + max(ration, quota.proven), sys.maxsize)
-        granted = min(num_groups, int(self._credit))
-        self._credit -= granted
-        return granted
+        return int(self._credit)
+
+    def spend(self, num_groups: int) -> None:
+        self._credit -= num_groups
 
 
 class InFlightSlots:

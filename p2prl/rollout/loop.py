@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from blake3 import blake3
 
 from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit, cap_from_versions
+from p2prl.allocation.sampling_limits import Grant, Limit, groups_to_begin
 from p2prl.allocation.supply import MIN_S
 from p2prl.allocation.window import SamplingWindow
 from p2prl.core.context import NodeContext
@@ -140,7 +141,7 @@ class RolloutLoop:
         pause = self._context.pause
         recipe = self._context.recipe
         group_size = self._groups.prompts.difficulty(self._versions.head).pool_size
-        size, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
+        engine_batch, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
         await self._wait_for_batches_below(max_batches)
         if pause.reason:
             await self._wait_for_batches_below(1)
@@ -158,15 +159,8 @@ class RolloutLoop:
             return
         waiting = [row.has_advantage for row in self._groups.own_waiting()]
         # Counted in batch slots: with `fill_step`, groups without advantages take up less than one.
-        num_waiting = num_slots(waiting, recipe) + sum(self._generating.values())
-        if self._awaits_rank():
-            size = 0 if self._generating else 1
-        num_nodes = self._leadership.num_members
-        if (max_groups := self._window.max_groups(group_size, num_nodes, on_gpu=self._engine.on_gpu)) is not None:
-            size = min(size, max_groups - sum(self._generating.values()))
-        num_free = max(0, min(size, self._num_allowed(num_waiting) - num_waiting))
-        leadership = self._leadership
-        num_groups = self._ration.take(num_free, leadership.quota(), leadership.tier, leadership.newest.step)
+        num_in_flight = num_slots(waiting, recipe) + sum(self._generating.values())
+        num_groups, limit = self._take_grant(engine_batch, group_size, num_in_flight)
         if num_groups > 0:
             self.waiting = ""
             task = asyncio.create_task(self._generate(num_groups), name="generate")
@@ -180,9 +174,9 @@ class RolloutLoop:
                 async with asyncio.timeout(IDLE_S if self._engine.ready.num_answers else None):
                     await self._wait_for_batches_below(len(self._generating))
         else:
-            is_full = num_waiting >= recipe.learner.max_in_flight
+            is_full = num_in_flight >= recipe.learner.max_in_flight
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"
-            if num_free:
+            if limit is Limit.RATION:
                 self.waiting = "others_are_fresher"
             if self._leadership.is_far_ahead():  # our head is too stale for the leader
                 self.waiting = "catching_up"
@@ -190,6 +184,23 @@ class RolloutLoop:
         # The first groups come before the first evaluation, since the learner is waiting for them.
         if self.num_tokens or not self._generating:
             await self._evaluate_when_due()
+
+    def _take_grant(self, engine_batch: int, group_size: int, num_in_flight: int) -> Grant:
+        """Return how many groups to begin now, and charge them to this worker's ration."""
+        leadership = self._leadership
+        ration = self._ration.available(leadership.quota(), leadership.tier, leadership.newest.step)
+        grant = groups_to_begin(
+            num_sampling=sum(self._generating.values()),
+            num_in_flight=num_in_flight,
+            engine_batch=engine_batch,
+            awaits_rank=self._awaits_rank(),
+            window=self._window.max_groups(group_size, leadership.num_members, on_gpu=self._engine.on_gpu),
+            quota=self._num_allowed(num_in_flight),
+            ration=ration,
+        )
+        if ration is not None:
+            self._ration.spend(grant.num_groups)
+        return grant
 
     @property
     def _rests(self) -> bool:

@@ -62,9 +62,13 @@ def test_a_worker_that_becomes_fast_moves_up():
 def test_a_worker_begins_its_ration_and_cannot_save_up_a_flood():
     quota = Quota(4.0, 1.0, (math.inf, 0.25))
     credit = RationCredit(0.5)
-    assert sum(credit.take(8, quota, 1, step // 3) for step in range(300)) == 25
-    assert credit.take(100, quota, 1, 10_000) == 5
-    assert credit.take(100, quota, 0, 10_000) == credit.take(100, quota, 99, 10_000) == 100
+    begun = []
+    for step in range(300):
+        begun.append(credit.available(quota, 1, step // 3))
+        credit.spend(begun[-1])
+    assert sum(begun) == 25
+    assert credit.available(quota, 1, 10_000) == 5
+    assert credit.available(quota, 0, 10_000) is credit.available(quota, 99, 10_000) is None
 
 
 def test_leases_and_manifests_carry_rations():
