@@ -7,6 +7,7 @@ from typing import Any
 from p2prl.config import NodeConfig
 from p2prl.core.context import make_context
 from p2prl.core.supervisor import Supervisor
+from p2prl.node.control import Control, Launcher
 from p2prl.node.status import Rates, make_status
 from p2prl.node.stores import Stores, open_stores
 from p2prl.peers.meeting_loop import MeetingLoop
@@ -19,6 +20,8 @@ from p2prl.telemetry.node_log import Write, write_line
 from p2prl.telemetry.status import Status
 from tests import factories
 from tests.sim.memory_transport import MemoryNetwork
+
+LAUNCHER = Launcher(recipe_title="", setting_origins={}, list_swarms=list, search_swarms=list, check_swarm=str)
 
 
 def database_of(folder: Path, clock: Clock | None = None) -> Database:
@@ -54,6 +57,12 @@ def make_stores(
         write=write,
     )
     return open_stores(context, database, base_path or folder / "base", b"bootboot", memory)
+
+
+def control_of(stores: Stores, loops: Any = None) -> Control:
+    """The control of a node without a process, and so without logs."""
+    logs: Any = None
+    return Control(stores, loops, logs, LAUNCHER, stop=print, child_pids=list, home_bytes=int)
 
 
 def status_of(stores: Stores, last: dict[str, float] | None = None) -> Status:

@@ -3,19 +3,19 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import msgspec
 
-from p2prl.core.supervisor import Supervisor
 from p2prl.environments.display import Reading
 from p2prl.errors import ConfigError
 from p2prl.evaluation.curves import recipe_changes
 from p2prl.groups.eval_samples import MAX_PROMPTS
-from p2prl.groups.samples import SampleReader
 from p2prl.node import status as snapshot
 from p2prl.node.achievement import most_improved
 from p2prl.node.credit import Credits
 from p2prl.node.curve import plotted
+from p2prl.node.loops import Loops
 from p2prl.node.peer_rows import peer_rows
 from p2prl.node.report import examples_of, make_report
 from p2prl.node.run_rows import run_rows
@@ -33,13 +33,38 @@ MAX_HEADS = 1024
 ROWS_AT_ONCE = 128  # of the table of peers; other tasks run in between
 
 
+@dataclass(frozen=True)
+class Launcher:
+    """What only the command that starts a node knows and can do."""
+
+    recipe_title: str
+    setting_origins: dict[str, str]
+    list_swarms: Callable[[], list[status.SwarmRow]]
+    search_swarms: Callable[[], list[status.SwarmRow]]  # This asks the IPFS network, and raises ConfigError.
+    check_swarm: Callable[[str], object]  # This raises ConfigError for a swarm that nobody could join.
+
+
 class Control:
     """Implements `web.app.Commands`."""
 
-    def __init__(self, stores: Stores, supervisor: Supervisor, stop: Callable[[float], None]) -> None:
+    def __init__(
+        self,
+        stores: Stores,
+        loops: Loops,
+        logs: Logs,
+        launcher: Launcher,
+        *,
+        stop: Callable[[float], None],
+        child_pids: Callable[[], list[int]],
+        home_bytes: Callable[[], int],
+    ) -> None:
         self._stores = stores
         self._context = stores.context
-        self._supervisor = supervisor
+        self._loops = loops
+        self._logs = logs
+        self._launcher = launcher
+        self._child_pids = child_pids
+        self._home_bytes = home_bytes
         self.stop = stop
         self._series = figures.Series()
         self._credits = Credits(
@@ -49,18 +74,10 @@ class Control:
         self._heads = deque[tuple[float, int]](maxlen=MAX_HEADS)  # when this node first saw each step, and the step
         self._usage = UsageMeter()
         self._searching = asyncio.Lock()
-        # The attributes from here on are placeholders, which `Node` and `p2prl run` fill in.
-        self.invite: Callable[[], str] = str
-        self.logs_source: Logs | None = None
-        self.find_samples: Callable[[], SampleReader | None] = lambda: None
-        self.child_pids: Callable[[], list[int]] = list
-        self.home_bytes: Callable[[], int] = int
-        self.origins: dict[str, str] = {}  # where each setting came from
-        self.title = ""  # of the recipe, for people
-        self.list_swarms: Callable[[], list[status.SwarmRow]] = list
-        self.search: Callable[[], list[status.SwarmRow]] = list  # of the IPFS network; raises ConfigError
-        self.check_swarm: Callable[[str], object] = str  # raises ConfigError for one that nobody could join
-        self.next_swarm = ""  # the one to join after this node's end
+        self.next_swarm = ""  # `p2prl run` joins this swarm after the node has ended.
+
+    def invite(self) -> str:
+        return self._loops.peers.meeting.invite()
 
     def record(self, current: status.Status) -> None:
         """Add a row to the time series."""
@@ -85,14 +102,14 @@ class Control:
     async def report(self, run: str) -> Report:
         """Report on a run of this home, by default this one, for whose completions the leader may be asked."""
         report = await asyncio.to_thread(lambda: make_report(read_versions(self._context.home, run)))
-        samples = self.find_samples()
+        samples = self._loops.samples
         if report.examples or samples is None or not self._context.recipe.root_id.hex().startswith(report.id):
             return report
         reading = await samples.compare(None, 0, "", MAX_PROMPTS)
         return msgspec.structs.replace(report, examples=examples_of(reading.groups))
 
     async def usage(self) -> status.Usage:
-        return await asyncio.to_thread(self._usage.read, self.child_pids())
+        return await asyncio.to_thread(self._usage.read, self._child_pids())
 
     async def peers(self) -> list[status.PeerRow]:
         rows = []
@@ -120,23 +137,23 @@ class Control:
     def weights(self) -> status.WeightsReport:
         report = snapshot.weights_report(self._stores)
         best = snapshot.best_here(self._stores, report.versions)
-        return msgspec.structs.replace(report, best=best, home_bytes=self.home_bytes())
+        return msgspec.structs.replace(report, best=best, home_bytes=self._home_bytes())
 
     def logs(self, level: str, component: str, since_s: float, limit: int) -> list[LogLine]:
-        return self.logs_source.tail(level, component, since_s, limit) if self.logs_source is not None else []
+        return self._logs.tail(level, component, since_s, limit)
 
     async def answers(
         self, order: str, step: int | None, peer: str, task: str, limit: int, beside: int | None
     ) -> Reading:
         """Return sample completions of a version, compared with those of version `beside` if that is given."""
-        samples = self.find_samples()
+        samples = self._loops.samples
         if samples and beside is not None:
             return await samples.compare(step, beside, task, limit)
         return await samples.read(order, step, peer, task, limit) if samples else Reading(note="the node is starting")
 
     async def improvement(self) -> status.BeforeAndAfter | None:
         """Return a prompt as the model answered it when this node joined, and now. The leader may be asked for the texts."""
-        samples = self.find_samples()
+        samples = self._loops.samples
         start = self._stores.achievement.start
         if samples is None or start is None:
             return None
@@ -160,16 +177,16 @@ class Control:
         self._context.pause.resume()
 
     async def swarms(self) -> list[status.SwarmRow]:
-        return await asyncio.to_thread(self.list_swarms)
+        return await asyncio.to_thread(self._launcher.list_swarms)
 
     async def search_swarms(self) -> list[status.SwarmRow]:
         """Search the IPFS network for public swarms. The request is the owner's consent to using that network."""
         async with self._searching:
-            return await asyncio.to_thread(self.search)
+            return await asyncio.to_thread(self._launcher.search_swarms)
 
     async def join(self, swarm: str) -> None:
         """Leave this swarm for another one."""
-        await asyncio.to_thread(self.check_swarm, swarm)
+        await asyncio.to_thread(self._launcher.check_swarm, swarm)
         self.next_swarm = swarm
         self.stop(LEAVE_S)
 
@@ -177,7 +194,7 @@ class Control:
         sections = self._context.config.model_dump(mode="json")
         values = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
         return [
-            status.ConfigValue(key=key, value=value, origin=self.origins.get(key, "default"))
+            status.ConfigValue(key=key, value=value, origin=self._launcher.setting_origins.get(key, "default"))
             for key, value in values.items()
         ]
 
@@ -186,13 +203,17 @@ class Control:
         context = self._context
         listed = swarm_card(context.home, context.recipe, context.unix())
         page = listed.card.page if listed else ""
-        return {"title": self.title, "page": page, **context.recipe.model_dump(mode="json", by_alias=True)}
+        return {
+            "title": self._launcher.recipe_title,
+            "page": page,
+            **context.recipe.model_dump(mode="json", by_alias=True),
+        }
 
     async def doctor(self) -> status.DoctorReport:
         levels = {"warning": "warn", "error": "fail"}
         checks = [
             status.Check(level=levels[item.level], name=item.code, message=item.message, fix=item.fix)
-            for item in snapshot.find_problems(self._stores, self._supervisor)
+            for item in snapshot.find_problems(self._stores, self._loops.supervisor)
         ]
         connected = len(self._stores.peers.others())
         noun = "peer" if connected == 1 else "peers"

@@ -43,7 +43,7 @@ from p2prl.network.transport import Transport
 from p2prl.node import disk, overuse
 from p2prl.node.base_model import PreparedModel, prepare_base
 from p2prl.node.card_keeper import keep_card_current
-from p2prl.node.control import Control
+from p2prl.node.control import Control, Launcher
 from p2prl.node.hub_download import limits_allow_hub
 from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
@@ -86,6 +86,7 @@ from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.tempdir import TempFolder
 from p2prl.telemetry.events import EventBuffer
+from p2prl.telemetry.logs import Logs
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog
 from p2prl.trainer import protocol as learner_messages
@@ -149,6 +150,8 @@ class Node:
         web_socket: socket.socket,
         child_log: IO[bytes],
         plan: MachinePlan | None,
+        logs: Logs,
+        launcher: Launcher,
     ) -> None:
         """`plan`: this machine's roles and memory budget; None for a model of an unusual shape."""
         self.stores = stores
@@ -157,6 +160,7 @@ class Node:
         self._lock = lock
         self._web_socket = web_socket
         self._child_log = child_log
+        self._logs = logs
         self.stopping = asyncio.Event()
         self._drain_s = DRAIN_S
         self._is_hurried = False  # whether it was told to stop twice
@@ -181,11 +185,15 @@ class Node:
         self._status = StatusLoop(stores, self.loops, plan)
         self._storage = StorageKeeper(stores.context, stores.versions)
         self._sensors = Sensors(stores.context)
-        self.control = Control(stores, self.loops.supervisor, self.stop)
-        self.control.invite = self.loops.peers.meeting.invite
-        self.control.child_pids = lambda: [child.pid for child in children if child.pid]
-        self.control.home_bytes = lambda: self._storage.account.limited_bytes
-        self.control.find_samples = lambda: self.loops.samples
+        self.control = Control(
+            stores,
+            self.loops,
+            logs,
+            launcher,
+            stop=self.stop,
+            child_pids=lambda: [child.pid for child in children if child.pid],
+            home_bytes=lambda: self._storage.account.limited_bytes,
+        )
         self._server: Server | None = None
         self.on_started: Callable[[], None] = lambda: None
         self.is_switching = False  # it stops in order to restart with a successor
@@ -227,7 +235,8 @@ class Node:
                 await self.stopping.wait()
                 await self._drain()
         finally:
-            await self._close(says_goodbye=has_started and not self.is_switching)
+            with contextlib.closing(self._logs):
+                await self._close(says_goodbye=has_started and not self.is_switching)
         if self.failure is not None:
             raise self.failure
 
@@ -291,7 +300,7 @@ class Node:
         self.loops.supervisor.start("storage", self._storage.run)
         self.loops.supervisor.start("contributors", self.stores.contributors.run)
         self.loops.supervisor.start("heap", _trim_heap_regularly)
-        self.loops.supervisor.start("status", lambda: self._status.run(self.control))
+        self.loops.supervisor.start("status", lambda: self._status.run(self.control, self._logs))
         self.loops.supervisor.start("disk", self._status.watch_disk)
         if context.recipe.learner.founder:
             self.loops.supervisor.start("overuse", partial(overuse.watch, context, self._use))
@@ -339,7 +348,7 @@ async def _trim_heap_regularly() -> None:
         await asyncio.sleep(TRIM_S)
 
 
-async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
+async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: Launcher) -> Node:
     """Open the home. Problems that the user can solve are raised here, before anything runs."""
     with contextlib.ExitStack() as on_failure:
         lock = take_lock(home)
@@ -387,7 +396,9 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe) -> Node:
         memory = MemoryFiles(_memory_for_versions(config, plan), free_memory)
         stores = open_stores(context, database, start, memory=memory)
         web_socket = listen(config.web.host, config.web.port)
-        node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan)
+        logs = Logs(config.log.level, file=home.log_file, ring=events)
+        on_failure.callback(logs.close)
+        node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan, logs, launcher)
         serve_data(context.transport, recipe, home)
         # Serve the base model and the start weights to newcomers, if their files have the hashes that the recipe names.
         hash_by_folder = {

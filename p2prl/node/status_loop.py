@@ -15,6 +15,7 @@ from p2prl.node.loops import Loops
 from p2prl.node.status import Rates, make_status
 from p2prl.node.stores import Stores
 from p2prl.planning.machine import MachinePlan
+from p2prl.telemetry.logs import Logs
 from p2prl.telemetry.status import Status, encode
 
 STATUS_S = 1.0
@@ -49,7 +50,7 @@ class StatusLoop:
             return replace(status, swarm=replace(status.swarm, invite=invite, invite_is_whole=True))
         return status
 
-    async def run(self, control: Control) -> None:
+    async def run(self, control: Control, logs: Logs) -> None:
         context = self._stores.context
         alive = frozenset[str]()
         progress = ProgressLog(context.now())
@@ -74,8 +75,7 @@ class StatusLoop:
             self.warn_if_no_learner()
             if line := progress.next_line(snapshot.given, context.now()):
                 context.log.info(line)
-            if control.logs_source is not None:
-                control.logs_source.flush()
+            logs.flush()
             await asyncio.sleep(STATUS_S)
 
     def warn_if_no_learner(self) -> None:

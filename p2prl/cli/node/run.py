@@ -231,22 +231,22 @@ class _Runner:
     async def _serve(self, setup: "Setup") -> "Node":
         """Run a node to its end."""
         from p2prl.cli.swarm.join import check_swarm, list_swarms, search_swarms
+        from p2prl.node.control import Launcher
         from p2prl.node.node import open_node
         from p2prl.peers.recipe_exchange import serve_recipe
         from p2prl.recipe import title_of
-        from p2prl.telemetry.logs import Logs
 
         home = self._home
-        node = await open_node(home, setup.settings, setup.recipe)
+        launcher = Launcher(
+            recipe_title=title_of(setup.text),
+            setting_origins=setup.origins,
+            list_swarms=partial(list_swarms, home),
+            search_swarms=partial(search_swarms, home, setup.settings),
+            check_swarm=partial(check_swarm, home, setup.settings),
+        )
+        node = await open_node(home, setup.settings, setup.recipe, launcher)
         context = node.stores.context
         serve_recipe(context, setup.text)
-        log = Logs(setup.settings.log.level, file=home.log_file, ring=context.log.events)
-        node.control.logs_source = log
-        node.control.origins = setup.origins
-        node.control.title = title_of(setup.text)
-        node.control.list_swarms = partial(list_swarms, home)
-        node.control.search = partial(search_swarms, home, setup.settings)
-        node.control.check_swarm = partial(check_swarm, home, setup.settings)
         node.loops.succession.failure = self._failure
         node.on_started = partial(self._on_started, setup, node)
         _introduce(home, node)
@@ -274,7 +274,6 @@ class _Runner:
         try:
             await node.run()
         finally:
-            log.close()
             if self._parent_pipe is not None and not node.is_switching:
                 _remove_demo(home.state.parent)
         if len(signals) > 1:

@@ -32,6 +32,7 @@ from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.trainer import protocol
 from p2prl.versions.transfer.partial import content_path
+from tests.stores import LAUNCHER
 from tests.successors import sign, successor_of
 from tests.unit.cli.homes import RECIPE, TEXT, add_versions, make_home, write_history
 from tests.unit.cli.test_weights import p2prl
@@ -188,7 +189,7 @@ async def test_a_start_that_nobody_has_is_named_and_leaves_the_home_free(home, c
     recipe = Lineage(RECIPE, home).links[swarm].recipe
     for _ in range(2):
         with pytest.raises(SwarmUnreachable, match=r"version 5, whose weights neither.*--version N"):
-            await open_node(home, NodeConfig(), recipe)
+            await open_node(home, NodeConfig(), recipe, LAUNCHER)
 
 
 def test_a_change_that_the_objective_ignores_is_announced(home):

@@ -3,9 +3,7 @@
 import pytest
 
 from p2prl import recipe
-from p2prl.core.supervisor import Supervisor
 from p2prl.node.card_keeper import NOTICE, current_addresses, renew_card
-from p2prl.node.control import Control
 from p2prl.peers.cards import Cards, read_card, swarm_card
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.meeting import save_consent
@@ -13,6 +11,7 @@ from p2prl.peers.record_exchange import RecordExchange
 from p2prl.runtime import codec
 from tests import factories
 from tests.factories import identity
+from tests.stores import control_of
 
 FOUNDER, ME, OTHER = identity(5), identity(1).peer_id, identity(2).peer_id
 PUBLIC = recipe.parse(recipe.find("addition")[1].replace("[learner]", f'[learner]\nfounder = "{FOUNDER.peer_id}"'), "x")
@@ -77,7 +76,7 @@ async def test_a_node_without_peers_dials_its_card(open_node_stores) -> None:
 
 def test_the_page_learns_the_public_address_from_the_card(open_node_stores) -> None:
     stores = open_node_stores(recipe=PUBLIC)
-    control = Control(stores, Supervisor(stores.context.clock, stores.context.log), print)
+    control = control_of(stores)
     assert control.recipe()["page"] == ""
     card = factories.card(page="https://sums.example/", expires_at=2**40)
     Cards(stores.context.home.cards).add(read_card(codec.sign_record(card, FOUNDER, PUBLIC.root_id), 0.0))

@@ -6,13 +6,13 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from p2prl.node.control import Control
 from p2prl.recipe.presets import MAX_AGE
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from tests.sim import scripted_engine, scripted_ports
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import Swarm, play
+from tests.stores import control_of
 
 STATE_BYTES = scripted_ports.WEIGHTS_BYTES
 PACE = Pace(step_s=8.5, generate_s=0.5)  # The leader generates and trains in turn, which takes 10 s with its polls.
@@ -184,7 +184,7 @@ def test_a_worker_in_quarantine_is_told_so_even_after_a_restart() -> None:
         swarm.start(1)
         assert await swarm.until(lambda: codes(swarm, 1) == ["quarantined"], 60)
         life = swarm.lives[1]
-        report = await Control(life.stores, life.loops.supervisor, print).doctor()
+        report = await control_of(life.stores, life.loops).doctor()
         assert any(check.name == "quarantined" and check.level == "warn" and check.fix for check in report.checks)
 
     play(TWO, program)

@@ -4,9 +4,7 @@ import httpx2
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.core.supervisor import Supervisor
 from p2prl.network.transport import Traffic
-from p2prl.node.control import Control
 from p2prl.node.stores import Stores
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import EventBuffer
@@ -15,7 +13,7 @@ from p2prl.telemetry.measures import Measures
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.status import PolicyStatus, Status, TrainingStatus
 from p2prl.web.app import AccessSettings, make_app
-from tests.stores import status_of
+from tests.stores import control_of, status_of
 from tests.unit.web.nodes import TOKEN
 
 SERIES = """
@@ -29,8 +27,8 @@ ROWS = st.lists(st.dictionaries(st.sampled_from(["a", "b"]), st.floats(-1e6, 1e6
 async def test_a_new_row_is_all_that_a_new_curve_needs(stores: Stores, monkeypatch) -> None:
     added = Figure("novelty", "Novelty", "share", "How new the answers are.", "%", metric="train_novelty")
     monkeypatch.setattr(figures, "FIGURES", (*figures.FIGURES, added))
-    metrics, supervisor = Metrics(), Supervisor(stores.context.clock, stores.context.log)
-    control = Control(stores, supervisor, lambda timeout_s: None)
+    metrics = Metrics()
+    control = control_of(stores)
     status = status_of(stores, {"novelty": 0.25})
     control.record(status)
     Measures(metrics).refresh(status, Traffic({}, {}), 0, 0)
