@@ -462,8 +462,7 @@ class StepInput(msgspec.Struct, frozen=True):
     """The data of one optimiser step. `ages[g][v]` is the staleness of `groups[g].versions[v]`, in versions before `parent`.
 
     Without `parts` the trainer computes the gradient of all groups itself; a member's work unit has its file there.
-    The trainer writes a delta from each of `bases`, the parent first. It also publishes the full weights (an anchor) if
-    `anchor` is set or a delta would not be smaller.
+    `bases` and `anchor` are released arguments without an effect.
     """
 
     groups: tuple[Group, ...]

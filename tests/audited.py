@@ -9,7 +9,6 @@ from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
 from p2prl.trust.audits import Audits
 
 
@@ -28,7 +27,7 @@ def answers(recipe: Recipe, folder: Path, count: int = 8) -> tuple[Policy, list[
 
 def verdicts(policy: Policy, recipe: Recipe, folder: Path, groups: list[Group], *states: DeltaBase) -> list[str]:
     """Return the reason to refuse each group, or ""."""
-    learner = Trainer(recipe, policy, Folders(folder / "states", folder / "blobs"), folder)
+    learner = Trainer(recipe, policy, folder)
     ids = tuple(number.to_bytes(32, "little") for number in range(len(groups)))
     ages = tuple((0,) * len(group.versions) for group in groups)
     reply = reply_to(learner, protocol.Audit(1, StepInput(tuple(groups), ids, ages, policy.version, 1, 1.0), states))

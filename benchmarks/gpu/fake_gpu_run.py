@@ -33,7 +33,6 @@ from p2prl.trainer.model import adapters, lm_head
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import Optimiser, Rate
 from p2prl.trainer.trainer import Trainer
-from p2prl.trainer.version_files import Folders
 from tests import factories
 
 DICE = random.Random(0)
@@ -167,7 +166,7 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
     with device().without_values():
         policy = Policy.load(recipe, folder, "cuda", offloads=plan.role == "full")
         assert all("sharing of prompts" in note for note in policy.notes), policy.notes
-        trainer = Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=plan.pass_limit)
+        trainer = Trainer(recipe, policy, folder / "checkpoints", pass_tokens=plan.pass_limit)
     yield "load"
     end_turn = protocol.EndTurn(0, keeps_base=bool(plan.kept_bytes))
     if end_turn.keeps_base:

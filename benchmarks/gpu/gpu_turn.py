@@ -37,6 +37,7 @@ from p2prl.step_records import DeltaBase, StepInput, StepReport
 from p2prl.trainer import protocol as learning
 from p2prl.versions.chain.publish_plan import DELTA
 from p2prl.versions.deltas import delta
+from p2prl.versions.publish import write_contents
 from p2prl.versions.transfer.partial import content_path
 
 GROUPS, GROUP_SIZE, PROMPT_TOKENS, PASS_TOKENS = 8, 8, 64, 2048
@@ -158,11 +159,11 @@ class Turn:
 
     async def _start_learner(self) -> None:
         recipe, cache = self._recipe.model_dump_json(by_alias=True), str(self._cache)
-        folders = [str(self._folder / name) for name in ("states", "blobs", "checkpoints")]
+        checkpoints = str(self._folder / "checkpoints")
         num_ranks = 0 if self._case.special == SEVERAL else 1
         pass_tokens = PROMPT_TOKENS if self._case.special == CHECKPOINTS else self.plan.pass_limit
         limits = {"pass_tokens": pass_tokens, "num_ranks": num_ranks}
-        setup = learning.Setup(recipe, cache, *folders, self._threads, shares_gpu=True, **limits)
+        setup = learning.Setup(recipe, cache, checkpoints, self._threads, shares_gpu=True, **limits)
         self._found["learner_device"] = (await self._learner.start(setup, timeout_s=START_S)).device
 
     async def _step(self, drawn: messages.Generated, seed: int, parent: DeltaBase) -> StepReport:
@@ -171,14 +172,20 @@ class Turn:
         ids = tuple(bytes([row]) * 32 for row in range(len(groups)))
         ages = (tuple(parent.version.step - each.step for each in drawn.versions),) * len(groups)
         bases = (parent,) if self._case.training == "full" or parent.version.step else ()
-        given = StepInput(groups, ids, ages, parent.version, 1, 1.0, bases=bases)
-        reply = await self._learner.request(lambda number: learning.Train(number, given), timeout_s=STEP_S)
+        given = StepInput(groups, ids, ages, parent.version, 1, 1.0)
+        snapshot = self._folder / f"snapshot{parent.version.step + 1}"
+        reply = await self._learner.request(
+            lambda number: learning.Train(number, given, str(snapshot)), timeout_s=STEP_S
+        )
         if not isinstance(reply, learning.Trained):
             raise Wrong(f"the step failed: {reply.message}")
         end_turn = partial(learning.EndTurn, keeps_base=bool(self._engine_plan.base_bytes))
         self._found["end_turn_s"], _ = await timed(self._learner.request(end_turn, timeout_s=STEP_S))
         check_step(reply.report, self._recipe.max_completion_tokens)
-        for content in reply.report.contents:
+        written = await asyncio.to_thread(
+            write_contents, snapshot, reply.report.version.hash, self._folder / "blobs", bases, False, self._threads
+        )
+        for content in written.contents:
             if content.kind == DELTA:  # of changes that were found on the GPU; raises unless it gives the version
                 path, again = content_path(self._folder / "blobs", content.content_hash), self._folder / f"again{seed}"
                 await asyncio.to_thread(

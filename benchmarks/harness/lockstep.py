@@ -106,8 +106,10 @@ class Lockstep:
         self._scale = {}  # the metrics that state the reward range
         self._steered_rate = 0.0
         self._trained = recipe
-        folders = (str(self._folder / name) for name in ("states", "blobs", "checkpoints"))
-        self._setup = protocol.Setup(recipe.model_dump_json(by_alias=True), str(self.home.models), *folders, threads=1)
+        checkpoints = str(self._folder / "checkpoints")
+        self._setup = protocol.Setup(
+            recipe.model_dump_json(by_alias=True), str(self.home.models), checkpoints, threads=1
+        )
         self.equal_rewards = (await self._trainer.start(self._setup, timeout_s=TIMEOUT_S)).equal_rewards
         if self.head != self.base:
             self.head = self.base

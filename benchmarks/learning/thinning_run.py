@@ -27,7 +27,6 @@ from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.parallel.partials import weights_sample
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.trainer import Trainer
-from p2prl.trainer.version_files import Folders
 
 NUM_LOTS = 4
 SHARES = {"whole": 1.0, "a tenth": 0.1}  # by arm; else the recipe's
@@ -74,7 +73,7 @@ def _next_leader(dead: Policy, recipe: Recipe, models: Path, weights: Path) -> P
     """Return the standby's policy. It has the published version and a checkpoint."""
     policy, folder = Policy.load(recipe, models), weights.parent
     follow = protocol.Follow(0, str(weights), dead.version)
-    Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints").handle(follow)
+    Trainer(recipe, policy, folder / "checkpoints").handle(follow)
     return policy
 
 

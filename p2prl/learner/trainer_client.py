@@ -65,8 +65,6 @@ class TrainerClient:
         setup = protocol.Setup(
             recipe_json=context.recipe.model_dump_json(by_alias=True),
             models_cache=str(context.home.models),
-            states=str(context.home.states),
-            blobs=str(context.home.blobs),
             checkpoints=str(context.home.checkpoints),
             threads=self._threads,
             was_killed=self._got_sigkill,

@@ -36,7 +36,6 @@ from p2prl.trainer.parallel import cluster
 from p2prl.trainer.parallel.other_ranks import OtherRanks
 from p2prl.trainer.parallel.ranks import Ranks
 from p2prl.trainer.trainer import Trainer, checkpoint_in_background, reply_to
-from p2prl.trainer.version_files import Folders
 
 _NICENESS = 5
 HEARTBEAT_S = 10.0
@@ -77,16 +76,7 @@ def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     # With several ranks (`place` is their rendezvous), load one at a time: a model takes twice its memory while it is read.
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, offloads=setup.shares_gpu, ranks=ranks)
-    folders = Folders(Path(setup.states), Path(setup.blobs))
-    learner = Trainer(
-        recipe,
-        policy,
-        folders,
-        Path(setup.checkpoints),
-        max(1, setup.threads),
-        setup.pass_tokens,
-        setup.keep_checkpoints,
-    )
+    learner = Trainer(recipe, policy, Path(setup.checkpoints), setup.pass_tokens, setup.keep_checkpoints)
     if setup.was_killed and not setup.rank:  # perhaps for lack of memory; the other ranks adopt rank 0's size
         learner.micro_batch_size.halve()
     # Names a layer for which per-completion gradient norms (score norms) have no fast rule.

@@ -35,8 +35,6 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
 
     recipe_json: str
     models_cache: str
-    states: str  # the folder of full weights
-    blobs: str  # the folder of weight deltas
     checkpoints: str
     threads: int
     was_killed: bool = False
@@ -77,16 +75,16 @@ class CheckpointFile(msgspec.Struct, frozen=True):
 class Train(msgspec.Struct, frozen=True, tag=True):
     """Make one optimiser step on the loaded version, which must be the step's parent.
 
-    The trainer writes the new weights to `snapshot`, and the daemon publishes them. Without that path, the trainer stores
-    the version and the deltas that the step asks for. `copied` is a former leader's checkpoint, to take the optimiser from.
-    `is_summed`: the gradient is the sum of the `Add` requests before. `recovery_step` is as in `Follow`.
+    The trainer writes the new weights to `snapshot`, and the daemon publishes them. `copied` is a former leader's
+    checkpoint, to take the optimiser from. `is_summed`: the gradient is the sum of the `Add` requests before.
+    `recovery_step` is as in `Follow`.
 
     A step that undoes a collapse reports the usual metrics, but ends with the `restored` weights and a new optimiser.
     """
 
     id: int
     step: StepInput
-    snapshot: str = ""
+    snapshot: str
     copied: CheckpointFile | None = None
     is_summed: bool = False
     recovery_step: int = 0

@@ -34,7 +34,7 @@ from p2prl.planning.trainer import (
     saturating_tokens_for,
 )
 from p2prl.recipe import Recipe
-from p2prl.records import Version
+from p2prl.records import Hash, Version
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.failure import FailureKind, is_out_of_memory, kind_of
@@ -52,7 +52,6 @@ from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.protocol import Note, has_later_checkpoint
 from p2prl.trainer.step import Step, apply_gradient, compute_gradient
-from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 
 T = TypeVar("T")
 NO_MEMORY = (
@@ -64,25 +63,21 @@ CLIP_NOTE_STEPS = 100  # between two notes on it
 
 
 class Trainer:
-    """A policy with its folders; serves one request at a time."""
+    """A policy with its checkpoints; serves one request at a time."""
 
     def __init__(
         self,
         recipe: Recipe,
         policy: Policy,
-        folders: Folders,
         checkpoints: Path,
-        threads: int = 1,
         pass_tokens: int = 0,
         keep_checkpoints: int = checkpoint.KEEP,
     ) -> None:
         """`pass_tokens`: the most tokens in a micro-batch, within the recipe's bound; 0: as many as improve throughput."""
         self._recipe = recipe
         self._policy = policy
-        self._folders = folders
         self._checkpoints = checkpoints
         self._keep_checkpoints = keep_checkpoints
-        self._threads = threads
         self._has_memory_limit = bool(pass_tokens)
         device = policy.work_device.type
         saturating = saturating_tokens_for(policy.module, device, recipe_objective(recipe).needs_score_norms)
@@ -286,24 +281,24 @@ class Trainer:
         restored = [] if is_warm else self._restore_moments(request.recovery_step, request.copied)
         timestamps.append(time.perf_counter())
         with contextlib.ExitStack() as stack:
-            snapshot = Path(request.snapshot) if request.snapshot else None
+            snapshot = Path(request.snapshot)
             with self.ranks.sharing_errors():
-                if snapshot is not None and not self.ranks.number:
+                if not self.ranks.number:
                     snapshot = stack.enter_context(held_open(snapshot))
             stack.enter_context(policy.on_compute_device())
             partial_grad, result = self._step(rows, request, snapshot, timestamps)
             if request.restored is not None:
                 result = self._restore(request.restored, result)
-            stored = self._store(step, snapshot)
-        policy.version = Version(step.term, step.parent.step + 1, stored.hash)
+            state_hash = self._write_snapshot(snapshot)
+        policy.version = Version(step.term, step.parent.step + 1, state_hash)
         timestamps.append(time.perf_counter())
         stages = zip(("batch_s", "gradient_s", "optim_s", "publish_s"), itertools.pairwise(timestamps), strict=True)
         report = StepReport(
             version=policy.version,
-            path=request.snapshot or str(stored.path),
-            contents=stored.contents,
+            path=request.snapshot,
+            contents=(),
             rho_on=result.rho_on,
-            metrics=result.metrics | {name: until - since for name, (since, until) in stages} | stored.metrics,
+            metrics=result.metrics | {name: until - since for name, (since, until) in stages},
             num_answers=partial_grad.num_completions,
             num_tokens=partial_grad.num_tokens,
             wall_s=timestamps[-1] - timestamps[0],
@@ -311,10 +306,10 @@ class Trainer:
             fresh_ess=result.fresh_ess,
         )
         notes = [Note(text) for text in (result.skipped, self._clip_note(result.metrics, policy.version.step)) if text]
-        return protocol.Trained(request.id, report, (*restored, *notes, *_warnings(stored.notes)))
+        return protocol.Trained(request.id, report, (*restored, *notes))
 
     def _step(
-        self, rows: Rows, request: protocol.Train, snapshot: Path | None, timestamps: list[float]
+        self, rows: Rows, request: protocol.Train, snapshot: Path, timestamps: list[float]
     ) -> tuple[PartialGradient, Step]:
         """Compute a gradient and take the step. Return the partial gradient without its tensors."""
         policy = self._policy
@@ -356,37 +351,24 @@ class Trainer:
         window, movement = self._retry_on_oom(partial(divergence.advance, window, self._policy, rows))
         return window, self.ranks.from_rank_zero(movement)
 
-    def _reserve(self, snapshot: Path | None) -> None:
+    def _reserve(self, snapshot: Path) -> None:
         """Allocate the snapshot during the gradient, so that a full disk fails the step before it changes anything."""
-        if snapshot and not self.ranks.number:
+        if not self.ranks.number:
             reserve(snapshot, WEIGHT_BYTES * sum(map(math.prod, self._policy.shapes.values())))
 
-    def _store(self, step: StepInput, snapshot: Path | None) -> StoredVersion:
+    def _write_snapshot(self, snapshot: Path) -> Hash:
         """Write the new weights; of several processes the first does it, with values from all. Raises LearnerError."""
         policy = self._policy
-        stored = None
         try:
-            if (
-                policy.ranks.count > 1 and not snapshot
-            ):  # a failure before the first value would leave the others waiting
-                with policy.ranks.sharing_errors():
-                    self._folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
             with policy.ranks.sharing_errors():
-                if policy.ranks.number:
-                    policy.write_weights(Path())
-                elif snapshot:
-                    stored = StoredVersion(snapshot, policy.write_weights(snapshot, fill_state))
-                else:
-                    stored = store_version(policy.write_weights, self._folders, step.bases, step.anchor, self._threads)
-            if snapshot and policy.ranks.count == 1:
+                state_hash = policy.write_weights(snapshot, fill_state)
+            if policy.ranks.count == 1:
                 self._snapshot = map_state(snapshot)
         except (P2prlError, OSError, MemoryError, torch.AcceleratorError):
             raise
         except Exception as error:  # it must not look like a fault of the batch, which changes nothing
             raise LearnerError(f"the new weights can't be written: {error}") from error
-        stored = policy.ranks.from_rank_zero(stored)
-        assert stored is not None
-        return stored
+        return policy.ranks.from_rank_zero(state_hash)
 
     def _gradient(self, rows: Rows) -> PartialGradient:
         partial_grad = self._retry_on_oom(partial(self._gradient_within_limit, rows))

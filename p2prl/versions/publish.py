@@ -78,7 +78,7 @@ def write_contents(
     return Written(tuple(contents), metrics, tuple(notes))
 
 
-def keep_file(staged: Path, path: Path, undo: ExitStack) -> None:
+def _keep_file(staged: Path, path: Path, undo: ExitStack) -> None:
     """Give a file its name; `undo` removes it unless it was there before."""
     if not path.exists():
         undo.callback(_remove, path)
@@ -103,7 +103,7 @@ def _write_delta(
         if info.num_bytes > MAX_DELTA_SHARE * state.stat().st_size:
             return None, info
         content = content_of(staged, DELTA, base.version, small_pieces=small_pieces)
-        keep_file(staged, path_of(blobs, content.content_hash), undo)
+        _keep_file(staged, path_of(blobs, content.content_hash), undo)
         return content, info
     finally:
         staged.unlink(missing_ok=True)

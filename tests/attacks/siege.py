@@ -18,7 +18,6 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import replace_file
 from p2prl.step_records import StepReport
-from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.manifest import TrainedGroup
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World, identity_of
@@ -28,6 +27,7 @@ from tests.sim.scripted_engine import ScriptedEngine
 from tests.sim.scripted_ports import WEIGHTS_BYTES, EngineScript, Gpu, write_version
 from tests.sim.swarm import decoding_once, recipe_of
 from tests.sim.trace import Recorder
+from tests.snapshots import Folders, store_version
 
 SEED = 1
 GROUPS_PER_STEP = 4

@@ -41,7 +41,6 @@ from p2prl.step_records import StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
-from p2prl.trainer.version_files import Folders, StoredVersion, store_version
 from tests.sim.scenarios import BadJudge, OwnFaultKind, Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
@@ -219,7 +218,7 @@ class LearnerScript:
         self._summed_ratios: dict[tuple[Hash, ...], tuple[tuple[float, ...], ...]] = {}  # as members reported them
         self._is_sum_wrong = False
         self._gpu, self._recipe_json = gpu, setup.recipe_json
-        self._folders, self._pace, self._held = Folders(Path(setup.states), Path(setup.blobs)), pace, base
+        self._pace, self._held = pace, base
         self._weights = base_weights(pace)
         self.start_s = pace.learner_start_s
         self.ready = learning.Ready(base, "cuda" if pace.has_gpu else "none")
@@ -396,11 +395,7 @@ class LearnerScript:
         ages = [age for ages in step.ages for age in ages]
         rewards = [trajectory.reward for group in step.groups for trajectory in group.trajectories]
         num_tokens = sum(len(each.completion.token_ids) for group in step.groups for each in group.trajectories)
-        write = partial(write_version, weights=self._weights)
-        if snapshot:
-            published = StoredVersion(Path(snapshot), write(Path(snapshot), write=fill_state))
-        else:
-            published = store_version(write, self._folders, step.bases, step.anchor)
+        state_hash = write_version(Path(snapshot), self._weights, fill_state)
         metrics = {"age_mean": sum(ages) / len(ages), "age_max": max(ages), "reward_mean": sum(rewards) / len(rewards)}
         metrics["equal_reward_groups"] = sum(not group.has_advantage for group in step.groups)
         metrics["tokens"] = num_tokens
@@ -409,9 +404,9 @@ class LearnerScript:
         if step.term > step.parent.term > 0:
             metrics["optimiser_steps"] = self._num_steps
         return StepReport(
-            version=Version(step.term, step.parent.step + 1, published.hash),
-            path=str(published.path),
-            contents=published.contents,
+            version=Version(step.term, step.parent.step + 1, state_hash),
+            path=snapshot,
+            contents=(),
             rho_on=1.0,
             metrics=metrics,
             num_answers=len(rewards),

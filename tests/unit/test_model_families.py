@@ -25,14 +25,13 @@ from p2prl.rollout.messages import Probe, Setup
 from p2prl.rollout.probe import Prober
 from p2prl.rollout.transformers_engine import open_engine
 from p2prl.step_records import DeltaBase, StepInput
-from p2prl.trainer import protocol
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import all_logprobs, token_logprobs
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer
-from p2prl.trainer.version_files import Folders
 from p2prl.versions.chain.contents import max_content_bytes
 from tests import factories, families
+from tests.snapshots import train_request
 
 pytestmark = pytest.mark.slow
 EXACT = 1e-4
@@ -110,8 +109,8 @@ def exported(case, name, report, lora=None, adapter=False):
 
 def train(case, recipe, policy, step):
     folder = case.work / recipe.learner.training
-    learner = Trainer(recipe, policy, Folders(folder / "states", folder / "blobs"), folder / "checkpoints")
-    report = learner.handle(protocol.Train(1, step)).report
+    learner = Trainer(recipe, policy, folder / "checkpoints")
+    report = learner.handle(train_request(1, step, folder)).report
     assert (trainer_logprobs(policy, step) - sampled_logprobs(step)).abs().max() > 0.01, "the step changed the policy"
     assert (folder / report.path).stat().st_size <= max_content_bytes(case.files.weights, lora_of(recipe))
     return report

@@ -29,10 +29,11 @@ from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer
-from p2prl.trainer.version_files import Folders
 from p2prl.versions.deltas import delta
+from p2prl.versions.publish import write_contents
 from p2prl.versions.transfer.partial import content_path
 from tests import factories, pretended_gpu
+from tests.snapshots import train_request
 
 SMALL_BYTES = 4096  # drawn tokens, losses: not weights
 CHANGES = {
@@ -97,18 +98,16 @@ def cycle(
             for prompt, answers in zip(prompts, drawn, strict=True)
         )
         ids = tuple(bytes([number]) * 32 for number in range(len(groups)))
-        folders = Folders(folder / "states", folder / "blobs")
-        for each in (folders.states, folders.blobs):
-            each.mkdir()
-        learner = Trainer(recipe, policy, folders, folder / "checkpoints")
+        learner = Trainer(recipe, policy, folder / "checkpoints")
         bases = () if policy.adapters else (DeltaBase(policy.version, str(WEIGHTS)),)
-        step = StepInput(groups, ids, ((0,),) * len(groups), policy.version, 1, 0.0, bases=bases)
-        reply = learner.handle(protocol.Train(0, step))
+        step = StepInput(groups, ids, ((0,),) * len(groups), policy.version, 1, 0.0)
+        reply = learner.handle(train_request(0, step, folder))
         assert isinstance(reply, protocol.Trained)
-        for content in reply.report.contents[: len(bases)]:
+        written = write_contents(Path(reply.report.path), reply.report.version.hash, folder, bases, anchor=False)
+        for content in written.contents[: len(bases)]:
             delta.apply(
                 WEIGHTS,
-                [content_path(folders.blobs, content.content_hash)],
+                [content_path(folder, content.content_hash)],
                 folder / "again",
                 expected=reply.report.version.hash,
             )

@@ -20,7 +20,6 @@ from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.runtime.database import Database
 from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.step_records import DeltaBase
-from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.store import KnownManifest, Versions
 from p2prl.versions.sync.follower import Follower
 from p2prl.versions.sync.weights import WeightsFetcher
@@ -28,6 +27,7 @@ from p2prl.versions.weight_files import path_of
 from tests import factories
 from tests.sim.memory_transport import Conditions, MemoryNetwork
 from tests.sim.scripted_ports import write_version
+from tests.snapshots import Folders, store_version
 from tests.stores import database_of, make_stores
 
 NUM_WORDS = 20_000

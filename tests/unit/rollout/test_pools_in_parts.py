@@ -14,7 +14,6 @@ from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
 from p2prl.trust.audits import LOG_LIMIT, log_likelihood_ratio
 from tests import factories
 from tests.unit.groups.test_pools import with_surplus
@@ -67,7 +66,7 @@ async def test_a_cache_for_8_completions_makes_a_pool_of_32(tmp_path, loads_ever
     begun_under = {each.completion.segments[0].version for each in groups[0].trajectories}
     assert (len(begun_under) > 1) == bool(loads_every)
 
-    trainer = Trainer(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path)
+    trainer = Trainer(recipe, policy, tmp_path)
     states = tuple(DeltaBase(version, str(tmp_path / "weights")) for group in groups for version in group.versions)
 
     def audit(group):

@@ -22,7 +22,6 @@ from p2prl.runtime.paths import Home, replace_file
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer
-from p2prl.trainer.version_files import Folders
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
@@ -48,7 +47,7 @@ class RealTrainer:
 
     def __init__(self, recipe: Recipe, setup: protocol.Setup) -> None:
         policy = Policy.load(recipe, Path(setup.models_cache))
-        self._learner = Trainer(recipe, policy, Folders(Path(setup.states), Path(setup.blobs)), Path(setup.checkpoints))
+        self._learner = Trainer(recipe, policy, Path(setup.checkpoints))
         self.ready = protocol.Ready(policy.version, "cpu")
         self.audits: list[protocol.Audited] = []
 

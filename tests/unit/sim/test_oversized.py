@@ -21,7 +21,6 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
@@ -165,7 +164,7 @@ class TrainerOnSmallCard:
 
     def __init__(self, recipe, setup):
         policy = Policy.load(recipe, Path(setup.models_cache))
-        self._trainer = Trainer(recipe, policy, Folders(Path(setup.states), Path(setup.blobs)), Path(setup.checkpoints))
+        self._trainer = Trainer(recipe, policy, Path(setup.checkpoints))
         self.ready = protocol.Ready(policy.version, "cpu")
         states = policy.completion_states
 

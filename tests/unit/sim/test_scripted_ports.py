@@ -3,7 +3,6 @@
 import asyncio
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from p2prl.errors import P2prlError
@@ -14,8 +13,8 @@ from p2prl.rollout import messages as drawing
 from p2prl.runtime.children import ChildDied
 from p2prl.step_records import DeltaBase, StepInput, StepReport
 from p2prl.trainer import protocol as learning
-from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
+from p2prl.versions.publish import write_contents
 from p2prl.versions.weight_files import path_of
 from tests.factories import group, signed
 from tests.sim.event_loop import VirtualLoop
@@ -28,6 +27,7 @@ from tests.sim.scripted_ports import (
     ScriptedChild,
     ScriptedEnvironment,
 )
+from tests.snapshots import train_request
 
 BASE = Version(0, 0, bytes(32))
 
@@ -39,13 +39,12 @@ def virtual_time():
 
 
 def learner(folder: Path) -> LearnerScript:
-    folders = [str(folder / name) for name in ("states", "blobs")]
     recipe = find("addition")[0].model_dump_json(by_alias=True)
-    return LearnerScript(learning.Setup(recipe, "", *folders, str(folder / "checkpoints"), 1), Pace(), BASE, Gpu())
+    return LearnerScript(learning.Setup(recipe, "", str(folder / "checkpoints"), 1), Pace(), BASE, Gpu())
 
 
 def trained(script: LearnerScript, given: StepInput) -> StepReport:
-    reply = script.answer(learning.Train(1, given))
+    reply = script.answer(train_request(1, given, script._checkpoints.parent))
     assert isinstance(reply, learning.Trained)
     return reply.report
 
@@ -58,10 +57,10 @@ def step(*counters: int, parent: Version = BASE, term: int = 1) -> StepInput:
 
 def test_a_version_follows_from_parent_term_and_groups_and_its_file_is_whole(tmp_path: Path) -> None:
     one, again = (trained(learner(tmp_path / name), step(1, 2)) for name in ("a", "b"))
-    assert (one.version, one.contents) == (again.version, again.contents)
+    assert one.version == again.version
     path = Path(one.path)
     assert state_hash(path) == one.version.hash
-    assert one.contents == (content_of(path, "anchor", None),)
+    assert path.read_bytes() == Path(again.path).read_bytes()
     assert (one.version.term, one.version.step) == (1, 1)
     others = (step(1), step(1, 2, term=2))
     assert all(trained(learner(tmp_path / "c"), s).version.hash != one.version.hash for s in others)
@@ -71,11 +70,9 @@ def test_a_version_is_a_small_delta_from_what_the_learner_follows(tmp_path: Path
     first = trained(learner(tmp_path / "a"), step(1))
     script = learner(tmp_path / "b")
     script.answer(learning.Follow(1, first.path, first.version))
-    onward = msgspec.structs.replace(
-        step(2, parent=first.version), bases=(DeltaBase(first.version, first.path),), anchor=False
-    )
-    report = trained(script, onward)
-    (way,) = report.contents
+    report = trained(script, step(2, parent=first.version))
+    bases = (DeltaBase(first.version, first.path),)
+    (way,) = write_contents(Path(report.path), report.version.hash, tmp_path / "b" / "blobs", bases, False).contents
     assert (way.kind, way.base) == ("delta", first.version)
     assert way.content_bytes < 0.05 * WEIGHTS_BYTES
     delta_path = path_of(tmp_path / "b" / "blobs", way.content_hash)
@@ -85,9 +82,9 @@ def test_a_version_is_a_small_delta_from_what_the_learner_follows(tmp_path: Path
 
 def test_a_learner_refuses_a_step_on_what_it_does_not_hold(tmp_path: Path) -> None:
     script = learner(tmp_path)
-    script.answer(learning.Train(1, step(1)))
+    script.answer(train_request(1, step(1), tmp_path))
     with pytest.raises(P2prlError, match="not the step's parent"):
-        script.answer(learning.Train(2, step(2)))
+        script.answer(train_request(2, step(2), tmp_path))
     with pytest.raises(P2prlError, match="are not at"):
         script.answer(learning.Follow(3, str(tmp_path / "missing"), BASE))
 

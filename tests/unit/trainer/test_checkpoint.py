@@ -10,7 +10,7 @@ from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.trainer import Trainer
-from p2prl.trainer.version_files import Folders
+from tests.snapshots import train_request
 
 
 def advance(policy: Policy, recipe, tools, seed: int) -> None:
@@ -71,11 +71,11 @@ def test_an_older_lead_shrinks_and_an_impossible_lead_is_set_aside(free, tools, 
 
 def test_the_lead_of_a_standby_shrinks_with_the_steps_that_it_misses(free, tools, tmp_path) -> None:
     policy, other = (Policy.load(free, tmp_path / "models") for _ in range(2))
-    leader, standby = (Trainer(free, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, other))
-    made = [leader.handle(protocol.Train(1, tools.make_step(policy, 2, 1))).report]
+    leader, standby = (Trainer(free, each, tmp_path / "kept") for each in (policy, other))
+    made = [leader.handle(train_request(1, tools.make_step(policy, 2, 1), tmp_path)).report]
     leader.handle(protocol.Checkpoint(2))
     lead = policy.optimiser.moments[0]["exp_avg"].clone()
-    made += [leader.handle(protocol.Train(3, tools.make_step(policy, 2, seed))).report for seed in (2, 3, 4)]
+    made += [leader.handle(train_request(3, tools.make_step(policy, 2, seed), tmp_path)).report for seed in (2, 3, 4)]
     standby.handle(protocol.Follow(5, made[3].path, made[3].version))
     assert torch.equal(other.optimiser.moments[0]["exp_avg"], lead / 4)
 

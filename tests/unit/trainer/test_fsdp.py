@@ -22,8 +22,8 @@ from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.parallel.ranks import Ranks, local_shard
 from p2prl.trainer.shared_prompt import distinct_prompts
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
 from tests.several_ranks import run_ranks
+from tests.snapshots import train_request
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 NORMS = {"baseline": "min_variance"}
@@ -48,7 +48,7 @@ def learner_of(ranks: Ranks, folder: Path, objective: dict, learner: dict) -> tu
     given["revision"] = 2 if "max_step_kl" in learner else 1
     recipe = Recipe.model_validate(given)
     policy = Policy.load(recipe, folder / "models", ranks=ranks)
-    return Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=52), policy
+    return Trainer(recipe, policy, folder / "checkpoints", pass_tokens=52), policy
 
 
 def step_for(policy: Policy, sizes: tuple[int, ...] = (4,) * 5, prompt_length: int = 8) -> StepInput:
@@ -70,7 +70,7 @@ def step_for(policy: Policy, sizes: tuple[int, ...] = (4,) * 5, prompt_length: i
 
 
 def train(learner: Trainer, given: StepInput) -> Any:
-    reply = learner.handle(protocol.Train(0, given))
+    reply = learner.handle(train_request(0, given, learner._checkpoints.parent))
     assert isinstance(reply, protocol.Trained)
     return reply.report
 
@@ -84,7 +84,7 @@ def other_requests(ranks: Ranks, folder: Path) -> dict[str, Any]:
     ranks.all_gather(None)
     learner.handle(protocol.Check(0, unit, str(path)))
     learner.handle(protocol.Add(0, msgspec.structs.replace(unit, parts=(PartFile(str(path), 5),)), True))
-    second = learner.handle(protocol.Train(0, unit, is_summed=True)).report
+    second = learner.handle(train_request(0, unit, folder, is_summed=True)).report
     learner.handle(protocol.Checkpoint(0))
     ranks.all_gather(None)
     learner.handle(protocol.Follow(0, first.path, first.version))
@@ -160,7 +160,7 @@ def failures(ranks: Ranks, folder: Path) -> list[Any]:
     for error in (ValueError("no loss"), BatchError("not finite"), None):
         fails = error is not None and ranks.number == ranks.count - 1
         with patch.object(step, "_summed_loss", side_effect=error if fails else usual):
-            reply = reply_to(learner, protocol.Train(0, step_for(policy)))
+            reply = reply_to(learner, train_request(0, step_for(policy), folder))
         found.append((reply.report.version, reply.notes) if isinstance(reply, protocol.Trained) else type(reply))
     return found
 

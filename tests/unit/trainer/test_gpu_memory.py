@@ -16,8 +16,8 @@ from p2prl.trainer import protocol
 from p2prl.trainer.model.adapters import Adapter
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
 from tests import pretended_gpu
+from tests.snapshots import train_request
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ def held_when_emptied(case, folder):
     """Return the kind of reply, and the values on the GPU when torch's cache was last emptied."""
     recipe = find("addition-lora" if case in ("failed move", "adapters") else "addition")[0]
     policy = Policy.load(recipe, folder, pretended_gpu.NAME, offloads=True)
-    trainer = Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", pass_tokens=64)
+    trainer = Trainer(recipe, policy, folder / "checkpoints", pass_tokens=64)
     completions = torch.arange(12).view(1, 4, 3)
     step = step_run.step_of(policy, torch.arange(4)[None], completions, -torch.ones(completions.shape))
     if case == "failed step":
@@ -52,7 +52,7 @@ def held_when_emptied(case, folder):
         held.append(sum(each.numel() for each in gc.get_objects() if type(each) is pretended_gpu.GpuTensor))
 
     gc.collect()
-    request = protocol.Compute(0, step, str(folder / "part")) if case == "gradient" else protocol.Train(0, step)
+    request = protocol.Compute(0, step, str(folder / "part")) if case == "gradient" else train_request(0, step, folder)
     request = protocol.Add(0, step, True) if case == "sum" else request
     with patch.multiple(torch.cuda, empty_cache=count, is_available=lambda: True):
         reply = reply_to(trainer, request)
@@ -81,7 +81,7 @@ def adapter_trainer(folder, offloads=True, pass_tokens=64):
     learner = recipe.learner.model_copy(update={"committee": 2, "part_share": 1.0})
     recipe = recipe.model_copy(update={"revision": 3, "learner": learner})
     policy = Policy.load(recipe, folder, pretended_gpu.NAME, offloads=offloads)
-    return policy, Trainer(recipe, policy, Folders(folder, folder), folder / "checkpoints", 1, pass_tokens)
+    return policy, Trainer(recipe, policy, folder / "checkpoints", pass_tokens)
 
 
 def step_for(policy, length=3):
@@ -93,7 +93,7 @@ def shared_adapter_step(folder, offloads, keeps_base):
     """Return the report of a checked, shared step, and where the base lay in each of the leader's merges."""
     policy, leader = adapter_trainer(folder, offloads)
     _, member = adapter_trainer(folder, offloads)
-    report = leader.handle(protocol.Train(0, step_for(policy))).report
+    report = leader.handle(train_request(0, step_for(policy), folder)).report
     leader.handle(protocol.EndTurn(0, keeps_base))
     member.handle(protocol.Follow(0, report.path, report.version))
     step = step_for(policy)
@@ -107,7 +107,7 @@ def shared_adapter_step(folder, offloads, keeps_base):
     leader.handle(protocol.Add(0, own, True))
     leader.handle(protocol.Check(0, theirs, path))
     leader.handle(protocol.Add(0, theirs, False))
-    report = leader.handle(protocol.Train(0, step, is_summed=True)).report
+    report = leader.handle(train_request(0, step, folder, is_summed=True)).report
     assert report.metrics["grad_norm"] > 0
     leader.handle(protocol.EndTurn(0))
     assert adapter.base.is_cpu and all(weight.is_cpu == offloads for weight in policy.module.parameters())
@@ -132,7 +132,7 @@ def long_and_short_step(folder, pass_tokens):
     layer.register_forward_pre_hook(lambda *_: seen.append(layer.training and layer.gradient_checkpointing))
     for length in (12, 3):
         seen.clear()
-        report = trainer.handle(protocol.Train(0, step_for(policy, length))).report
+        report = trainer.handle(train_request(0, step_for(policy, length), folder)).report
         results.append((report.metrics["grad_norm"], any(seen)))
     return tuple(zip(*results, strict=True))
 

@@ -18,7 +18,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import compression, dense
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
+from tests.snapshots import train_request
 from tests.unit.trainer.conftest import make_step
 from tests.unit.trainer.test_partials import relative_error
 
@@ -28,7 +28,7 @@ def trainer_of(folder, name="addition-lora", objective=presets.HUB_OBJECTIVE, **
     values["learner"] |= {"committee": 3, "part_share": 1.0, "max_step_kl": 1e-5, "warmup_steps": 8} | learner
     values["learner"] |= {"groups_per_step": 6}
     recipe = Recipe.model_validate(values)
-    return Trainer(recipe, Policy.load(recipe, folder / "models"), Folders(folder, folder), folder / "checkpoints")
+    return Trainer(recipe, Policy.load(recipe, folder / "models"), folder / "checkpoints")
 
 
 def computed(member, step, group_ids, path):
@@ -51,7 +51,7 @@ def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(
     leader, member = (trainer_of(tmp_path, name, part_bits=bits) for _ in range(2))
     stale = make_step(lone._policy, 6, 9, age=5)
     for seed in range(5):  # the brake measures in the sixth step
-        request = protocol.Train(0, make_step(lone._policy, 6, seed))
+        request = train_request(0, make_step(lone._policy, 6, seed), tmp_path)
         report = lone.handle(request).report
         assert leader.handle(request).report.version == report.version
     assert all(map(torch.equal, lone._policy.masters.values(), leader._policy.masters.values()))
@@ -62,8 +62,8 @@ def test_lone_steps_are_identical_and_a_shared_one_differs_only_by_quantisation(
     for number, unit in enumerate([*units, computed(member, step, ids[5:], tmp_path / "b")]):
         leader.handle(protocol.Add(0, unit, is_first=not number))
     assert isinstance(leader.handle(protocol.Check(0, units[1], str(tmp_path / "a"))), protocol.Checked)
-    shared, gradient = applied(leader, protocol.Train(0, step, is_summed=True))
-    alone, wanted = applied(lone, protocol.Train(0, step))
+    shared, gradient = applied(leader, train_request(0, step, tmp_path, is_summed=True))
+    alone, wanted = applied(lone, train_request(0, step, tmp_path))
     assert 0 < relative_error(gradient, wanted) < error
     assert alone.metrics["lr"] <= 6 / 8 * alone.metrics[STEERED_RATE] < 6 / 8 * lone._recipe.learner.learning_rate
     for metric in ("lr", STEERED_RATE, "step_kl", "tokens", "lr_multiplier", "loss"):
@@ -89,7 +89,7 @@ def test_a_float32_member_passes_the_checks_of_a_bfloat16_leader(tmp_path, monke
             unit = computed(member, step, step.group_ids[begin : begin + 3], tmp_path / "part")
             assert isinstance(reply_to(leader, protocol.Check(0, unit, unit.parts[0].path, before)), protocol.Checked)
             leader.handle(protocol.Add(0, unit, is_first=not begin))
-        reports.append(leader.handle(protocol.Train(0, step, is_summed=True)).report)
+        reports.append(leader.handle(train_request(0, step, tmp_path, is_summed=True)).report)
         member.handle(protocol.Follow(0, reports[-1].path, reports[-1].version))
 
 
@@ -113,7 +113,7 @@ def test_refused_gradients_and_abandoned_steps_leave_no_trace(tmp_path, share):
     unit = computed(member, step, step.group_ids, tmp_path / "a")
     norm = leader.handle(protocol.Add(0, unit, True)).norm
     assert isinstance(
-        reply_to(leader, protocol.Train(0, unit_of(step, step.group_ids[1:]), is_summed=True)), protocol.Failed
+        reply_to(leader, train_request(0, unit_of(step, step.group_ids[1:]), tmp_path, is_summed=True)), protocol.Failed
     )
     assert 0.3 < norm / leader.handle(protocol.Add(0, step, True)).norm < 1.1
     assert leader.handle(protocol.Add(0, unit, False, norm / 2)).norm == norm
@@ -123,9 +123,9 @@ def test_refused_gradients_and_abandoned_steps_leave_no_trace(tmp_path, share):
     member._policy.trained[0].data.mul_(2)
     computed(member, step, step.group_ids, path)
     assert "other weights" in reply_to(leader, protocol.Add(0, unit, False)).found[0]
-    summed = leader.handle(protocol.Train(0, step, is_summed=True))
+    summed = leader.handle(train_request(0, step, tmp_path, is_summed=True))
     lone.handle(protocol.Add(0, step, True))
-    assert summed.report.version == lone.handle(protocol.Train(0, step, is_summed=share < 1)).report.version
+    assert summed.report.version == lone.handle(train_request(0, step, tmp_path, is_summed=share < 1)).report.version
 
 
 def test_the_leaders_unit_is_as_sparse_as_a_members(tmp_path):
@@ -133,7 +133,7 @@ def test_the_leaders_unit_is_as_sparse_as_a_members(tmp_path):
     step = make_step(one._policy, 4, 1)
     other.handle(protocol.Add(0, computed(one, step, step.group_ids, tmp_path / "a"), True))
     one.handle(protocol.Add(0, step, True))
-    own, sent = (applied(trainer, protocol.Train(0, step, is_summed=True))[1] for trainer in (one, other))
+    own, sent = (applied(trainer, train_request(0, step, tmp_path, is_summed=True))[1] for trainer in (one, other))
     assert relative_error(own, sent) < 1e-6
 
 
@@ -175,9 +175,9 @@ def test_a_member_with_only_failed_groups_explores_as_a_lone_learner_would(tmp_p
         for group, reward in zip(step.groups, (high, high, low, low), strict=True)
     )
     step = replace(step, groups=groups, reward_range=(low, high))
-    _, wanted = applied(lone, protocol.Train(0, step))
+    _, wanted = applied(lone, train_request(0, step, tmp_path))
     step = replace(step, mean_reward=0.5)
     leader.handle(protocol.Add(0, unit_of(step, step.group_ids[:2]), is_first=True))
     leader.handle(protocol.Add(0, computed(member, step, step.group_ids[2:], tmp_path / "a"), is_first=False))
-    report, gradient = applied(leader, protocol.Train(0, step, is_summed=True))
+    report, gradient = applied(leader, train_request(0, step, tmp_path, is_summed=True))
     assert 0 < relative_error(gradient, wanted) < 0.02 and report.metrics["explored_fraction"] == 0.5

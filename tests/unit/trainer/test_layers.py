@@ -27,7 +27,8 @@ from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.protocol import hash_of
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.trainer import Trainer
-from p2prl.trainer.version_files import Folders
+from p2prl.versions.publish import write_contents
+from tests.snapshots import train_request
 
 TARGETS = ("q_proj", "v_proj", "down_proj")
 BOTH = ("q_proj", "k_proj")  # they see the same input
@@ -229,13 +230,15 @@ def test_version_0_resets_the_adapters_and_a_checkpoint_restores_them(adapted, r
 
 def test_a_version_is_sent_as_what_changed_in_the_adapters(recipe, tmp_path, tools) -> None:
     recipe = lora(recipe, learning_rate=1e-4)
-    learner = Trainer(recipe, Policy.load(recipe, tmp_path), Folders(tmp_path / "a", tmp_path / "b"), tmp_path)
+    learner = Trainer(recipe, Policy.load(recipe, tmp_path), tmp_path)
     contents, bases = (), ()
     for number in range(3):
-        step = msgspec.structs.replace(tools.make_step(learner._policy, 4, number), bases=bases)
-        reply = learner.handle(protocol.Train(number, step))
+        step = tools.make_step(learner._policy, 4, number)
+        reply = learner.handle(train_request(number, step, tmp_path))
         assert isinstance(reply, protocol.Trained)
-        contents, bases = reply.report.contents, (DeltaBase(reply.report.version, reply.report.path),)
+        report = reply.report
+        contents = write_contents(Path(report.path), report.version.hash, tmp_path, bases, anchor=False).contents
+        bases = (DeltaBase(report.version, report.path),)
     assert [content.kind for content in contents] == ["delta"]
     assert contents[0].content_bytes < 0.5 * Path(bases[0].path).stat().st_size
 

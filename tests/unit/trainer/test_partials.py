@@ -28,7 +28,7 @@ from p2prl.trainer.parallel.messages import PartHead
 from p2prl.trainer.parallel.partials import MAX_ROUNDING, difference, weights_sample
 from p2prl.trainer.step import compute_gradient
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
+from tests.snapshots import train_request
 
 NUM_GROUPS = 16
 SPLITS = st.lists(st.integers(0, 15), min_size=NUM_GROUPS, max_size=NUM_GROUPS)  # the member that computes each group
@@ -97,9 +97,8 @@ def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str,
 
 @pytest.fixture
 def learner(policy, recipe, tmp_path) -> Trainer:
-    folders = Folders(tmp_path / "states", tmp_path / "blobs")
     dense = recipe_with(recipe, learner={"committee": 3, "part_share": 1.0, "part_bits": 8})
-    return Trainer(dense, policy, folders, tmp_path / "checkpoints")
+    return Trainer(dense, policy, tmp_path / "checkpoints")
 
 
 def computed_units(learner: Trainer, step: StepInput, folder: Path) -> list[StepInput]:
@@ -124,7 +123,7 @@ def test_a_step_from_files_is_the_step_of_one_learner(learner, policy, tools, tm
     assert merged.ess.rho == pytest.approx(alone.ess.rho, rel=1e-9)
     for mine, theirs in zip(by_group(merged, 4), by_group(alone, 4), strict=True):
         assert sorted(mine) == pytest.approx(sorted(theirs), abs=1e-5)
-    trained = reply_to(learner, protocol.Train(2, step, is_summed=True))
+    trained = reply_to(learner, train_request(2, step, tmp_path, is_summed=True))
     assert isinstance(trained, protocol.Trained) and trained.report.version == policy.version
     assert (trained.report.num_answers, trained.report.metrics["skipped"]) == (32, 0.0)
     assert [len(ratios) for ratios in trained.report.log_ratios] == [8] * 4
@@ -195,7 +194,7 @@ LIES: dict[str, Callable[[PartialGradient, PartialGradient], PartialGradient]] =
 @pytest.mark.parametrize("compute", ["float32", "bfloat16"])
 def test_a_part_is_compared_with_the_same_part_computed_again(policy, recipe, tools, tmp_path, compute: str) -> None:
     recipe = recipe_with(recipe, learner={"committee": 3, "compute": compute, "max_step_kl": 0.01})
-    learner = Trainer(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
+    learner = Trainer(recipe, policy, tmp_path / "checkpoints")
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
 
     def passes(part: PartialGradient) -> bool:
@@ -227,7 +226,7 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
     # The narrow clip is crossed in any pairing.
     keys = {"clip": 0.03 if rounding > MAX_ROUNDING else 0.002, "options": {"near": 0.2}}
     recipe = recipe_with(recipe, learner={"compute": "bfloat16"}, objective=keys)
-    learner = Trainer(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
+    learner = Trainer(recipe, policy, tmp_path / "checkpoints")
     unit, path = tools.make_step(policy, 6, 1), tmp_path / "part"
     rows = collate(unit, 8)
     rounded = dataclasses.replace(rows.batch, behavior_logp=rows.batch.behavior_logp - rounding)
@@ -247,12 +246,12 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
     rate = recipe.learner.learning_rate / 40
     recipe = recipe_with(recipe, learner={"compute": "bfloat16", "learning_rate": rate, "part_share": 1.0})
     policy = Policy.load(recipe, tmp_path / "models")
-    learner = Trainer(recipe, policy, Folders(tmp_path, tmp_path), tmp_path / "checkpoints")
-    first = reply_to(learner, protocol.Train(1, tools.make_step(policy, 4, 1)))
+    learner = Trainer(recipe, policy, tmp_path / "checkpoints")
+    first = reply_to(learner, train_request(1, tools.make_step(policy, 4, 1), tmp_path))
     unit = tools.make_step(policy, 3, 2)
     old = compute_gradient(policy, collate(unit, 8), recipe)
     assert isinstance(first, protocol.Trained) and isinstance(
-        reply_to(learner, protocol.Train(2, unit)), protocol.Trained
+        reply_to(learner, train_request(2, unit, tmp_path)), protocol.Trained
     )
     unit, masters = msgspec.structs.replace(unit, parent=policy.version), policy.masters
     before = DeltaBase(first.report.version, first.report.path)
@@ -267,8 +266,8 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
 def test_a_member_without_the_version_is_found_by_its_first_part_however_small_the_step(tools, tmp_path, name) -> None:
     recipe = recipe_with(find(name)[0], learner={"compute": "bfloat16", "learning_rate": 1e-7})
     policy, old = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
-    leader, member = (Trainer(recipe, each, Folders(tmp_path, tmp_path), tmp_path / "kept") for each in (policy, old))
-    first = reply_to(leader, protocol.Train(1, tools.make_step(policy, 4, 1)))
+    leader, member = (Trainer(recipe, each, tmp_path / "kept") for each in (policy, old))
+    first = reply_to(leader, train_request(1, tools.make_step(policy, 4, 1), tmp_path))
     assert isinstance(first, protocol.Trained)
     unit, path = tools.make_step(policy, 3, 2), str(tmp_path / "part")
     step = msgspec.structs.replace(unit, parts=(PartFile(path, 3),))
@@ -294,15 +293,15 @@ def test_adapters_of_version_0_may_be_rounded_differently(tools, tmp_path) -> No
 
 def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learner, recipe, tools, tmp_path) -> None:
     leader, other = learner._policy, Policy.load(recipe, tmp_path / "models")
-    standby = Trainer(recipe, other, Folders(tmp_path, tmp_path), tmp_path / "copied")
+    standby = Trainer(recipe, other, tmp_path / "copied")
     for seed in (1, 2, 3):
-        trained = reply_to(learner, protocol.Train(2, tools.make_step(leader, 2, seed)))
+        trained = reply_to(learner, train_request(2, tools.make_step(leader, 2, seed), tmp_path))
         assert isinstance(trained, protocol.Trained)
         reply_to(standby, protocol.Follow(3, trained.report.path, leader.version))
         if seed == 2:
             checkpoint.save(leader, tmp_path / "copied", 0.0)
     assert not other.optimiser.num_steps, "it takes no memory before"
-    trained = reply_to(standby, protocol.Train(4, tools.make_step(other, 2, 4)))
+    trained = reply_to(standby, train_request(4, tools.make_step(other, 2, 4), tmp_path))
     assert isinstance(trained, protocol.Trained) and "taken from the checkpoint" in trained.notes[0].text
     assert other.optimiser.num_steps == 3
 
@@ -313,7 +312,7 @@ def test_the_first_step_of_a_single_learners_standby_begins_with_its_copy(learne
 def test_a_copied_checkpoint_with_impossible_moments_is_set_aside(
     learner, policy, recipe, tools, tmp_path, key: str, value: float
 ) -> None:
-    reply_to(learner, protocol.Train(2, tools.make_step(policy, 4, 1)))
+    reply_to(learner, train_request(2, tools.make_step(policy, 4, 1), tmp_path))
     policy.optimiser.moments[0][key].view(-1)[0] = value
     checkpoint.save(policy, tmp_path / "copied", 0.0)
     restored, notes = checkpoint.restore_newest(policy, tmp_path / "copied")

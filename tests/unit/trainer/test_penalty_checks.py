@@ -9,7 +9,7 @@ from p2prl.recipe import Recipe, find, presets
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
+from tests.snapshots import train_request
 from tests.unit.trainer.conftest import make_step, with_reward
 
 
@@ -23,8 +23,7 @@ def test_another_precision_passes_and_an_invented_reward_does_not(tmp_path, monk
 
     def trainer_in(dtype):
         monkeypatch.setattr("p2prl.trainer.model.policy.fastest_dtype", lambda device: dtype)
-        folders = Folders(tmp_path / dtype / "states", tmp_path / dtype / "blobs")
-        return Trainer(recipe, Policy.load(recipe, tmp_path / "models"), folders, tmp_path / dtype / "checkpoints")
+        return Trainer(recipe, Policy.load(recipe, tmp_path / "models"), tmp_path / dtype / "checkpoints")
 
     def passes(computed, asked, group_id):
         path = str(tmp_path / "partial")
@@ -32,7 +31,7 @@ def test_another_precision_passes_and_an_invented_reward_does_not(tmp_path, monk
         return isinstance(reply_to(leader, protocol.Check(0, unit_of(asked, [group_id]), path, None)), protocol.Checked)
 
     leader, member = trainer_in("bfloat16"), trainer_in("float32")
-    report = reply_to(leader, protocol.Train(0, make_step(member._policy, 4, 0))).report
+    report = reply_to(leader, train_request(0, make_step(member._policy, 4, 0), tmp_path)).report
     reply_to(member, protocol.Follow(0, report.path, report.version))
     equal = varied = make_step(member._policy, 4, 1)
     for place in product(range(4), range(8)):

@@ -14,26 +14,24 @@ import pytest
 import torch
 
 from p2prl.errors import StoreError
+from p2prl.models import state as state_files
 from p2prl.models.state import state_hash
 from p2prl.pipes import BlockingPipe
 from p2prl.planning.trainer import PATIENCE, MicroBatchSize
 from p2prl.records import Version
 from p2prl.runtime.children import NOTICES
 from p2prl.runtime.failure import FailureKind
-from p2prl.step_records import DeltaBase, StepInput
+from p2prl.step_records import StepInput
 from p2prl.trainer import process as learner_process
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
-from p2prl.versions.chain.contents import content_of
-from p2prl.versions.deltas import delta
-from p2prl.versions.weight_files import path_of
+from tests.snapshots import train_request
 
 
 def setup_of(recipe, tmp_path: Path, text: str = "") -> protocol.Setup:
-    folders = [str(tmp_path / name) for name in ("models", "states", "blobs", "checkpoints")]
+    folders = [str(tmp_path / name) for name in ("models", "checkpoints")]
     return protocol.Setup(text or recipe.model_dump_json(by_alias=True), *folders, 1)
 
 
@@ -52,34 +50,21 @@ def test_a_child_trains_writes_versions_follows_and_checkpoints(policy, recipe, 
 
     try:
         assert ask(setup_of(recipe, tmp_path)).version == policy.version
-        trained = ask(protocol.Train(1, tools.make_step(policy, 4, 1, rho_on=0.0)))
+        trained = ask(train_request(1, tools.make_step(policy, 4, 1, rho_on=0.0), tmp_path))
         assert isinstance(trained, protocol.Trained) and trained.id == 1
         first = trained.report
         path = Path(first.path)
         assert (first.version.term, first.version.step) == (1, 1)
         assert state_hash(path) == first.version.hash
-        assert path == path_of(tmp_path / "states", first.version.hash)
-        assert first.contents == (content_of(path, "anchor", None),)
         assert first.rho_on > 0.999
 
-        onward = msgspec.structs.replace(
-            tools.make_step(policy, 4, 2, rho_on=1.0),
-            parent=first.version,
-            bases=(DeltaBase(first.version, first.path), DeltaBase(policy.version, str(tmp_path / "gone"))),
-            anchor=True,
-        )
-        trained = ask(protocol.Train(7, onward))
+        onward = msgspec.structs.replace(tools.make_step(policy, 4, 2, rho_on=1.0), parent=first.version)
+        trained = ask(train_request(7, onward, tmp_path))
         assert isinstance(trained, protocol.Trained)
         second = trained.report
-        assert [(one.kind, one.base) for one in second.contents] == [("delta", first.version), ("anchor", None)]
-        assert any("no delta from 0.0" in note.text and note.is_warning for note in trained.notes)
-        made = path_of(tmp_path / "blobs", second.contents[0].content_hash)
-        delta.apply(path, [made], tmp_path / "x", expected=second.version.hash)
-        assert second.metrics["delta_bytes"] == second.contents[0].content_bytes
-        assert 0 < second.metrics["delta_fraction"] <= 1
-        assert second.metrics["encode_s"] > 0
+        assert state_hash(Path(second.path)) == second.version.hash != first.version.hash
 
-        refused = ask(protocol.Train(2, tools.make_step(policy, 1, 2)))
+        refused = ask(train_request(2, tools.make_step(policy, 1, 2), tmp_path))
         assert isinstance(refused, protocol.Failed) and "follow" in refused.message
         assert ask(protocol.Checkpoint(3)).file.manifest.version == second.version
         elsewhere = Version(2, 1, second.version.hash)
@@ -120,7 +105,7 @@ def test_it_keeps_to_the_passes_of_its_nodes_plan(recipe, tmp_path) -> None:
 
 @pytest.fixture
 def learner(policy, recipe, tmp_path) -> Trainer:
-    return Trainer(recipe, policy, Folders(tmp_path / "states", tmp_path / "blobs"), tmp_path / "checkpoints")
+    return Trainer(recipe, policy, tmp_path / "checkpoints")
 
 
 def snapshot(policy: Policy) -> list[torch.Tensor]:
@@ -148,19 +133,19 @@ def with_token(step: StepInput, number: int, token: int) -> StepInput:
     return msgspec.structs.replace(step, groups=tuple(groups))
 
 
-def test_a_group_outside_the_vocabulary_is_named_and_stops_nothing(learner, policy, tools) -> None:
-    assert isinstance(reply_to(learner, protocol.Train(0, next_step(policy, tools, 1))), protocol.Trained)
+def test_a_group_outside_the_vocabulary_is_named_and_stops_nothing(learner, policy, tools, tmp_path) -> None:
+    assert isinstance(reply_to(learner, train_request(0, next_step(policy, tools, 1), tmp_path)), protocol.Trained)
     before, step = snapshot(policy), next_step(policy, tools, 2)
     for token in (policy.vocab_size, 2**30):
-        reply = reply_to(learner, protocol.Train(1, with_token(step, 3, token)))
+        reply = reply_to(learner, train_request(1, with_token(step, 3, token), tmp_path))
         assert isinstance(reply, protocol.UntrainableBatch) and reply.bad_groups == (step.group_ids[3],)
         assert step.group_ids[3].hex() in reply.message and step.group_ids[2].hex() not in reply.message
         assert same(snapshot(policy), before)
     prompt = msgspec.structs.replace(step.groups[0], prompt_ids=(2**30,))
     bad = msgspec.structs.replace(step, groups=(prompt, *step.groups[1:]))
-    assert reply_to(learner, protocol.Train(2, bad)).bad_groups == (step.group_ids[0],)
+    assert reply_to(learner, train_request(2, bad, tmp_path)).bad_groups == (step.group_ids[0],)
     fresh = msgspec.structs.replace(step, rho_on=0.0, fresh=(prompt, step.groups[1]))
-    assert isinstance(reply_to(learner, protocol.Train(3, fresh)), protocol.Trained)
+    assert isinstance(reply_to(learner, train_request(3, fresh, tmp_path)), protocol.Trained)
 
 
 def fail_in_forward(policy: Policy, error: Exception) -> None:
@@ -171,15 +156,15 @@ def fail_in_forward(policy: Policy, error: Exception) -> None:
     handle = policy.module.register_forward_hook(broken)
 
 
-def fail_on_disk(policy: Policy, error: Exception) -> None:
-    usual = policy.write_weights
+def fail_on_disk(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
+    usual = state_files._write
 
-    def broken(path: Path) -> bytes:
-        usual(path)
-        policy.write_weights = usual
+    def broken(*args: object) -> bytes:
+        usual(*args)
+        monkeypatch.setattr(state_files, "_write", usual)
         raise error
 
-    policy.write_weights = broken
+    monkeypatch.setattr(state_files, "_write", broken)
 
 
 @pytest.mark.slow
@@ -196,52 +181,58 @@ def test_a_gradient_that_fails_leaves_no_trace(
 ) -> None:
     """Weights, moments and rate stay bit for bit, and the next step gives what it gives without the failure."""
     other = Policy.load(recipe, tmp_path / "models")
-    twin = Trainer(recipe, other, Folders(tmp_path / "others", tmp_path / "blobs"), tmp_path / "checkpoints")
+    twin = Trainer(recipe, other, tmp_path / "checkpoints")
 
     def train_both(seed: int) -> None:
         step = next_step(policy, tools, seed)
-        mine, theirs = (reply_to(each, protocol.Train(0, step)) for each in (learner, twin))
+        mine, theirs = (reply_to(each, train_request(0, step, tmp_path)) for each in (learner, twin))
         assert isinstance(mine, protocol.Trained) and mine.report.version == theirs.report.version
 
     if has_moments:
         train_both(1)
     step, before, files = next_step(policy, tools, 2), snapshot(policy), set(tmp_path.rglob("*"))
     fail_in_forward(policy, error)
-    reply = reply_to(learner, protocol.Train(5, step))
+    request = train_request(5, step, tmp_path)
+    reply = reply_to(learner, request)
     assert isinstance(reply, protocol.UntrainableBatch) and reply.id == 5 and says in reply.message
     assert same(snapshot(policy), before) and policy.version == step.parent
     assert all(value.grad is None for value in policy.module.parameters())
-    assert not [path for path in tmp_path.rglob("*") if path.is_file() and path not in files]
+    assert [str(path) for path in tmp_path.rglob("*") if path.is_file() and path not in files] == [request.snapshot]
     train_both(3)
 
 
-def test_a_failure_within_the_optimiser_ends_the_process(learner, policy, tools) -> None:
+def test_a_failure_within_the_optimiser_ends_the_process(learner, policy, tools, tmp_path) -> None:
     policy.optimiser.step = Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory"))
     with pytest.raises(PartialStepError, match="out of memory"):
-        reply_to(learner, protocol.Train(5, next_step(policy, tools, 1)))
+        reply_to(learner, train_request(5, next_step(policy, tools, 1), tmp_path))
 
 
 @pytest.mark.parametrize(
     ("error", "says"),
     [
         (StoreError("the disk is full"), "StoreError: the disk is full"),
-        (OSError(28, "No space left"), "free some space"),
+        (OSError(28, "No space left"), "free some disk space"),
         (ValueError("odd"), "can't be written"),
     ],
 )
-def test_a_step_that_cannot_be_written_blames_no_group_and_is_taken_back(learner, policy, tools, tmp_path, error, says):
-    parent = reply_to(learner, protocol.Train(1, next_step(policy, tools, 1))).report
+def test_a_step_that_cannot_be_written_blames_no_group_and_is_taken_back(
+    learner, policy, tools, tmp_path, monkeypatch, error, says
+):
+    parent = reply_to(learner, train_request(1, next_step(policy, tools, 1), tmp_path)).report
     step, files = next_step(policy, tools, 2), set(tmp_path.rglob("*"))
-    fail_on_disk(policy, error)
-    reply = reply_to(learner, protocol.Train(5, step))
+    fail_on_disk(monkeypatch, error)
+    request = train_request(5, step, tmp_path)
+    reply = reply_to(learner, request)
     assert isinstance(reply, protocol.Failed) and says in reply.message
-    assert not [path for path in tmp_path.rglob("*") if path.is_file() and path not in files]
+    assert [str(path) for path in tmp_path.rglob("*") if path.is_file() and path not in files] == [request.snapshot]
     learner.handle(protocol.Follow(6, parent.path, parent.version))
     assert policy.write_weights(tmp_path / "again") == parent.version.hash
-    assert isinstance(reply_to(learner, protocol.Train(7, step)), protocol.Trained)
+    assert isinstance(reply_to(learner, train_request(7, step, tmp_path)), protocol.Trained)
 
 
-def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(learner, policy, recipe, tools) -> None:
+def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(
+    learner, policy, recipe, tools, tmp_path
+) -> None:
     sizes, before = [], learner.micro_batch_size.tokens
 
     def limited(_: object, args: object, named: dict[str, torch.Tensor]) -> None:
@@ -251,41 +242,40 @@ def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(lear
 
     step, other = (tools.make_step(policy, 16, seed) for seed in (2, 3))
     policy.module.register_forward_pre_hook(limited, with_kwargs=True)
-    assert isinstance(reply_to(learner, protocol.Train(1, step)), protocol.Trained)
+    assert isinstance(reply_to(learner, train_request(1, step, tmp_path)), protocol.Trained)
     assert sizes[0] > 100 >= max(sizes[-2:])
-    again = Trainer(recipe, policy, learner._folders, learner._checkpoints)
+    again = Trainer(recipe, policy, learner._checkpoints)
     assert again.micro_batch_size.tokens == learner.micro_batch_size.tokens < before
     sizes.clear()
     other = msgspec.structs.replace(other, parent=policy.version)
-    assert isinstance(reply_to(again, protocol.Train(2, other)), protocol.Trained)
+    assert isinstance(reply_to(again, train_request(2, other, tmp_path)), protocol.Trained)
     assert max(sizes) <= 100
 
 
-def test_a_broken_gpu_ends_the_process(learner, policy, tools) -> None:
+def test_a_broken_gpu_ends_the_process(learner, policy, tools, tmp_path) -> None:
     """Else every batch would be given up, one after the other."""
     fail_in_forward(policy, torch.AcceleratorError("device-side assert"))
     with pytest.raises(torch.AcceleratorError):
-        reply_to(learner, protocol.Train(1, next_step(policy, tools, 1)))
+        reply_to(learner, train_request(1, next_step(policy, tools, 1), tmp_path))
 
 
 def test_many_clipped_fresh_answers_are_reported_from_time_to_time(policy, recipe, tools, tmp_path) -> None:
     objective = recipe.objective.model_copy(update={"clip": 1e-3})
-    folders = Folders(tmp_path / "states", tmp_path / "blobs")
-    learner = Trainer(recipe.model_copy(update={"objective": objective}), policy, folders, tmp_path)
+    learner = Trainer(recipe.model_copy(update={"objective": objective}), policy, tmp_path)
     said = []
     for number in range(2):
-        reply = learner.handle(protocol.Train(number, next_step(policy, tools, number)))
+        reply = learner.handle(train_request(number, next_step(policy, tools, number), tmp_path))
         assert isinstance(reply, protocol.Trained) and reply.report.metrics["clip_fraction_fresh"] > 0.25
         said.append([note.text for note in reply.notes if "fresh completions were clipped" in note.text])
     assert len(said[0]) == 1 and said[1] == []
 
 
-def test_a_step_that_fits_at_no_size_leaves_the_micro_batch_as_it_was(learner, policy, recipe, tools) -> None:
+def test_a_step_that_fits_at_no_size_leaves_the_micro_batch_as_it_was(learner, policy, recipe, tools, tmp_path) -> None:
     before = learner.micro_batch_size.tokens
     step = tools.make_step(policy, 4, 2)
     policy.module.register_forward_pre_hook(Mock(side_effect=MemoryError))
-    assert reply_to(learner, protocol.Train(1, step)).kind is FailureKind.OUT_OF_MEMORY
-    assert Trainer(recipe, policy, learner._folders, learner._checkpoints).micro_batch_size.tokens == before
+    assert reply_to(learner, train_request(1, step, tmp_path)).kind is FailureKind.OUT_OF_MEMORY
+    assert Trainer(recipe, policy, learner._checkpoints).micro_batch_size.tokens == before
 
 
 @pytest.mark.slow
@@ -312,7 +302,7 @@ def test_a_micro_batch_that_is_too_large_is_tried_ever_more_rarely(tmp_path) -> 
 
 def test_a_long_step_sends_a_heartbeat_for_its_micro_batches(policy, recipe, tools, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(learner_process, "HEARTBEAT_S", 0.0, raising=False)
-    requests = iter([protocol.Train(1, tools.make_step(policy, 16, 2)), protocol.Stop()])
+    requests = iter([train_request(1, tools.make_step(policy, 16, 2), tmp_path), protocol.Stop()])
     sent = []
     setup = msgspec.structs.replace(setup_of(recipe, tmp_path), pass_tokens=32, num_ranks=1)
     with open(os.devnull) as readable:

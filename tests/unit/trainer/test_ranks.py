@@ -23,7 +23,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import cluster
 from p2prl.trainer.trainer import Trainer, reply_to
-from p2prl.trainer.version_files import Folders
+from tests.snapshots import train_request
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 PATIENCE_S = 400.0  # two processes in step take long where others have the cores
@@ -70,19 +70,21 @@ async def test_two_processes_publish_what_one_does(recipe, tools, tmp_path, trai
         }
     )
     alone = Policy.load(recipe, tmp_path / "models")
-    one = Trainer(recipe, alone, Folders(tmp_path / "1", tmp_path / "1"), tmp_path / "checkpoints 1")
+    one = Trainer(recipe, alone, tmp_path / "checkpoints 1")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     environ = torchrun(0, port) if training == "full" else {"OMP_NUM_THREADS": "1"}
     joined = join(port) if training == "full" else None
     two = Child("p2prl.trainer.process", (), protocol.Reply, environ=environ, patience_s=9.0)
-    folders = [str(tmp_path / name) for name in ("models", "2", "2", "checkpoints 2")]
+    folders = [str(tmp_path / name) for name in ("models", "checkpoints 2")]
     replies: list[tuple[Any, Any]] = []
     setup = protocol.Setup(recipe.model_dump_json(by_alias=True), *folders, 1, num_ranks=2)
 
     async def ask(request: protocol.Request) -> protocol.Reply:
         """Ask both, and return the second one's reply."""
         reply = await two.request(lambda number: msgspec.structs.replace(request, id=number), timeout_s=PATIENCE_S)
+        if isinstance(request, protocol.Train):  # Each trainer writes a snapshot of its own.
+            request = train_request(0, request.step, tmp_path)
         replies.append((reply_to(one, request), reply))
         assert type(replies[-1][0]) is type(reply), replies[-1]
         return reply
@@ -92,7 +94,7 @@ async def test_two_processes_publish_what_one_does(recipe, tools, tmp_path, trai
         assert ready.version == base and two.pid is not None
         for number in range(num_steps):
             step = earning_step(tools, alone)
-            await ask(protocol.Train(0, step))
+            await ask(train_request(0, step, tmp_path))
             expected, found = (reply.report for reply in replies[-1])
             assert state_hash(Path(found.path)) == found.version.hash != step.parent.hash
             assert found.version.hash == expected.version.hash
@@ -107,7 +109,7 @@ async def test_two_processes_publish_what_one_does(recipe, tools, tmp_path, trai
         (other,) = psutil.Process(joined.pid if joined else two.pid).children()
         os.kill(other.pid, signal.SIGKILL)
         with pytest.raises(ChildDied):
-            await two.request(lambda number: protocol.Train(number, step), timeout_s=PATIENCE_S)
+            await two.request(lambda number: train_request(number, step, tmp_path), timeout_s=PATIENCE_S)
         if joined:
             team = cluster.find(torchrun(0, port))
             assert team is not None

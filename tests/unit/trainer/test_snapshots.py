@@ -13,7 +13,6 @@ from p2prl.step_records import DeltaBase
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer, checkpoint_in_background, reply_to
-from p2prl.trainer.version_files import Folders
 
 
 @pytest.fixture
@@ -24,7 +23,7 @@ def memory():
 
 
 def trainer_of(recipe, policy, folder):
-    return Trainer(recipe, policy, Folders(folder / "states", folder / "blobs"), folder / "checkpoints")
+    return Trainer(recipe, policy, folder / "checkpoints")
 
 
 def train(trainer, policy, tools, path, seed=1, copied=None):
@@ -36,14 +35,11 @@ def state_of(policy):
     return [value.clone() for value in (*policy.masters.values(), *moments)]
 
 
-def test_a_snapshot_is_the_version_that_the_trainer_would_have_stored(recipe, policy, tools, tmp_path, memory):
-    step = tools.make_step(policy, 4, 1)
-    other = trainer_of(recipe, Policy.load(recipe, tmp_path), tmp_path / "other")
-    stored = other.handle(protocol.Train(1, step)).report
+def test_a_snapshot_in_memory_is_the_versions_state_file(recipe, policy, tools, tmp_path, memory):
     path = memory.create(1)
-    report = trainer_of(recipe, policy, tmp_path).handle(protocol.Train(1, step, str(path))).report
-    assert report.version == stored.version and path.read_bytes() == Path(stored.path).read_bytes()
-    assert not (tmp_path / "states").exists() and not (tmp_path / "blobs").exists()
+    report = train(trainer_of(recipe, policy, tmp_path), policy, tools, path).report
+    assert report.version.hash == policy.write_weights(tmp_path / "stored")
+    assert path.read_bytes() == (tmp_path / "stored").read_bytes()
 
 
 def test_no_room_for_the_snapshot_fails_the_step_before_it_changes_anything(recipe, policy, tools, tmp_path):

@@ -14,6 +14,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.steering import MIN_SHARE, WINDOW, Movement, allowed_rate, choose_rate
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.step_size import BatchFacts, step_size
+from tests.snapshots import train_request
 from tests.unit.trainer.conftest import make_step
 from tests.unit.trainer.test_snapshots import trainer_of
 
@@ -138,7 +139,7 @@ def test_a_trainer_brakes_and_the_next_leader_goes_on_from_its_rate(tmp_path, tr
             trainer.handle(protocol.Follow(0, parent.path, parent.version))
         for seed in range(num_steps):
             step = replace(make_step(policy, 4, seed), steered_rate=parent.metrics["steered_lr"] if parent else 0.0)
-            parent = trainer.handle(protocol.Train(seed, step)).report
+            parent = trainer.handle(train_request(seed, step, tmp_path)).report
             yield parent
 
     *_, last = reports = list(train("first", None, 2 + 3 * WINDOW))
@@ -160,6 +161,6 @@ def test_the_brake_works_although_every_fifth_step_has_a_new_leader_without_an_o
             trainer.handle(protocol.Follow(0, report.path, report.version))
         for _ in range(5):
             step = replace(make_step(policy, 4, len(rates)), steered_rate=rates[-1] if rates else 0.0)
-            report = trainer.handle(protocol.Train(0, step)).report
+            report = trainer.handle(train_request(0, step, tmp_path)).report
             rates.append(report.metrics["steered_lr"])
     assert rates[4] > rates[9] > rates[14]

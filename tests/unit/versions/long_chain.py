@@ -7,12 +7,12 @@ import numpy as np
 from p2prl.records import Content, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase, StepReport
-from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain import publish_plan
 from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.sync.follower import PRUNE_EVERY
 from tests import factories
 from tests.sim.scripted_ports import write_version
+from tests.snapshots import Folders, store_version
 from tests.unit.version_nodes import Node, words
 
 WITH_FILES = 60  # newest versions whose files are written; peers have deleted those of older ones

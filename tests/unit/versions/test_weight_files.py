@@ -13,11 +13,12 @@ from p2prl.errors import StoreError
 from p2prl.models.state import state_hash
 from p2prl.records import Version
 from p2prl.step_records import DeltaBase
-from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.chain.retention import Garbage
 from p2prl.versions.deltas import delta
+from p2prl.versions.publish import write_contents
 from p2prl.versions.weight_files import WeightStore, path_of, staged_path, why_content_invalid, why_state_invalid
+from tests.snapshots import Folders, store_version
 from tests.unit.versions.states import stepped, weights, write_words
 
 
@@ -296,15 +297,18 @@ def test_several_deltas_come_in_the_order_of_their_bases(tmp_path: Path) -> None
         assert state_hash(tmp_path / "out") == made.hash
 
 
-@pytest.mark.parametrize("base_is_new", [True, False])
-def test_a_step_that_fails_after_writing_its_state_leaves_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, base_is_new: bool
+@pytest.mark.parametrize("delta_is_new", [True, False])
+def test_a_publication_that_fails_leaves_no_new_delta(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, delta_is_new: bool
 ) -> None:
     """The disk is full at the second delta. A file that was there before is kept."""
     folders = folders_of(tmp_path)
     first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
     other = store_version(lambda path: write_words(path, {"w": stepped(PARENT, 3, 1e-5)}), folders, (), anchor=False)
     bases = tuple(DeltaBase(Version(1, 1, made.hash), str(made.path)) for made in (first, other))
+    child = store_version(
+        lambda path: write_words(path, {"w": CHILD}), folders, () if delta_is_new else bases[:1], anchor=False
+    )
     before, real, num = files(tmp_path), delta.encode, 0
 
     def full(*args: Any, **more: Any) -> object:
@@ -315,9 +319,8 @@ def test_a_step_that_fails_after_writing_its_state_leaves_nothing(
         return real(*args, **more)
 
     monkeypatch.setattr(delta, "encode", full)
-    words = CHILD if base_is_new else PARENT
     with pytest.raises(StoreError, match="no space left"):
-        store_version(lambda path: write_words(path, {"w": words}), folders, bases, anchor=False)
+        write_contents(child.path, child.hash, folders.blobs, bases, anchor=False)
     assert num == 2 and files(tmp_path) == before
 
 

@@ -13,7 +13,6 @@ from p2prl.errors import BadRecord, PeerError, StoreError, Unreachable
 from p2prl.models.state import state_hash
 from p2prl.records import Content, Version
 from p2prl.step_records import DeltaBase, StepReport
-from p2prl.trainer.version_files import Folders, store_version
 from p2prl.versions.chain.contents import content_of
 from p2prl.versions.deltas import delta
 from p2prl.versions.store import KnownManifest
@@ -21,6 +20,7 @@ from p2prl.versions.transfer.partial import part_paths
 from p2prl.versions.weight_files import path_of
 from tests import factories
 from tests.sim.scripted_ports import write_version
+from tests.snapshots import Folders, store_version
 from tests.unit.version_nodes import NUM_WORDS, Swarm, holds, obtain, words
 
 
