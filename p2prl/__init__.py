@@ -30,6 +30,7 @@ From a prompt to a new version:
     groups/store.py           admit       the group is saved for training
     groups/batch_selection.py choose      admitted groups form a batch
     learner/loop.py           _step       the batch is audited for forgeries, and goes to the trainer process
+    trainer/server.py         handle      the trainer checks that it holds the parent version and knows all tokens
     trainer/trainer.py        _train      one optimiser step (`step.py`, `objectives/`); a snapshot of the weights
     learner/publisher.py      _publish    the delta and a signed manifest reach the disk, while the next step runs
     versions/store.py         adopt       the version is the new head, which the next lease names

@@ -8,7 +8,8 @@ from p2prl.records import Group
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from p2prl.trust.audits import Audits
 
 

@@ -90,4 +90,4 @@ def _shared_gradient(policy: Policy, step: StepInput, recipe: Recipe, path: Path
     for unit in others:
         partials.write(path, gradient(policy, unit, recipe), unit, recipe, weights_sample(policy, unit))
         total.add_file(unit, collate(unit, recipe.learner.max_age), path, math.inf)
-    return total.take(step)
+    return total.take()

@@ -68,7 +68,7 @@ def check_sampling(
 
     `swarm` is passed separately because `recipe` may have a reduced micro-batch size, which changes its id.
     """
-    rows = collate(step, ANY_AGE, policy.vocab_size)
+    rows = collate(step, ANY_AGE)
     old = old or OldWeights(policy)
     assert not rows.num_dropped, "admission refuses completions whose fields contradict each other"
     limits = max(LIMITS[precision] for precision in recipe.sampling.precisions)

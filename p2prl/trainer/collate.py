@@ -1,8 +1,8 @@
 """Convert groups to padded tensors, and split these into micro-batches.
 
-Invariants: a group with a token id outside the vocabulary is named before anything is computed; a token's staleness is that
-of the version that sampled it; tokens over the recipe's staleness are masked, and so are those that the environment gave
-between turns; a completion whose parts contradict each other is left out, never its group; every row is in one micro-batch.
+Invariants: a token's staleness is that of the version that sampled it; tokens over the recipe's staleness are masked, and
+so are those that the environment gave between turns; a completion whose parts contradict each other is left out, never its
+group; every row is in one micro-batch.
 """
 
 from collections.abc import Sequence
@@ -12,9 +12,8 @@ import numpy
 import torch
 from torch import Tensor
 
-from p2prl.errors import LearnerError
 from p2prl.objectives.batch import Batch
-from p2prl.records import Completion, Group
+from p2prl.records import Completion
 from p2prl.step_records import REWARD_REACH, StepInput
 from p2prl.trainer.packing import packed_micro_batches
 from p2prl.trainer.shared_prompt import cheaper_micro_batches
@@ -22,15 +21,6 @@ from p2prl.trainer.shared_prompt import cheaper_micro_batches
 # A row shorter than this share of its micro-batch's longest starts a new one, once that has enough tokens.
 _MIN_FILL = 0.75
 _MIN_MICRO_BATCH_TOKENS = 2048
-
-
-class BadGroups(LearnerError):
-    """Groups that the model can't be trained on; `ids` names them."""
-
-    def __init__(self, ids: Sequence[bytes], vocab_size: int) -> None:
-        names = ", ".join(group_id.hex() for group_id in ids)
-        super().__init__(f"groups with token ids outside the model's vocabulary of {vocab_size}: {names}; refuse them")
-        self.ids = tuple(ids)
 
 
 @dataclass(frozen=True)
@@ -95,12 +85,7 @@ class Rows:
         return batches
 
 
-def collate(step: StepInput, max_age: int, vocab_size: int | None = None) -> Rows:
-    """Return the rows of a step. Raises BadGroups for groups with token ids of `vocab_size` or more."""
-    if vocab_size is not None:
-        pairs = zip(step.groups, step.group_ids, strict=True)
-        if bad := [group_id for group, group_id in pairs if not is_in_vocabulary(group, vocab_size)]:
-            raise BadGroups(bad, vocab_size)
+def collate(step: StepInput, max_age: int) -> Rows:
     rows = []
     ages = []
     for number, (group, version_ages) in enumerate(zip(step.groups, step.ages, strict=True)):
@@ -150,11 +135,6 @@ def _scaled(rewards: Sequence[float], step: StepInput) -> Tensor:
     low, high = step.reward_range
     scaled = torch.tensor([(reward - low) / (high - low) for reward in rewards], dtype=torch.float32)
     return scaled.clamp(-REWARD_REACH, 1 + REWARD_REACH)
-
-
-def is_in_vocabulary(group: Group, vocab_size: int) -> bool:
-    completions = (trajectory.completion.token_ids for trajectory in group.trajectories)
-    return all(0 <= token < vocab_size for tokens in (group.prompt_ids, *completions) for token in tokens)
 
 
 def micro_batches(length: Sequence[int], budget: int, size: Sequence[int] = ()) -> list[list[int]]:

@@ -16,11 +16,12 @@ from p2prl.objectives.ess import EssState, usable_rho_on
 from p2prl.recipe import Recipe
 from p2prl.records import FreshEss, Group
 from p2prl.step_records import StepInput
-from p2prl.trainer.collate import collate, is_in_vocabulary
+from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import token_logprobs
 from p2prl.trainer.metrics import PartialGradient, step_size_ess, with_ess
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
+from p2prl.trainer.server import is_in_vocabulary
 
 ENOUGH = (
     256  # completions (or token segments, if the recipe measures those), after which a precision is not measured again

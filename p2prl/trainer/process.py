@@ -35,7 +35,8 @@ from p2prl.trainer.objective_options import check_objective, equal_rewards_of, r
 from p2prl.trainer.parallel import cluster
 from p2prl.trainer.parallel.other_ranks import OtherRanks
 from p2prl.trainer.parallel.ranks import Ranks
-from p2prl.trainer.trainer import Trainer, checkpoint_in_background, reply_to
+from p2prl.trainer.server import checkpoint_in_background, reply_to
+from p2prl.trainer.trainer import Trainer
 
 _NICENESS = 5
 HEARTBEAT_S = 10.0

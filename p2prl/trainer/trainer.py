@@ -37,12 +37,12 @@ from p2prl.recipe import Recipe
 from p2prl.records import Hash, Version
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.codec import ZERO_HASH
-from p2prl.runtime.failure import FailureKind, is_out_of_memory, kind_of
+from p2prl.runtime.failure import is_out_of_memory
 from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, divergence, protocol, steering
 from p2prl.trainer.audits import check_sampling
-from p2prl.trainer.collate import BadGroups, Rows, collate
+from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.fresh_ess import measure_rho_on
 from p2prl.trainer.metrics import PartialGradient, by_group, with_log_ratios
 from p2prl.trainer.model.policy import PartialStepError, Policy
@@ -51,19 +51,18 @@ from p2prl.trainer.old_weights import OldWeights
 from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.protocol import Note, has_later_checkpoint
+from p2prl.trainer.server import RequestServer
 from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 
 T = TypeVar("T")
-NO_MEMORY = (
-    "the learner's memory ran out; free some, or run with --role rollout. "
-    "If no learner has enough, the recipe needs shorter prompts or completions"
-)
 MANY_CLIPPED = 0.5  # of the fresh completions
 CLIP_NOTE_STEPS = 100  # between two notes on it
 
 
-class Trainer:
+class Trainer(RequestServer):
     """A policy with its checkpoints; serves one request at a time."""
+
+    fatal_errors = (torch.AcceleratorError, PartialStepError)  # They leave the GPU or the policy unusable.
 
     def __init__(
         self,
@@ -74,6 +73,7 @@ class Trainer:
         keep_checkpoints: int = checkpoint.KEEP,
     ) -> None:
         """`pass_tokens`: the most tokens in a micro-batch, within the recipe's bound; 0: as many as improve throughput."""
+        super().__init__(policy.vocab_size)
         self._recipe = recipe
         self._policy = policy
         self._checkpoints = checkpoints
@@ -106,30 +106,9 @@ class Trainer:
         has_engines_copy = keeps_base and self._policy.is_offloaded
         forbid_spilling(has_engines_copy * sum(tensor.nbytes for tensor in self._policy.bases.values()))
 
-    def handle(self, request: protocol.Request) -> protocol.Reply:
-        if not _continues_sum(request):
-            self._sum.clear()
-        match request:
-            case protocol.Follow(id, path, version, recovery_step):
-                return protocol.Followed(id, version, tuple(self._follow(Path(path), version, recovery_step)))
-            case protocol.Train():
-                return self._train(request)
-            case protocol.Add(id, unit, _, max_norm):
-                return protocol.Added(id, self._add(unit, max_norm))
-            case protocol.Compute(id, unit, path):
-                self._compute(unit, Path(path))
-                return protocol.Computed(id)
-            case protocol.Check(id, unit, path, before):
-                return self._check(id, unit, Path(path), before)
-            case protocol.Audit(id, step, states):
-                return self._audit(id, step, OldWeights(self._policy, states))
-            case protocol.Checkpoint():
-                return self.begin_checkpoint(request)()
-            case protocol.EndTurn(id, keeps_base):
-                self._end_turn(keeps_base=keeps_base)
-                return protocol.TurnEnded(id)
-            case _:
-                raise LearnerError(f"the learner can't be asked for {type(request).__name__} now")
+    @property
+    def version(self) -> Version:
+        return self._policy.version
 
     @property
     def can_overlap_checkpoint(self) -> bool:
@@ -201,9 +180,9 @@ class Trainer:
             notes.append(Note(f"{self._policy.version}: optimiser taken from the checkpoint of {older}"))
         return notes
 
-    def _audit(self, number: int, step: StepInput, old: OldWeights) -> protocol.Audited:
+    def _audit(self, number: int, step: StepInput, states: Sequence[DeltaBase]) -> protocol.Audited:
         """Re-score groups to check that they were really sampled from the versions that they name."""
-        self._check_parent(step)
+        old = OldWeights(self._policy, states)
         with self._policy.on_compute_device():
             evidence = self._retry_on_oom(
                 lambda recipe: check_sampling(self._policy, step, recipe, self._recipe.swarm_id, old)
@@ -213,14 +192,8 @@ class Trainer:
             number, evidence, tuple(used for used in versions if old.nearest(used).hash != used.hash)
         )
 
-    def _check_parent(self, step: StepInput) -> None:
-        loaded = self._policy.version
-        if step.parent != loaded:
-            raise LearnerError(f"the learner holds {loaded}, not the step's parent {step.parent}; follow that first")
-
     def _rows(self, step: StepInput) -> Rows:
-        self._check_parent(step)
-        return collate(step, self._recipe.learner.max_age, self._policy.vocab_size)
+        return collate(step, self._recipe.learner.max_age)
 
     def _add(self, unit: StepInput, max_norm: float) -> float:
         rows = self._rows(unit)
@@ -229,6 +202,9 @@ class Trainer:
         with self._policy.on_compute_device():
             own = self._gradient(rows)
         return self._sum.add_own(unit, own)
+
+    def _clear_sum(self) -> None:
+        self._sum.clear()
 
     def _compute(self, unit: StepInput, path: Path) -> None:
         """Write the partial gradient of a work unit."""
@@ -239,7 +215,7 @@ class Trainer:
             if self.ranks.number == 0:
                 partials.write(path, partial_grad, unit, self._recipe, sample)
 
-    def _check(self, number: int, unit: StepInput, path: Path, before: DeltaBase | None) -> protocol.Reply:
+    def _check(self, number: int, unit: StepInput, path: Path, before: DeltaBase | None) -> protocol.Checked:
         """Compare another learner's partial gradient of a work unit with ours. Raises BadPartials."""
         rows = self._rows(unit)
         size = len(unit.groups)
@@ -316,7 +292,7 @@ class Trainer:
         step = request.step
         with ThreadPoolExecutor(1) as pool:
             reserving = pool.submit(self._reserve, snapshot)
-            partial_grad = self._sum.take(step) if request.is_summed else self._gradient(rows)
+            partial_grad = self._sum.take() if request.is_summed else self._gradient(rows)
             measure = partial(measure_rho_on, policy, step)
             known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
         window, movement = self._measure_movement(rows)
@@ -432,48 +408,6 @@ class Trainer:
 
 def _with_micro_batches(recipe: Recipe, num_tokens: int) -> Recipe:
     return recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"micro_batch_tokens": num_tokens})})
-
-
-def _continues_sum(request: protocol.Request) -> bool:
-    """Whether a request may belong to the shared step under way. Any other frees the sum of one that was given up."""
-    match request:
-        case protocol.Add():
-            return not request.is_first
-        case protocol.Train():
-            return request.is_summed
-    return not isinstance(request, protocol.Follow | protocol.Audit | protocol.EndTurn)
-
-
-def reply_to(learner: Trainer, request: protocol.Request) -> protocol.Reply:
-    """Handle a request; a failure is a reply too."""
-    return _reply_or_failure(request, partial(learner.handle, request))
-
-
-def checkpoint_in_background(
-    learner: Trainer, request: protocol.Checkpoint, send: Callable[[protocol.Reply], None]
-) -> None:
-    """Begin a checkpoint, and `send` its reply from a thread. The trainer serves further requests meanwhile."""
-    write = learner.begin_checkpoint(request)
-    threading.Thread(target=lambda: send(_reply_or_failure(request, write)), name="checkpoint", daemon=True).start()
-
-
-def _reply_or_failure(request: protocol.Request, handle: Callable[[], protocol.Reply]) -> protocol.Reply:
-    number = getattr(request, "id", -1)
-    try:
-        return handle()
-    except BadGroups as error:
-        return protocol.UntrainableBatch(number, str(error), error.ids)
-    except partials.BadPartials as error:
-        return protocol.BadPartials(number, error.found)
-    except (torch.AcceleratorError, PartialStepError):
-        raise  # the GPU, or the policy, is unusable until this process ends; the daemon starts another
-    except Exception as error:  # noqa: BLE001  # any failure is a reply: a batch must not end the process
-        message = f"{type(error).__name__}: {error}"
-        if is_out_of_memory(error):
-            return protocol.Failed(number, NO_MEMORY, FailureKind.OUT_OF_MEMORY)
-        if isinstance(request, protocol.OnGroups) and not isinstance(error, (P2prlError, OSError)):
-            return protocol.UntrainableBatch(number, message)
-        return protocol.Failed(number, message, kind_of(error))
 
 
 def _warnings(texts: Sequence[str]) -> list[Note]:

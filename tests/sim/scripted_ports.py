@@ -1,8 +1,8 @@
 """Stand-ins for a node's child processes in a simulation: the same requests and replies, without torch or processes.
 
 Completions come from the scripted engine, prompts and rewards from the real addition environment, and durations from `Pace`.
-A version is a real weights file that differs from its parent in a few words, and is hashed and verified like any other. As
-the real trainer does, the scripted one refuses a step whose parent it does not hold, pays a forward pass for each version in
+A version is a real weights file that differs from its parent in a few words, and is hashed and verified like any other. The
+scripted trainer has the real one's request server. Like the real one, it pays a forward pass for each version in
 an audited group, and can't confirm a group without the weights that sampled it.
 """
 
@@ -36,11 +36,12 @@ from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Hash, Prompt, Version
 from p2prl.rollout import messages as drawing
-from p2prl.runtime.children import NO_MEMORY, ChildDied
-from p2prl.step_records import StepInput, StepReport
+from p2prl.runtime.children import NO_MEMORY, ChildDied, unless_failed
+from p2prl.step_records import DeltaBase, StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.trainer import protocol as learning
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
+from p2prl.trainer.server import BadPartials, RequestServer, reply_to
 from tests.sim.scenarios import BadJudge, OwnFaultKind, Pace
 from tests.sim.scripted_engine import ScriptedEngine, complete, place_of, stamped
 
@@ -110,10 +111,9 @@ class ScriptedChild:
                 raise OutOfMemory(f"{OWN_FAULT}: {NO_MEMORY}")
             if "driver" in self.own_faults:
                 return learning.UntrainableBatch(request.id, f"{OWN_FAULT}: RuntimeError")
-            if "nan" in self.own_faults and isinstance(script, LearnerScript):
-                return script.answer_without_gradient(request)
         if isinstance(script, LearnerScript):
             script.is_faulty = "gradient" in self.own_faults
+            script.has_nan_gradients = "nan" in self.own_faults
         return finish()
 
     def _check_alive(self) -> None:
@@ -207,15 +207,17 @@ class EngineScript:
         return drawing.Generated(id, tuple(map(tuple, completions)), versions, num_tokens, self._pace.generate_s)
 
 
-class LearnerScript:
+class LearnerScript(RequestServer):
+    fatal_errors = (AssertionError, AttributeError, TypeError)  # A bug in a test must not pass for a bad batch.
     notice = None
     is_faulty = False
+    has_nan_gradients = False
 
     def __init__(self, setup: learning.Setup, pace: Pace, base: Version, gpu: Gpu, lies: bool = False) -> None:
+        super().__init__(VOCAB_SIZE)
         self._lies, self._checkpoints = lies, Path(setup.checkpoints)
         self._num_steps = 0  # stands for the optimiser
-        self._summed: list[StepInput] = []
-        self._summed_ratios: dict[tuple[Hash, ...], tuple[tuple[float, ...], ...]] = {}  # as members reported them
+        self._summed_ratios: tuple[tuple[float, ...], ...] = ()  # as members reported them
         self._is_sum_wrong = False
         self._gpu, self._recipe_json = gpu, setup.recipe_json
         self._pace, self._held = pace, base
@@ -271,80 +273,78 @@ class LearnerScript:
         if isinstance(request, learning.Train | learning.Add | learning.Compute) and self._gpu.engine_awake:
             raise P2prlError("the engine has the GPU")
         if isinstance(request, learning.Checkpoint):  # later requests run beside it
-            return partial(self._save, request, self._held, self._num_steps)
+            return self.begin_checkpoint(request)
         return partial(self.answer, request)
 
     def answer(self, request: learning.Request) -> learning.Reply:
-        match request:
-            case learning.Follow(id, path, version):
-                if not Path(path).is_file():
-                    raise P2prlError(f"the weights of {version} are not at {path}")
-                if self._num_steps and version.step > self._held.step:
-                    self._num_steps = 0  # another learner's version makes the optimiser useless
-                self._held, self._weights = version, read_version(Path(path))
-                return learning.Followed(id, version)
-            case learning.Train(id, step, snapshot, copied, is_summed):
-                self._check_parent(step)
-                assert not is_summed or step.group_ids == sum((unit.group_ids for unit in self._summed), ())
-                self._num_steps = (self._num_steps or self._saved_steps(copied)) + 1
-                report = self._train(step, snapshot) if request.restored is None else self._restore(request)
-                report = msgspec.structs.replace(report, wall_s=self.takes_s(request))
-                if is_summed:
-                    ratios = sum((self._summed_ratios[unit.group_ids] for unit in self._summed), ())
-                    report = msgspec.structs.replace(report, log_ratios=ratios)
-                if self._is_sum_wrong if is_summed else self._is_wrong(step):
-                    report.metrics["wrong_gradients"] = 1.0
-                self._held = report.version
-                return learning.Trained(id, report)
-            case learning.Add(id, unit, is_first, max_norm):
-                self._check_parent(unit)
-                _check_parts(unit)
-                norm = math.sqrt(len(unit.groups))
-                self._summed = ([] if is_first else self._summed) + ([unit] if norm <= max_norm else [])
-                if is_first:
-                    self._summed_ratios.clear()
-                self._summed_ratios[unit.group_ids] = (
-                    reported_ratios(Path(unit.parts[0].path)) if unit.parts else log_ratios(unit)
-                )
-                self._is_sum_wrong &= not is_first
-                self._is_sum_wrong |= norm <= max_norm and self._is_wrong(unit)
-                return learning.Added(id, norm)
-            case learning.Compute(id, unit, path):
-                self._check_parent(unit)
-                part = _WRONG if self._lies or self.is_faulty else _digest(unit.group_ids)
-                head = PartHead(unit.parent, (), log_ratios(unit, self._lies), (0.0, 1.0, 1.0, 1), {})
-                Path(path).write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
-                return learning.Computed(id)
-            case learning.Check(id, unit, path):
-                if self.is_faulty or _read_part(path) != _digest(unit.group_ids):
-                    return learning.BadPartials(id, {0: "its gradient is another one"})
-                return learning.Checked(id, log_ratios(unit))
-            case learning.Audit(id, step, states):
-                here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
-                missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}
-                evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
-                return learning.Audited(id, tuple(evidence), tuple(missing))
-            case learning.EndTurn(id):
-                return learning.TurnEnded(id)
-            case learning.Checkpoint():
-                return self._save(request, self._held, self._num_steps)
-            case _:
-                raise P2prlError(f"the learner can't be asked for {type(request).__name__} now")
+        return unless_failed(reply_to(self, request), "learner")
+
+    @property
+    def version(self) -> Version:
+        return self._held
+
+    def begin_checkpoint(self, request: learning.Checkpoint) -> Callable[[], learning.Checkpointed]:
+        return partial(self._save, request, self._held, self._num_steps)
+
+    def _follow(self, path: Path, version: Version, recovery_step: int) -> list[learning.Note]:
+        if not path.is_file():
+            raise P2prlError(f"the weights of {version} are not at {path}")
+        if self._num_steps and version.step > self._held.step:
+            self._num_steps = 0  # another learner's version makes the optimiser useless
+        self._held, self._weights = version, read_version(path)
+        return []
+
+    def _train(self, request: learning.Train) -> learning.Trained:
+        step = request.step
+        if self.has_nan_gradients and request.restored is None:
+            report = self._report(step, request.snapshot)
+            report.metrics["skipped"] = 1.0
+        else:
+            self._num_steps = (self._num_steps or self._saved_steps(request.copied)) + 1
+            report = self._step(step, request.snapshot) if request.restored is None else self._restore(request)
+            report = msgspec.structs.replace(report, wall_s=self.takes_s(request))
+            if request.is_summed:
+                report = msgspec.structs.replace(report, log_ratios=self._summed_ratios)
+            if self._is_sum_wrong if request.is_summed else self._is_wrong(step):
+                report.metrics["wrong_gradients"] = 1.0
+        self._held = report.version
+        return learning.Trained(request.id, report)
+
+    def _add(self, unit: StepInput, max_norm: float) -> float:
+        _check_parts(unit)
+        norm = math.sqrt(len(unit.groups))
+        if not unit.parts or norm <= max_norm:
+            self._summed_ratios += reported_ratios(Path(unit.parts[0].path)) if unit.parts else log_ratios(unit)
+            self._is_sum_wrong |= self._is_wrong(unit)
+        return norm
+
+    def _clear_sum(self) -> None:
+        self._summed_ratios = ()
+        self._is_sum_wrong = False
+
+    def _compute(self, unit: StepInput, path: Path) -> None:
+        self._check_finite()
+        part = _WRONG if self._lies or self.is_faulty else _digest(unit.group_ids)
+        head = PartHead(unit.parent, (), log_ratios(unit, self._lies), (0.0, 1.0, 1.0, 1), {})
+        path.write_bytes((head_bytes(head) + part).ljust(self._pace.part_bytes))
+
+    def _check(self, number: int, unit: StepInput, path: Path, before: DeltaBase | None) -> learning.Checked:
+        self._check_finite()
+        if self.is_faulty or _read_part(str(path)) != _digest(unit.group_ids):
+            raise BadPartials({0: "its gradient is another one"})
+        return learning.Checked(number, log_ratios(unit))
+
+    def _audit(self, number: int, step: StepInput, states: Sequence[DeltaBase]) -> learning.Audited:
+        here = {self._held.hash, *(each.version.hash for each in states if Path(each.path).is_file())}
+        missing = {each: None for group in step.groups for each in group.versions if each.hash not in here}
+        evidence = (self._evidence(group, missing.keys().isdisjoint(group.versions)) for group in step.groups)
+        return learning.Audited(number, tuple(evidence), tuple(missing))
+
+    def _end_turn(self, *, keeps_base: bool) -> None:
+        """There is no memory to give back."""
 
     def _is_wrong(self, unit: StepInput) -> bool:
         return any(_read_part(part.path) == _WRONG for part in unit.parts) if unit.parts else self.is_faulty
-
-    def answer_without_gradient(self, request: learning.Request) -> learning.Reply:
-        """A step of the trainer's own gradient is skipped, and a partial gradient fails."""
-        if isinstance(request, learning.Compute | learning.Check):
-            raise P2prlError(f"{OWN_FAULT}: the gradient is not finite")
-        if not isinstance(request, learning.Train) or request.restored:
-            return self.answer(request)
-        self._check_parent(request.step)
-        report = self._report(request.step, request.snapshot)
-        report.metrics["skipped"] = 1.0
-        self._held = report.version
-        return learning.Trained(request.id, report)
 
     def _saved_steps(self, copied: protocol.CheckpointFile | None) -> int:
         saved = {path.stem: path.with_suffix(".safetensors") for path in self._checkpoints.glob("*.json")}
@@ -376,16 +376,16 @@ class LearnerScript:
             evidence.append(-1.0 if drawn.token_ids == first_turn else 5.0)
         return tuple(evidence)
 
-    def _check_parent(self, step: StepInput) -> None:
-        if step.parent != self._held:
-            raise P2prlError(f"the learner holds {self._held}, not the step's parent {step.parent}")
+    def _check_finite(self) -> None:
+        if self.has_nan_gradients:
+            raise P2prlError(f"{OWN_FAULT}: the gradient is not finite")
 
     def _restore(self, request: learning.Train) -> StepReport:
         self._weights = read_version(Path(request.restored.path))
         self._num_steps = 0
         return self._report(request.step, request.snapshot)
 
-    def _train(self, step: StepInput, snapshot: str) -> StepReport:
+    def _step(self, step: StepInput, snapshot: str) -> StepReport:
         self._weights = weights_of(self._weights, step.parent, step.term, step.group_ids)
         num_bytes = self._pace.delta_bytes
         self._weights = blake3(self._weights).digest(length=num_bytes) + self._weights[num_bytes:]
@@ -439,7 +439,7 @@ def _check_parts(step: StepInput) -> None:
     ids = iter(step.group_ids)
     for part in step.parts:
         if _read_part(part.path) not in (_WRONG, _digest([*itertools.islice(ids, part.num_groups)])):
-            raise P2prlError("the parts are of other groups")
+            raise BadPartials({0: "it is of other groups"})
 
 
 def weights_of(before: bytes, parent: Version, term: int, group_ids: Sequence[Hash]) -> bytes:

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import torch
 
-from p2prl.errors import BadRecord, LearnerError
+from p2prl.errors import BadRecord
 from p2prl.recipe import Recipe
-from p2prl.records import Hash
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import Rows
 from p2prl.trainer.metrics import PartialGradient, merge
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.parallel import compression, partials
+from p2prl.trainer.server import BadPartials
 
 
 class GradientSum:
@@ -27,12 +27,12 @@ class GradientSum:
         self._recipe = recipe
         self._gradient: list[torch.Tensor] = []
         self._metrics = PartialGradient()
-        self._group_ids: tuple[Hash, ...] = ()
+        self._num_groups = 0
 
     def clear(self) -> None:
         self._gradient = []
         self._metrics = PartialGradient()
-        self._group_ids = ()
+        self._num_groups = 0
 
     def add_own(self, unit: StepInput, own: PartialGradient) -> float:
         """Add a partial gradient that was computed here, and return its norm.
@@ -59,7 +59,7 @@ class GradientSum:
             theirs, data = partials.read_head(path, unit, rows, partials.weights_sample(policy, unit))
             runs = [*partials.decode(data, begins[-1], self._recipe)] if theirs.num_completions else []
         except BadRecord as error:
-            raise partials.BadPartials({0: str(error)}) from None
+            raise BadPartials({0: str(error)}) from None
         norm = math.hypot(*(_norm(torch.from_numpy(run.values)) for run in runs))
         if norm <= max_norm:
             self._gradient = self._gradient or [policy.shards.zeros(value) for value in policy.trained]
@@ -67,18 +67,16 @@ class GradientSum:
             self._count(unit, theirs)
         return norm
 
-    def take(self, step: StepInput) -> PartialGradient:
-        """Return the sum on the policy's device, and keep nothing. The step lists its groups in the order of addition."""
-        if step.group_ids != self._group_ids:
-            raise LearnerError("the summed gradient is of other groups than the step")
+    def take(self) -> PartialGradient:
+        """Return the sum on the policy's device, and keep nothing. Its groups are numbered in the order of addition."""
         whole = replace(self._metrics, gradient=[value.to(self._policy.device) for value in self._gradient])
         self.clear()
         return whole
 
     def _count(self, unit: StepInput, added: PartialGradient) -> None:
-        ratios = tuple((len(self._group_ids) + group, value) for group, value in added.log_ratios)
+        ratios = tuple((self._num_groups + group, value) for group, value in added.log_ratios)
         self._metrics = merge([self._metrics, replace(added, gradient=[], log_ratios=ratios)])
-        self._group_ids += unit.group_ids
+        self._num_groups += len(unit.groups)
 
 
 def _norm(values: torch.Tensor) -> float:

@@ -30,6 +30,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.parallel import compression, dense
 from p2prl.trainer.parallel.messages import PartHead, head_bytes, split_partial
+from p2prl.trainer.server import BadPartials
 
 # Tolerances between a member's partial gradient and the leader's recomputation.
 MIN_COSINE = 0.9
@@ -162,14 +163,6 @@ def difference(theirs: PartialGradient, mine: PartialGradient, is_float32: bool 
 _ROUNDING = 1e-9
 
 
-class BadPartials(LearnerError):
-    """Partial gradients that can't be used: `found` has their numbers in the step, each with the reason."""
-
-    def __init__(self, found: dict[int, str]) -> None:
-        super().__init__("; ".join(f"partial gradient {number}: {why}" for number, why in found.items()))
-        self.found = found
-
-
 def _is_dense(recipe: Recipe) -> bool:
     return recipe.has_sharing_formats and recipe.learner.part_share == 1
 
@@ -227,7 +220,7 @@ def check(
     if mine.gradient:
         compression.sparsify(mine.gradient, learner.part_share, learner.part_bits)
     try:
-        theirs, data = read_head(path, unit, collate(unit, learner.max_age, policy.vocab_size))
+        theirs, data = read_head(path, unit, collate(unit, learner.max_age))
         if theirs.num_completions:
             compression.add_runs(decode(data, sum(map(torch.numel, gradient)), recipe), gradient)
     except BadRecord as error:

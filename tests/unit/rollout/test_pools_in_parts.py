@@ -13,7 +13,8 @@ from p2prl.rollout.group_sampler import Origin, Sampler, make_group, next_batch
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from p2prl.trust.audits import LOG_LIMIT, log_likelihood_ratio
 from tests import factories
 from tests.unit.groups.test_pools import with_surplus

@@ -20,7 +20,8 @@ from p2prl.runtime.children import unless_failed
 from p2prl.runtime.clock import LoopClock
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.environments.scorer import zero_rewards
-from p2prl.errors import OutOfMemory
 from p2prl.learner.loop import LearnerLoop
 from p2prl.runtime.children import ChildDied
 from p2prl.trainer import protocol
@@ -76,20 +75,18 @@ def test_the_lead_passes_over_broken_learners_to_the_healthy_one(kind, tool_turn
 @pytest.mark.parametrize("reason", ["breaks_step", "learner_failed"])
 @pytest.mark.parametrize("numbers", [{}, SLOW_STEPS], ids=["quick", "slow"])
 def test_a_group_that_always_fails_is_refused_and_unseats_nobody(monkeypatch, reason, numbers):
-    answer, bad = LearnerScript.answer, {}
+    train, bad = LearnerScript._train, {}
 
     def failing(self, request):
-        if isinstance(request, protocol.Train) and request.step.parent.step >= 3:
+        if request.step.parent.step >= 3:
             pairs = zip(request.step.group_ids, request.step.groups, strict=True)
             bad.update([] if bad else [(name, group) for name, group in pairs if group.maker == worker[0]][:1])
             if bad.keys() & set(request.step.group_ids):
-                if reason == "learner_failed":
-                    raise OutOfMemory
-                return protocol.UntrainableBatch(request.id, "IndexError")
-        return answer(self, request)
+                raise MemoryError if reason == "learner_failed" else IndexError
+        return train(self, request)
 
     worker = []
-    monkeypatch.setattr(LearnerScript, "answer", failing)
+    monkeypatch.setattr(LearnerScript, "_train", failing)
 
     async def program(swarm):
         worker.append(swarm.places[2].peer)

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.errors import P2prlError
 from p2prl.models.state import state_hash
 from p2prl.recipe import find
 from p2prl.records import Version
@@ -78,15 +77,6 @@ def test_a_version_is_a_small_delta_from_what_the_learner_follows(tmp_path: Path
     delta_path = path_of(tmp_path / "b" / "blobs", way.content_hash)
     delta.apply(Path(first.path), [delta_path], tmp_path / "made", expected=report.version.hash)
     assert (tmp_path / "made").read_bytes() == Path(report.path).read_bytes()
-
-
-def test_a_learner_refuses_a_step_on_what_it_does_not_hold(tmp_path: Path) -> None:
-    script = learner(tmp_path)
-    script.answer(train_request(1, step(1), tmp_path))
-    with pytest.raises(P2prlError, match="not the step's parent"):
-        script.answer(train_request(2, step(2), tmp_path))
-    with pytest.raises(P2prlError, match="are not at"):
-        script.answer(learning.Follow(3, str(tmp_path / "missing"), BASE))
 
 
 def test_an_engine_answers_under_the_version_it_loaded(virtual_time) -> None:

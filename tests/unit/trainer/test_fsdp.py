@@ -20,8 +20,9 @@ from p2prl.trainer.model import score_norms
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.parallel.ranks import Ranks, local_shard
+from p2prl.trainer.server import reply_to
 from p2prl.trainer.shared_prompt import distinct_prompts
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.trainer import Trainer
 from tests.several_ranks import run_ranks
 from tests.snapshots import train_request
 

@@ -15,7 +15,8 @@ from p2prl.step_records import PartFile
 from p2prl.trainer import protocol
 from p2prl.trainer.model.adapters import Adapter
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from tests import pretended_gpu
 from tests.snapshots import train_request
 

@@ -17,7 +17,8 @@ from p2prl.step_records import STEERED_RATE, DeltaBase, PartFile
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import compression, dense
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from tests.snapshots import train_request
 from tests.unit.trainer.conftest import make_step
 from tests.unit.trainer.test_partials import relative_error

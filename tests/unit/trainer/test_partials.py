@@ -26,8 +26,9 @@ from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.parallel.messages import PartHead
 from p2prl.trainer.parallel.partials import MAX_ROUNDING, difference, weights_sample
+from p2prl.trainer.server import reply_to
 from p2prl.trainer.step import compute_gradient
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.trainer import Trainer
 from tests.snapshots import train_request
 
 NUM_GROUPS = 16
@@ -117,7 +118,7 @@ def test_a_step_from_files_is_the_step_of_one_learner(learner, policy, tools, tm
     for number, unit in enumerate(computed_units(learner, step, tmp_path)):
         total.add_file(unit, collate(unit, 8), Path(unit.parts[0].path), math.inf)
         learner.handle(protocol.Add(1, unit, is_first=not number))
-    merged = total.take(step)
+    merged = total.take()
     alone = compute_gradient(policy, collate(step, 8), learner._recipe)
     assert relative_error(merged.gradient, alone.gradient) < 0.02  # 8 bits a value
     assert merged.ess.rho == pytest.approx(alone.ess.rho, rel=1e-9)

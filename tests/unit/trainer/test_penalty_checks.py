@@ -8,7 +8,8 @@ from p2prl.learner.committee.leader import unit_of
 from p2prl.recipe import Recipe, find, presets
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from tests.snapshots import train_request
 from tests.unit.trainer.conftest import make_step, with_reward
 

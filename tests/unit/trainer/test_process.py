@@ -26,7 +26,8 @@ from p2prl.trainer import process as learner_process
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import PartialStepError
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from tests.snapshots import train_request
 
 

@@ -22,7 +22,8 @@ from p2prl.step_records import StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.parallel import cluster
-from p2prl.trainer.trainer import Trainer, reply_to
+from p2prl.trainer.server import reply_to
+from p2prl.trainer.trainer import Trainer
 from tests.snapshots import train_request
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -61,7 +61,7 @@ def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypa
     )
     total = GradientSum(policy, recipe)
     total.add_file(step, collate(step, 8), tmp_path / "part", float("inf"))
-    part = total.take(step)
+    part = total.take()
     assert part.ess_weights.n > part.num_completions
     assert part.ess.rho < apply_gradient(policy, part, recipe, 1.0).metrics["lr_multiplier"] == part.ess_weights.rho < 1
 

@@ -12,7 +12,8 @@ from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.step_records import DeltaBase
 from p2prl.trainer import checkpoint, protocol
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.trainer import Trainer, checkpoint_in_background, reply_to
+from p2prl.trainer.server import checkpoint_in_background, reply_to
+from p2prl.trainer.trainer import Trainer
 
 
 @pytest.fixture
