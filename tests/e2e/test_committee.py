@@ -7,9 +7,11 @@ import pytest
 
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.node.stored_versions import read_versions
+from p2prl.recipe import find, presets
+from p2prl.recipe.sections import SURPLUS_SCREENING
 from p2prl.runtime.paths import Home
 from tests.e2e.recipe_files import write_recipe
-from tests.e2e.test_chaos import address, agree, check_chains
+from tests.e2e.test_chaos import address, agree, chain_of, check_chains
 
 
 def goes_on(node, after: str) -> None:
@@ -23,8 +25,12 @@ def goes_on(node, after: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_gone, tmp_path) -> None:
+    """The built-in model trains as a founder's does: with LoRA, the default objective, shared steps and screening."""
     monkeypatch.setenv(FORCE_SHARING, "1")
-    path = write_recipe(tmp_path, {"learner.committee": 3})
+    learner = {"training": "lora", "committee": 3, "screening": presets.HUB_SCREENING, "surplus": SURPLUS_SCREENING}
+    learner |= {"groups_per_step": 6, "micro_batch_tokens": 64}  # Training sets the pace, so groups are to spare.
+    path = write_recipe(tmp_path, {"learner": learner, "objective.name": presets.HUB_OBJECTIVE["name"]})
+    assert find(path)[0].objective.options == presets.HUB_OBJECTIVE["options"]
     leader = make_node("leader").start(recipe=path)
     leader.wait(leader.step, "first version")
     members = [make_node(name).start("--join", address(leader), recipe=path) for name in ("one", "other")]
@@ -40,6 +46,7 @@ def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_g
         for process in hanging:
             process.resume()
     goes_on(leader, "they are back")
+    leader.wait(lambda: any(each.screened_out for each in chain_of(leader)), "screened batch")
     left = [child for node in members for child in node.kill()]
     goes_on(leader, "all members die")
 
@@ -61,6 +68,9 @@ def test_a_committee_outlives_all_of_its_learners(monkeypatch, make_node, wait_g
         assert node.end() == 0
     wait_gone(left)
     check_chains(members, newest, dead=[leader])
+    chain = chain_of(members[0])
+    assert not any(each.metrics["skipped"] for each in chain)
+    assert any(each.parts and each.version.hash != each.parent.hash for each in chain)
     assert not [text for node in (leader, *members) for text in ("can't be used", "corrupt") if text in node.log]
 
 
