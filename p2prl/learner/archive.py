@@ -21,7 +21,7 @@ from p2prl.records import Version
 from p2prl.step_records import STEERED_RATE, StepInput, StepReport
 
 SUFFIX = ".step"
-MAX_STEP_BYTES = 2**32  # of a step in memory
+MAX_STEP_BYTES = 2**32  # This bounds a step's size in memory.
 _STEP = msgspec.msgpack.Decoder(tuple[Version, StepInput])
 
 

@@ -33,9 +33,9 @@ from p2prl.versions.chain import retention
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
-TIME_SHARE = 0.03  # of the leader's time, for each of the two budgets
+TIME_SHARE = 0.03  # Each of the two audit budgets is this share of the leader's time.
 CHEAP = 2.0  # an audit is cheap if its tokens x versions are at most this multiple of a typical group's tokens
-ROLL = 32  # versions by which the oldest stored state may lag behind the oldest that audits need
+ROLL = 32  # The oldest stored state may lag this many versions behind the oldest that audits need.
 FREE_STATES = 6  # rebuild only if the disk has room for this many states: new versions need it more
 POLL_S = 1.0
 NOTICE = "junk_groups"
@@ -51,12 +51,13 @@ class AuditQueue:
         self._weights = weights
         self._groups = groups
         self._verdicts = verdicts
-        self._usual_tokens = 0.0  # of a trusted worker's group; 0: not known
-        self._spent_until = {True: -math.inf, False: -math.inf}  # by whether the budget is that of cheap groups
-        self._due: set[Hash] = set()  # groups that were taken out of a batch before their audit
-        self._postponed: dict[Hash, bool] = {}  # those that wait for a budget
-        self._awaiting_weights: dict[Hash, tuple[Version, ...]] = {}  # those that wait for their weights
-        self._built: dict[Hash, contextlib.ExitStack] = {}  # those whose weights are kept until their audit
+        self._usual_tokens = 0.0  # This is the usual size of a trusted worker's group, or 0 if it is not known.
+        self._spent_until = {True: -math.inf, False: -math.inf}  # The key is True for the budget of cheap audits.
+        self._due: set[Hash] = set()  # These groups were taken out of a batch before their audit.
+        # These groups wait for a budget. The value says whether their audit is cheap.
+        self._postponed: dict[Hash, bool] = {}
+        self._awaiting_weights: dict[Hash, tuple[Version, ...]] = {}
+        self._built: dict[Hash, contextlib.ExitStack] = {}  # These groups' weights are kept until their audit.
         # Those whose weights could not be rebuilt, with the head's term then: a change of branch brings other deltas.
         self._unrebuildable: dict[Hash, int] = {}
         self._advanced_at_step = -math.inf
@@ -95,7 +96,8 @@ class AuditQueue:
             if self._must_wait(group_id, group):
                 self._due.add(group_id)
                 deferred.add(group_id)
-            elif not (self._is_expensive(group) and any(map(self._is_expensive, audit_now.values()))):  # one at a time
+            elif not (self._is_expensive(group) and any(map(self._is_expensive, audit_now.values()))):
+                # Only one expensive group is audited at a time.
                 audit_now[group_id] = group
         return {group_id: group for group_id, group in batch.items() if group_id not in deferred}, audit_now
 
@@ -199,7 +201,8 @@ class AuditQueue:
         group_id = next(ready, None) or (next(iter(self._awaiting_weights), None) if not self._built else None)
         if group_id is None:
             return False
-        wanted = sorted(self._awaiting_weights[group_id], key=lambda version: version.step)  # each from the one before
+        # Each version is rebuilt from the one before it.
+        wanted = sorted(self._awaiting_weights[group_id], key=lambda version: version.step)
         with contextlib.ExitStack() as pins:
             pins.enter_context(versions.reading(*wanted))  # protects these weights from deletion
             is_built = await self._rebuild(wanted)

@@ -30,7 +30,7 @@ from p2prl.versions.store import Versions
 
 ASK = "to_audit"
 REPORT = "audited"
-MAX_SEARCHED = 1024  # waiting groups, in one call
+MAX_SEARCHED = 1024  # One call looks at no more than this many waiting groups.
 
 
 class Findings(Wire, frozen=True):
@@ -59,10 +59,11 @@ class DelegatedAudits:
         self._groups = groups
         self._member = member
         self._gpu_lock = gpu_lock
-        self._delegated: dict[str, dict[Hash, str]] = {}  # by auditor: groups with their workers
-        self._delegated_head: dict[str, Hash] = {}  # by auditor: the head at its last request
+        # This maps each auditor to its groups, and each group to its worker.
+        self._delegated: dict[str, dict[Hash, str]] = {}
+        self._delegated_head: dict[str, Hash] = {}  # This maps each auditor to the head at its last request.
         self._max_groups = min(MAX_UNIT_GROUPS, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
-        self._asked_head = b""  # the head at our last request
+        self._head_at_last_request = b""
         self.in_step: Collection[Hash] = ()  # groups that this node trains on now
         context.transport.serve(ASK, self._on_ask)
         context.transport.serve(REPORT, self._on_findings)
@@ -74,9 +75,9 @@ class DelegatedAudits:
         leader = self._leadership.leader
         head = self._versions.head
         is_wanted = context.rosters.founder and context.recipe.sampling.is_verifiable and context.can_learn
-        if not is_wanted or leader in ("", context.me) or self._asked_head == versions.head_id:
+        if not is_wanted or leader in ("", context.me) or self._head_at_last_request == versions.head_id:
             return
-        self._asked_head = versions.head_id
+        self._head_at_last_request = versions.head_id
         try:
             body = await context.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
             # `Lot`: a work unit's message, used here for its ids.

@@ -25,13 +25,13 @@ from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase
 from p2prl.versions.store import Versions
 
-WORKERS_AT_ONCE = 256  # classified between two yields to the event loop
-MAX_ABSENT = 256  # new workers that keep their queue position without a waiting group
+WORKERS_AT_ONCE = 256  # This many workers are classified between two yields to the event loop.
+MAX_ABSENT = 256  # This many new workers keep their queue position without a waiting group.
 FRONT = -1  # queue position of a group whose turn was delayed by its audit
 SHORT_NOTICE = "short_batches"
-SHORT_SHARE = 0.5  # of a batch
-SHORT_STEPS = 4  # in a row with no more than that, before the status warns
-RHO_ON_GROUPS = 64  # groups of version 0 to measure a fresh batch's effective sample size with
+SHORT_SHARE = 0.5  # A step is short if it has no more than this share of a batch.
+SHORT_STEPS = 4  # The status warns after this many short steps in a row.
+RHO_ON_GROUPS = 64  # This many groups of version 0 measure the effective sample size of a fresh batch.
 
 
 class Waiting(NamedTuple):
@@ -62,18 +62,19 @@ class BatchBuilder:
         self._audits = audits
         self._controller = controller
         self._rules = replace(batch_selection.rules_of(context.recipe), leader=context.me)
-        self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)  # the same after a restart
+        # The secret stays the same after a restart.
+        self._secret = context.identity.sign(b"p2prl replay 1\0" + context.swarm)
         # Waits use the monotonic clock, so that a correction of the clock by NTP does not stop the steps.
         self.last_step_at = -math.inf
         self._num_short = 0
-        self._num_since_new = 0  # groups in the batches since the last one with a new key's
-        self._num_new_turns = 0  # batches that had a new key's group
+        self._num_since_new = 0  # This counts the groups in all batches since the last one with a new key's group.
+        self._num_new_turns = 0  # This counts the batches that had a new key's group.
         # Groups of new keys that got a turn and still wait, as when their audit had to rebuild old weights first.
         self._had_turn: set[Hash] = set()
-        self._entries: list[batch_selection.Entry] = []  # of the last choice
+        self._entries: list[batch_selection.Entry] = []  # The last batch was chosen from these entries.
         self._waiting_since: dict[Hash, float] = {}
-        self._first_seen: dict[Hash, int] = {}  # by group: the head's step when it was first seen
-        self._queue: dict[str, None] = {}  # new workers, by how long they have waited for a step
+        self._first_seen: dict[Hash, int] = {}  # This maps each group to the head's step when it was first seen.
+        self._queue: dict[str, None] = {}  # New workers are ordered by how long they have waited for a step.
 
     def _is_restricted(self, worker: str) -> bool:
         return self._context.trust.standing(worker).is_restricted

@@ -26,9 +26,9 @@ class Checkpoints:
         self._versions = versions
         self._task: asyncio.Task[None] | None = None
         self._saved_at = context.now()
-        self._num_unsaved = 0  # steps that this node has made since its last checkpoint on the disk
+        self._num_unsaved = 0  # This counts this node's steps since its last checkpoint on the disk.
         self._is_requested = False
-        self.newest: protocol.CheckpointFile | None = None  # for the standby
+        self.newest: protocol.CheckpointFile | None = None  # The standby may copy this checkpoint.
 
     @property
     def is_saving(self) -> bool:
@@ -84,7 +84,7 @@ class Checkpoints:
             assert isinstance(reply, protocol.Checkpointed)
             self.newest = reply.file
         except P2prlError as error:
-            self._context.log.error("no checkpoint", why=str(error)[:300])  # but the versions are published
+            self._context.log.error("no checkpoint", why=str(error)[:300])  # Versions are still published without it.
         finally:
             if in_memory is not None and self.newest is None:
                 self._versions.files.memory.free(in_memory)

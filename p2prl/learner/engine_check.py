@@ -10,8 +10,8 @@ import math
 from p2prl.engines import precision_of
 from p2prl.step_records import Ratios, StepInput
 
-MIN_TOKENS = 512  # for one estimate
-MAX_KL = 0.05  # nats a token
+MIN_TOKENS = 512  # One estimate needs this many tokens.
+MAX_KL = 0.05  # The limit is in nats per token.
 MAX_KL_4_BITS = 0.5
 MAX_ENGINES = 64  # peers choose the names
 
@@ -36,7 +36,7 @@ class EngineCheck:
                 total = 0.0
                 num_tokens = 0
             self._sums[group.engine] = (total, num_tokens)
-        for engine in list(self._sums)[:-MAX_ENGINES]:  # those that were not seen for longest
+        for engine in list(self._sums)[:-MAX_ENGINES]:  # Forget the engines that were seen least recently.
             del self._sums[engine]
             self.disagreeing.pop(engine, None)
 

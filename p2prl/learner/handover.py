@@ -23,9 +23,9 @@ from p2prl.versions.store import HeadMove, Versions
 METHOD = "p2prl/handover"
 POLL_S = 2.0
 ASK_S = 0.5
-START_S = 300.0  # for the heir's trainer
-LOAD_S = 30.0  # for the newest version, on top of the time for transfers
-SLOW_UPLINK = 10**6  # bytes a second, assumed until the uplink is measured
+START_S = 300.0  # The heir's trainer must start within this time.
+LOAD_S = 30.0  # The heir gets this long to load the newest version, on top of the time for transfers.
+SLOW_UPLINK = 10**6  # This many bytes a second are assumed until the uplink is measured.
 
 
 class LeadOffer(Wire, frozen=True):
@@ -58,7 +58,7 @@ class Handover:
         self._loaded_id = loaded_id
         self._heirs = Heirs(context.me, leadership.token_bytes)
         self._named_at = 0.0
-        self.is_due = False  # whether the heir's trainer runs
+        self.is_due = False  # A handover is due once the heir's trainer runs.
         for _, manifest in reversed(list(versions.history())):
             self._heirs.on_version(manifest)
         versions.subscribe(self._on_move)

@@ -13,7 +13,7 @@ from p2prl.groups.store import Groups
 from p2prl.records import Group
 
 ENOUGH_SCREENING = 2.0  # Beyond so many groups for each batch slot, further workers gain little.
-NEARLY = 0.7  # of the bound on scoring, from which the status counts it as reached
+NEARLY = 0.7  # The status counts the bound on scoring as reached from this share of it.
 
 
 class LeaderLoad:
@@ -23,7 +23,8 @@ class LeaderLoad:
         self._groups = groups
         self._scoring_s = scoring_s
         self._scoring_before_s: float | None = None
-        self._recent = deque[tuple[float, float, float]](maxlen=SUPPLY_HISTORY)  # own share, unscored, unpulled
+        # Each entry has a step's share of own groups, and the unscored and unpulled batches.
+        self._recent = deque[tuple[float, float, float]](maxlen=SUPPLY_HISTORY)
 
     def interrupt(self) -> None:
         self._scoring_before_s = None

@@ -60,12 +60,12 @@ from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
-PROGRESS_S = 60.0  # between two lines of progress in the log
+PROGRESS_LOG_INTERVAL_S = 60.0
 POLL_S = 0.1
 SKIPPED_NOTICE = "steps_skipped"
 MIN_S = 1e-3
 SMALL_VERSION_BYTES = 250e6  # Such a version, usually an adapter, is published in about a second.
-OVERLAP_FROM = 0.01  # of a step's time: a publication that is quicker is awaited, which keeps the next batch fresher
+OVERLAP_FROM = 0.01  # A publication is awaited for this share of a step's time, which keeps the next batch fresher.
 Failure = P2prlError | protocol.UntrainableBatch
 
 
@@ -125,7 +125,7 @@ class LearnerLoop:
         self.handover = Handover(
             context, peers, versions, leadership, lambda: trainer.loaded_id if trainer.alive else None
         )
-        self.last: dict[str, float] = {}  # metrics of our last published step
+        self.last: dict[str, float] = {}  # These are the metrics of this node's last published step.
 
     async def run(self) -> None:
         """Train, or stand by, until the node is paused by its user's limits."""
@@ -147,10 +147,10 @@ class LearnerLoop:
     async def _run(self) -> None:
         context = self._context
         leadership = self._leadership
-        leadership.stand(False)  # not a candidate in elections for now
-        self._versions.settle()  # saves the newest versions again, in case of an earlier crash
+        leadership.stand(False)
+        self._versions.settle()  # Save the newest versions again, in case of an earlier crash.
         leadership.stand(leadership.leads and self._trainer.alive)  # one failed step does not end a term
-        self._trainer.forget_weights()  # after a failure the state of the learner is unknown
+        self._trainer.forget_weights()  # After a failure, the trainer's state is unknown.
         self._interrupt()
         while context.pause.current is None or leadership.leads:
             if context.pause.reason or not leadership.leads:
@@ -206,7 +206,7 @@ class LearnerLoop:
 
     async def _checkpoint_before_stop(self) -> None:
         await self._publisher.finish()
-        await self._prepare_trainer()  # takes back a step that was discarded
+        await self._prepare_trainer()  # This takes back a step that was discarded.
         if self._checkpoints.is_owed:
             await self._checkpoints.begin(self._trainer)
 
@@ -331,7 +331,7 @@ class LearnerLoop:
             ages=self._batches.ages(groups),
             parent=self._batches.parent,
             term=leadership.term,
-            rho_on=0.0,  # to be measured
+            rho_on=0.0,  # The trainer measures it.
             fresh=tuple(filter(self._oversized.should_fit, fresh)),
             fresh_ess=fresh_ess,
             chances=self._groups.prompts.chances(ids, groups),  # the prompts' relative sampling probabilities
@@ -351,10 +351,10 @@ class LearnerLoop:
                 return
             sample = [unscreened[group_id] for group_id in step.group_ids]
             report: StepReport = reply.report
-            if receipts:  # the learner only merged them
+            if receipts:  # The trainer's own time leaves out the partial gradients.
                 report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
             report.metrics.update(reward_metrics(sample, scale, was_selected=bool(selection.displaced)))
-            await self._publisher.finish()  # of the parent
+            await self._publisher.finish()  # The parent must be published first.
             follows_head = self._trainer.holds_head and step.parent == versions.head
             if not follows_head or not leadership.leads or report.version.term != leadership.term:
                 self._trainer.forget_weights()  # another head won meanwhile: the groups wait for the next step
@@ -373,7 +373,7 @@ class LearnerLoop:
         is_recovery = RESTORED_STEP in report.metrics  # It drops the groups from which the next batch would be chosen.
         await self._publisher.finish(None if wakes_engine or is_recovery else OVERLAP_FROM * report.wall_s)
         if self._batches.parent != report.version:
-            return  # it was discarded
+            return  # The step was discarded.
         await self._archive.keep(report, step)
         self._oversized.after_step(step.groups)
         for culprit in self._suspects.worked(step.group_ids):
@@ -541,7 +541,7 @@ class LearnerLoop:
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
         ages = [group_ages[0] for group_ages in step.ages]
         context.measures.trained(report, ages, context.unix())
-        if not partial_grads:  # of a gradient that this node computed alone
+        if not partial_grads:  # Only a lone step shows this node's own speed.
             context.measures.learned(report.num_tokens, report.wall_s)
         controller = self._controller
         leadership = self._leadership
@@ -567,5 +567,5 @@ class LearnerLoop:
         if self._versions.is_finished:
             context.log.info("the run has reached its last version", step=self._versions.head.step)
         elif context.now() >= self._progress_due_at:
-            self._progress_due_at = context.now() + PROGRESS_S
+            self._progress_due_at = context.now() + PROGRESS_LOG_INTERVAL_S
             context.log.info("trained a new version", step=self._versions.head.step)

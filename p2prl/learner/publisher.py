@@ -63,7 +63,7 @@ class Publisher:
         self._strikes = strikes
         self._threads = threads
         self._task: asyncio.Task[None] | None = None
-        self.pending: MadeStep | None = None  # from `begin` until it is the head, or discarded
+        self.pending: MadeStep | None = None  # A step is pending from `begin` until it is the head, or is discarded.
 
     def begin(self, made: MadeStep, on_end: Callable[[bool], None]) -> None:
         """Publish a step from the head in the background. `on_end` learns at once whether it became the head."""
@@ -140,7 +140,7 @@ class Publisher:
         name = report.version.hash
         state = versions.files.state_path(name)
         bases, is_anchor = self._bases()
-        began = self._context.now()  # by the node's clock, so that a simulation repeats exactly
+        began = self._context.now()  # The node's clock lets a simulation repeat exactly.
         with versions.reading(*(base.version for base in bases)):
             blobs = self._context.home.blobs
             small_pieces = self._context.recipe.has_sharing_formats
@@ -160,6 +160,7 @@ class Publisher:
             return (), True
         history = (manifest for _, manifest in versions.history())
         wanted = publish_plan.to_publish(history, versions.base, head_path.stat().st_size)
-        is_lora = self._context.recipe.learner.training == "lora"  # its version 0 is the base model, not adapters
+        # With LoRA, version 0 is the base model and has no adapters.
+        is_lora = self._context.recipe.learner.training == "lora"
         here = [version for version in wanted.bases if versions.has_state(version) and (version.step or not is_lora)]
         return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), wanted.anchor

@@ -34,9 +34,9 @@ class Standby:
         self._context = context
         self._versions = versions
         self._leadership = leadership
-        self.checkpoints = Checkpoints(context, versions)  # ours, as leader
+        self.checkpoints = Checkpoints(context, versions)  # This node writes these while it leads.
         self.in_memory: protocol.CheckpointFile | None = None  # the newest copy, where it is not on the disk
-        self._newest: Version | None = None  # of the checkpoints that were copied
+        self._newest: Version | None = None  # This is the version of the newest checkpoint that was copied.
         context.transport.serve(CHECKPOINT, self._on_checkpoint)
         context.transport.serve_stream(OPTIMISER, self._serve)
 
@@ -116,7 +116,7 @@ class Standby:
         if (path := memory.create(max_bytes)) is not None:
             try:
                 await receive_into(items, leader, offered.data_hash, path)
-            except BaseException:  # re-raised, a cancellation too
+            except BaseException:  # Clean up after a cancellation too.
                 memory.free(path)
                 raise
             if self._leadership.leads and self.in_memory is not None:  # the trainer may be loading the older copy
@@ -158,7 +158,7 @@ class Standby:
         recent = range(interval)
         newest = self.checkpoints.newest
         if newest is not None and newest.manifest.version.step == self._versions.head.step + 1:
-            return b""  # its version is being published
+            return b""  # The checkpoint's version is still being published.
         if newest is None or self._versions.age_of(newest.manifest.version) not in recent:
             self.checkpoints.request()
             return b""

@@ -16,7 +16,7 @@ class Suspects:
     def __init__(self) -> None:
         self._failed: frozenset[Hash] = frozenset()  # the last batch that failed outside a search
         self._under_test: tuple[Hash, ...] = ()
-        self._strikes: dict[Hash, int] = {}  # of groups that have failed alone
+        self._strikes: dict[Hash, int] = {}  # Only groups that have failed alone are listed.
         self._has_just_worked = False
         self._needs_control = False
 

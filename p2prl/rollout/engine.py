@@ -44,7 +44,7 @@ class Drawn(NamedTuple):
 class Engine(Protocol):
     """Generates from one policy. `batch_tokens`: the KV cache's capacity, which is lowered when memory runs out."""
 
-    name: str  # for a group's `engine` field, as "transformers 5.19.0 float32"
+    name: str  # This goes into a group's `engine` field, as in "transformers 5.19.0 float32".
     version: Version | None = None
     vocab_size: int | None = None
     context: int = ANY_LENGTH  # the longest prompt and completion together

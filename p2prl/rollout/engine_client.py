@@ -40,7 +40,7 @@ MODULE = "p2prl.rollout.engine_process"
 START_TIMEOUT_S = 600.0
 LOAD_TIMEOUT_S = 180.0
 PROBE_TIMEOUT_S = 600.0
-NUM_PROBES = 2  # versions probed after each start
+NUM_PROBES = 2  # This many versions are probed after each start.
 SILENCE_TIMEOUT_S = 45.0  # a busy engine sends a heartbeat every few seconds
 
 
@@ -87,7 +87,7 @@ def _now() -> float:
 class _Choice(NamedTuple):
     """The part of an engine's `Setup` that failures change."""
 
-    engine: str  # its name, or "auto"
+    engine: str  # This is an engine's name, or "auto".
     compiles: bool = True
     max_batch_tokens: int = 0
     may_keep_base: bool = True
@@ -105,22 +105,22 @@ class EngineClient:
         self._sampling = recipe.sampling.record()
         self._setup = Wish()  # the settings requested at the last start
         self._special_ids: tuple[Sequence[int], int] = ((), 0)  # stop ids and pad id, for restarts
-        self._probed: set[Version] = set()  # since the last start
-        self.probe: messages.Probed | None = None  # the last one that passed
+        self._probed_since_start: set[Version] = set()
+        self.probe: messages.Probed | None = None  # This is the last probe that passed.
         self.config = config
         self.plan = Plan()  # the engine, precision and memory budget that the process chose
         self.ready = messages.Ready("")
         self.sleeps = False  # whether `sleep` will be called
         self.gpu_lock: GpuLock | None = None  # Only a node has one, and loads enough versions to keep the base model.
         self.is_asleep = False
-        self._choice = _Choice(config.rollout.engine)  # for the next start
+        self._choice = _Choice(config.rollout.engine)  # The next start uses this choice.
         self._before_shortage: _Choice | None = None
-        self._plainer: _Choice | None = None  # without the fast path of the running process, if it has one
+        self._plainer: _Choice | None = None  # This choice lacks the fast path of the running process, if that has one.
         self._shortage = Shortage()
         self._is_loading = False
-        self._notes: set[str] = set()  # of probes, which have been logged
+        self._logged_probe_notes: set[str] = set()
         self.has_fallen_back = False  # a failure has been logged, and the next start avoids its cause
-        self.version: Version | None = None  # loaded
+        self.version: Version | None = None  # The engine has loaded this version.
         self.busy_s = 0.0  # total generation time
         self._replied_at = 0.0
         child.on_notice = self._on_notice
@@ -145,7 +145,7 @@ class EngineClient:
         self.version = None
         self.is_asleep = False
         self._special_ids = (stop_ids, pad_id)
-        self._probed = set()
+        self._probed_since_start = set()
         self._plainer = None
         if self.should_restart or self._before_shortage is None:
             self._choice = self._before_shortage or self._choice
@@ -153,7 +153,7 @@ class EngineClient:
             self._shortage.restarted(_now())
         lock = self.gpu_lock
         if lock is not None:
-            await lock.empty_trainer()  # so that the engine plans with all of the memory
+            await lock.empty_trainer()  # The engine must plan with all of the memory.
         may_keep_base = lock is not None and lock.may_keep_base and self._choice.may_keep_base
         if not self.sleeps:  # Beside a trainer, the machine's plan has already asked this.
             may_keep_base &= recipe.learner.training == "lora"
@@ -204,7 +204,7 @@ class EngineClient:
         may_restart = self.gpu_lock is None  # A node's loop does that itself, once it has ended its batches.
         if self.has_fallen_back and not may_restart:
             raise P2prlError("the engine must start again after its failure")
-        faults: dict[str, P2prlError] = {}  # by engine
+        faults: dict[str, P2prlError] = {}  # The keys are the engines' names.
         choice = self._choice
         while True:
             try:
@@ -235,7 +235,11 @@ class EngineClient:
     async def _load(self, weights: Path, version: Version) -> P2prlError | None:
         """Load a version, and probe the engine if that is due. Returns why it fails the probe."""
         path = str(weights)
-        is_due = self.ready.can_probe and len(self._probed) < NUM_PROBES and version not in self._probed
+        is_due = (
+            self.ready.can_probe
+            and len(self._probed_since_start) < NUM_PROBES
+            and version not in self._probed_since_start
+        )
         self._is_loading = True
         try:
             await self._request(lambda request_id: messages.Load(request_id, path, version), LOAD_TIMEOUT_S)
@@ -251,12 +255,12 @@ class EngineClient:
             if was_killed(error):
                 raise
             return error
-        self._probed.add(version)
+        self._probed_since_start.add(version)
         self.probe = probe
         if probe.note and self.ready.compiles:  # compiling is the first shortcut that a probe switches off
             self._choose(self._choice._replace(compiles=False), ChildFailed(probe.note, probe.kind))
-        if probe.note and probe.note not in self._notes:
-            self._notes.add(probe.note)
+        if probe.note and probe.note not in self._logged_probe_notes:
+            self._logged_probe_notes.add(probe.note)
             self._log.warning("a shortcut of the engine fails the probe", engine=self.plan.engine, why=probe.note)
         return None
 
@@ -364,7 +368,7 @@ class GpuEngines:
         self._planned = set()
         try:
             replies = await asyncio.gather(*(child.start(setup, timeout_s=timeout_s) for child in self._children))
-        except BaseException:  # a cancellation too: no engine may stay when another did not start
+        except BaseException:  # No engine may stay when another did not start, even after a cancellation.
             await self.stop()
             raise
         return msgspec.structs.replace(
@@ -372,7 +376,7 @@ class GpuEngines:
         )
 
     async def request(self, make: Callable[[int], object], *, timeout_s: float) -> Any:
-        if not isinstance(make(0), messages.Generate):  # built with a dummy id, only to see its type
+        if not isinstance(make(0), messages.Generate):  # The request is built with a dummy id, only to see its type.
             replies = await asyncio.gather(*(child.request(make, timeout_s=timeout_s) for child in self._children))
             return replies[0]
         least_busy = self._num_in_flight.index(min(self._num_in_flight))

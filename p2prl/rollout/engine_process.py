@@ -34,8 +34,8 @@ from p2prl.runtime.children import NO_MEMORY, run_child, set_session_niceness
 from p2prl.runtime.failure import kind_of
 from p2prl.runtime.heap import skip_final_collection
 
-NICENESS = 10  # above the trainer's: where they share cores, a step waits for the gradient, and not for the rollouts
-SESSION_NICENESS = 5  # the same distance from the trainer, whose session has 0
+NICENESS = 10  # The trainer goes first on shared cores, since a step waits for the gradient and not for the rollouts.
+SESSION_NICENESS = 5  # This keeps the same distance from the trainer, whose session has a niceness of 0.
 HEARTBEAT_S = 5.0  # the daemon considers the engine hung after several missed heartbeats
 
 
@@ -79,7 +79,7 @@ def prepare_plan(setup: Setup) -> tuple[Plan, ModelFiles] | None:
     from p2prl.planning.hardware import describe, measure
 
     files = prepare(setup.source, Path(setup.models_cache), lambda _: None)
-    forbid_spilling()  # of GPU memory into RAM, in WSL
+    forbid_spilling()  # WSL would otherwise spill GPU memory into RAM.
     return decide(setup, measure(setup.device, setup.splits), describe(files)), files
 
 
@@ -108,7 +108,7 @@ class Server:
         self._clock = clock
         self._queue: deque[Request] = deque()
         self._heartbeat_at = 0.0
-        self._started_at: dict[int, float] = {}  # of the requests that a batching engine works on, by id
+        self._started_at: dict[int, float] = {}  # The keys are the ids of the requests that a batching engine works on.
         self.probe: Callable[[Probe], messages.Probed] | None = None
 
     def serve(self) -> None:

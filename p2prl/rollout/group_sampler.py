@@ -52,7 +52,7 @@ class PromptChoice(msgspec.Struct, frozen=True):
     counter: int
     prompt_index: int
     key: bytes = b""
-    num_completions: int = 0  # 0: as many as the caller asks for
+    num_completions: int = 0  # With 0, the caller decides the number.
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -77,11 +77,11 @@ def requests_at_once(batch_s: float) -> int:
 
 def batch_limits(ready: Ready, group_size: int, batch_s: float) -> tuple[int, int]:
     """Return (groups per batch, maximum batches in flight) for the engines that `ready` describes."""
-    if ready.num_answers == 0:  # its capacity in concurrent completions; 0: it serves one request at a time
+    if ready.num_answers == 0:  # An engine that declares no capacity serves one request at a time.
         return GROUPS_PER_BATCH, ready.num_engines * requests_at_once(batch_s)
     num_groups = max(1, ready.num_answers // group_size)
     size = -(-num_groups // BATCHES)  # rounded up
-    return size, ready.num_engines * (-(-num_groups // size) + 1)  # plus one queued batch per engine
+    return size, ready.num_engines * (-(-num_groups // size) + 1)  # Each engine also has one batch queued.
 
 
 def next_batch(
@@ -142,8 +142,9 @@ def _renumbered(completion: Completion, used: Sequence[int]) -> Completion:
     return msgspec.structs.replace(completion, segments=segments)
 
 
-SEED_STRIDE = 0xD1B54A32D192ED03  # odd, so that its multiples don't repeat modulo 2**63
-Choose = Callable[[Version, Sequence[int]], Sequence[PromptChoice]]  # prompts for these counters, under this version
+SEED_STRIDE = 0xD1B54A32D192ED03  # The stride is odd, so that its multiples don't repeat modulo 2**63.
+# This returns the prompts for some counters under a version.
+Choose = Callable[[Version, Sequence[int]], Sequence[PromptChoice]]
 
 
 class Rollout:
@@ -203,7 +204,8 @@ def _in_versions(turn: Completion, own: Sequence[Version], shared: list[Version]
     return msgspec.structs.replace(turn, segments=segments)
 
 
-Reply = Callable[[Sequence[Rollout]], Awaitable[Sequence[Tokens]]]  # to the last turn of each; () ends a completion
+# This replies to the last turn of each rollout. An empty reply ends the completion.
+Reply = Callable[[Sequence[Rollout]], Awaitable[Sequence[Tokens]]]
 
 
 class SampledGroup(NamedTuple):
@@ -213,7 +215,7 @@ class SampledGroup(NamedTuple):
     prompt: Prompt
     rollouts: list[Rollout]
     versions: list[Version]
-    episodes: Episodes | None = None  # in a recipe with tools
+    episodes: Episodes | None = None  # Only a recipe with tools has episodes.
 
     @property
     def outcome(self) -> Outcome | None:
@@ -283,7 +285,7 @@ class Sampler:
         P2prlError when the engine or the environment fails.
         """
         version = self._engine.version
-        seeds = ((seed + number * SEED_STRIDE) % 2**63 for number in itertools.count())  # none comes twice
+        seeds = ((seed + number * SEED_STRIDE) % 2**63 for number in itertools.count())  # No seed comes twice.
         with contextlib.closing(OpenEpisodes(self._environment, hosts, self._on_lost)) as episodes:
             while counters:
                 assert version is not None, "load comes before sample"

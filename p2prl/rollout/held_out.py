@@ -30,7 +30,8 @@ from p2prl.rollout import group_sampler
 from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
 from p2prl.runtime.text import quote
 
-CROSS_CHECK_COMPLETIONS = 1  # per prompt when another learner checks the leader: enough to detect a false score
+# When another learner checks the leader, this many completions per prompt detect a false score.
+CROSS_CHECK_COMPLETIONS = 1
 
 
 async def complete(sampler: Sampler, indices: Sequence[int], size: int, seed: int, num_copies: int = 1) -> list[Batch]:
@@ -48,7 +49,7 @@ async def complete(sampler: Sampler, indices: Sequence[int], size: int, seed: in
 
 class Completed(NamedTuple):
     batches: list[Batch]
-    groups: list[DecodedGroup]  # their rewards without the texts; also a group without completions for each lost one
+    groups: list[DecodedGroup]  # These have rewards but no texts. A lost group appears without completions.
 
     @property
     def measured(self) -> Score:
@@ -80,7 +81,8 @@ class HeldOutScorer:
         self._recipe = context.recipe
         self._is_revised = context.recipe.revision >= 2
         self._sampler = sampler.at_step(conditions.reward_step(context.recipe)) if self._is_revised else sampler
-        self._samples: dict[int | None, list[int]] = {}  # by the number of the set; None: the recipe's own test set
+        # The key is the number of an evaluation set, or None for the recipe's own test set.
+        self._samples: dict[int | None, list[int]] = {}
         self._references: dict[int, str] = {}
         self._size = min(context.recipe.eval.completions, context.recipe.sampling.group_size) or EVAL_COMPLETIONS
         self._has_probed = False
@@ -217,7 +219,8 @@ class HeldOutScorer:
         return completed
 
     async def _attempt(self, indices: Sequence[int], size: int) -> Completed:
-        seed = group_sampler.call_seed(self._context.me, 0)  # the same for each version, another on each node
+        # The seed is the same for each version, but differs between nodes.
+        seed = group_sampler.call_seed(self._context.me, 0)
         batches = await complete(self._sampler, indices, size, seed)
         groups = [DecodedGroup(index, "") for index in indices]
         for group, result in (pair for batch in batches for pair in batch.groups):

@@ -48,7 +48,8 @@ from p2prl.versions.store import Versions
 IDLE_S = 0.2
 TURN_WAIT_S = 1.0  # After a new version, a member's trainer usually asks for the GPU within this time.
 NUM_TIMED = 64
-MAX_UNAUDITED_VERSIONS = 32  # in one batch where sampling is not verifiable; a group can name 64
+# One batch may use this many versions where sampling is not verifiable. A group can name 64.
+MAX_UNAUDITED_VERSIONS = 32
 MAX_LOGGED_SKIPS = 100  # distinct skipped prompts that get a warning
 MAX_SKIPPED_IN_A_ROW = 256  # at the end of an epoch, most of the open rows may be those that are too long
 
@@ -85,16 +86,17 @@ class RolloutLoop:
         self._expects_turn = False  # The trainer's last turn made no version, so it was probably that of a member.
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip, self._on_lost)
         self._held_out = HeldOutScorer(context, self._sampler, environment, evaluator)
-        self._skipped = set[int]()  # indices of skipped prompts already logged
-        self._num_skipped = 0  # since the last batch
-        self._loading = asyncio.Lock()  # held while the engine's version changes, or must not
-        self._background_tasks: list[asyncio.Task[None]] = []  # they change the engine's version
+        self._logged_prompt_indices = set[int]()
+        self._num_skipped_in_a_row = 0
+        self._loading = asyncio.Lock()  # This is held while the engine's version changes, and while it must not change.
+        self._background_tasks: list[asyncio.Task[None]] = []  # These tasks change the engine's version.
         self._generating: dict[asyncio.Task[None], int] = {}  # batches in progress, with their number of groups
         self._num_loads = 0
-        self._loads_before: dict[asyncio.Task[None], int] = {}  # by batch in progress: `_num_loads` when it began
+        # This maps each batch in progress to `_num_loads` at its start.
+        self._loads_before: dict[asyncio.Task[None], int] = {}
         self._loaded_at = -math.inf
         self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_verifiable else MAX_UNAUDITED_VERSIONS
-        self._batch_s = math.inf  # generation time of the last batch
+        self._last_batch_s = math.inf
         phase = blake3(context.me.encode()).digest()[0] / 256  # staggers the workers
         self._in_flight_slots = InFlightSlots(phase)
         self._ration = RationCredit(phase)
@@ -103,7 +105,7 @@ class RolloutLoop:
         # The last batches: when each ended, how long it took, and its tokens.
         self._ended = deque[tuple[float, float, int]](maxlen=NUM_TIMED)
         self.waiting = ""  # why nothing is sampled, for the status
-        self.num_tokens = 0  # sampled since the start
+        self.num_tokens = 0  # This counts the tokens sampled since the start.
 
     @property
     def version(self) -> Version | None:
@@ -141,7 +143,7 @@ class RolloutLoop:
         pause = self._context.pause
         recipe = self._context.recipe
         group_size = self._groups.prompts.difficulty(self._versions.head).pool_size
-        engine_batch, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._batch_s)
+        engine_batch, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._last_batch_s)
         await self._wait_for_batches_below(max_batches)
         if pause.reason:
             await self._wait_for_batches_below(1)
@@ -244,7 +246,9 @@ class RolloutLoop:
             return max(allowed / learner.max_screening, self._num_to_fill_in())
         if allowed == learner.max_quota:
             # Groups are scarce, and a distant worker needs more of them in flight for the same throughput.
-            allowed *= self._groups.outbox.outcomes.stretch(self._batch_s if math.isfinite(self._batch_s) else 0.0)
+            allowed *= self._groups.outbox.outcomes.stretch(
+                self._last_batch_s if math.isfinite(self._last_batch_s) else 0.0
+            )
         history = (manifest for _, manifest in self._versions.history())
         return min(
             allowed, cap_from_versions(self._context.me, history, learner, self._context.now() - self._loaded_at)
@@ -338,7 +342,7 @@ class RolloutLoop:
 
     def _has_just_loaded(self) -> bool:
         """Whether to delay the next weight update, so that a slow batch's limited updates are spread over its duration."""
-        pause_s = self._batch_s / (self._max_versions - 2) if math.isfinite(self._batch_s) else 0.0
+        pause_s = self._last_batch_s / (self._max_versions - 2) if math.isfinite(self._last_batch_s) else 0.0
         return any(not task.done() for task in self._generating) and self._context.now() - self._loaded_at < pause_s
 
     async def _load(self, head: Version) -> None:
@@ -362,9 +366,9 @@ class RolloutLoop:
             return group_sampler.next_batch(context.me, version, counters, ready.num_prompts, swarm, difficulty)
 
         async for batch in self._sampler.sample(counters, choose, group_size, seed, self._hosts):
-            self._num_skipped = 0
+            self._num_skipped_in_a_row = 0
             context.log.clear("prompts_too_long")
-            self._batch_s = batch.wall_s
+            self._last_batch_s = batch.wall_s
             groups = self._make_groups(batch)
             if groups:
                 num_versions = self._versions.head.step - groups[0].versions[0].step
@@ -373,8 +377,8 @@ class RolloutLoop:
             self._note_speed(batch)
             context.measures.generated(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
             await self._publish(groups)
-        if self._num_skipped >= MAX_SKIPPED_IN_A_ROW:
-            await asyncio.sleep(1.0)  # no busy loop
+        if self._num_skipped_in_a_row >= MAX_SKIPPED_IN_A_ROW:
+            await asyncio.sleep(1.0)  # Avoid a busy loop.
 
     def _note_speed(self, batch: Batch) -> None:
         """Keep the engine's best speed. Batches that have ended while this one ran count with their time of overlap."""
@@ -390,11 +394,11 @@ class RolloutLoop:
     def _on_skip(self, prompt: Prompt, why: str) -> None:
         log = self._context.log
         fix = "shorten the prompts or sampling.max_new_tokens, or take a model with a longer context"
-        if prompt.index not in self._skipped and len(self._skipped) < MAX_LOGGED_SKIPS:
-            self._skipped.add(prompt.index)
+        if prompt.index not in self._logged_prompt_indices and len(self._logged_prompt_indices) < MAX_LOGGED_SKIPS:
+            self._logged_prompt_indices.add(prompt.index)
             log.warning("a prompt is skipped", why=why, fix=fix)
-        self._num_skipped += 1
-        if self._num_skipped >= MAX_SKIPPED_IN_A_ROW:
+        self._num_skipped_in_a_row += 1
+        if self._num_skipped_in_a_row >= MAX_SKIPPED_IN_A_ROW:
             log.notice("prompts_too_long", f"nearly all prompts are skipped: {why}", fix, "error")
 
     def _on_lost(self, index: int, why: str) -> None:
@@ -416,7 +420,7 @@ class RolloutLoop:
         made_at = context.unix()
         groups = list[Group]()
         for sampled, result in batch.groups:
-            if result.refused:  # too slow to score, or inconsistent: receivers would reject it too
+            if result.refused:  # Receivers would also refuse a group that is inconsistent or too slow to score.
                 context.log.warning("a group was left out", why=result.details[0])
                 continue
             parts = (sampled.choice, sampled.prompt, sampled.completions, sampled.versions)
@@ -424,7 +428,7 @@ class RolloutLoop:
         return groups
 
     async def _publish(self, groups: Sequence[Group]) -> None:
-        await self._groups.make_room()  # in the database's write-ahead log
+        await self._groups.make_room()  # The database's write-ahead log may be full.
         headers = [header for group in groups if (header := await self._groups.keep_own(group)) is not None]
         if headers:
             is_scored = not self._context.recipe.has_reward_code
@@ -453,7 +457,7 @@ class RolloutLoop:
         if head.version != self._engine.version:
             await self._wait_for_batches_below(1)  # no completion goes on with older weights
         try:
-            async with self._loading:  # all of it under one version
+            async with self._loading:  # The whole evaluation runs under one version.
                 if head.version != self._engine.version or self._engine.is_asleep:
                     await self._load(head.version)
                 if self._versions.files.is_in_memory(head.version.hash):

@@ -65,7 +65,7 @@ class Generate(msgspec.Struct, frozen=True, tag=True):
     id: int
     version: Version
     prompts: tuple[Tokens, ...]
-    num_answers: int  # completions
+    num_answers: int  # This is the number of completions for each prompt.
     sampling: Sampling
     seed: int
     numbers: tuple[Numbers, ...] = ()
@@ -112,7 +112,7 @@ class Ready(msgspec.Struct, frozen=True, tag=True):
 
     name: str
     vocab_size: int | None = None
-    num_answers: int = 0  # completions
+    num_answers: int = 0  # The engine can sample this many completions at once.
     context: int = ANY_LENGTH
     num_engines: int = 1
     can_probe: bool = False

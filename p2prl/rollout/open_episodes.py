@@ -11,7 +11,7 @@ from p2prl.core.supervisor import run_all
 from p2prl.founder_code.episodes import Episodes, EpisodesLost, HostBusy
 from p2prl.groups.episodes.remote import Hosts
 
-PATIENCE_S = 30.0  # without room for any group
+PATIENCE_S = 30.0  # Opening gives up after this long without room for any group.
 RETRY_S = 1.0
 
 
@@ -45,7 +45,8 @@ class OpenEpisodes:
 
         if not self.by_counter:
             await run_all(map(open_one, indices))
-        while remaining and not self.by_counter:  # one at a time, since several could each take a part of the room
+        # Groups open one at a time, since several could each take a part of the room.
+        while remaining and not self.by_counter:
             await asyncio.sleep(RETRY_S if now() < gives_up_at else 0)
             await open_one(next(iter(remaining)))
         return [*remaining]

@@ -22,7 +22,7 @@ MIN_VALUES = 2**18  # a smaller matrix gains less than the call costs
 MAX_TOTAL_VALUES = 4 * 10**9  # packing takes 10 ns a value, and must end within a load's time limit
 # Values that are packed at once. The allocator reuses such blocks, while larger ones cost page faults at each load.
 BLOCK_VALUES = 2**22
-TRANSPOSED_ROWS = 8  # at once, so that they stay in the cache
+TRANSPOSED_ROWS = 8  # This many rows are transposed at once, so that they stay in the cache.
 MIN_PACKED_TOKENS = 3  # Shorter completions have too few decoding steps to pay for any packing.
 SHORT_TOKENS = 64  # Completions of up to this length count as short.
 _OPERATORS: Any = torch.ops.quantized

@@ -20,7 +20,7 @@ from p2prl.rollout.messages import Probe, Probed, Setup
 from p2prl.runtime.children import NO_MEMORY
 from p2prl.runtime.failure import ChildFailed, kind_of
 
-NUM_COMPLETIONS = 2  # per prompt, to exercise prefix sharing and forking
+NUM_COMPLETIONS = 2  # Several completions of each prompt exercise prefix sharing and forking.
 # The mean difference of log-probs that rounding explains, by the engine's precision. SmolLM2-135M, whose size
 # makes it sensitive, shows 3e-6, .02, .04 and .6.
 TOLERANCES = {"float32": 0.01, "bfloat16": 0.2, "int8": 0.3, "nf4": 2.0}

@@ -10,7 +10,7 @@ from p2prl.engines import GIB
 from p2prl.planning.engine import Plan
 
 FIRST_WAIT_S = 600.0
-STEADY_WAITS = 4  # without a shortage, after which a restart counts as having helped
+STEADY_WAITS = 4  # A restart counts as having helped after this many waiting times without a shortage.
 
 
 class Shortage:

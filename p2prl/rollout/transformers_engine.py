@@ -52,9 +52,10 @@ from p2prl.runtime.failure import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
 BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)
-FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}  # per prefill pass: a few seconds, so that heartbeats stay regular
+# This limits a prefill pass to a few seconds, so that heartbeats stay regular.
+FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}
 FILL_POSITIONS = 2**12  # tokens per prefill pass, which bounds activation memory
-MAX_LOGITS = 2**26  # of one decoding step, which bounds its rows
+MAX_LOGITS = 2**26  # This limit on one decoding step bounds its rows.
 FLOAT32_WEIGHT = "float32_weight"  # the attribute of an output layer that caches its conversion
 
 
@@ -62,9 +63,9 @@ class Shortcuts(NamedTuple):
     slots: bool = False  # continuous batching over a preallocated cache
     pads: bool = True  # prompts of unequal length share a batch
     splits: bool = True  # a long prompt fills the cache in several passes
-    caches: bool = True  # else each token takes a pass over the whole text
-    compiles: bool = False  # the decoding step, on a GPU
-    packs: bool = False  # the weights, on a CPU
+    caches: bool = True  # Without a KV cache, each token takes a pass over the whole text.
+    compiles: bool = False  # The decoding step is compiled, on a GPU.
+    packs: bool = False  # The weights are packed, on a CPU.
 
 
 CONFIGURATIONS = {  # what the probe falls back to, fastest first, with what each switches off
@@ -75,7 +76,7 @@ CONFIGURATIONS = {  # what the probe falls back to, fastest first, with what eac
     Shortcuts(pads=False, splits=False): "padding and prefill in several passes are",
     Shortcuts(pads=False, splits=False, caches=False): "the key-value cache is",
 }
-PROBE_FILL_POSITIONS = 32  # so that the probe's short prompts are split
+PROBE_FILL_POSITIONS = 32  # This is small enough to split the probe's short prompts.
 
 
 def open_engine(setup: Setup, plan: Plan) -> Engine:
@@ -181,7 +182,7 @@ class TransformersEngine(Engine):
             torch.cuda.empty_cache()
 
     def load(self, weights: Path, version: Version) -> None:
-        trim_heap()  # of earlier caches, before the file is mapped
+        trim_heap()  # Free the memory of earlier caches before the file is mapped.
         try:
             self._weights.load(weights, version.step)
         except (BadRecord, StoreError) as error:
@@ -347,7 +348,7 @@ class TransformersEngine(Engine):
 
 def float32_logits(head: torch.nn.Linear, hidden: Tensor) -> Tensor:
     """Run an output layer in bf16 with a float32 result, as vLLM does with `head_dtype` and the learner always."""
-    if has_tensor_cores(hidden.device.type):  # without a float32 copy of the weight
+    if has_tensor_cores(hidden.device.type):  # This path needs no float32 copy of the weight.
         logits = float32_product(hidden.flatten(0, -2), head.weight.t()).unflatten(0, hidden.shape[:-1])
     elif hidden.is_cuda:  # An old card has no room for that copy.
         logits = tiled_linear(hidden.float(), head.weight)

@@ -44,7 +44,8 @@ class Limits(NamedTuple):
 
 
 RARE = (2e-2, 1e-3, 1e-4)  # upper bounds on the fractions of honest tokens beyond each of `Limits.misses`
-WIDE = Limits((0.08, 0.4, 0.8), 0.1, 1.5)  # for float32 too: the learner may compute in bfloat16
+# These limits hold for float32 too, since the trainer may compute in bfloat16.
+WIDE = Limits((0.08, 0.4, 0.8), 0.1, 1.5)
 LIMITS = {
     "float32": WIDE,
     "bfloat16": WIDE,
@@ -54,7 +55,7 @@ LIMITS = {
 # Hypotheses for the forged fraction of a completion's tokens, so that honest tokens can't hide a forged phrase.
 SHARES = (0.02, 0.2, 0.98)
 LOG_ODDS_FALSE = math.log(100)  # the least evidence against a completion whose log-probs are mostly wrong
-LOG_ODDS_ABSURD = 100.0  # of a completion with log-probs so low that a step leaves it out
+LOG_ODDS_ABSURD = 100.0  # This is the evidence against a completion with log-probs so low that a step leaves it out.
 LOG_PROVEN = math.log(1e12)  # a group's log-likelihood ratio above which its other versions are not scored
 EPS = 1e-4  # the precision of cumulative probabilities
 ANY_AGE = 2**62  # a staleness limit that masks no token

@@ -23,10 +23,9 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.server import is_in_vocabulary
 
-ENOUGH = (
-    256  # completions (or token segments, if the recipe measures those), after which a precision is not measured again
-)
-Aged = tuple[Group, tuple[int, ...]]  # with the ages of its versions
+# A precision is not measured again after this many completions, or token segments if the recipe measures those.
+ENOUGH = 256
+Aged = tuple[Group, tuple[int, ...]]  # This is a group with the staleness of each of its versions.
 
 
 @torch.no_grad()
@@ -41,7 +40,7 @@ def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[flo
         if state.n < ENOUGH and fresh:
             state = state.merge(_measure(policy, fresh, step, recipe))
             known[precision] = msgspec.structs.astuple(state)
-        if not state.n:  # none was ever fresh here: its staleness can't be told from its precision
+        if not state.n:  # Without fresh groups of a precision, staleness can't be told from rounding.
             state = _measure(policy, sampled, step, recipe)
         expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in sampled)))
     return usable_rho_on(expected.rho) if expected.n else 0.0, known

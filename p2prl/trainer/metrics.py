@@ -34,8 +34,9 @@ class PartialGradient:
     """
 
     gradient: list[Tensor] = field(default_factory=list)
-    ess: EssState = EMPTY_ESS  # of the importance ratios
-    ess_weights: EssState = EMPTY_ESS  # of the weights that the objective used, or of the ratios of segments
+    ess: EssState = EMPTY_ESS  # This is the effective sample size of the importance ratios.
+    # This is the effective sample size of the objective's weights, or of the segments' ratios.
+    ess_weights: EssState = EMPTY_ESS
     num_completions: int = 0
     num_tokens: int = 0
     num_groups: int = 0

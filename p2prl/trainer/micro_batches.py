@@ -14,8 +14,8 @@ from p2prl.trainer.collate import Rows
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.packing import SharedPrefix
 
-MIN_PROMPT = 16  # tokens; a shorter prompt is not worth a pass of its own
-MIN_ROOM = 1 / 8  # for completions, relative to a prompt that alone fills the budget
+MIN_PROMPT = 16  # A prompt with fewer tokens is not worth a pass of its own.
+MIN_ROOM = 1 / 8  # If a prompt alone fills the budget, its completions get this share of its length on top.
 
 
 class MicroBatch(NamedTuple):

@@ -26,10 +26,10 @@ Moments = dict[int, dict[str, Any]]
 
 EPS = 1e-8
 WARM_STEPS = 5
-SLACK = 1.01  # for rounding
+SLACK = 1.01  # This factor allows for rounding.
 _NOISE_PERIOD = 65_521  # a prime, so that the rows of a matrix get different residuals
 _SLICE = 2**22  # values of a parameter that are worked on at once
-_CPU_SLICE = 2**17  # for each thread: the passes over a slice then run in its cache
+_CPU_SLICE = 2**17  # With this many values for each thread, the passes over a slice run in its cache.
 
 
 class Rate(NamedTuple):
@@ -57,7 +57,7 @@ class Optimiser:
         self._trained = trained
         self._learner = learner
         self._device = device
-        self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # none before the first step
+        self._averages: dict[str, tuple[Tensor, Tensor]] = {}  # This is empty before the first step.
         self._is_schedule_free = learner.optimiser == "schedule_free"
         self.num_steps = 0
 
@@ -77,7 +77,8 @@ class Optimiser:
         if self._seed is None:
             return residual
         noise = hashlib.shake_128(f"{self._seed} {name}".encode()).digest(2 * _NOISE_PERIOD)
-        period = torch.tensor(numpy.frombuffer(noise, "<i2"), device=self._device).clamp(min=1 - 2**15)  # no ties
+        # The clamp avoids ties in rounding.
+        period = torch.tensor(numpy.frombuffer(noise, "<i2"), device=self._device).clamp(min=1 - 2**15)
         tile = period.roll(-self._offset(name)).repeat(1 + min(_SLICE, value.numel()) // _NOISE_PERIOD)
         for part, weights in zip(residual.view(-1).split(len(tile)), value.view(-1).split(len(tile)), strict=True):
             part.copy_(tile[: len(part)] * (weights.isfinite() & (weights != 0)).to(self._device))

@@ -28,9 +28,8 @@ from p2prl.models.packed_attention import (
 
 BLOCK_TOKENS = 128  # short branches share one masked attention call up to this size; its cost is quadratic
 CPU_KEY_BLOCK = 512  # the CPU's causal kernel skips nothing within so many keys
-MAX_KEY_COPIES = (
-    1.5  # for each node; the backward pass makes more copies again, since the memory plan has no room for them
-)
+# Beyond this many copies for each node, the backward pass makes them again, since the memory plan has no room for them.
+MAX_KEY_COPIES = 1.5
 
 
 def packed_micro_batches(sequences: Sequence[list[int]], budget: int) -> list[list[int]]:
@@ -117,7 +116,7 @@ class PrefixTree:
         self._prefix = prefix
         first = prefix.length if prefix else 0
         self.paths: list[list[int]] = [[] for _ in sequences]
-        self._num_queries: list[int] = []  # of each block
+        self._num_queries: list[int] = []  # Each block has one entry.
         ids = sequences[0][:first]
         positions = list(range(first))
         keys: list[list[int]] = []
@@ -143,7 +142,7 @@ class PrefixTree:
         self._ends = torch.tensor([subtree_ends.get(node, len(ids)) for node in range(len(ids))], device=device)
         self._keys = torch.tensor(list(chain(*keys)), device=device)
         self._num_keys = [len(block) for block in keys]
-        self._biases: dict[int | None, list[Tensor | None]] = {}  # by window
+        self._biases: dict[int | None, list[Tensor | None]] = {}  # The key is the attention window.
 
     def attend(self, layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         if layer.window not in self._biases:

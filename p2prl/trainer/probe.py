@@ -12,8 +12,9 @@ from p2prl.trainer.model.layers import no_weight_grads
 from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
 
-TOLERANCES = {"float32": 0.01, "bfloat16": 0.2}  # of the mean difference, by `learner.compute`
-NUM_COMPLETIONS = 3  # enough for the trainer to share their prompt
+# These bound the mean difference of log-probs, for each value of `learner.compute`.
+TOLERANCES = {"float32": 0.01, "bfloat16": 0.2}
+NUM_COMPLETIONS = 3  # With this many completions, the trainer shares their prompt.
 
 
 def probe_trainer(recipe: Recipe, cache: Path) -> tuple[float, list[str]]:

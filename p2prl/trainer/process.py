@@ -40,7 +40,7 @@ from p2prl.trainer.trainer import Trainer
 
 _NICENESS = 5
 HEARTBEAT_S = 10.0
-IDLE_S = 30.0  # after a step, until its memory goes back to the system
+IDLE_S = 30.0  # A step's memory goes back to the system after this long without a request.
 
 
 class _Heartbeat:
@@ -62,12 +62,13 @@ class _Heartbeat:
 def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     torch.set_num_threads(max(1, setup.threads))
     ranks = Ranks(setup.rank, setup.num_ranks)
-    ranks.init_process_group(setup.place)  # before anything can fail: the others would wait here
+    # This comes before anything that can fail, since the other ranks would wait here.
+    ranks.init_process_group(setup.place)
     try:
         recipe = Recipe.model_validate_json(setup.recipe_json)
     except ValidationError as error:
         raise LearnerError(f"the daemon sent a recipe that can't be read: {error}") from error
-    check_objective(recipe)  # now, not at the first step
+    check_objective(recipe)  # A wrong objective must fail the start, and not the first step.
     device = "cuda" if torch.cuda.is_available() else "cpu"
     torchrun = cluster.find()
     if device == "cuda":
@@ -78,7 +79,7 @@ def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, offloads=setup.shares_gpu, ranks=ranks)
     learner = Trainer(recipe, policy, Path(setup.checkpoints), setup.pass_tokens, setup.keep_checkpoints)
-    if setup.was_killed and not setup.rank:  # perhaps for lack of memory; the other ranks adopt rank 0's size
+    if setup.was_killed and not setup.rank:  # Memory may have been the cause. The other ranks adopt rank 0's size.
         learner.micro_batch_size.halve()
     # Names a layer for which per-completion gradient norms (score norms) have no fast rule.
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
@@ -126,7 +127,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
     except (MemoryError, P2prlError, ImportError, OSError, RuntimeError) as error:
         pipe.send(protocol.Failed(-1, NO_MEMORY if isinstance(error, MemoryError) else str(error), kind_of(error)))
         if setup.rank:
-            pipe.receive()  # until the first process has passed the reason on, and hangs up
+            pipe.receive()  # Wait until rank 0 has passed the reason on, and hangs up.
         return 1
     trim_heap()
     pipe.send(ready)

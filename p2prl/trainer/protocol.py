@@ -60,7 +60,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     rule: int
     version: Version
-    data: Name  # of the file
+    data: Name  # This is the name of the data file.
     data_hash: Name
     saved_at: float
 
@@ -235,7 +235,7 @@ class BadPartials(msgspec.Struct, frozen=True, tag=True):
 class Checkpointed(msgspec.Struct, frozen=True, tag=True):
     id: int
     version: Version
-    file: CheckpointFile | None = None  # from the first of several processes
+    file: CheckpointFile | None = None  # Only rank 0 names a file.
 
 
 class Beat(msgspec.Struct, frozen=True, tag=True):
@@ -272,7 +272,7 @@ Reply = (
 )
 
 
-HEADER_BYTES = 2 * 2**20  # for the header of a partial gradient's file
+HEADER_BYTES = 2 * 2**20  # This bounds the header of a partial gradient's file.
 _SLACK = 1.1  # overhead of tables, quantisation steps and imperfect entropy coding
 
 
@@ -290,13 +290,14 @@ def gradient_bytes(num_values: int, share: float, bits: int) -> int:
     """Return the most bytes of a sparsified gradient."""
     num = num_sent(num_values, share)
     density = min(1.0, num / max(1, num_values))
-    index_bits = -math.log2(density) + 1.5  # per entry; the constant is 1.44 for random indices
+    # These are the bits per entry. For random indices, the constant would be 1.44.
+    index_bits = -math.log2(density) + 1.5
     return math.ceil(_SLACK * num * (index_bits + bits + 0.2) / 8)
 
 
 RULE = 1  # format version of checkpoints
-KEEP = 2  # checkpoints kept
-MAX_BEHIND = 100  # versions, after which a checkpoint's momentum is of no more use
+KEEP = 2  # This many checkpoints are kept.
+MAX_BEHIND = 100  # After this many versions, a checkpoint's momentum is of no more use.
 
 
 def max_behind(checkpoint_every: int) -> float:

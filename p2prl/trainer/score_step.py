@@ -19,7 +19,8 @@ from p2prl.objectives.objective import Loss
 from p2prl.trainer.logprobs import TokenLogprobs
 from p2prl.trainer.model.score_norms import ScoreNorms
 
-Run = Callable[[Tensor], TokenLogprobs]  # of rows of the batch (long [N]), with a graph
+# This returns the log-probs of some rows of the batch (long [N]), with a graph.
+Run = Callable[[Tensor], TokenLogprobs]
 Pass = tuple[Tensor, Tensor]  # rows (long [N]), and the loss's gradient at their log-probs [N, A]
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 _MIN_COLUMNS = 16  # the shortest prompt worth sharing, in tokens
-_MIN_SAVING = 0.25  # of all tokens; below it the second pass costs more than it saves
+_MIN_SAVING = 0.25  # If it saves a smaller share of all tokens, the second pass does not pay.
 _KEYS_AND_VALUES = 0.1  # the KV cache's share of a token's memory: each completion has a copy of its prompt's
 
 

@@ -163,7 +163,8 @@ def _with_all_ranks(
 
 def _summed_loss(objective: Objective, section: ObjectiveSection, batch: Batch, logp: Tensor) -> Loss:
     """Return the loss with the recipe's penalties as a sum: its divisor is known when all partial gradients are merged."""
-    if section.mask_truncated and batch.is_truncated is not None:  # they stay in the baseline and the metrics
+    # Truncated completions stay in the baseline and the metrics.
+    if section.mask_truncated and batch.is_truncated is not None:
         logp = torch.where(batch.is_truncated[:, None], logp.detach(), logp)
     if section.prox == "a3po":
         batch = interpolate_prox(batch, logp)
@@ -231,7 +232,8 @@ def apply_gradient(
     usual_norm = policy.usual_gradient_norm() if learner.relative_grad_norm else 0.0
     factor = gradient_factor(norm, learner.max_grad_norm, usual_norm, learner.relative_grad_norm)
     skipped = _reason_to_skip(partial_grad, rho, norm)
-    is_empty = learner.steady and not norm  # it would lower Adam's second moments, and the relative clip with them
+    # A zero gradient would lower Adam's second moments, and the relative clip with them.
+    is_empty = learner.steady and not norm
     if skipped or is_empty:
         rate = 0.0
     else:

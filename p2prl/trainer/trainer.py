@@ -55,8 +55,8 @@ from p2prl.trainer.server import RequestServer
 from p2prl.trainer.step import Step, apply_gradient, compute_gradient
 
 T = TypeVar("T")
-MANY_CLIPPED = 0.5  # of the fresh completions
-CLIP_NOTE_STEPS = 100  # between two notes on it
+MANY_CLIPPED = 0.5  # The log gets a note if more than this share of the fresh completions is clipped.
+STEPS_BETWEEN_CLIP_NOTES = 100
 
 
 class Trainer(RequestServer):
@@ -86,13 +86,15 @@ class Trainer(RequestServer):
         self.ranks = policy.ranks
         self.micro_batch_size = MicroBatchSize(checkpoints, device, max_tokens)
         self._has_followed = False
-        self._parents = deque[Version](maxlen=2)  # of the last steps, which the daemon may yet discard
+        # These are the parents of the last steps, which the daemon may yet discard.
+        self._parents = deque[Version](maxlen=2)
         self._snapshot: dict[str, torch.Tensor] | None = None  # the file of the last step's weights, mapped
-        self._optimiser_is_free = threading.Event()  # cleared while a thread reads it for a checkpoint
+        # This is cleared while a thread reads the optimiser for a checkpoint.
+        self._optimiser_is_free = threading.Event()
         self._optimiser_is_free.set()
         self._window = divergence.Window()
         self._sum = GradientSum(policy, recipe)
-        self._clip_note_at = 0  # no note on clipping before this step
+        self._next_clip_note_step = 0
 
     def report_progress(self, progressed: Callable[[], None]) -> None:
         """Call `progressed` before each forward pass."""
@@ -152,7 +154,7 @@ class Trainer(RequestServer):
         if loaded == version:
             return []
         self._before_change()
-        goes_back = version in self._parents  # after a step that was not published
+        goes_back = version in self._parents  # This happens after a step that was not published.
         self._parents.clear()
         self._window = divergence.Window()
         restored, faults = checkpoint.restore_newest(self._policy, self._checkpoints, version)
@@ -162,9 +164,8 @@ class Trainer(RequestServer):
         else:
             self._policy.follow(path, version, keeps_optimiser=goes_back)
             self._policy.optimiser.skip_versions(loaded.step, version.step)
-            if (
-                not self._has_followed and not goes_back
-            ):  # After a restart, an older checkpoint may have useful moments.
+            # After a restart, an older checkpoint may have useful moments.
+            if not self._has_followed and not goes_back:
                 notes += self._restore_moments(recovery_step)
         # A node that rebuilds its newest weights passes older versions on the way to its checkpoints.
         self._has_followed |= not has_later_checkpoint(self._checkpoints, version)
@@ -305,7 +306,8 @@ class Trainer(RequestServer):
         timestamps.append(time.perf_counter())
         result = apply_gradient(policy, partial_grad, self._recipe, rho_on, choice.rate, step.rate_share)
         self._window = window.with_step(result.metrics["lr"])
-        policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)  # until its weights are written
+        # The version has no hash until its weights are written.
+        policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)
         self._parents.append(step.parent)
         timestamps.append(time.perf_counter())
         result = replace(result, metrics=result.metrics | choice.metrics, fresh_ess=fresh_ess)
@@ -323,7 +325,8 @@ class Trainer(RequestServer):
         if not self._recipe.learner.max_step_kl:
             return divergence.Window(), None
         window = self._window
-        self._window = divergence.Window()  # so that a probe which no longer fits into memory fails only one step
+        # With this reset, a probe that no longer fits into memory fails only one step.
+        self._window = divergence.Window()
         window, movement = self._retry_on_oom(partial(divergence.advance, window, self._policy, rows))
         return window, self.ranks.from_rank_zero(movement)
 
@@ -397,9 +400,9 @@ class Trainer(RequestServer):
 
     def _clip_note(self, metrics: dict[str, float], step: int) -> str:
         share = metrics.get("clip_fraction_fresh", 0.0)
-        if share <= MANY_CLIPPED or step < self._clip_note_at:
+        if share <= MANY_CLIPPED or step < self._next_clip_note_step:
             return ""
-        self._clip_note_at = step + CLIP_NOTE_STEPS
+        self._next_clip_note_step = step + STEPS_BETWEEN_CLIP_NOTES
         return (
             f"{share:.0%} of the fresh completions were clipped, so nothing is learned from them; "
             "if it goes on, a wider objective.clip in the recipe may learn more"

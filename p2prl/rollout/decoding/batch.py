@@ -15,7 +15,7 @@ class Row:
     """One completion."""
 
     prompt: Sequence[int]
-    uniform: list[float]  # the random number of each token that it may have
+    uniform: list[float]  # There is one random number for each token that the row may sample.
     stamps: Stamps  # which policy version sampled each token
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
@@ -30,7 +30,7 @@ class Row:
 class RunningBatch:
     def __init__(self) -> None:
         self.rows: list[Row] = []
-        self.shape = CacheShape(0, 0)  # which the cache takes when rows join next
+        self.shape = CacheShape(0, 0)  # The cache takes this shape when rows join next.
         self._decoder: Decoder | None = None
 
     def drop_cache(self) -> None:

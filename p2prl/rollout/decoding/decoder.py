@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-Heartbeat = Callable[[], None]  # called between the forward passes of a long prefill
+Heartbeat = Callable[[], None]  # A long prefill calls this between its forward passes.
 
 
 class CacheShape(NamedTuple):

@@ -50,7 +50,7 @@ class PaddedDecoder(Decoder):
         optional = {
             "position_ids": (mask.cumsum(1)[:, -ids.shape[1] :] - 1).clamp(min=0),
             "past_key_values": self._cache,
-            "cache_params": self._cache,  # its name in state-space models
+            "cache_params": self._cache,  # State-space models take the cache under this name.
             "logits_to_keep": 1,
         }
         output = self._module(

@@ -74,7 +74,7 @@ class Room(NamedTuple):
     num_tokens: int
     num_rows: int
     length_unit: int
-    length_ratio: float  # of a joining group to the batch's first
+    length_ratio: float  # The lengths of a joining group and of the batch's first may differ by this factor.
     state_tokens: int = 0  # A slot's recurrent states take the room of so many tokens.
 
     def slot_length(self, length: int) -> int:

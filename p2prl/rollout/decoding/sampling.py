@@ -25,7 +25,8 @@ def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Samp
     ):
         logprobs = filtered_logprobs(logits.index_select(0, chunk_slots), sampling)
         tokens = inverse_cdf.sample(logprobs, chunk_uniform)
-        results.append(torch.cat([tokens.float(), logprobs.gather(1, tokens)], 1))  # exact for ids below 2**24
+        # A float32 holds token ids below 2**24 exactly.
+        results.append(torch.cat([tokens.float(), logprobs.gather(1, tokens)], 1))
     return [(int(token), logprob) for token, logprob in torch.cat(results).tolist()]
 
 

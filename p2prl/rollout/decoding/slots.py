@@ -23,8 +23,8 @@ from p2prl.models.packed_attention import (
 from p2prl.rollout.decoding.decoder import CacheShape, Heartbeat, to_device
 from p2prl.rollout.decoding.step import MIN_LENGTH, BucketedSteps, CompiledStep, Layers, bucket, decode_step
 
-CLEARED_COLUMNS = 32  # columns zeroed ahead of use; few, since CPU memory is committed only when written
-MAX_SPAN = 512  # tokens, which bounds a span's mask, and its attention weights on a card without a fused kernel
+CLEARED_COLUMNS = 32  # Few columns are zeroed ahead of use, since CPU memory is committed only when written.
+MAX_SPAN = 512  # This many tokens bound a span's mask, and its attention weights on a GPU without a fused kernel.
 
 
 class Span(NamedTuple):
@@ -58,7 +58,7 @@ class SlotDecoder:
         self._compiled = compiled
         self._steps: BucketedSteps | None = None
         self._prefill_tokens = prefill_tokens
-        self._lengths: list[int] = []  # of the slots in use
+        self._lengths: list[int] = []  # Each slot in use has one length.
         self._layers: Layers = {}
         self._num_cleared = 0
 

@@ -32,7 +32,7 @@ def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor
     num_rows = tokens.shape[0]
     length = key_columns.shape[0]
     slots = torch.arange(num_rows, device=tokens.device)
-    biases: dict[int | None, Tensor] = {}  # by window
+    biases: dict[int | None, Tensor] = {}  # Each attention window has one bias.
     if torch.compiler.is_compiling():  # with the same symbolic sizes, all layers share their kernels
         first, *others = (stored for layer in layers.values() for stored in layer)
         for stored in others:
@@ -62,7 +62,8 @@ def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor
 
 def can_compile(device: torch.device) -> bool:
     """Whether compiling is possible and pays. On a CPU, matrix products take most of a step's time."""
-    return device.type == "cuda" and find_spec("triton") is not None and has_compiler()  # for Triton's launchers
+    # Triton builds its launchers with the C compiler.
+    return device.type == "cuda" and find_spec("triton") is not None and has_compiler()
 
 
 def can_capture(module: Any, device: torch.device) -> bool:
@@ -120,9 +121,10 @@ class BucketedSteps:
         self._layers = layers
         self._device = device
         self._num_slots = num_slots
-        self._steps: dict[tuple[int, int], tuple[Tensor, Tensor, Callable[[], None]]] = {}  # by rows and length
+        # The key is the number of rows and the length.
+        self._steps: dict[tuple[int, int], tuple[Tensor, Tensor, Callable[[], None]]] = {}
         self._logits: Tensor | None = None  # the output of all buckets
-        self._pool: Any = None  # their memory for activations, which they can share because none keeps anything there
+        self._pool: Any = None  # All buckets share this memory for activations, since none keeps anything there.
 
     def __call__(self, tokens: Sequence[int], columns: Sequence[int], length: int) -> Tensor:
         """Return the logits, which the next call overwrites. Rows that fill up a bucket write to unused slots."""

@@ -105,13 +105,13 @@ class Slots:
             await self._changed.wait()
 
 
-MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # in flight at once
-LOGITS_BYTES = 4 * 2**20  # of a completion: four float32 copies for a vocabulary of 256k
-LOGITS_SHARE = 0.1  # of the free GPU memory, at most
+MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # This many completions may be in flight at once.
+LOGITS_BYTES = 4 * 2**20  # One completion needs four float32 copies of the logits, for a vocabulary of 256k.
+LOGITS_SHARE = 0.1  # Logits take at most this share of the free GPU memory.
 MAX_PADDING = 128  # vLLM rounds the block of a recurrent state up by at most so many tokens.
 T = TypeVar("T")
 KILL_S = 5.0  # a killed process is gone at once, unless it waits for the disk
-SEED_STRIDE = 0x9E3779B97F4A7C15  # odd, so that different numbers give different seeds modulo 2**63
+SEED_STRIDE = 0x9E3779B97F4A7C15  # The stride is odd, so that different numbers give different seeds modulo 2**63.
 
 
 def max_sequences(plan: Plan) -> int:
@@ -176,7 +176,7 @@ class VllmEngine:
         self._asleep: contextlib.AsyncExitStack | None = None  # keeps `_slots` paused during sleep
         self._num_requests = 0
         self.version: Version | None = None
-        self.num_tokens = 0  # sampled so far: rises while vLLM is at work
+        self.num_tokens = 0  # This count of sampled tokens rises while vLLM is at work.
 
     @classmethod
     def start(
@@ -216,7 +216,8 @@ class VllmEngine:
         killed = []
         for process in psutil.Process().children(recursive=True):
             with contextlib.suppress(psutil.NoSuchProcess):
-                if process.name().startswith("VLLM"):  # not multiprocessing's tracker, which clears up after them
+                # Spare multiprocessing's tracker, which clears up after vLLM's processes.
+                if process.name().startswith("VLLM"):
                     process.kill()
                     killed.append(process)
         psutil.wait_procs(killed, timeout=KILL_S)

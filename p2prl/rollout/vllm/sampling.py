@@ -46,15 +46,15 @@ class SamplingState(NamedTuple):
     numbers: list[float]  # one uniform random number per token
     sampling: Sampling
     num_prompt: int
-    token_ids: list[int]  # sampled so far; the newer runner gives none
+    token_ids: list[int]  # These are the tokens sampled so far. The newer runner gives none.
 
 
 class VerifiableSampling(LogitsProcessor, NewLogitsProcessor):
     def __init__(self, *_: object) -> None:
-        self._states: dict[int, SamplingState] = {}  # by row, or by the newer runner's slot
+        self._states: dict[int, SamplingState] = {}  # The key is the row, or the newer runner's slot.
 
     def is_argmax_invariant(self) -> bool:
-        return True  # called only where tokens are sampled at random
+        return True  # vLLM then calls this processor only where tokens are sampled at random.
 
     def update_state(self, batch_update: Any) -> None:
         """Follow the older runner's rows."""

@@ -65,7 +65,8 @@ def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, v
         max_num_seqs=max_num_seqs,
         tensor_parallel_size=plan.num_gpus,
         kv_cache_memory_bytes=plan.cache_bytes,
-        **({"gpu_memory_utilization": plan.device_share} if plan.device_share else {}),  # else it wants 92 % free
+        # By default, vLLM wants 92 % of the memory to be free.
+        **({"gpu_memory_utilization": plan.device_share} if plan.device_share else {}),
         logprobs_mode="processed_logits" if verifiable else "processed_logprobs",
         logits_processors=[LOGITS_PROCESSOR] if verifiable else None,
         generation_config="vllm",  # a model folder's defaults are not the recipe's
@@ -92,7 +93,7 @@ def sampling_params(sampling: Sampling, randomness: Randomness, num_prompt: int,
     return SamplingParams(
         max_tokens=sampling.max_new_tokens,
         stop_token_ids=list(stop_ids),
-        logprobs=0,  # of the sampled token alone
+        logprobs=0,  # Return only the sampled token's log-prob.
         detokenize=False,
         output_kind=RequestOutputKind.DELTA,
         **options,

@@ -73,7 +73,7 @@ class Merge(msgspec.Struct, frozen=True):
 
     adapters: str
     lora: Lora
-    transposed: dict[str, bool]  # by the name of each adapted weight
+    transposed: dict[str, bool]  # The keys are the names of the adapted weights.
     keeps_base: bool = False
 
 
@@ -239,7 +239,7 @@ class Adapters(Folders):
         return {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
 
     def request(self) -> Any:
-        return self._request(load_inplace=False)  # or each completion would read them again
+        return self._request(load_inplace=False)  # Otherwise each completion would read the adapters again.
 
     async def put(self, llm: Any, folder: Path) -> None:
         await llm.add_lora(self._request(load_inplace=True))

@@ -149,7 +149,8 @@ def adapt(
         adapters[name] = Adapter(target, a, b, lora, base)
         vars(target.layer).pop("forward", None)  # the override that `layers.narrow` installed for bf16 storage
         target.layer.__class__ = AdaptedLayer
-        vars(target.layer)["adapter"] = adapters[name]  # not a submodule, so not in the module's state
+        # The adapter is no submodule, so it stays out of the module's state.
+        vars(target.layer)["adapter"] = adapters[name]
     return adapters
 
 

@@ -22,7 +22,7 @@ from p2prl.trainer.model.layers import load_bf16, no_weight_grads
 from p2prl.trainer.packing import packed_states
 from p2prl.trainer.shared_prompt import run_prompts
 
-TOLERANCE = 2e-3  # in float32: of a log-prob, and of a gradient relative to its norm
+TOLERANCE = 2e-3  # In float32, this bounds the error of a log-prob, and of a gradient relative to its norm.
 _PROMPT = (3, 7, 4, 6, 5)  # arbitrary token ids
 _COMPLETIONS = ((2, 5, 7), (6, 3, 4))
 

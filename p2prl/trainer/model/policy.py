@@ -47,8 +47,8 @@ from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, copy_into
 from p2prl.trainer.shared_prompt import distinct_prompts, distinct_rows, run_prompts
 
 Gradient = list[Tensor]
-MIN_REMEMBERED_STEPS = 9  # before Adam's second moments give a usable gradient norm
-BYTES_PER_PARAMETER = 10  # per parameter in full training on a GPU: 6 for weight and gradient, and some for activations
+MIN_REMEMBERED_STEPS = 9  # Adam's second moments give a usable gradient norm after this many steps.
+BYTES_PER_PARAMETER = 10  # Full training on a GPU takes 6 bytes for weight and gradient, and some for activations.
 
 
 def fastest_dtype(device: torch.device) -> str:
@@ -93,7 +93,7 @@ class Policy:
         self.ranks = ranks or Ranks()
         self.bases = bases or {}
         self.fixed = fixed or {}
-        self.notes: list[str] = []  # on shortcuts that this model does not allow
+        self.notes: list[str] = []  # The notes name shortcuts that this model does not allow.
         embeddings: Any = module.get_input_embeddings()  # pyright: ignore[reportCallIssue]
         self.vocab_size: int = embeddings.num_embeddings
         self._takes_positions = "logits_to_keep" in inspect.signature(module.forward).parameters
@@ -260,7 +260,8 @@ class Policy:
                 self._move(self.work_device)
             yield
         except Exception as error:
-            traceback.clear_frames(error.__traceback__)  # they hold the activations, and through those the weights
+            # The frames hold the activations, and through those the weights.
+            traceback.clear_frames(error.__traceback__)
             raise
         finally:
             self.shards.release()
@@ -282,7 +283,7 @@ class Policy:
         ranks = self.ranks
 
         def values() -> Iterator[Tensor]:
-            for _, value in sorted(self._trained.items()):  # in the order of the file
+            for _, value in sorted(self._trained.items()):  # The file has its tensors in this order.
                 with ranks.in_lockstep():
                     whole = ranks.whole(ranks.own(value), value.shape)
                 yield whole

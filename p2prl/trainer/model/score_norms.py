@@ -31,7 +31,7 @@ from p2prl.trainer.model.layers import no_weight_grads
 from p2prl.trainer.model.lm_head import LmHead, LmHeadInputs
 from p2prl.trainer.parallel.fsdp import Shards
 
-_BUDGET = 2**24  # elements of a temporary
+_BUDGET = 2**24  # A temporary tensor has at most this many elements.
 
 
 @dataclass

@@ -23,9 +23,9 @@ from p2prl.pipes import BlockingPipe
 from p2prl.planning.resources import torchrun_world_size
 from p2prl.trainer.protocol import Stop
 
-GATHER_S = 120.0  # for the other ranks to connect, once the trainer listens
+GATHER_S = 120.0  # The other ranks must connect within this time, once the trainer listens.
 DISMISS_S = 10.0
-RETRY_S = 0.5  # between two connection attempts
+RETRY_S = 0.5  # A rank waits this long between two attempts to connect.
 OVER = 64  # exit code of a rank that was told to stop
 _ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}  # detects a dead machine after 25 s
 
@@ -36,7 +36,7 @@ class Cluster(msgspec.Struct, frozen=True):
     number: int
     size: int
     gpu: int
-    host: str  # of the first process
+    host: str  # Rank 0 runs on this host.
     port: int
 
     def accept_ranks(self) -> list[socket.socket]:

@@ -23,11 +23,11 @@ WORK_UNIT = "lot"
 BUSY = "busy"
 PARTIAL = "part"
 HELD = "held"
-CHECKPOINT = "checkpoint"  # for the standby, the learner next in line to lead, to copy the optimiser state
+CHECKPOINT = "checkpoint"  # With this call the standby, the learner next in line to lead, copies the optimiser state.
 GRADIENT = "gradient"
 OPTIMISER = "optimiser"
-WAIT_S = 2.0  # that the leader keeps an idle learner waiting for work
-MAX_HELD_UNITS = 64  # that a member brings to a new leader
+WAIT_S = 2.0  # The leader keeps an idle learner waiting for work this long.
+MAX_HELD_UNITS = 64  # A member brings at most this many work units to a new leader.
 _LENGTH = struct.Struct("<I")
 MAX_HEAD_BYTES = _LENGTH.size + HEADER_BYTES
 GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_UNIT_GROUPS)]
@@ -55,7 +55,7 @@ class Lot(Wire, frozen=True):
         tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_UNIT_GROUPS)
     ] = ()
     reward_range: tuple[Reward, Reward] = UNIT_RANGE
-    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # as `Manifest.kept`
+    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # See `Manifest.kept`.
     mean_reward: Annotated[float, Meta(ge=0, le=1)] | None = None  # See `StepInput`.
 
 

@@ -18,7 +18,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer.optimiser import PartialStepError
 from p2prl.trainer.parallel.cluster import Cluster
 
-EXIT_TIMEOUT_S = 5.0  # for a process to end by itself
+EXIT_TIMEOUT_S = 5.0  # A process gets this long to end by itself.
 
 
 class OtherRanks:

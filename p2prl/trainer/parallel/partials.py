@@ -36,15 +36,16 @@ from p2prl.trainer.server import BadPartials
 MIN_COSINE = 0.9
 MAX_NORM_RATIO = 1.15  # ratio of the two norms, in either direction
 PENALTY_NOISE = 8.0  # see `noise_floor`; up to 2.5 was measured with the built-in model
-MAX_NOISE_RATIO = 10.0  # caps that floor by our own norm, for adapters' small gradients; up to 1.6 was measured
-MAX_LOG_RATIO = 0.3  # mean difference of a completion's log ratio
-TOKEN_LOG_RATIO = 0.05  # the same for long completions, times the root of their tokens
-FLOAT32_LOG_RATIO = 0.002  # instead of both, in float32: one step moves the ratios more, so an old parent shows
+# This caps `noise_floor` by our own norm, for adapters' small gradients. Up to 1.6 was measured.
+MAX_NOISE_RATIO = 10.0
+MAX_LOG_RATIO = 0.3  # This bounds the mean difference of a completion's log ratio.
+TOKEN_LOG_RATIO = 0.05  # For long completions, the bound is this times the square root of their tokens.
+FLOAT32_LOG_RATIO = 0.002  # In float32, this is the only bound. One step moves the ratios more, so an old parent shows.
 # One completion may differ by this multiple of the limit: one false ratio can ruin the effective sample size.
 OUTLIER_FACTOR = 6
 MAX_RHO = 0.1  # difference in the effective sample size ratio
-MAX_ENTROPY_GAP = 0.2  # as a share of the leader's entropy
-ENTROPY_NOISE = 0.02  # nats per token, on top of that
+MAX_ENTROPY_GAP = 0.2  # The gap is measured as a share of the leader's entropy.
+ENTROPY_NOISE = 0.02  # This many nats per token are allowed on top of MAX_ENTROPY_GAP.
 MAX_ROUNDING = 0.02  # the largest shift of a completion's mean log-prob that `as_rounded` applies
 PROBED = 2  # groups of a work unit that are scored under the version before, too
 NEARER = 2.0  # how many times closer to the previous version the log ratios must be for `looks_old`
@@ -66,7 +67,7 @@ def weights_sample(policy: Policy, unit: StepInput) -> bytes:
     ranks = policy.ranks
     digest = blake3(b"p2prl weights sample 1\0" + b"".join(unit.group_ids))
     *begins, length = ranks.begins(policy.trained)
-    stride = length // SAMPLED | 1  # odd, and so at least 1
+    stride = length // SAMPLED | 1  # The stride is odd, and so at least 1.
     first = int.from_bytes(digest.digest(8))
     picked = [
         ranks.own(value)[(first - begin) % stride :: stride].bfloat16().cpu().view(torch.int16).numpy().tobytes()

@@ -58,7 +58,7 @@ class Ranks:
     def init_process_group(self, rendezvous: str) -> None:
         """Initialise the process group. `rendezvous` is the same on all ranks: a new file, or an address of rank 0."""
         if self.count > 1:
-            stores: Any = dist  # which torch documents, but does not declare to be exported
+            stores: Any = dist  # torch documents its stores, but does not declare them as exported.
             host, colon, port = rendezvous.rpartition(":")
             if colon:
                 store = stores.TCPStore(host, int(port), self.count, self.number == 0, timeout=TIMEOUT)
