@@ -54,5 +54,5 @@ class Ports:
     """One node's child processes."""
 
     engine: ChildPort
-    learner: ChildPort
+    trainer: ChildPort
     environment: EnvironmentPort

@@ -259,7 +259,7 @@ class Leadership:
         online = tuple(peer for peer in self._ranked[1] if peer in live)
         return tuple(peer for peer in online if peer not in self._distrusted) or online
 
-    def knows_larger_card(self) -> bool:
+    def knows_larger_gpu(self) -> bool:
         """Whether a candidate without setbacks announces clearly more GPU memory than this node has."""
         own_bytes = self._peers.describe(self._versions.head).accelerator_bytes
         candidates = self.candidates()
@@ -285,8 +285,8 @@ class Leadership:
         """Whether the peer is a member of the leader's committee. Members stay while the next leader is elected."""
         return short_peer_hash(peer) in self.members
 
-    def stand(self, can_start: bool) -> None:
-        """Be a candidate for the lead, or not: a leader must be able to start its learner."""
+    def set_candidate(self, can_start: bool) -> None:
+        """Be a candidate for the lead, or not: a leader must be able to start its trainer."""
         self._can_start = can_start
 
     def distrust(self, peers: Iterable[str]) -> None:

@@ -103,7 +103,7 @@ class LearnerLoop:
         self._gpu_lock = gpu_lock
         self._suspects = Suspects()
         self._last_failure: type[Failure] = P2prlError
-        self._oversized = OversizedGroups(context, groups.prompts, verdicts, leadership.knows_larger_card)
+        self._oversized = OversizedGroups(context, groups.prompts, verdicts, leadership.knows_larger_gpu)
         self._vetting = RewardVetting(context, groups, verdicts)
         self._engines = EngineCheck()
         self._archive = Archive(context)
@@ -147,9 +147,9 @@ class LearnerLoop:
     async def _run(self) -> None:
         context = self._context
         leadership = self._leadership
-        leadership.stand(False)
+        leadership.set_candidate(False)
         self._versions.settle()  # Save the newest versions again, in case of an earlier crash.
-        leadership.stand(leadership.leads and self._trainer.alive)  # one failed step does not end a term
+        leadership.set_candidate(leadership.leads and self._trainer.alive)  # one failed step does not end a term
         self._trainer.forget_weights()  # After a failure, the trainer's state is unknown.
         self._interrupt()
         while context.pause.current is None or leadership.leads:
@@ -165,8 +165,8 @@ class LearnerLoop:
                 await self._checkpoint_before_stop()
             helps = context.offers_to_help and leadership.is_in_committee(context.me)
             if not (helps or leadership.stands_by()):
-                # Every candidate must be able to lead: it starts its learner when it wins.
-                leadership.stand(context.can_learn)
+                # Every candidate must be able to lead: it starts its trainer when it wins.
+                leadership.set_candidate(context.can_learn)
                 if self._trainer.alive and not leadership.leads:
                     await self._checkpoints.finish()
                     await self._trainer.stop()
@@ -222,7 +222,7 @@ class LearnerLoop:
             if versions.tree.link(versions.head_id).learner != self._context.me:
                 self._checkpoints.optimiser_lost()
             await self._trainer.load_head()
-        self._leadership.stand(True)
+        self._leadership.set_candidate(True)
 
     async def _step_when_full(self) -> None:
         choice = await self._batches.choose()
@@ -360,7 +360,7 @@ class LearnerLoop:
                 self._trainer.forget_weights()  # another head won meanwhile: the groups wait for the next step
                 return
             report.metrics.update(self._recovery.metrics(restoration))
-            made = self._account(report, step, receipts, selection, sample)
+            made = self._conclude(report, step, receipts, selection, sample)
             self._publisher.begin(made, partial(self._on_publication_end, made))
             unless_published.pop_all()
         await self._after_step(made)
@@ -475,7 +475,7 @@ class LearnerLoop:
         return isinstance(reply, protocol.Computed)
 
     def _on_untrainable(self, reply: protocol.UntrainableBatch, ids: tuple[Hash, ...]) -> None:
-        """Refuse the groups that the learner names. If it names none, later steps search for the group at fault."""
+        """Refuse the groups that the trainer names. If it names none, later steps search for the group at fault."""
         self._context.log.warning("a batch can't be trained on", why=reply.message[:200])
         for group_id in reply.bad_groups:
             self._refuse(group_id, type(reply))
@@ -511,15 +511,15 @@ class LearnerLoop:
             reason = "breaks_step" if failure is protocol.UntrainableBatch else "learner_failed"
             self._verdicts.refuse(group.maker, group_id, reason)
 
-    def _account(
+    def _conclude(
         self,
         report: StepReport,
         step: StepInput,
-        partial_grads: tuple[PartReceipt, ...],
+        receipts: tuple[PartReceipt, ...],
         selection: Selection,
         sample: list[Group],
     ) -> MadeStep:
-        """Complete a step's metrics, and adjust the quota. `sample` is the batch before screening, with unbiased rewards."""
+        """Return the step for the publisher. `sample` is the batch before screening, with unbiased rewards."""
         context = self._context
         trained = [
             TrainedGroup(
@@ -531,30 +531,36 @@ class LearnerLoop:
             for group_id, group, sampled in zip(step.group_ids, step.groups, sample, strict=True)
         ]
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
+        ages = [group_ages[0] for group_ages in step.ages]
+        self._finish_metrics(report, step, sample, was_screened=bool(selection.displaced))
+        context.measures.trained(report, ages, context.unix())
+        if not receipts:  # Only a lone step shows this node's own speed.
+            context.measures.learned(report.num_tokens, report.wall_s)
+        self._update_quota(selection, ages)
+        num_learners = len({context.me, *(receipt.member for receipt in receipts)})
+        code = self._load.find_bottleneck(self._controller, step.groups, len(screened_out), num_learners)
+        report.metrics[bottleneck.METRIC] = code
+        report.metrics.update(self._leadership.quota().in_metrics())
+        scaled = [rewards.normalised(group, step.reward_range) for group in sample]
+        return MadeStep(step, report, trained, scaled, receipts, screened_out, self._alone_ms(report))
+
+    def _finish_metrics(self, report: StepReport, step: StepInput, sample: list[Group], *, was_screened: bool) -> None:
+        """Add the timings and the rollouts' statistics, which the trainer does not know."""
+        context = self._context
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._batches.last_step_at) if math.isfinite(self._batches.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s)
         has_surplus = context.recipe.learner.surplus > 1
-        was_screened = bool(selection.displaced)
         report.metrics.update(rollout_metrics(step, sample, has_surplus=has_surplus, was_screened=was_screened))
         report.metrics.update(split_staleness(step.groups, step.ages, self._batches.waits(step.group_ids)))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
-        ages = [group_ages[0] for group_ages in step.ages]
-        context.measures.trained(report, ages, context.unix())
-        if not partial_grads:  # Only a lone step shows this node's own speed.
-            context.measures.learned(report.num_tokens, report.wall_s)
+
+    def _update_quota(self, selection: Selection, ages: list[int]) -> None:
         controller = self._controller
         leadership = self._leadership
-        controller.supply.end_cycle(self._load.take_scoring_s(), context.now())
-        leadership.allow(
-            controller.after_step(leadership.quota(), selection, ages, leadership.num_members, context.now())
-        )
-        num_learners = len({context.me, *(receipt.member for receipt in partial_grads)})
-        code = self._load.find_bottleneck(controller, step.groups, len(screened_out), num_learners)
-        report.metrics[bottleneck.METRIC] = code
-        report.metrics.update(self._leadership.quota().in_metrics())
-        scaled = [rewards.normalised(group, step.reward_range) for group in sample]
-        return MadeStep(step, report, trained, scaled, partial_grads, screened_out, self._alone_ms(report))
+        now = self._context.now()
+        controller.supply.end_cycle(self._load.take_scoring_s(), now)
+        leadership.allow(controller.after_step(leadership.quota(), selection, ages, leadership.num_members, now))
 
     def _alone_ms(self, report: StepReport) -> int:
         """Estimate this machine's time to generate a step's completions and then train on them; 0 if it is not known."""

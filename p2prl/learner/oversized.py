@@ -4,7 +4,7 @@ The trainer shrinks its micro-batches to single sequences, so a group's longest 
 run out, each group that is longer than any that has fitted since is tried alone, before audits or members get it.
 
 A group is skipped only if a stub of it fits, so a machine without any memory skips nothing. Its row stays open in this pass
-over the data if a game may have taken the memory, or another learner has a larger card. Such groups also count against this
+over the data if a game may have taken the memory, or another learner has a larger GPU. Such groups also count against this
 node's lead.
 """
 
@@ -61,12 +61,12 @@ class _Longest:
 
 class OversizedGroups:
     def __init__(
-        self, context: NodeContext, prompts: PromptTables, verdicts: Verdicts, knows_larger_card: Callable[[], bool]
+        self, context: NodeContext, prompts: PromptTables, verdicts: Verdicts, knows_larger_gpu: Callable[[], bool]
     ) -> None:
         self._context = context
         self._prompts = prompts
         self._verdicts = verdicts
-        self._knows_larger_card = knows_larger_card
+        self._knows_larger_gpu = knows_larger_gpu
         self._fitting = _Longest(math.inf)
         self._trained = _Longest()
         self._num_skipped = 0
@@ -108,7 +108,7 @@ class OversizedGroups:
         context = self._context
         self._verdicts.refuse(group.maker, group_id, "learner_failed")
         may_be_shortage = self._trained.covers(group) or not self._trained.with_gradient
-        if not may_be_shortage and not self._knows_larger_card():
+        if not may_be_shortage and not self._knows_larger_gpu():
             self._prompts.skip_row(group.prompt_index)
         elif not context.trust.standing(group.maker).is_restricted:
             context.fitness.failed("fit long prompts", "its memory runs out")

@@ -229,7 +229,7 @@ class Loops:
         suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs)
         committee = Committee(context, peers, versions, leadership, suspicion)
         standby = Standby(context, versions, leadership)
-        process = self._ports.learner
+        process = self._ports.trainer
         self.learner = LearnerLoop(
             context,
             versions,
@@ -293,7 +293,7 @@ class Loops:
         for service in filter(None, services):
             await service.stop()
         ports = self._ports
-        await asyncio.gather(ports.engine.stop(), ports.learner.stop(), ports.environment.stop())
+        await asyncio.gather(ports.engine.stop(), ports.trainer.stop(), ports.environment.stop())
 
     async def free_versions(self, *, saves_head: bool) -> None:
         """Free the memory that holds versions, after `stop`."""

@@ -89,7 +89,7 @@ from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.logs import Logs
 from p2prl.telemetry.metrics import Metrics
 from p2prl.telemetry.node_log import NodeLog
-from p2prl.trainer import protocol as learner_messages
+from p2prl.trainer import protocol as trainer_messages
 from p2prl.versions.sync.model_files import list_files, serve_model
 from p2prl.web.app import AccessSettings, make_app
 from p2prl.web.logins import ensure_token
@@ -108,14 +108,14 @@ def make_children(
     environment = EnvironmentWithCode(context.recipe, context.home, log, context.config.reward)
     engines = engine_children(context.config, log, plan.engine.num_gpus if plan else 1, context.home.compile_environ)
     module = "p2prl.trainer.process"
-    environ = child_environ(threads) | learner_messages.ENVIRON | context.home.compile_environ
-    learner = Child(module, (), learner_messages.Reply, environ=environ, stderr=log)
-    for child in (*engines, learner):
+    environ = child_environ(threads) | trainer_messages.ENVIRON | context.home.compile_environ
+    trainer = Child(module, (), trainer_messages.Reply, environ=environ, stderr=log)
+    for child in (*engines, trainer):
         child.on_death = on_death
         child.on_progress = context.log.info
     environment.on_death(on_death)
     engine = GpuEngines(engines) if len(engines) > 1 else engines[0]
-    return Ports(engine, learner, environment), (*engines, learner)
+    return Ports(engine, trainer, environment), (*engines, trainer)
 
 
 def open_identity(home: Home, recipe: Recipe) -> tuple[Identity, Path]:

@@ -62,7 +62,7 @@ FLOAT32_WEIGHT = "float32_weight"  # the attribute of an output layer that cache
 class Shortcuts(NamedTuple):
     slots: bool = False  # continuous batching over a preallocated cache
     pads: bool = True  # prompts of unequal length share a batch
-    splits: bool = True  # a long prompt fills the cache in several passes
+    chunks_prefill: bool = True  # a long prompt fills the cache in several passes
     caches: bool = True  # Without a KV cache, each token takes a pass over the whole text.
     compiles: bool = False  # The decoding step is compiled, on a GPU.
     packs: bool = False  # The weights are packed, on a CPU.
@@ -71,10 +71,10 @@ class Shortcuts(NamedTuple):
 CONFIGURATIONS = {  # what the probe falls back to, fastest first, with what each switches off
     Shortcuts(slots=True): "compiling and packed weights are",
     Shortcuts(): "continuous batching is",
-    Shortcuts(splits=False): "prefill in several passes is",
+    Shortcuts(chunks_prefill=False): "prefill in several passes is",
     Shortcuts(pads=False): "padding is",
-    Shortcuts(pads=False, splits=False): "padding and prefill in several passes are",
-    Shortcuts(pads=False, splits=False, caches=False): "the key-value cache is",
+    Shortcuts(pads=False, chunks_prefill=False): "padding and prefill in several passes are",
+    Shortcuts(pads=False, chunks_prefill=False, caches=False): "the key-value cache is",
 }
 PROBE_FILL_POSITIONS = 32  # This is small enough to split the probe's short prompts.
 
@@ -341,7 +341,7 @@ class TransformersEngine(Engine):
             self._module,
             self._device,
             pad_id=self._pad_id,
-            prefill_tokens=budget if self._shortcuts.splits else 0,
+            prefill_tokens=budget if self._shortcuts.chunks_prefill else 0,
             caches=self._shortcuts.caches,
         )
 
@@ -350,7 +350,7 @@ def float32_logits(head: torch.nn.Linear, hidden: Tensor) -> Tensor:
     """Run an output layer in bf16 with a float32 result, as vLLM does with `head_dtype` and the learner always."""
     if has_tensor_cores(hidden.device.type):  # This path needs no float32 copy of the weight.
         logits = float32_product(hidden.flatten(0, -2), head.weight.t()).unflatten(0, hidden.shape[:-1])
-    elif hidden.is_cuda:  # An old card has no room for that copy.
+    elif hidden.is_cuda:  # An old GPU has no room for that copy.
         logits = tiled_linear(hidden.float(), head.weight)
     else:
         if not hasattr(head, FLOAT32_WEIGHT):

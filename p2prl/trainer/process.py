@@ -78,13 +78,13 @@ def start(setup: protocol.Setup) -> tuple[Trainer, protocol.Ready]:
     # With several ranks (`place` is their rendezvous), load one at a time: a model takes twice its memory while it is read.
     with FileLock(Path(tempfile.gettempdir(), f"p2prl-{os.getuid()}.lock")) if setup.place else nullcontext():
         policy = Policy.load(recipe, Path(setup.models_cache), device, offloads=setup.shares_gpu, ranks=ranks)
-    learner = Trainer(recipe, policy, Path(setup.checkpoints), setup.pass_tokens, setup.keep_checkpoints)
+    trainer = Trainer(recipe, policy, Path(setup.checkpoints), setup.pass_tokens, setup.keep_checkpoints)
     if setup.was_killed and not setup.rank:  # Memory may have been the cause. The other ranks adopt rank 0's size.
-        learner.micro_batch_size.halve()
+        trainer.micro_batch_size.halve()
     # Names a layer for which per-completion gradient norms (score norms) have no fast rule.
     unknown = ScoreNorms(policy.module, policy.head).unknown if recipe_objective(recipe).needs_score_norms else ""
     notes = (f"steps are slow: score norms take one backward pass per completion, since {unknown}",) if unknown else ()
-    return learner, protocol.Ready(
+    return trainer, protocol.Ready(
         policy.version, device, tuple(map(protocol.Note, (*policy.notes, *notes))), equal_rewards_of(recipe)
     )
 
@@ -121,7 +121,7 @@ def main(fd: int) -> int:
 def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: OtherRanks | None) -> int:
     """Start, then serve until Stop; return 1 after a failed start."""
     try:
-        learner, ready = start(setup)
+        trainer, ready = start(setup)
         if others is not None:
             others.wait()
     except (MemoryError, P2prlError, ImportError, OSError, RuntimeError) as error:
@@ -133,7 +133,7 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
     pipe.send(ready)
     heartbeat = _Heartbeat(pipe)
     if not setup.rank:  # the ranks work in step, so the first one speaks for all
-        learner.report_progress(heartbeat.progressed)
+        trainer.report_progress(heartbeat.progressed)
 
     def send_unless_closed(reply: protocol.Reply) -> None:
         with suppress(PipeClosed):  # the main thread notices that too
@@ -142,12 +142,12 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
     has_computed = False  # a member loads one version between two work units
     while not isinstance(request := pipe.receive(), protocol.Stop):
         heartbeat.restart()
-        if isinstance(request, protocol.Checkpoint) and learner.can_overlap_checkpoint:
-            checkpoint_in_background(learner, request, send_unless_closed)
+        if isinstance(request, protocol.Checkpoint) and trainer.can_overlap_checkpoint:
+            checkpoint_in_background(trainer, request, send_unless_closed)
             continue
         if others is not None:
             others.send(request)
-        reply = reply_to(learner, request)
+        reply = reply_to(trainer, request)
         if others is not None:
             others.check_replies(reply)
         pipe.send(reply)

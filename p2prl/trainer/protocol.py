@@ -192,9 +192,9 @@ class Audited(msgspec.Struct, frozen=True, tag=True):
 
 
 class UntrainableBatch(msgspec.Struct, frozen=True, tag=True):
-    """The step's groups can't be trained on; the learner holds the step's parent as before, bit for bit.
+    """The step's groups can't be trained on; the trainer holds the step's parent as before, bit for bit.
 
-    `bad_groups`: ids of the groups at fault; empty when the learner can't tell which, then the batch must be given up.
+    `bad_groups`: ids of the groups at fault; empty when the trainer can't tell which, then the batch must be given up.
     """
 
     id: int
