@@ -301,10 +301,12 @@ class LearnerLoop:
         self._on_untrainable(reply, audit.group_ids)
         return {}
 
-    async def _score(self, audit: StepInput) -> protocol.Reply:
+    async def _score(self, audit: StepInput) -> protocol.Audited | protocol.UntrainableBatch:
         states = self.audit_queue.states(audit)
         with self._versions.reading(*(state.version for state in states)):
-            return await self._trainer.request(lambda number: protocol.Audit(number, audit, states))
+            reply = await self._trainer.request(lambda number: protocol.Audit(number, audit, states))
+        assert isinstance(reply, protocol.Audited | protocol.UntrainableBatch)
+        return reply
 
     async def _step(self, passed: dict[Hash, Group], selection: Selection, restoration: Restoration | None) -> None:
         """Train on the selected groups that passed the audits, and begin to publish the result."""
