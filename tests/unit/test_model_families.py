@@ -2,7 +2,6 @@
 
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 import torch
 import transformers
@@ -30,6 +29,7 @@ from p2prl.trainer.logprobs import all_logprobs, token_logprobs
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer
 from p2prl.versions.chain.contents import max_content_bytes
+from p2prl.versions.publish import write_contents
 from tests import factories, families
 from tests.snapshots import train_request
 
@@ -141,7 +141,8 @@ def check_full_step(case, step):
     assert_agrees(case.plain, step, trainer_logprobs(policy, step))
     check_gradient(case, policy, step)
     parent = DeltaBase(step.parent, str(case.files.weights))
-    report = train(case, recipe, policy, msgspec.structs.replace(step, bases=(parent,)))
+    report = train(case, recipe, policy, step)
+    assert write_contents(case.work / report.path, report.version.hash, case.work, [parent], anchor=False).contents
     folder, written = exported(case, "whole", report)
     assert written.weights_hash == report.version.hash.hex()
     base, trained = (load_file(each / "model.safetensors") for each in (case.folder, folder))
