@@ -107,7 +107,7 @@ def test_the_leader_goes_on_if_the_heir_does_not_load_its_version(monkeypatch):
         assert len(await versions_in(swarm, 30)) >= 4 and len(terms(swarm)) == 1
 
     monkeypatch.setattr(Handover, "_on_offer", fail)
-    play(scenario(2, pace=replace(PACE, speeds=(1.0, 4.0)), events=(Join(20.0, 1),)), program)
+    play(scenario(2, pace=replace(FAST, speeds=(1.0, 4.0)), events=(Join(20.0, 1),)), program)
 
 
 def test_a_member_that_is_barred_for_false_gradients_does_not_take_the_lead():
