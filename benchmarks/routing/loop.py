@@ -3,6 +3,7 @@
 Runs with one seed are paired: they have the same adapter at the start, the same prompts and the same random numbers.
 """
 
+import functools
 import itertools
 import math
 import random
@@ -32,7 +33,6 @@ from p2prl.trainer.step_size import BatchFacts, gradient_factor, step_size
 Row = dict[str, str]
 EVALUATED_AT_ONCE = 20
 BIN = 5  # A stored training metric is the mean of this many steps.
-NO_BRAKE = 10.0  # No step reaches this KL limit, so it is not measured.
 
 
 class Trial(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -82,8 +82,7 @@ class Loop:
         tokenizer = self.classifier.tokenizer
         vocab_size = self.classifier.model.config.vocab_size  # a padded output layer is larger than the tokenizer
         texts = [tokenizer.decode([token]) for token in range(vocab_size)]
-        labels = {row["answer"] for row in rows}
-        self._rewards = {label: torch.tensor(right_topic(texts, [label] * len(texts))) for label in labels}
+        self._rewards = functools.cache(lambda label: torch.tensor(right_topic(texts, [label] * len(texts))))
         self._rows = _shuffled_for_ever(rows, trial.seed)
         self._adam = torch.optim.AdamW(self.classifier.weights, betas=recipe.learner.betas, weight_decay=0, fused=True)
         self._waiting: deque[Rollouts] = deque()
@@ -96,7 +95,7 @@ class Loop:
     def step(self, step: int) -> dict[str, float]:
         """Train the version `step` further. The accuracies are those of its prompts before the update."""
         rollouts, all_logp = self._next_rollouts(step)
-        if 0 < self._recipe.learner.max_step_kl < NO_BRAKE and step % steering.WINDOW == 0:
+        if self._recipe.learner.has_brake and step % steering.WINDOW == 0:
             self._brake(rollouts.rows)
         facts = self.backward(rollouts, all_logp, step)
         rate = step_size(self._recipe, self._allowed, facts, step).rate
@@ -189,7 +188,7 @@ class Loop:
         return self.classifier.logprobs([row["prompt"] for row in rows])
 
     def _rewards_of(self, rows: Sequence[Row]) -> Tensor:
-        return torch.stack([self._rewards[row["answer"]] for row in rows])
+        return torch.stack([self._rewards(row["answer"]) for row in rows])
 
 
 def _shuffled_for_ever(rows: Sequence[Row], seed: int) -> Iterator[Row]:

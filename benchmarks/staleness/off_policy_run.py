@@ -62,7 +62,7 @@ def recipe_for(recipe: Recipe, objective: str) -> Recipe:
     if name == "default":
         keys = recipe.objective.model_dump()
     elif name in presets.OBJECTIVES:
-        keys = presets.OBJECTIVES[name] | {"step_unsolved": True}
+        keys = {"step_unsolved": True} | presets.OBJECTIVES[name]
     else:
         return with_objective(recipe, objective, {})
     keys |= keys.pop("options") | {"relative_grad_norm": recipe.learner.relative_grad_norm}

@@ -51,7 +51,7 @@ def gepo_regress(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: f
 
 @objective(per="token", whole_groups=True, ignores_equal_rewards=True)
 def gepo_token(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: float = 0.35) -> Loss:
-    """-(1/N) sum_i sum_t c_i sg(w_it) p_it over all N tokens, with the c of `gepo_regress`; the default.
+    """-(1/N) sum_i sum_t c_i sg(w_it) p_it over all N tokens, with the c of `gepo_regress`.
 
     Every token weighs the same, so a long wrong completion is not punished less than a short one. The pull in c fades as
     completions grow, and each token's importance ratio r takes over: w = min(r^a, 2), with a = min(1, the group's mean
@@ -68,7 +68,7 @@ def gepo_token(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: flo
 def gepo_explore(
     batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: float = 0.35, explore: float = 2.0
 ) -> Loss:
-    """`gepo_token`, plus -(explore/N) sum_i f_i log(1 - P_i) over the short completions of groups that failed.
+    """`gepo_token`, plus -(explore/N) sum_i f_i log(1 - P_i) over the short completions of groups that failed; the default.
 
     A policy that is sure of a wrong answer samples only that one, so its group has no advantages. The further term, an
     unlikelihood loss (arXiv 1908.04319) on the completion's probability P, moves probability to the next likeliest answers.

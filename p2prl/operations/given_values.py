@@ -9,7 +9,8 @@ from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.epochs import count_steps, has_schedule
 from p2prl.operations.presets import shape_of
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe.rates import high_rate_warning, low_rate_warning
+from p2prl.recipe import Recipe
+from p2prl.recipe.rates import high_rate_warning, learning_rate, length_factor, low_rate_warning
 from p2prl.runtime.paths import Home
 
 
@@ -32,3 +33,17 @@ def keep_as_given(home: Home, document: TOMLDocument, given: Settings, label: st
         size = shape_of(recipe.model.source, home).size
         if warning := low_rate_warning(recipe, size) or high_rate_warning(recipe, size):
             reporter.warn(warning)
+
+
+def follow_length(home: Home, document: TOMLDocument, before: Recipe, given: Settings, reporter: Reporter) -> None:
+    """Lower an automatic rate that was meant for shorter completions than the document allows."""
+    recipe = recipe_of(document, "the edited recipe")
+    rate = recipe.learner.learning_rate
+    is_inherited = rate == before.learner.learning_rate and "learner.learning_rate" not in given
+    if not (is_inherited and recipe.learner.max_step_kl) or length_factor(recipe) >= length_factor(before):
+        return
+    size = shape_of(recipe.model.source, home).size
+    usual = learning_rate(recipe.model_copy(update={"learner": before.learner}), size)
+    if usual < min(rate, learning_rate(before, size)):
+        set_values(document, {"learner.learning_rate": usual})
+        reporter.note(f"learner.learning_rate = {usual:g}: longer completions bear only smaller steps")

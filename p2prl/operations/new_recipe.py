@@ -32,7 +32,7 @@ from p2prl.operations.document import Settings, editable_copy, recipe_of, replac
 from p2prl.operations.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
 from p2prl.operations.eval_size import recheck_reward_code, spread_evaluations
 from p2prl.operations.first_look import FirstLook, first_look
-from p2prl.operations.given_values import keep_as_given
+from p2prl.operations.given_values import follow_length, keep_as_given
 from p2prl.operations.gpus import Fit, fit, parse_gpus
 from p2prl.operations.model_checks import (
     cached_model,
@@ -43,7 +43,15 @@ from p2prl.operations.model_checks import (
     spell_out_targets,
 )
 from p2prl.operations.objective_check import check_changed_objective
-from p2prl.operations.presets import FOR_BUILTIN, FOR_HUB, apply_presets, is_starter, keys_selecting_objective, shape_of
+from p2prl.operations.presets import (
+    FOR_BUILTIN,
+    FOR_HUB,
+    apply_presets,
+    hub_objective,
+    is_starter,
+    keys_selecting_objective,
+    shape_of,
+)
 from p2prl.operations.prompt_format import strings_of
 from p2prl.operations.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.reporter import Reporter
@@ -52,11 +60,18 @@ from p2prl.operations.settings import dotted
 from p2prl.operations.stages import defaults_comment
 from p2prl.operations.task import Task, make_task, names_data
 from p2prl.operations.tool_files import CodeRequest, is_url, read_code
-from p2prl.operations.training_choice import choose_training, follow_batch, idle_machine, prefer_adapter
+from p2prl.operations.training_choice import (
+    FOLLOWS_BATCH,
+    changes_rate,
+    choose_training,
+    follow_batch,
+    idle_machine,
+    prefer_adapter,
+)
 from p2prl.operations.trl_config import Translation, names_functions, names_weights, translate, weights_by_function
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
-from p2prl.recipe.presets import HUB_OBJECTIVE, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
+from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
 from p2prl.recipe.sections import SURPLUS_SCREENING, ToolsSection
 from p2prl.runtime.paths import Home
 
@@ -454,7 +469,7 @@ def _set_presets(document: TOMLDocument, origin: Recipe, request: RecipeRequest,
         if keys := keys_selecting_objective(request.model or origin.model.source, request.settings):
             reporter.warn(
                 f"Because of {' and '.join(keys)}, the objective is {values['objective']['name']} and not the default, "
-                f"{HUB_OBJECTIVE['name']}. To choose it yourself, set objective.name"
+                f"{hub_objective(request.settings.get('revision'))['name']}. To choose it yourself, set objective.name"
             )
         replace_objective(document, values.pop("objective"))
     elif request.settings.get("objective.name", origin.objective.name) != origin.objective.name:
@@ -516,8 +531,8 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest, reporter: Repo
         limit = document.get("learner", {}).pop("max_step_kl", None)
         if limit and can_brake and "learner.max_step_kl" not in request.settings:
             reporter.note(
-                f"Your learning rate is used as given. The copy lacks learner.max_step_kl = {limit}, which lowers the "
-                "rate when steps change the model too much."
+                f"Your learning rate is used as given. The copy lacks learner.max_step_kl = {limit}, which adapts the "
+                "rate to each step."
             )
     set_values(document, request.settings)
     for key, default in (("screening", 1), ("steady", False), ("surplus", 1)):
@@ -560,11 +575,12 @@ def _set_training(
         set_values(document, {f"learner.{key}": value for key, value in choice.values.items()})
         for note in choice.notes:
             reporter.note(note)
-    elif recipe.learner.max_step_kl and recipe.batch_scale != origin.batch_scale:
+    elif recipe.learner.max_step_kl and changes_rate(recipe, origin):
         for key, value in follow_batch(recipe, origin, shape_of(recipe.model.source, home).size).items():
             if f"learner.{key}" not in request.settings and value != getattr(recipe.learner, key):
                 set_values(document, {f"learner.{key}": value})
-                reporter.note(f"learner.{key} = {value}: it follows the size of the batch")
+                reporter.note(f"learner.{key} = {value}: {FOLLOWS_BATCH}")
+        follow_length(home, document, origin, request.settings, reporter)
     learner = document.get("learner")
     if isinstance(learner, dict) and learner.get("training") == "lora" and origin.learner.training != "lora":
         learner.setdefault("part_share", 1.0)  # send whole gradients: adapters learn less from sparsified ones

@@ -66,14 +66,19 @@ def keys_selecting_objective(source: str, settings: Settings) -> list[str]:
     keys = [key for key in settings if key in ("objective.clip", "objective.baseline") or key.startswith(OPTIONS)]
     if isinstance(table := settings.get("objective.options"), Mapping):
         keys += [OPTIONS + option for option in table]
-    return [key for key in keys if key.removeprefix(OPTIONS) not in presets.HUB_OBJECTIVE["options"]]
+    return [key for key in keys if key.removeprefix(OPTIONS) not in (*presets.HUB_OBJECTIVE["options"], "explore")]
+
+
+def hub_objective(revision: object) -> dict[str, Any]:
+    if revision == 1:
+        return presets.REVISION_1_OBJECTIVE
+    return presets.REVISION_3_OBJECTIVE if revision in (2, 3) else presets.HUB_OBJECTIVE
 
 
 def _objective_preset(source: str, settings: Settings) -> dict[str, Any] | None:
     """Return the preset of the objective that the settings ask for, if it has one."""
     is_clipped = source.startswith("builtin:") or keys_selecting_objective(source, settings)
-    for_hub = presets.REVISION_1_OBJECTIVE if settings.get("revision") == 1 else presets.HUB_OBJECTIVE
-    default = presets.TINY_OBJECTIVE if is_clipped else for_hub
+    default = presets.TINY_OBJECTIVE if is_clipped else hub_objective(settings.get("revision"))
     return presets.OBJECTIVES.get(str(settings.get("objective.name", default["name"])))
 
 

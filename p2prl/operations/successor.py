@@ -34,7 +34,7 @@ from p2prl.operations.data_source import DataSource
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
 from p2prl.operations.eval_size import recheck_reward_code
-from p2prl.operations.given_values import keep_as_given
+from p2prl.operations.given_values import follow_length, keep_as_given
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.model_checks import require_room
 from p2prl.operations.objective_check import check_changed_objective
@@ -336,6 +336,7 @@ def _edited_document(
     renew_data(home, document, folder, given, reporter)
     if not request.is_dry:  # A dry run stores no new code to read.
         recheck_reward_code(home, document, parent, request.settings, reporter)
+    follow_length(home, document, parent, own_values, reporter)
     keep_as_given(home, document, own_values, edited or "the edited recipe", reporter)
     return document
 
@@ -455,7 +456,7 @@ def _start_from(
 def _steered_rate(origin: StoredVersions, step: int, draft: Recipe) -> float:
     """Return the rate that the run had been lowered to at this step; 0.0 if the successor is not to go on from it."""
     learner = draft.learner
-    if not learner.max_step_kl or learner.learning_rate > origin.recipe.learner.learning_rate:
+    if not learner.has_brake or learner.learning_rate > origin.recipe.learner.learning_rate:
         return 0.0
     rates = (each.metrics.get(STEERED_RATE, 0.0) for each in origin.chain if each.version.step == step)
     rate = next(rates, origin.recipe.parent.learning_rate)

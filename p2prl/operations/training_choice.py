@@ -14,7 +14,7 @@ from p2prl.operations.document import Settings
 from p2prl.planning.engine import IDLE_GPU_SHARE
 from p2prl.planning.machine import Hardware, MachinePlan, make_plan, measure_machine, plan_for_choice
 from p2prl.recipe import LearnerSection, Recipe
-from p2prl.recipe.rates import LARGE, learning_rate, max_step_kl
+from p2prl.recipe.rates import LARGE, learning_rate, length_factor, max_step_kl
 from p2prl.runtime.accelerator import first_gpu
 
 SENDABLE = 2e6  # A home line sends the gradient of so many weights in the time of the round trips before it.
@@ -22,6 +22,7 @@ RANK = 4
 LARGE_BATCH = 128  # completions. With fewer, a GPU's step is mostly fixed costs, and too short to share.
 FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.weight_decay", "learner.part_share")
 WARMUP_STEPS = 4
+FOLLOWS_BATCH = "it follows the size of the batch"
 SHARING = {"committee": 16, "part_share": 1.0, "batch_growth": 4}
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
     {},
@@ -132,6 +133,11 @@ def _sharing_note(learner: LearnerSection, shape: Shape) -> str:
     is_large = learner.training == "full" and shape.size > SENDABLE
     advice = " With GPUs on home connections, that usually takes LoRA." * is_large
     return f"Other machines share the training wherever that saves time{growth}.{advice}"
+
+
+def changes_rate(recipe: Recipe, origin: Recipe) -> bool:
+    """Whether two recipes for one model may have different default rates."""
+    return (recipe.batch_scale, length_factor(recipe)) != (origin.batch_scale, length_factor(origin))
 
 
 def follow_batch(recipe: Recipe, origin: Recipe, num_parameters: int) -> Settings:

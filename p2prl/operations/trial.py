@@ -28,7 +28,7 @@ from p2prl.operations.presets import LORA_RATE, SMALL_RATE
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.reward_baselines import reward_exploits
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
-from p2prl.operations.training_choice import follow_batch
+from p2prl.operations.training_choice import FOLLOWS_BATCH, changes_rate, follow_batch
 from p2prl.recipe import Recipe
 from p2prl.recipe.rates import SMALL, learning_rate
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
@@ -204,8 +204,8 @@ def propose(
     truncated_share = cut_share(recipe, groups)
     lengths = sorted(completion.num_tokens for group in groups for completion in group)
     p99_length = lengths[int(0.99 * (len(lengths) - 1))]
+    length = longest
     if recipe.environment.max_turns == 1:
-        length = longest
         why = f"99 % of the completions have at most {p99_length} tokens"
         if truncated_share > MANY_CUT:
             length = 2 * longest
@@ -214,10 +214,10 @@ def propose(
             length = 2 * p99_length
             why = f"{why}, and room for more costs memory"
         proposals.append(Proposal("sampling.max_new_tokens", length, why))
-    is_resized = recipe.revision >= 3 and size != recipe.sampling.group_size
-    if is_resized and (values := follow_batch(with_sampling(recipe, group_size=size), recipe, num_parameters)):
-        why = "it follows the size of the batch"
-        return proposals + [Proposal(f"learner.{key}", value, why) for key, value in values.items()]
+    proposed = with_sampling(recipe, group_size=size, max_new_tokens=length)
+    is_resized = recipe.revision >= 3 and changes_rate(proposed, recipe)
+    if is_resized and (values := follow_batch(proposed, recipe, num_parameters)):
+        return proposals + [Proposal(f"learner.{key}", value, FOLLOWS_BATCH) for key, value in values.items()]
     return [*proposals, rate_for(recipe, num_parameters)]
 
 

@@ -19,18 +19,18 @@ TINY_OBJECTIVE: dict[str, Any] = {
     "options": DEFAULT_OPTIONS,
 }
 DEFAULT_OBJECTIVE = TINY_OBJECTIVE  # its released name
-# For all other models. See `objectives.regression`; the rules for the step size are the same.
-HUB_OBJECTIVE: dict[str, Any] = {
+# For all other models. See `objectives.regression`.
+REVISION_3_OBJECTIVE: dict[str, Any] = {
     "name": "gepo_token",
     "step_size": "segments",
     "step_power": 0.5,
     "solved": "best",
     "options": {"beta": 1.0, "min_spread": 0.35},
 }
-REVISION_1_OBJECTIVE: dict[str, Any] = HUB_OBJECTIVE | {"name": "gepo_regress"}
-EXPLORING_OBJECTIVE: dict[str, Any] = HUB_OBJECTIVE | {"name": "gepo_explore"}
+REVISION_1_OBJECTIVE: dict[str, Any] = REVISION_3_OBJECTIVE | {"name": "gepo_regress"}
+HUB_OBJECTIVE: dict[str, Any] = REVISION_3_OBJECTIVE | {"name": "gepo_explore", "step_unsolved": False}
 OBJECTIVES = {
-    preset["name"]: preset for preset in (TINY_OBJECTIVE, HUB_OBJECTIVE, REVISION_1_OBJECTIVE, EXPLORING_OBJECTIVE)
+    preset["name"]: preset for preset in (TINY_OBJECTIVE, HUB_OBJECTIVE, REVISION_1_OBJECTIVE, REVISION_3_OBJECTIVE)
 }
 MAX_AGE = 256  # maximum staleness: 30 minutes at 10 s a version, plus time queued for a step
 SCREENING = 4  # groups generated per group trained on; most of the gain comes by 4

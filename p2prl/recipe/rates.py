@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import USUAL_RATES
+from p2prl.recipe.sections import NO_BRAKE
 
 Curve = Sequence[tuple[float, float]]  # A number of parameters and its value, for a `Recipe.batch_scale` of 1.
 
@@ -16,6 +17,7 @@ RATES: dict[str, Curve] = {
     "full": ((1e6, 2e-4), (40e6, 1e-4), (135e6, 3e-5), (600e6, 1e-6), (1.7e9, 5e-7)),
     "lora": ((80e6, 1e-3), (135e6, 6e-4), (600e6, 2.5e-5), (1.7e9, 1.25e-5)),
 }
+LONG_TOKENS = 128
 MAX_STEP_KL = 0.01
 SCHEDULE_FREE_FACTOR = 4
 LOW_SHARE = 0.2  # of an adapter's usual rate. Rates for full training are a tenth of it or less.
@@ -27,7 +29,9 @@ LARGE = 400e6  # A larger model is trained on GPUs.
 def learning_rate(recipe: Recipe, num_parameters: int) -> float:
     """Return the rate, which grows with the square root of the batch, as is usual for Adam."""
     if recipe.revision >= 3:
-        rate = _interpolate(RATES[recipe.learner.training], num_parameters) * math.sqrt(recipe.batch_scale)
+        curve = RATES[recipe.learner.training]
+        highest = _interpolate(curve, min(SMALL, num_parameters))
+        rate = min(highest, length_factor(recipe) * _interpolate(curve, num_parameters)) * math.sqrt(recipe.batch_scale)
     else:
         rate = _rate_of_revision_2(recipe, num_parameters)
     if recipe.learner.optimiser == "schedule_free":
@@ -35,8 +39,20 @@ def learning_rate(recipe: Recipe, num_parameters: int) -> float:
     return float(f"{rate:.2g}")
 
 
+def length_factor(recipe: Recipe) -> float:
+    """Return by how much short completions may raise a large model's rate, which comes from runs with long ones.
+
+    A completion's KL divergence grows with its length and with the square of the rate, so this keeps it the same.
+    """
+    if recipe.revision < 4 or recipe.learner.training != "lora":
+        return 1.0
+    return math.sqrt(max(1.0, LONG_TOKENS / recipe.max_sampled_tokens))
+
+
 def max_step_kl(recipe: Recipe, num_parameters: int) -> float:
     """Return the limit of the brake. A step's KL divergence grows with the square of its rate, and so with the batch."""
+    if recipe.revision >= 4:
+        return NO_BRAKE
     if recipe.revision < 3 and num_parameters > LARGE:
         return 0.001
     return round(MAX_STEP_KL * recipe.batch_scale, 3)

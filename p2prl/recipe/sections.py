@@ -21,6 +21,7 @@ from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
 MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
+NO_BRAKE = 10.0  # No step reaches this `max_step_kl`, so none is measured.
 SURPLUS_SCREENING = 4  # groups for each batch slot, in a recipe with a `surplus`
 IN_FLIGHT = 3  # steps' worth of groups that are usually in flight: in the step, ready for the next one, being sampled
 CONSOLATION = 0.25  # rewards up to this count as partial credit for a wrong completion
@@ -285,7 +286,7 @@ class ObjectiveSection(Section):
     """The objective checks its options itself, before a node runs and in its learner."""
 
     name: Name = "gepo_vcpo"
-    """A built-in objective, or one of an installed package. For a real model, `recipe new` writes gepo_token."""
+    """A built-in objective, or one of an installed package. For a real model, `recipe new` writes gepo_explore."""
     clip: Annotated[float | None, BeforeValidator(lambda value: None if value == "none" else value)] = 0.2
     """The clip range of importance weights, or "none". Objectives without this option ignore it."""
     baseline: Literal["mean", "min_variance"] = "mean"
@@ -365,10 +366,10 @@ class LearnerSection(Section):
     A leader that is alone, or whose recipe has a `surplus`, may always fill a batch."""
     learning_rate: Annotated[float, Field(gt=0, lt=1)] = 1e-6
     """The learning rate before the step size factors."""
-    max_step_kl: Annotated[float, Field(ge=0, le=10)] = 0.0
+    max_step_kl: Annotated[float, Field(ge=0, le=NO_BRAKE)] = 0.0
     """The leader lowers the rate while a step moves the policy by more than this KL divergence per token, and adapts it
-    to each batch's size and entropy; 0: neither. `p2prl recipe new` writes it for a real model, unless you
-    give a learning rate."""
+    to each batch's size and entropy; 0: neither. 10: it only adapts the rate. `p2prl recipe new` writes that for a real
+    model, unless you give a learning rate."""
     optimiser: Literal["adamw", "schedule_free"] = "adamw"
     """schedule_free averages the iterates instead of decaying the rate, and needs about four times the rate. It is
     experimental beyond the built-in model."""
@@ -432,6 +433,10 @@ class LearnerSection(Section):
     def max_screening(self) -> int:
         """The most groups that compete for one batch slot."""
         return self.screening if self.screening > 1 else min(self.surplus, SURPLUS_SCREENING)
+
+    @property
+    def has_brake(self) -> bool:
+        return 0 < self.max_step_kl < NO_BRAKE
 
     @property
     def max_batch(self) -> int:

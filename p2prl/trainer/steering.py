@@ -32,7 +32,7 @@ class RateChoice(NamedTuple):
 def allowed_rate(recipe: Recipe, stated: float) -> float:
     """Return the rate before all factors, given the one that a version states. Any peer may have made that version."""
     highest = recipe.learner.learning_rate
-    if not recipe.learner.max_step_kl:
+    if not recipe.learner.has_brake:
         return highest
     rate = stated if stated > 0 else recipe.parent.learning_rate or highest
     return min(max(rate, MIN_SHARE * highest), highest)

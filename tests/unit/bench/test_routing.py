@@ -36,7 +36,7 @@ def test_packed_prompts_have_the_gradient_of_peft(recipe_file):
     import peft
     import transformers
 
-    ours = Classifier(recipes.load(recipe_file))
+    ours = Classifier(recipes.load(recipe_file), torch.float32)
     base = transformers.AutoModelForCausalLM.from_pretrained(ours.model.name_or_path, dtype=torch.bfloat16).float()
     theirs = peft.get_peft_model(base, peft.LoraConfig(r=8, lora_alpha=16, target_modules="all-linear"))
     source = torch.Generator().manual_seed(0)

@@ -10,7 +10,9 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
 from p2prl.founder_code import consent
+from p2prl.models.shape import MODELS
 from p2prl.node.stored_versions import StoredVersions
+from p2prl.operations import given_values
 from p2prl.operations.model_checks import rule_warnings
 from p2prl.operations.stored_rows import common_preamble
 from p2prl.recipe.sections import LINEAR_LAYERS
@@ -164,6 +166,19 @@ def test_a_rate_that_the_founder_edits_later_is_never_exceeded_and_a_low_one_for
     Path("mine.toml").write_text(re.sub("learning_rate = .*", "learning_rate = 1e-6", Path("mine.toml").read_text()))
     after, said = continued()
     assert (before.learner.max_batch, after.learner.max_batch) == (128, 32) and "meant for full training" in said
+
+
+@pytest.mark.slow
+def test_longer_completions_lower_a_rate_that_was_meant_for_short_ones(monkeypatch):
+    monkeypatch.setattr(given_values, "shape_of", lambda source, home: MODELS["Qwen3 1.7B"])
+    keys = ("training=lora", "optimiser=adamw", "max_step_kl=10", "learning_rate=4e-4")
+    found("--set=sampling.max_new_tokens=2", *(f"--set=learner.{key}" for key in keys))
+    assert continued("--set=sampling.max_new_tokens=8")[0].learner.learning_rate == 2e-4
+    assert continued("--set=sampling.max_new_tokens=2")[0].learner.learning_rate == 2e-4
+    assert (
+        continued("--set=sampling.max_new_tokens=9", "--set=learner.learning_rate=2e-4")[0].learner.learning_rate
+        == 2e-4
+    )
 
 
 @pytest.mark.slow

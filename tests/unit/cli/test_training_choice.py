@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
 from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.standalone_rollouts import with_sampling
 from p2prl.operations.training_choice import choose_training, prefer_adapter
 from p2prl.recipe import rates
 from p2prl.trainer.step_size import BatchFacts, step_size
@@ -106,6 +107,16 @@ def test_large_models_get_the_rates_of_published_runs():
     assert rates.learning_rate(current(), size) == 1e-6
 
 
+@pytest.mark.parametrize(
+    ("size", "training", "num_tokens", "times"),
+    [(1.7e9, "lora", 2, 8), (8e9, "lora", 32, 2), (8e9, "lora", 128, 1), (8e9, "full", 2, 1), (135e6, "lora", 2, 1)],
+)
+def test_short_completions_raise_only_the_rate_of_a_large_models_adapter(size, training, num_tokens, times):
+    older = with_sampling(current(training=training), max_new_tokens=num_tokens)
+    newer = older.model_copy(update={"revision": 4})
+    assert rates.learning_rate(newer, size) == pytest.approx(times * rates.learning_rate(older, size))
+
+
 def test_only_a_tiny_model_is_trained_in_full_and_a_large_one_gets_a_larger_batch():
     assert prefer_adapter(current(), replace(SMOLLM2, num_parameters=10**6), {}) == {}
     for shape in MODELS.values():
@@ -160,14 +171,14 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     result = new(tmp_path, "--model", f"folder:{folder}", "--env", "addition", "--set", "learner.training=lora")
     assert "LoRA of rank 4" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
-    lora = {"training": "lora", "learning_rate": 2e-3, "max_step_kl": 0.04, "warmup_steps": 4, "part_share": 1.0}
+    lora = {"training": "lora", "learning_rate": 2e-3, "max_step_kl": 10, "warmup_steps": 4, "part_share": 1.0}
     lora["lora"] = FOR_HUB.learner.lora.model_copy(update={"rank": 4})
     assert (made.learner, made.sampling) == (
         FOR_HUB.learner.model_copy(update=lora | {"surplus": 4, "committee": 16, "batch_growth": 4}),
         FOR_HUB.sampling,
     )
     smaller = ("--from", str(tmp_path / "mine.toml"), "--set", "learner.groups_per_step=2")
-    for name, rate, limit in (("chosen", 1e-3, 0.01), ("edited", 7e-6, 0.04)):
+    for name, rate, limit in (("chosen", 1e-3, 10), ("edited", 7e-6, 10)):
         p2prl(tmp_path, "recipe", "new", name, "--out", str(tmp_path / f"{name}.toml"), *smaller)
         copied = recipes.load(tmp_path / f"{name}.toml").learner
         assert (copied.learning_rate, copied.max_step_kl) == (rate, limit)

@@ -5,7 +5,7 @@ import pytest
 from p2prl.operations.document import editable_copy, recipe_of, set_needs
 from p2prl.operations.presets import apply_presets, keys_selecting_objective, write_presets
 from p2prl.recipe import find
-from p2prl.recipe.presets import HUB_OBJECTIVE, REVISION_1_OBJECTIVE, TINY_OBJECTIVE
+from p2prl.recipe.presets import HUB_OBJECTIVE, REVISION_1_OBJECTIVE, REVISION_3_OBJECTIVE, TINY_OBJECTIVE
 
 
 @pytest.mark.parametrize(
@@ -13,6 +13,8 @@ from p2prl.recipe.presets import HUB_OBJECTIVE, REVISION_1_OBJECTIVE, TINY_OBJEC
     [
         ("builtin:addition", {}, TINY_OBJECTIVE, 4),
         ("hf:owner/model", {}, HUB_OBJECTIVE, 1),
+        ("hf:owner/model", {"objective.options.explore": 0}, HUB_OBJECTIVE, 1),
+        ("hf:owner/model", {"revision": 3}, REVISION_3_OBJECTIVE, 1),
         ("hf:owner/model", {"revision": 1}, REVISION_1_OBJECTIVE, 1),
         ("hf:owner/model", {"objective.name": "gepo_regress"}, REVISION_1_OBJECTIVE, 1),
         ("folder:model", {"objective.options": {"beta": 2.0}}, HUB_OBJECTIVE, 1),
@@ -41,6 +43,7 @@ def test_a_shipped_recipe_has_the_presets_for_real_models():
     write_presets(document, starter)
     del document["revision"]  # which would change the id of the shipped swarm
     document["objective"]["name"] = "gepo_regress"  # likewise
+    del document["objective"]["step_unsolved"]
     document["learner"]["surplus"] = 32
     set_needs(document, "a copy")
     assert recipe_of(document, "a copy").swarm_id == find("smollm2-sums")[0].swarm_id

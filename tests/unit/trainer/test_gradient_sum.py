@@ -169,7 +169,7 @@ def test_damaged_dense_blocks_are_refused_or_finite():
 
 @pytest.mark.parametrize(("low", "high"), [(0.0, 1.0), (-70.0, 30.0)])
 def test_a_member_with_only_failed_groups_explores_as_a_lone_learner_would(tmp_path, low, high):
-    lone, leader, member = (trainer_of(tmp_path, objective=presets.EXPLORING_OBJECTIVE, part_bits=8) for _ in range(3))
+    lone, leader, member = (trainer_of(tmp_path, part_bits=8) for _ in range(3))
     step = make_step(lone._policy, 4, 0)
     groups = tuple(
         replace(group, trajectories=tuple(replace(each, reward=reward) for each in group.trajectories))
