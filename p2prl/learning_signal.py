@@ -11,7 +11,9 @@ import msgspec
 from p2prl.records import Group
 
 SHORT_TOKENS = 16  # A group is short if the mean length of its completions is at most this.
-FAILED_SHARE = 0.75  # A group has failed if its best reward is below this share of the batch's mean reward.
+# A group has failed if its best reward is below this share of the batch's mean reward. A higher share would also move the
+# policy away from right answers that merely earn less than others, such as an abstention.
+FAILED_SHARE = 0.1
 
 
 def is_short_failure(best_reward: Any, mean_length: Any, batch_mean: float) -> Any:

@@ -31,7 +31,9 @@ def count_answers(recipe: Recipe, groups: Sequence[DecodedGroup], references: Ma
     texts = [" ".join(turn.text for turn in each.turns if turn.drawn).strip() for each in completions]
     columns = [[each.rewards.get(name) or 0.0 for each in completions] for name in recipe.reward.functions]
     readings = [list(map(_reader(list(counts), are_labels, is_last=is_last), texts)) for is_last in (True, False)]
-    given, right = _best_reading(readings, wanted, columns or [[each.reward for each in completions]])
+    given, right = _best_reading(readings, wanted, columns or [[float(each.reward > 0.5) for each in completions]])
+    # Rewards that never vary may not judge the label at all, unless the texts bear them out.
+    is_judged = len(set(right)) > 1 or right == [each == other for each, other in zip(wanted, given, strict=True)]
     fair_share = max(counts.values(), default=1) / len(groups)
     # One answer can't be right for more than its share, so the rewards must read the completions in another way.
     is_misread = fmean(right) > (1 + fair_share) / 2
@@ -43,7 +45,7 @@ def count_answers(recipe: Recipe, groups: Sequence[DecodedGroup], references: Ma
             right=fmean(is_right for is_right, each in zip(right, wanted, strict=True) if each == label),
             given=given.count(label) / len(given),
         )
-        for label, count in (counts.most_common() if are_labels else ())
+        for label, count in (counts.most_common() if are_labels and is_judged else ())
     )
     return Answers(len(groups), truncate(commonest, MAX_ANSWER_CHARACTERS), times / len(given), fair_share, labels)
 
@@ -76,26 +78,20 @@ def _best_reading(
 
     So a format reward doesn't judge, and "1/5" is not read as 5.
     """
-    rewards_vary = any(len(set(column)) > 1 for column in columns)
     candidates = []
     for given in readings:
         matches = [each == other for each, other in zip(wanted, given, strict=True)]
-        for right in _verdicts(columns, matches, is_readable=not set(wanted).isdisjoint(given)):
+        for right in (verdict for column in columns for verdict in _verdicts(column, sum(matches))):
             agreement = sum(each == other for each, other in zip(right, matches, strict=True))
-            is_confirmed = rewards_vary and len(set(right)) > 1
-            candidates.append(((agreement, is_confirmed, sum(matches)), given, right))
+            is_confirmed = len(set(right)) > 1
+            candidates.append(((agreement, is_confirmed), given, right))
     return max(candidates, key=lambda each: each[0])[1:]
 
 
-def _verdicts(columns: Sequence[Sequence[float]], matches: list[bool], *, is_readable: bool) -> Iterator[list[bool]]:
+def _verdicts(column: Sequence[float], num_matches: int) -> Iterator[list[bool]]:
     """Yield each way in which a reward function may say which completions are right."""
-    varying = [column for column in columns if len(set(column)) > 1]
-    for column in varying:
-        ordered = sorted(column)
-        yield [value > (ordered[0] + ordered[-1]) / 2 for value in column]
-        if (lowest_right := ordered[-sum(matches)]) > ordered[0]:  # Partial credit may lie above the middle.
-            yield [value >= lowest_right for value in column]
-    if not varying:
-        yield matches if is_readable else [all(column[0] > 0.5 for column in columns)] * len(matches)
-    elif len(varying) < len(columns) and (is_readable or not all(map(any, columns))):
-        yield [fmean(matches) > 0.5] * len(matches)
+    ordered = sorted(column)
+    middle = (ordered[0] + ordered[-1]) / 2 if ordered[0] < ordered[-1] else 0.0
+    yield [value > middle for value in column]
+    if (lowest_right := ordered[-num_matches]) > ordered[0]:  # Partial credit may lie above the middle.
+        yield [value >= lowest_right for value in column]

@@ -39,8 +39,9 @@ def has_collapsed(recipe: Recipe, first: Score, best: Score, later: Sequence[Sco
 
 
 def _height(recipe: Recipe, best: Score, later: Sequence[Score]) -> float:
-    """Return how far the best score lies above the worst prompt's, since a reward of 0 need not mean anything."""
+    """Return the best score's distance from 0, or from the poor prompts if that is more, as with rewards of -1 and 1."""
     name = recipe.eval.best_by
     columns = filter(None, (score.details.columns.get(name or TOTAL) for score in (best, *later)))
-    values = (mean * sign_of(recipe, name) for column in columns for mean in column.means if mean is not None)
-    return abs(deciding_value(recipe, best) - min(values, default=0.0))
+    values = sorted(mean * sign_of(recipe, name) for column in columns for mean in column.means if mean is not None)
+    peak = deciding_value(recipe, best)
+    return max(abs(peak), peak - values[len(values) // 4] if values else 0.0)

@@ -54,14 +54,10 @@ def is_loop(token_ids: Sequence[int]) -> bool:
 def are_solved(rewards: Sequence[tuple[float, Mapping[str, float | None]]]) -> list[bool]:
     """Say which completions earn the full reward, from their totals and their values by function.
 
-    Reward code has no known maximum. There it means the highest total, with something from all but penalties.
+    Reward code has no known maximum. There it means the highest total, with something from every function.
     """
     highest = max(total for total, _ in rewards)
-    penalties = {name for _, values in rewards for name, value in values.items() if value and value < 0}
-    return [
-        total >= highest > 0 and all(values[name] != 0 for name in values.keys() - penalties) if values else total >= 1
-        for total, values in rewards
-    ]
+    return [total >= highest > 0 and 0 not in values.values() if values else total >= 1 for total, values in rewards]
 
 
 def is_cut_harmless(recipe: Recipe, cut: float, cut_solved: float, solved: float) -> bool:

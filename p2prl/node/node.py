@@ -72,7 +72,7 @@ from p2prl.planning.hardware import free_memory
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node, spare_ram, total_memory
 from p2prl.planning.resources import child_threads, torchrun_world_size
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import low_rate_warning
+from p2prl.recipe.rates import length_warning, low_rate_warning
 from p2prl.records import Hello
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_children
 from p2prl.runtime.accelerator import accelerator_bytes, hide_unusable_gpus, hinted_vendor, probe, why_gpu_unused
@@ -398,6 +398,8 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: La
         web_socket = listen(config.web.host, config.web.port)
         logs = Logs(config.log.level, file=home.log_file, ring=events)
         on_failure.callback(logs.close)
+        if plan and (warning := await asyncio.to_thread(_rate_warning, recipe, home)):
+            context.log.warning(warning)
         node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan, logs, launcher)
         serve_data(context.transport, recipe, home)
         # Serve the base model and the start weights to newcomers, if their files have the hashes that the recipe names.
@@ -486,6 +488,10 @@ async def try_reward_code(recipe: Recipe, home: Home, config: NodeConfig) -> Non
             await client.start()
         finally:
             await client.stop()
+
+
+def _rate_warning(recipe: Recipe, home: Home) -> str:
+    return length_warning(recipe, find_shape(recipe.model.source, home.models).size)
 
 
 def _plan(config: NodeConfig, recipe: Recipe, home: Home) -> MachinePlan | None:

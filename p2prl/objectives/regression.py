@@ -73,7 +73,8 @@ def gepo_explore(
     A policy that is sure of a wrong answer samples only that one, so its group has no advantages. The further term, an
     unlikelihood loss (arXiv 1908.04319) on the completion's probability P, moves probability to the next likeliest answers.
     It fades as P falls, so it needs no importance ratio and no target for the entropy. f is the share of the batch's mean
-    reward that the group's best completion lacks. `learning_signal.py` says which groups are short and have failed.
+    reward that the group's best completion lacks, and 0 for a completion with a positive advantage. `learning_signal.py`
+    says which groups are short and have failed.
 
     Short groups also get equal weights v, since GEPO's would let a likely answer gain on a better one. From twice their
     length on, this is exactly `gepo_token`.
@@ -94,7 +95,8 @@ def _shortfall(batch: Batch, mean_length: Tensor) -> Tensor:
     """Return the f [B] of `gepo_explore`."""
     number, index = group_index(batch.group)
     best = batch.reward.new_zeros(number).scatter_reduce(0, index, batch.reward, "amax")[index]
-    return torch.where(is_short_failure(best, mean_length, batch.mean_reward), 1 - best / batch.mean_reward, 0.0)
+    has_failed = is_short_failure(best, mean_length, batch.mean_reward) & (batch.advantage <= ROUNDING)
+    return torch.where(has_failed, 1 - best / batch.mean_reward, 0.0)
 
 
 def _token_loss(batch: Batch, logp: Tensor, coefficient: Tensor) -> Tensor:

@@ -4,6 +4,7 @@ A model that can't be trained at all is refused earlier, by `models.load`, befor
 """
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -22,6 +23,7 @@ from p2prl.node.base_model import prepare_model
 from p2prl.operations.document import recipe_of, set_values
 from p2prl.operations.prompt_format import set_format
 from p2prl.recipe import Recipe
+from p2prl.recipe.rates import length_warning
 from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
 from p2prl.runtime.paths import Home
 from p2prl.runtime.toml_model import decode_toml
@@ -268,6 +270,9 @@ def spell_out_targets(document: TOMLDocument, home: Home) -> list[str]:
 def rule_warnings(home: Home, recipe: Recipe) -> list[str]:
     """Return where the rules that a recipe keeps give other layers or rewards than its founder may expect."""
     warnings = [warning] if (warning := targets_warning(recipe.learner)) else []
+    with contextlib.suppress(ConfigError):  # The model may not be here yet.
+        if recipe.learner.max_step_kl and cached_model(home, recipe.model.source):
+            warnings += filter(None, [length_warning(recipe, find_shape(recipe.model.source, home.models).size)])
     if recipe.revision > 1:
         return warnings
     remedy = f"To correct that: {home.command} recipe continue --set revision=2"

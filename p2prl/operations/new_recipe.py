@@ -5,9 +5,11 @@ Child processes find the model's hash and the environment's version, and try the
 
 import os
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 import tomlkit
 from tomlkit import TOMLDocument
@@ -231,25 +233,29 @@ def _translate(request: RecipeRequest, last_version: int = 0) -> Translation:
     return translate(request.trl_config, last_version, request.settings.get("objective.name"), revision)
 
 
-def _given_weights(request: RecipeRequest, weights: dict[str, float], reporter: Reporter) -> dict[str, float]:
+def _given_weights(
+    request: RecipeRequest, weights: dict[str, float], tools: Mapping[str, Any], reporter: Reporter
+) -> dict[str, float]:
     """Return the reward functions' weights as the settings or TRL's config change them."""
     given = request.settings.get("reward.weights")
     if isinstance(given, list) and len(given) == len(weights) and all(type(each) in (int, float) for each in given):
         return dict(zip(weights, given, strict=True))
     is_open = given is None and not request.reward_weights and "reward.weights" not in _translate(request).settings
-    if is_open and weights and names_weights(request.trl_config):
-        return weights_by_function(request.trl_config, [*weights])
-    if (
-        is_open
-        and weights
-        and names_functions(request.trl_config)
-        and request.settings.get("revision") not in (1, 2, 3)
-    ):
-        try:
-            return {name: weights[name] for name in weights_by_function(request.trl_config, [*weights])}
-        except ConfigError as error:  # Earlier releases accepted such a config.
-            reporter.warn(f"All reward functions are used. {error}")
-    return weights
+    # An environment or an agent adds its reward to those that the config lists.
+    own = {tools.get(key, "").rpartition(":")[2] for key in ("environment", "agent")}
+    listed = [name for name in weights if name not in own]
+    config = request.trl_config
+    if not (is_open and listed and names_functions(config)) or request.settings.get("revision") in (1, 2, 3):
+        return weights
+    try:
+        chosen = weights_by_function(config, listed)
+    except ConfigError as error:
+        if names_weights(config):
+            raise
+        reporter.warn(f"All reward functions are used. {error}")  # Earlier releases accepted such a config.
+        return weights
+    kept = {name: weight for name, weight in weights.items() if name in chosen or name in own}
+    return kept | chosen if names_weights(config) else kept
 
 
 def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
@@ -265,16 +271,17 @@ def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter:
     translation = _translate(request, recipe.learner.last_version)
     settings = _trl_settings(request, translation)
     weights = dict(zip(recipe.reward.functions, recipe.reward.all_weights, strict=True))
-    if (
-        given := _given_weights(request, weights, reporter)
-    ) != weights:  # The functions are those of the recipe that was copied.
+    given = _given_weights(request, weights, recipe.tools.model_dump(), reporter)
+    if given != weights:  # The functions are those of the recipe that was copied.
         settings = {**settings, "reward.functions": [*given], "reward.weights": [*given.values()]}
     early = _translate(request).settings
     set_values(document, {key: value for key, value in settings.items() if key not in early})
     if settings.get("learner.versions"):
         count_steps(document)
     listed = ", ".join(f"{key}={value!s:.80}" for key, value in settings.items())
-    reporter.note(f"TRL's config gives {listed}. The objective is {recipe.objective.name} (objective.name).")
+    reporter.note(
+        f"TRL's config gives {listed or 'no further setting'}. The objective is {recipe.objective.name} (objective.name)."
+    )
     if request.trl_config.get("use_peft") and "learner.lora.targets" not in {*settings, *request.settings}:
         reporter.note(
             "The adapter covers all linear layers. Without target_modules, peft would adapt fewer, usually q_proj and "
@@ -418,7 +425,7 @@ def _task(
     if request.has_code:
         reward, tools = read_code(request, request.name, reporter)
         if reward is not None:
-            reward.weights = _given_weights(request, reward.weights, Reporter())  # The later call warns.
+            reward.weights = _given_weights(request, reward.weights, tools, Reporter())  # The later call warns.
     source = recall(home, origin.environment.name) if is_data else None
     kept = source.chosen_params(origin.environment) if source and not request.has_code else {}
     if names := sorted(kept.keys() - request.params.keys()):

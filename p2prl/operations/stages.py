@@ -17,6 +17,7 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.rates import LOW_SHARE, learning_rate, max_step_kl
+from p2prl.recipe.sections import NO_BRAKE
 from p2prl.runtime.paths import Home
 
 COMMENT = "# These defaults adapt to a run that this recipe continues:"
@@ -46,6 +47,16 @@ def inherit_evaluations(document: TOMLDocument, parent: Recipe) -> None:
     is_same_task = (draft.environment, draft.reward.hash) == (parent.environment, parent.reward.hash)
     if is_same_task and draft.eval.completions and parent.eval.prompts and _open_keys(document).issuperset(EVAL_KEYS):
         set_values(document, dict(zip(EVAL_KEYS, (parent.eval.prompts, parent.eval.completions), strict=True)))
+
+
+def inherit_brake(document: TOMLDocument, parent: Recipe) -> None:
+    """Keep the run's brake, without which a rate that it has lowered would jump back."""
+    if (
+        parent.learner.has_brake
+        and recipe_of(document, LABEL).learner.max_step_kl == NO_BRAKE
+        and BRAKE in _open_keys(document)
+    ):
+        set_values(document, {BRAKE: parent.learner.max_step_kl})
 
 
 def inherit_training(home: Home, document: TOMLDocument, parent: Recipe, given: Settings, reporter: Reporter) -> None:

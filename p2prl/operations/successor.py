@@ -44,11 +44,12 @@ from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.settings import dotted
 from p2prl.operations.signing import find_signer, sign_successor, stopped_learners
-from p2prl.operations.stages import inherit_evaluations, inherit_training
+from p2prl.operations.stages import inherit_brake, inherit_evaluations, inherit_training
 from p2prl.operations.stored_rows import num_trained_test_rows
 from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key, without_key
+from p2prl.recipe.rates import length_factor
 from p2prl.records import MAX_MEMBERS
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home, replace_file
@@ -315,6 +316,7 @@ def _edited_document(
     else:
         document.pop("invite_only", None)
     inherit_evaluations(document, parent)
+    inherit_brake(document, parent)
     inherit_training(home, document, parent, request.settings, reporter)
     before = recipe_of(document, edited or "the edited recipe")
     folder = Path(edited).parent if edited and is_file else None
@@ -336,7 +338,8 @@ def _edited_document(
     renew_data(home, document, folder, given, reporter)
     if not request.is_dry:  # A dry run stores no new code to read.
         recheck_reward_code(home, document, parent, request.settings, reporter)
-    follow_length(home, document, parent, own_values, reporter)
+    for origin in (before, parent):
+        follow_length(home, document, origin, request.settings, reporter)
     keep_as_given(home, document, own_values, edited or "the edited recipe", reporter)
     return document
 
@@ -466,7 +469,9 @@ def _steered_rate(origin: StoredVersions, step: int, draft: Recipe) -> float:
 def _num_recoveries(versions: StoredVersions, draft: Recipe) -> int:
     """Return how often collapses have halved the run's rate, unless the founder has now chosen another."""
     parent = versions.recipe
-    if not draft.learner.max_step_kl or draft.learner.learning_rate != parent.learner.learning_rate:
+    rate = draft.learner.learning_rate
+    follows_length = length_factor(draft) < length_factor(parent) and rate < parent.learner.learning_rate
+    if not draft.learner.max_step_kl or (rate != parent.learner.learning_rate and not follows_length):
         return 0
     stated = (Recoveries.of(each.metrics, each.version.step).count for each in versions.chain)
     return max([parent.parent.recoveries, *(stated if parent.undoes_collapses else ())])

@@ -22,7 +22,7 @@ RANK = 4
 LARGE_BATCH = 128  # completions. With fewer, a GPU's step is mostly fixed costs, and too short to share.
 FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.weight_decay", "learner.part_share")
 WARMUP_STEPS = 4
-FOLLOWS_BATCH = "it follows the size of the batch"
+FOLLOWS_BATCH = "it follows the size of the batch and the length of completions"
 SHARING = {"committee": 16, "part_share": 1.0, "batch_growth": 4}
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
     {},

@@ -28,7 +28,11 @@ REVISION_3_OBJECTIVE: dict[str, Any] = {
     "options": {"beta": 1.0, "min_spread": 0.35},
 }
 REVISION_1_OBJECTIVE: dict[str, Any] = REVISION_3_OBJECTIVE | {"name": "gepo_regress"}
-HUB_OBJECTIVE: dict[str, Any] = REVISION_3_OBJECTIVE | {"name": "gepo_explore", "step_unsolved": False}
+HUB_OBJECTIVE: dict[str, Any] = REVISION_3_OBJECTIVE | {
+    "name": "gepo_explore",
+    "step_unsolved": False,
+    "options": {"beta": 3.0, "min_spread": 0.35},
+}
 OBJECTIVES = {
     preset["name"]: preset for preset in (TINY_OBJECTIVE, HUB_OBJECTIVE, REVISION_1_OBJECTIVE, REVISION_3_OBJECTIVE)
 }

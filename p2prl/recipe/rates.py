@@ -82,6 +82,19 @@ def high_rate_warning(recipe: Recipe, num_parameters: int) -> str:
     )
 
 
+def length_warning(recipe: Recipe, num_parameters: int) -> str:
+    """Return a warning if an automatic rate looks as if it was chosen for shorter completions, and otherwise ""."""
+    learner = recipe.learner
+    follows_length = recipe.revision >= 4 and learner.training == "lora" and num_parameters > SMALL
+    usual = learning_rate(recipe, num_parameters)
+    if not (follows_length and learner.max_step_kl) or learner.learning_rate < 2 * usual:
+        return ""
+    return (
+        f"a learning rate of {learner.learning_rate:g} is high for completions of up to {recipe.max_sampled_tokens} tokens. "
+        f"If you have edited their length or the batch, set learner.learning_rate={usual:g}"
+    )
+
+
 def _interpolate(curve: Curve, size: float) -> float:
     """Follow a power law between two points of the curve, and stay constant beyond its ends."""
     for (smaller, before), (larger, after) in itertools.pairwise(curve):

@@ -184,7 +184,7 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
     }  # the same steps where answers are short and can earn 1
     objective = measured.objective.model_copy(update=for_long_answers)
     if origin != "addition":
-        objective = recipe_for(recipe.find(origin)[0], "gepo_token").objective
+        objective = recipe_for(recipe.find(origin)[0], "gepo_explore").objective
     assert recipe.load(path).objective == objective
     keys = ("optimiser", "learning_rate") if origin == "addition" else ()
     changed = {key: getattr(measured.learner, key) for key in keys} | FOR_VOLUNTEERS

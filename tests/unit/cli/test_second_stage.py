@@ -57,6 +57,12 @@ def test_its_rate_is_converted_if_it_was_meant_for_full_training(given, used):
     assert recipe.learner.learning_rate == pytest.approx(used, rel=0.05) and ("instead" in said) == (given != used)
 
 
+def test_it_keeps_the_brake_of_a_run_that_has_one():
+    parent = write_stages(("--set=revision=3",), ())
+    assert parent.learner.has_brake and not recipes.load(Path("hard.toml")).learner.has_brake
+    assert continued("hard.toml")[0].learner.max_step_kl == parent.learner.max_step_kl
+
+
 def test_a_changed_rate_is_used_as_given_with_a_warning_if_it_is_too_low():
     found("--model", "folder:model", "--no-try")
     recipe, said = continued(f"{RATE}5e-7")

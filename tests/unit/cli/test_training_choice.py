@@ -115,6 +115,10 @@ def test_short_completions_raise_only_the_rate_of_a_large_models_adapter(size, t
     older = with_sampling(current(training=training), max_new_tokens=num_tokens)
     newer = older.model_copy(update={"revision": 4})
     assert rates.learning_rate(newer, size) == pytest.approx(times * rates.learning_rate(older, size))
+    learner = newer.learner.model_copy(update={"learning_rate": rates.learning_rate(newer, size), "max_step_kl": 10})
+    written = newer.model_copy(update={"learner": learner})
+    assert not rates.length_warning(written, size)
+    assert bool(rates.length_warning(with_sampling(written, max_new_tokens=512), size)) == (times > 1)
 
 
 def test_only_a_tiny_model_is_trained_in_full_and_a_large_one_gets_a_larger_batch():

@@ -28,8 +28,8 @@ def test_a_collapse_has_clearly_lost_half_of_the_gain_each_time(first, best, lat
     )
 
 
-@pytest.mark.parametrize("offset", [0, -0.6, 100])
-def test_a_collapse_without_a_gain_does_not_depend_on_the_offset_of_rewards(offset):
+@pytest.mark.parametrize("offset", [0, -0.6, -1])
+def test_a_collapse_without_a_gain_is_the_same_for_negative_rewards(offset):
     def score(num_right):
         means = tuple(offset + (prompt < num_right) for prompt in range(1000))
         return Score(offset + num_right / 1000, 0.015, details=Details({TOTAL: Column(means, 0.015, 0.0)}))

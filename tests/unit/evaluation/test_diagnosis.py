@@ -127,9 +127,7 @@ def test_answers_are_read_from_completions_that_all_differ(references, policy, c
 @pytest.mark.parametrize(
     ("labels", "form"), [("12345", "{}/5"), ("12345", "From 1 to 5, it is {}"), ("好中差劣优", "这条评论是{}评")]
 )
-@pytest.mark.parametrize(
-    "reward", [lambda miss: float(not miss), lambda miss: 1 - miss / 4, lambda miss: -miss, lambda miss: 0.3]
-)
+@pytest.mark.parametrize("reward", [lambda miss: float(not miss), lambda miss: 1 - miss / 4, lambda miss: -miss])
 def test_label_scores_do_not_depend_on_the_form_of_answers_and_rewards(labels, form, reward):
     def group(index):
         given = (0, 1, 3, 3, 0)[index % 5]
@@ -140,10 +138,15 @@ def test_label_scores_do_not_depend_on_the_form_of_answers_and_rewards(labels, f
     assert [each.right for each in answers.labels] == [1, 1, 0, 1, 0] and answers.share == 0.4
 
 
-def test_a_completion_without_a_penalty_can_be_solved():
-    values = [{"right": 1, "long": 0}, {"right": 1, "long": -0.5}, {"right": 0, "long": 0}]
-    assert symptoms.are_solved([(sum(each.values()), each) for each in values]) == [True, False, False]
-    assert symptoms.are_solved([(1, {"right": 0, "tidy": 1})]) == [False]
+@pytest.mark.parametrize("reward", [0.0, 1.0])
+def test_equal_rewards_that_disagree_with_the_texts_give_no_label_scores(reward):
+    texts = ["yes or no? <a>yes</a> no doubt", "yes or no? <a>no</a> no doubt"] * 15
+    groups = [
+        DecodedGroup(index, str(index), (completion(text, right=reward, tidy=reward),))
+        for index, text in enumerate(texts)
+    ]
+    answers = count_answers(CODED, groups, dict(enumerate(["yes", "no"] * 15)))
+    assert not answers.labels and (answers.share == 0.5 or not reward)
 
 
 @pytest.mark.parametrize("period", [1, 12, 150])

@@ -19,11 +19,17 @@ def batch_of(rewards, logp):
 
 def test_only_a_group_far_below_the_batch_gets_the_unlikelihood_loss():
     logp = torch.full((8, 3), -0.1, dtype=torch.float64, requires_grad=True)
-    batch = batch_of([[0.1, 0.1], [0.45, 0.45], [0.45, 0.45], [1, 1]], logp)
-    loss = -3.0 * (1 - 0.1 / 0.5) * (1 - logp[:2].sum(1).exp()).log().sum() / logp.numel()
+    batch = batch_of([[0.02, 0.02], [0.1, 0.1], [0.88, 0.88], [1, 1]], logp)
+    loss = -3.0 * (1 - 0.02 / 0.5) * (1 - logp[:2].sum(1).exp()).log().sum() / logp.numel()
     torch.testing.assert_close(
         solve("gepo_explore", {"explore": 3.0}, batch, logp)[1], torch.autograd.grad(loss, logp)[0]
     )
+
+
+@pytest.mark.parametrize("rewards", [[0.5, 0.5], [0.2, 0.2], [0.5, 0.4], [0.03, 0]])
+def test_the_best_answer_to_a_prompt_that_pays_little_is_not_pushed_down(rewards):
+    logp = torch.full((4, 1), -0.1)
+    assert solve("gepo_explore", {}, batch_of([rewards, [1, 1]], logp), logp)[1][0] <= 0
 
 
 def test_long_completions_that_mostly_fail_have_the_gradient_of_gepo_token():

@@ -44,6 +44,7 @@ def test_a_shipped_recipe_has_the_presets_for_real_models():
     del document["revision"]  # which would change the id of the shipped swarm
     document["objective"]["name"] = "gepo_regress"  # likewise
     del document["objective"]["step_unsolved"]
+    document["objective"]["options"]["beta"] = 1.0
     document["learner"]["surplus"] = 32
     set_needs(document, "a copy")
     assert recipe_of(document, "a copy").swarm_id == find("smollm2-sums")[0].swarm_id

@@ -13,9 +13,10 @@ from p2prl.cli.recipe.env import parse_params
 from p2prl.errors import ConfigError
 from p2prl.operations.document import editable_copy, recipe_of, set_values
 from p2prl.operations.epochs import extend_decay
-from p2prl.operations.new_recipe import RecipeRequest, new_recipe
+from p2prl.operations.new_recipe import RecipeRequest, _given_weights, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.script_recipe import script_recipe
+from p2prl.operations.tool_files import read_code
 from p2prl.operations.trl_config import read_config, translate, weights_by_function
 from p2prl.recipe.trl_settings import COUNTERPARTS
 from p2prl.runtime.paths import Home
@@ -180,6 +181,14 @@ def test_a_script_keeps_its_mistranslated_swarm_and_is_told(tmp_path):
         named = replace(request, path=tmp_path / f"{name}.toml", trl_config={"reward_funcs": [name]})
         assert new_recipe(home, named, told).recipe.reward.functions == wanted
         assert sum("unclear" in line for line in told.said) == (name == "other")
+    (tmp_path / "agent.py").write_text("def solve(model):\n    return 1\n")
+    with_agent = replace(request, agent=str(tmp_path / "agent.py"))
+    file, tools = read_code(with_agent, "a", told)
+    assert _given_weights(with_agent, file.weights, tools, told) == {
+        "accuracy_reward": 2,
+        "format_reward": 0.2,
+        "solve": 1,
+    }
 
 
 @pytest.mark.parametrize(
