@@ -21,6 +21,8 @@ pytestmark = pytest.mark.slow
 END = 1
 START = 3
 QUICK = {"learner.learning_rate": 0.1, "learner.groups_per_step": 4, "sampling.max_new_tokens": 4, "eval.every": 4}
+# These models can't tell prompts apart, so exploring would keep them from settling on any answer.
+SETTLING = QUICK | {"objective.name": "gepo_token"}
 SUMS = [{"prompt": f"{a}+{b}=", "answer": str(a + b)[::-1]} for a in range(30, 50) for b in range(30, 50)]
 
 
@@ -98,7 +100,7 @@ def test_a_format_reward_that_wins_is_named_and_outweighed():
         assert scores[planned["step"]] == max(scores.values()) > scores[16]
 
     task = {"train": rows("w4", "w6"), "test": rows("w4", "w6", first=130), "rewards": [accuracy, tags]}
-    settings = QUICK | {"eval.prompts": 120, "eval.completions": 1}
+    settings = SETTLING | {"eval.prompts": 120, "eval.completions": 1}
     model = markov_model({START: {4: 4, 5: 1}})
     node, report, _ = follow_advice("function_fell", 16, settings, examine_the_stopped_run, model=model, **task)
     assert report.changes[1].after < 0.15 < 0.4 < node.report().changes[0].after
@@ -121,7 +123,7 @@ def test_a_held_out_decline_ends_with_rows_like_the_test_set():
 def test_a_label_that_takes_over_is_named_and_the_others_are_tried_again():
     answers = ["w4"] * 6 + ["w5"] * 3 + ["w6"]
     task = {"train": rows(*answers), "test": rows(*answers, first=130), "rewards": accuracy}
-    settings = QUICK | {"learner.groups_per_step": 8, "eval.every": 6, "eval.prompts": 120, "eval.completions": 2}
+    settings = SETTLING | {"learner.groups_per_step": 8, "eval.every": 6, "eval.prompts": 120, "eval.completions": 2}
     node, report, _ = follow_advice("one_answer", 24, settings, model=markov_model({START: {4: 1, 5: 1, 6: 1}}), **task)
     assert [row.label for row in report.labels] == ["w4", "w5", "w6"]
     assert node.report().labels[1].after > report.labels[1].after

@@ -134,7 +134,7 @@ def check_gradient(case, policy, step):
 def check_full_step(case, step):
     recipe = recipe_of(case)
     policy = Policy.load(recipe, case.cache)
-    assert not any("float32" in note for note in policy.notes)
+    assert not any("float32" in note for note in policy.notes), policy.notes
     assert policy.head.layer.weight.dtype == torch.bfloat16 or case.family.kind == "state space"
     assert policy.shares_prompts == case.family.shares_prompts, policy.notes
     assert policy.packs_sequences == case.family.is_packed, policy.notes

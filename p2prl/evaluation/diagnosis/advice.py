@@ -39,7 +39,7 @@ def lower_rate(run: RunFacts, first_step: int) -> str:
     is_early = first_step - run.recipe.start.step <= EARLY_STEPS
     reached = min(1.0, max(1, first_step) / max(1, learner.warmup_steps))
     share = (
-        reached / (20 if is_early else 2) / 2 ** min(MAX_HALVINGS, run.recipe.parent.recoveries + len(run.recoveries))
+        reached / (50 if is_early else 2) / 2 ** min(MAX_HALVINGS, run.recipe.parent.recoveries + len(run.recoveries))
     )
     return f"learner.learning_rate={share * learner.learning_rate:.2g}"
 

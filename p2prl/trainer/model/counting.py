@@ -21,7 +21,7 @@ from p2prl.models.architecture import auto_class, read_config, text_layers
 from p2prl.models.counts import Counts, Saved
 from p2prl.models.packed_attention import AttentionLayer, may_pack, packed_logits
 from p2prl.models.quantised import quantisable_layers
-from p2prl.trainer.model.layers import narrow
+from p2prl.trainer.model.layers import narrow, temporary_scratch
 
 MAX_CPU_S = 180  # Most models take a tenth of this, but one that loops over its tokens would take far longer.
 NUM_ROWS = 2**20  # Beside so many sequences, the weights that a pass saves count for nothing.
@@ -38,7 +38,7 @@ def _by_one_expert(input: Tensor, weight: Tensor, offs: Tensor) -> Tensor:
 @patch("transformers.integrations.moe._grouped_mm", _by_one_expert)
 def count(config: Any) -> Counts:
     config.get_text_config().final_logit_softcapping = None  # `LmHead` applies it to chunks.
-    with FakeTensorMode(allow_non_fake_inputs=True), no_init_weights():
+    with FakeTensorMode(allow_non_fake_inputs=True), no_init_weights(), temporary_scratch():
         module = auto_class(config).from_config(config, dtype=torch.float32).eval()
         module.tie_weights()
         narrow(module)

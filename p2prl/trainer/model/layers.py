@@ -130,6 +130,15 @@ def _scratch(size: int, dtype: torch.dtype, thread: int) -> Tensor:
     return torch.empty(size, dtype=dtype)
 
 
+@contextmanager
+def temporary_scratch() -> Iterator[None]:
+    """Drop the buffers for upcast weights after the block, so that fake ones never reach a real model."""
+    try:
+        yield
+    finally:
+        _scratch.cache_clear()
+
+
 def _is_plain(layer: nn.Module) -> bool:
     if isinstance(layer, nn.Embedding):
         is_lookup = type(layer).forward is nn.Embedding.forward or hasattr(layer, "embed_scale")

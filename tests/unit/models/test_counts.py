@@ -1,6 +1,7 @@
 """A model that is no plain decoder is counted once, or else its plan says that it is unsure."""
 
 import pytest
+import torch
 from transformers import AutoConfig
 
 from benchmarks.gpu.model_configs import FAMILIES, counted_shape
@@ -10,6 +11,7 @@ from p2prl.operations.gpus import hypothetical_hardware
 from p2prl.operations.typical_recipe import typical_recipe
 from p2prl.planning.machine import make_plan
 from p2prl.trainer.model.counting import count
+from p2prl.trainer.model.layers import upcast_weight
 from tests import families
 
 pytestmark = pytest.mark.slow
@@ -38,6 +40,12 @@ def test_a_model_whose_code_fails_has_an_unsure_plan(tmp_path):
 def test_logits_that_cannot_be_chunked_are_counted():
     with_bias = AutoConfig.for_model("phi", **families.SIZES)
     assert count(with_bias).saved["lora"]["float32"].outside > 16 * families.VOCAB_SIZE
+
+
+def test_counting_leaves_real_models_usable():
+    count(AutoConfig.for_model("phi", **families.SIZES))
+    weight = torch.ones(families.SIZES["hidden_size"], families.SIZES["intermediate_size"], dtype=torch.bfloat16)
+    assert upcast_weight(weight, torch.ones(1)).mean().item() == 1
 
 
 @pytest.mark.parametrize("attention", ["eager", "sdpa"])
