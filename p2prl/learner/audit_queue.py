@@ -34,12 +34,13 @@ from p2prl.versions.store import Versions
 from p2prl.versions.sync.weights import WeightsFetcher
 
 TIME_SHARE = 0.03  # Each of the two audit budgets is this share of the leader's time.
-CHEAP = 2.0  # an audit is cheap if its tokens x versions are at most this multiple of a typical group's tokens
+CHEAP = 2.0  # An audit is cheap if its tokens times its versions are at most this multiple of a typical group's tokens.
 ROLL = 32  # The oldest stored state may lag this many versions behind the oldest that audits need.
-FREE_STATES = 6  # rebuild only if the disk has room for this many states: new versions need it more
+# Old weights are rebuilt only if the disk has room for this many states, since new versions come first.
+FREE_STATES = 6
 POLL_S = 1.0
 NOTICE = "junk_groups"
-NOTICE_FROM = 8  # show the notice when this many groups wait for a budget
+NOTICE_FROM = 8  # The notice appears when this many groups wait for a budget.
 
 
 class AuditQueue:
@@ -204,7 +205,7 @@ class AuditQueue:
         # Each version is rebuilt from the one before it.
         wanted = sorted(self._awaiting_weights[group_id], key=lambda version: version.step)
         with contextlib.ExitStack() as pins:
-            pins.enter_context(versions.reading(*wanted))  # protects these weights from deletion
+            pins.enter_context(versions.reading(*wanted))  # This protects the weights from deletion.
             is_built = await self._rebuild(wanted)
             if self._awaiting_weights.pop(group_id, None) is None:
                 return True

@@ -64,7 +64,7 @@ class DelegatedAudits:
         self._delegated_head: dict[str, Hash] = {}  # This maps each auditor to the head at its last request.
         self._max_groups = min(MAX_UNIT_GROUPS, -(-context.recipe.learner.groups_per_step // NEWCOMER_ONE_IN))
         self._head_at_last_request = b""
-        self.in_step: Collection[Hash] = ()  # groups that this node trains on now
+        self.in_step: Collection[Hash] = ()  # This node is training on these groups now.
         context.transport.serve(ASK, self._on_ask)
         context.transport.serve(REPORT, self._on_findings)
 
@@ -103,19 +103,19 @@ class DelegatedAudits:
                 reply = await score(audit)
             if isinstance(reply, Audited) and not reply.missing:
                 findings = Findings(tuple(zip(groups, map(log_likelihood_ratio, reply.evidence), strict=True)))
-                for group_id, log_ratio in findings.bets:  # this node may lead next
+                for group_id, log_ratio in findings.bets:  # This node keeps the findings too, since it may lead next.
                     context.trust.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
                 await context.transport.call(leader, REPORT, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
             if error.code != "unknown_method":
                 context.log.blame(error, leader)
-        except P2prlError as error:  # the learner's loop starts another process if this one ended
+        except P2prlError as error:  # The learner's loop starts another process if this one ended.
             context.log.warning("can't audit groups for the leader", why=str(error)[:200])
 
     async def _on_ask(self, peer: str, body: bytes) -> bytes:
         context = self._context
         audits = self._context.trust.audits
-        context.rosters.check(peer, "asks for groups to audit")  # raises unless it is a learner
+        context.rosters.check(peer, "asks for groups to audit")  # This raises unless the peer is a learner.
         is_first_at_head = body == self._versions.head_id and self._delegated_head.get(peer) != body
         is_due = is_first_at_head and peer not in audits.barred
         if not (context.rosters.founder and self._leadership.leads and is_due):

@@ -27,7 +27,7 @@ from p2prl.versions.store import Versions
 
 WORKERS_AT_ONCE = 256  # This many workers are classified between two yields to the event loop.
 MAX_ABSENT = 256  # This many new workers keep their queue position without a waiting group.
-FRONT = -1  # queue position of a group whose turn was delayed by its audit
+FRONT = -1  # A group whose turn was delayed by its audit gets this position in the queue.
 SHORT_NOTICE = "short_batches"
 SHORT_SHARE = 0.5  # A step is short if it has no more than this share of a batch.
 SHORT_STEPS = 4  # The status warns after this many short steps in a row.
@@ -39,7 +39,7 @@ class Waiting(NamedTuple):
 
     rows: list[StoredGroup]
     ages: dict[Hash, int | None]
-    new: frozenset[str]  # workers with few good groups so far
+    new: frozenset[str]  # These workers have had few good groups so far.
     now: float
     unix: float
 

@@ -13,14 +13,14 @@ from p2prl.step_records import Ratios, StepInput
 MIN_TOKENS = 512  # One estimate needs this many tokens.
 MAX_KL = 0.05  # The limit is in nats per token.
 MAX_KL_4_BITS = 0.5
-MAX_ENGINES = 64  # peers choose the names
+MAX_ENGINES = 64  # Peers choose the engines' names, so their number needs a bound.
 
 
 class EngineCheck:
     def __init__(self) -> None:
         # By engine: the sum of negative log ratios, and the number of tokens, since its last estimate.
         self._sums: dict[str, tuple[float, int]] = {}
-        self.disagreeing: dict[str, float] = {}  # engines whose last estimate is over the limit, with that estimate
+        self.disagreeing: dict[str, float] = {}  # This holds each engine's last estimate, if that is over the limit.
 
     def add(self, step: StepInput, log_ratios: Ratios) -> None:
         """Count the fresh groups of a step. `log_ratios` has one for each completion of each group."""

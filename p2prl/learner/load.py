@@ -34,7 +34,7 @@ class LeaderLoad:
         total_s = self._scoring_s()
         before_s = total_s if self._scoring_before_s is None else self._scoring_before_s
         self._scoring_before_s = total_s
-        return max(0.0, total_s - before_s)  # the total falls when a process ends
+        return max(0.0, total_s - before_s)  # The total falls when a process ends.
 
     def find_bottleneck(
         self, controller: Controller, trained: Sequence[Group], num_screened_out: int, num_learners: int

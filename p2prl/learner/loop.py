@@ -149,7 +149,7 @@ class LearnerLoop:
         leadership = self._leadership
         leadership.set_candidate(False)
         self._versions.settle()  # Save the newest versions again, in case of an earlier crash.
-        leadership.set_candidate(leadership.leads and self._trainer.alive)  # one failed step does not end a term
+        leadership.set_candidate(leadership.leads and self._trainer.alive)  # One failed step does not end a term.
         self._trainer.forget_weights()  # After a failure, the trainer's state is unknown.
         self._interrupt()
         while context.pause.current is None or leadership.leads:
@@ -176,7 +176,7 @@ class LearnerLoop:
             if (loaded_id := self._trainer.loaded_id) is None or loaded_id != self._versions.head_id:
                 if helps and loaded_id is not None:
                     self._member.report_late(loaded_id)
-                continue  # the head moved while the trainer was loading it
+                continue  # The head moved while the trainer was loading it.
             if context.pause.reason or self._batches.is_finished:
                 await asyncio.sleep(POLL_S)
             elif leadership.leads and self.handover.is_due:
@@ -238,7 +238,7 @@ class LearnerLoop:
         # reward.
         batch = await self._batches.load((*ids, *selection.displaced.values()))
         if not self._trainer.holds_head:
-            return  # the head moved meanwhile
+            return  # The head moved meanwhile.
         self._groups.drop(choice.dropped, "too_old")
         if batch:
             async with self._gpu_lock.learn():
@@ -287,7 +287,7 @@ class LearnerLoop:
     async def _audit(self, batch: dict[Hash, Group], seed: Hash) -> dict[Hash, Group]:
         """Audit some groups of a batch; return those to train on. None are added: new keys could keep us auditing."""
         if not self._trainer.holds_head:
-            return {}  # the head moved during an audit, or the wait for the GPU
+            return {}  # The head moved during an audit, or during the wait for the GPU.
         batch, due = self.audit_queue.plan(batch, seed)
         if not due:
             return batch
@@ -297,7 +297,7 @@ class LearnerLoop:
             reply = await self._score(audit)
         if isinstance(reply, protocol.Audited):
             batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
-            return await self._audit(batch, seed)  # a suspicion makes more groups due
+            return await self._audit(batch, seed)  # A suspicion makes more groups due.
         self._on_untrainable(reply, audit.group_ids)
         return {}
 
@@ -336,7 +336,8 @@ class LearnerLoop:
             rho_on=0.0,  # The trainer measures it.
             fresh=tuple(filter(self._oversized.should_fit, fresh)),
             fresh_ess=fresh_ess,
-            chances=self._groups.prompts.chances(ids, groups),  # the prompts' relative sampling probabilities
+            # These are the prompts' relative sampling probabilities.
+            chances=self._groups.prompts.chances(ids, groups),
             reward_range=reward_range,
             mean_reward=rewards.mean_share(unscreened.values(), reward_range),
             steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
@@ -359,7 +360,7 @@ class LearnerLoop:
             await self._publisher.finish()  # The parent must be published first.
             follows_head = self._trainer.holds_head and step.parent == versions.head
             if not follows_head or not leadership.leads or report.version.term != leadership.term:
-                self._trainer.forget_weights()  # another head won meanwhile: the groups wait for the next step
+                self._trainer.forget_weights()  # Another head won meanwhile: the groups wait for the next step.
                 return
             report.metrics.update(self._recovery.metrics(restoration))
             made = self._conclude(report, step, receipts, selection, sample)

@@ -156,7 +156,7 @@ class Publisher:
         """Return the weights to compute the next version's deltas against, and whether to publish full weights too."""
         versions = self._versions
         head_path = versions.state_path(versions.head)
-        if not head_path.is_file():  # the cache may be deleted at any time
+        if not head_path.is_file():  # The cache may be deleted at any time.
             return (), True
         history = (manifest for _, manifest in versions.history())
         wanted = publish_plan.to_publish(history, versions.base, head_path.stat().st_size)

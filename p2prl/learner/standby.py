@@ -35,7 +35,7 @@ class Standby:
         self._versions = versions
         self._leadership = leadership
         self.checkpoints = Checkpoints(context, versions)  # This node writes these while it leads.
-        self.in_memory: protocol.CheckpointFile | None = None  # the newest copy, where it is not on the disk
+        self.in_memory: protocol.CheckpointFile | None = None  # This is the newest copy, unless that is on the disk.
         self._newest: Version | None = None  # This is the version of the newest checkpoint that was copied.
         context.transport.serve(CHECKPOINT, self._on_checkpoint)
         context.transport.serve_stream(OPTIMISER, self._serve)
@@ -53,7 +53,7 @@ class Standby:
         while True:
             await asyncio.sleep(ASK_S)
             self._free_unneeded()
-            if context.pause.current is not None:  # the optimiser is lost, but not because copying has failed
+            if context.pause.current is not None:  # A pause loses the optimiser, which is no reason to back off.
                 last_leader = ""
             leader = leadership.leader
             began = context.now()
@@ -68,10 +68,10 @@ class Standby:
                 async with asyncio.timeout(COPY_S):
                     if not await self._copy(leader):
                         continue
-                pause_s = ASK_S / 4  # resets the backoff
+                pause_s = ASK_S / 4  # This resets the backoff.
             except (PeerError, OSError) as error:
                 context.log.info("can't copy the leader's optimiser", why=str(error)[:200] or "it takes too long")
-            pause_s = 4 * pause_s if leader == last_leader else ASK_S  # each copy costs the leader's uplink
+            pause_s = 4 * pause_s if leader == last_leader else ASK_S  # Each copy costs the leader's uplink.
             last_leader = leader
             retry_at = max(context.now() + pause_s, began + (context.now() - began) / COPY_SHARE)
 
@@ -110,7 +110,7 @@ class Standby:
             return False
         offered = codec.decode(reply, protocol.Manifest)
         if self._versions.age_of(offered.version) is None or offered.version.step > self._versions.head.step:
-            return False  # the learner would make the steps up to a later checkpoint twice
+            return False  # The learner would make the steps up to a later checkpoint twice.
         items = context.transport.stream(leader, OPTIMISER, codec.encode(offered.version), max_bytes=max_bytes)
         memory = self._versions.files.memory
         if (path := memory.create(max_bytes)) is not None:
@@ -119,7 +119,7 @@ class Standby:
             except BaseException:  # Clean up after a cancellation too.
                 memory.free(path)
                 raise
-            if self._leadership.leads and self.in_memory is not None:  # the trainer may be loading the older copy
+            if self._leadership.leads and self.in_memory is not None:  # The trainer may be loading the older copy.
                 memory.free(path)
                 return False
             self.release_copy()
@@ -173,5 +173,5 @@ class Standby:
         on_disk, _ = protocol.checkpoint_paths(self._context.home.checkpoints, version)
         async for item in send(self._context, Path(newest.path) if newest and is_newest else on_disk):
             if self.checkpoints.newest is newest:
-                self.checkpoints.release()  # the file is open now, and the next copy is of a new one
+                self.checkpoints.release()  # The file is open now, and the next copy needs a new checkpoint.
             yield item

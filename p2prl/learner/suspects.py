@@ -14,7 +14,7 @@ NUM_STRIKES = 2
 
 class Suspects:
     def __init__(self) -> None:
-        self._failed: frozenset[Hash] = frozenset()  # the last batch that failed outside a search
+        self._failed: frozenset[Hash] = frozenset()  # This is the last batch that failed outside a search.
         self._under_test: tuple[Hash, ...] = ()
         self._strikes: dict[Hash, int] = {}  # Only groups that have failed alone are listed.
         self._has_just_worked = False
@@ -55,7 +55,7 @@ class Suspects:
         elif not self._under_test:
             self._under_test = tuple(group_id for group_id in batch if group_id in self._failed)
             self._failed = frozenset(batch)
-        if not are_suspects:  # the machine may be at fault
+        if not are_suspects:  # The machine may be at fault.
             self._strikes = dict.fromkeys(self._strikes, 0)
         self._needs_control = are_suspects
         self._has_just_worked = False

@@ -19,7 +19,7 @@ from p2prl.groups.prompt_assignment import Numbers
 from p2prl.records import Completion, Sampling, Segment, Version
 
 ANY_LENGTH = 2**31
-MAX_VERSIONS = 64  # the limit of a `records.Group`; weight updates wait once a request has used this many
+MAX_VERSIONS = 64  # A `records.Group` names at most this many, so weight updates wait once a request has used them.
 
 # Called by the engine between forward passes. The argument says whether the callback may call `load`.
 Between = Callable[[bool], None]
@@ -47,7 +47,7 @@ class Engine(Protocol):
     name: str  # This goes into a group's `engine` field, as in "transformers 5.19.0 float32".
     version: Version | None = None
     vocab_size: int | None = None
-    context: int = ANY_LENGTH  # the longest prompt and completion together
+    context: int = ANY_LENGTH  # A prompt and its completion may have this many tokens together.
     batch_tokens: int = ANY_LENGTH
 
     def load(self, weights: Path, version: Version) -> None:
@@ -141,7 +141,7 @@ class Stamps:
     def __init__(self, versions: list[Version]) -> None:
         """`versions` is shared by all completions of a request, and grows here."""
         self._versions = versions
-        self._runs: list[tuple[int, int]] = []  # (index into versions, number of tokens)
+        self._runs: list[tuple[int, int]] = []  # Each run is an index into the versions, and a number of tokens.
 
     def add(self, version: Version, num_tokens: int = 1) -> None:
         """Record `num_tokens` more tokens, sampled under `version`."""

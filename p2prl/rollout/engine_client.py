@@ -41,7 +41,7 @@ START_TIMEOUT_S = 600.0
 LOAD_TIMEOUT_S = 180.0
 PROBE_TIMEOUT_S = 600.0
 NUM_PROBES = 2  # This many versions are probed after each start.
-SILENCE_TIMEOUT_S = 45.0  # a busy engine sends a heartbeat every few seconds
+SILENCE_TIMEOUT_S = 45.0  # A busy engine sends a heartbeat every few seconds.
 
 
 class Log(Protocol):
@@ -103,14 +103,14 @@ class EngineClient:
         self._threads = threads
         self._log = log
         self._sampling = recipe.sampling.record()
-        self._setup = Wish()  # the settings requested at the last start
-        self._special_ids: tuple[Sequence[int], int] = ((), 0)  # stop ids and pad id, for restarts
+        self._setup = Wish()  # The last start requested these settings.
+        self._special_ids: tuple[Sequence[int], int] = ((), 0)  # A restart needs the stop ids and the pad id again.
         self._probed_since_start: set[Version] = set()
         self.probe: messages.Probed | None = None  # This is the last probe that passed.
         self.config = config
-        self.plan = Plan()  # the engine, precision and memory budget that the process chose
+        self.plan = Plan()  # The process chooses its engine, precision and memory budget.
         self.ready = messages.Ready("")
-        self.sleeps = False  # whether `sleep` will be called
+        self.sleeps = False  # This is true if `sleep` will be called.
         self.gpu_lock: GpuLock | None = None  # Only a node has one, and loads enough versions to keep the base model.
         self.is_asleep = False
         self._choice = _Choice(config.rollout.engine)  # The next start uses this choice.
@@ -119,9 +119,9 @@ class EngineClient:
         self._shortage = Shortage()
         self._is_loading = False
         self._logged_probe_notes: set[str] = set()
-        self.has_fallen_back = False  # a failure has been logged, and the next start avoids its cause
+        self.has_fallen_back = False  # If true, a failure has been logged, and the next start avoids its cause.
         self.version: Version | None = None  # The engine has loaded this version.
-        self.busy_s = 0.0  # total generation time
+        self.busy_s = 0.0  # This sums the time spent generating.
         self._replied_at = 0.0
         child.on_notice = self._on_notice
 
@@ -177,7 +177,7 @@ class EngineClient:
             sleeps=self.sleeps,
             dictated=recipe.sampling.is_verifiable,
             precisions=recipe.sampling.precisions,
-            splits=config.gpus == "all",  # allow tensor parallelism
+            splits=config.gpus == "all",  # This allows tensor parallelism.
             named_adapters=config.adapters == "name",
             may_keep_base=may_keep_base,
             num_groups=recipe.learner.groups_per_step,
@@ -257,7 +257,7 @@ class EngineClient:
             return error
         self._probed_since_start.add(version)
         self.probe = probe
-        if probe.note and self.ready.compiles:  # compiling is the first shortcut that a probe switches off
+        if probe.note and self.ready.compiles:  # Compiling is the first shortcut that a probe switches off.
             self._choose(self._choice._replace(compiles=False), ChildFailed(probe.note, probe.kind))
         if probe.note and probe.note not in self._logged_probe_notes:
             self._logged_probe_notes.add(probe.note)
@@ -324,7 +324,7 @@ class EngineClient:
             ),
             timeout_s=SILENCE_TIMEOUT_S,
         )
-        self.busy_s += _now() - max(began, self._replied_at)  # requests may overlap
+        self.busy_s += _now() - max(began, self._replied_at)  # Requests may overlap.
         self._replied_at = _now()
         return reply
 

@@ -36,7 +36,7 @@ from p2prl.runtime.heap import skip_final_collection
 
 NICENESS = 10  # The trainer goes first on shared cores, since a step waits for the gradient and not for the rollouts.
 SESSION_NICENESS = 5  # This keeps the same distance from the trainer, whose session has a niceness of 0.
-HEARTBEAT_S = 5.0  # the daemon considers the engine hung after several missed heartbeats
+HEARTBEAT_S = 5.0  # The daemon considers the engine hung after several missed heartbeats.
 
 
 def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], None]]:
@@ -55,7 +55,7 @@ def start(pipe: BlockingPipe[Request]) -> tuple[messages.Ready, Callable[[], Non
     server = Server(engine, pipe, plan)
     # The probe compares log-probs with plain transformers. The built-in model, which has no folder, is not probed.
     if plan is not None and files is not None and files.folder is not None:
-        from p2prl.rollout.probe import Prober  # needs torch, unlike an engine without a model
+        from p2prl.rollout.probe import Prober  # This imports torch, which an engine without a model does not need.
 
         server.probe = partial(Prober(setup, files, plan.dtype, engine.context).run, engine)
     capacity = engine.max_completions(setup.max_new_tokens) if isinstance(engine, BatchingEngine) else 0
@@ -121,7 +121,7 @@ class Server:
             if batching and self._queue and isinstance(request := self._queue[0], Generate):
                 self._queue.popleft()
                 self._submit(batching, request)
-            elif batching and self._started_at:  # a probe waits until these requests have ended
+            elif batching and self._started_at:  # A probe waits until these requests have ended.
                 self._step(batching)
             else:
                 self._pipe.send(self.handle(self._queue.popleft()))
@@ -150,7 +150,8 @@ class Server:
         except Exception as error:  # noqa: BLE001  # model code raises errors of every kind
             reason = _reason(error)
             is_refusal = isinstance(error, EngineError) and error.__cause__ is None
-            is_fatal = _compiles(self.engine) and not is_refusal  # the daemon then starts one that does not compile
+            # After a fatal error, the daemon starts an engine that does not compile.
+            is_fatal = _compiles(self.engine) and not is_refusal
             while self._started_at:
                 self._pipe.send(
                     messages.Failed(reason, self._started_at.popitem()[0], fatal=is_fatal, kind=kind_of(error))

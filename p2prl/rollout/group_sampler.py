@@ -58,7 +58,7 @@ class PromptChoice(msgspec.Struct, frozen=True):
 class Origin(msgspec.Struct, frozen=True):
     """Fields that all groups of one node share."""
 
-    maker: str  # the worker that generated the rollouts
+    maker: str  # This worker generated the rollouts.
     environment: str
     environment_version: str
     tokenizer_hash: bytes
@@ -80,7 +80,7 @@ def batch_limits(ready: Ready, group_size: int, batch_s: float) -> tuple[int, in
     if ready.num_answers == 0:  # An engine that declares no capacity serves one request at a time.
         return GROUPS_PER_BATCH, ready.num_engines * requests_at_once(batch_s)
     num_groups = max(1, ready.num_answers // group_size)
-    size = -(-num_groups // BATCHES)  # rounded up
+    size = -(-num_groups // BATCHES)  # The division rounds up.
     return size, ready.num_engines * (-(-num_groups // size) + 1)  # Each engine also has one batch queued.
 
 
@@ -183,7 +183,7 @@ class Rollout:
     def add_environment_reply(self, token_ids: Tokens) -> None:
         """Append tokens that the policy didn't sample."""
         segments = (Segment(self.completion.segments[-1].version, len(token_ids), drawn=False),)
-        self._append(Completion(token_ids, bytes(4 * len(token_ids)), segments, ""))  # log-probs: float32 zeros
+        self._append(Completion(token_ids, bytes(4 * len(token_ids)), segments, ""))  # The log-probs are float32 zeros.
 
     def add_turn(self, turn: Completion, versions: Sequence[Version]) -> None:
         """Append a further turn, whose segments index `versions`."""
@@ -340,9 +340,8 @@ class Sampler:
         is_pool = size > sampling.max_group_size and size % sampling.group_size == 0
         part_size = sampling.group_size if is_pool else size
         firsts = range(0, size, part_size)
-        done: list[dict[int, list[Completion]]] = [
-            {} for _ in prompts
-        ]  # parts, by the number of their first completion
+        # Each prompt's finished parts are keyed by the number of their first completion.
+        done: list[dict[int, list[Completion]]] = [{} for _ in prompts]
         parts = [(place, first) for place in range(len(prompts)) for first in firsts]
         versions = [version]
         wall_s = 0.0
@@ -449,7 +448,7 @@ class Sampler:
             for rollout, token_ids in answered:
                 rollout.add_environment_reply(token_ids)
             active = pending = [rollout for rollout, _ in answered]
-            while pending:  # retry those that hadn't started when the weights changed
+            while pending:  # Requests that had not started when the weights changed are sent again.
                 ids = [rollout.prompt.token_ids + rollout.completion.token_ids for rollout in pending]
                 numbers = [stream for rollout in pending for stream in rollout.next_numbers]
                 sampled = await self._engine.generate(version, ids, 1, next(seeds), numbers)

@@ -163,7 +163,7 @@ class HeldOutScorer:
         if not (indices := self._evaluator.private_prompts(self._environment.ready.num_prompts)):
             return None
         completed = await self._complete(indices, self._group_size(CROSS_CHECK_COMPLETIONS))
-        await self._check_judge(self._private_control, completed)  # an outage may begin after the held-out prompts
+        await self._check_judge(self._private_control, completed)  # An outage may begin after the held-out prompts.
         return completed.measured
 
     async def _check_judge(self, control: RewardControl, completed: Completed) -> None:

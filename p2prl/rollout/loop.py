@@ -50,8 +50,8 @@ TURN_WAIT_S = 1.0  # After a new version, a member's trainer usually asks for th
 NUM_TIMED = 64
 # One batch may use this many versions where sampling is not verifiable. A group can name 64.
 MAX_UNAUDITED_VERSIONS = 32
-MAX_LOGGED_SKIPS = 100  # distinct skipped prompts that get a warning
-MAX_SKIPPED_IN_A_ROW = 256  # at the end of an epoch, most of the open rows may be those that are too long
+MAX_LOGGED_SKIPS = 100  # At most this many different skipped prompts get a warning.
+MAX_SKIPPED_IN_A_ROW = 256  # At the end of an epoch, most of the open rows may be those that are too long.
 
 
 class RolloutLoop:
@@ -90,21 +90,21 @@ class RolloutLoop:
         self._num_skipped_in_a_row = 0
         self._loading = asyncio.Lock()  # This is held while the engine's version changes, and while it must not change.
         self._background_tasks: list[asyncio.Task[None]] = []  # These tasks change the engine's version.
-        self._generating: dict[asyncio.Task[None], int] = {}  # batches in progress, with their number of groups
+        self._generating: dict[asyncio.Task[None], int] = {}  # This maps each running batch to its number of groups.
         self._num_loads = 0
         # This maps each batch in progress to `_num_loads` at its start.
         self._loads_before: dict[asyncio.Task[None], int] = {}
         self._loaded_at = -math.inf
         self._max_versions = MAX_AUDITED_VERSIONS if context.recipe.sampling.is_verifiable else MAX_UNAUDITED_VERSIONS
         self._last_batch_s = math.inf
-        phase = blake3(context.me.encode()).digest()[0] / 256  # staggers the workers
+        phase = blake3(context.me.encode()).digest()[0] / 256  # The phase staggers the workers.
         self._in_flight_slots = InFlightSlots(phase)
         self._ration = RationCredit(phase)
         self._window = SamplingWindow(context.recipe)
-        self._leader_deadline = context.now() + 1.5 * REPEAT_S  # a leader announces itself every REPEAT_S
+        self._leader_deadline = context.now() + 1.5 * REPEAT_S  # A leader announces itself every REPEAT_S.
         # The last batches: when each ended, how long it took, and its tokens.
         self._ended = deque[tuple[float, float, int]](maxlen=NUM_TIMED)
-        self.waiting = ""  # why nothing is sampled, for the status
+        self.waiting = ""  # The status shows this as the reason why nothing is sampled.
         self.num_tokens = 0  # This counts the tokens sampled since the start.
 
     @property
@@ -135,7 +135,7 @@ class RolloutLoop:
                 await end_tasks([*self._background_tasks, *self._generating])
                 self._background_tasks = []
                 self._generating = {}
-                if self._gpu_lock.shared:  # the trainer needs its GPU memory
+                if self._gpu_lock.shared:  # The trainer needs its GPU memory.
                     await self._engine.stop(END_S if self._context.pause.current else None)
 
     async def _step(self) -> None:
@@ -172,7 +172,7 @@ class RolloutLoop:
             self._generating[task] = num_groups
         elif self._generating:
             self.waiting = ""
-            with contextlib.suppress(TimeoutError):  # the quota may open, and further groups can join a running batch
+            with contextlib.suppress(TimeoutError):  # The quota may open, and further groups can join a running batch.
                 async with asyncio.timeout(IDLE_S if self._engine.ready.num_answers else None):
                     await self._wait_for_batches_below(len(self._generating))
         else:
@@ -180,7 +180,7 @@ class RolloutLoop:
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"
             if limit is Limit.RATION:
                 self.waiting = "others_are_fresher"
-            if self._leadership.is_far_ahead():  # our head is too stale for the leader
+            if self._leadership.is_far_ahead():  # Our head is too stale for the leader.
                 self.waiting = "catching_up"
             await asyncio.sleep(IDLE_S)
         # The first groups come before the first evaluation, since the learner is waiting for them.
@@ -240,7 +240,7 @@ class RolloutLoop:
         leadership = self._leadership
         learner = self._context.recipe.learner
         allowed = min(quota.proven, learner.max_quota)
-        if leadership.leads or not leadership.leader:  # the leader's own groups are not screened
+        if leadership.leads or not leadership.leader:  # The leader's own groups are not screened.
             if leadership.leads and quota.leader_rests:
                 return 0.0
             return max(allowed / learner.max_screening, self._num_to_fill_in())
@@ -280,7 +280,8 @@ class RolloutLoop:
             ended = [task for task in (*self._background_tasks, *self._generating) if task.done()]
             for task in ended:
                 self._generating.pop(task, None)
-            failures = [failure for task in ended if (failure := task.exception())]  # all are read, one is raised
+            # Every exception is retrieved, although only one is raised.
+            failures = [failure for task in ended if (failure := task.exception())]
             if failures:
                 raise failures[0]
             if len(self._generating) < number:
@@ -434,7 +435,7 @@ class RolloutLoop:
             is_scored = not self._context.recipe.has_reward_code
             reward = sum(header.reward_mean for header in headers) / len(headers) if is_scored else None
             self._context.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
-            if self._leadership.leads:  # no other peer validates them
+            if self._leadership.leads:  # No other peer validates the leader's groups.
                 self._groups.outbox.leader_admitted(len(headers))
                 for header in headers if self._is_ranked else ():
                     self._leadership.group_arrived(self._context.me, header.version.step)
@@ -455,13 +456,13 @@ class RolloutLoop:
         log = self._context.log
         (head, is_cross_check, averaged) = job
         if head.version != self._engine.version:
-            await self._wait_for_batches_below(1)  # no completion goes on with older weights
+            await self._wait_for_batches_below(1)  # No running completion may go on with older weights.
         try:
             async with self._loading:  # The whole evaluation runs under one version.
                 if head.version != self._engine.version or self._engine.is_asleep:
                     await self._load(head.version)
                 if self._versions.files.is_in_memory(head.version.hash):
-                    pin.close()  # a worker makes the next version of that memory
+                    pin.close()  # A worker reuses that memory for the next version.
                 scored = await self._held_out.score(is_cross_check)
             await self._held_out.check(scored)
         except P2prlError as error:
@@ -494,7 +495,7 @@ class RolloutLoop:
 
     async def _evaluate_average(self, job: EvaluationJob) -> None:
         """Score the mean weights of the last versions. The next `_step` loads the head again before it samples."""
-        await self._wait_for_batches_below(1)  # no completion goes on with averaged weights
+        await self._wait_for_batches_below(1)  # No running completion may go on with averaged weights.
         async with self._evaluator.average(job) as (path, name), self._loading:
             await self._engine.load(path, name)
             reward = await self._held_out.mean_reward()

@@ -47,7 +47,7 @@ class ModuleWeights:
         if keeps_base:
             self._bases = {name: tensor.to(self.device) for name, tensor in self._bases.items()}
         self.is_discarded = False
-        if precision and precision not in WIDE:  # WIDE: float32 and bfloat16
+        if precision and precision not in WIDE:  # The wide precisions are float32 and bfloat16.
             self._quantised = quantise_layers(module, precision, self.device)
         weight = next(module.parameters())
         self.precision = precision or str(weight.dtype).removeprefix("torch.")
@@ -66,7 +66,7 @@ class ModuleWeights:
         while self._packed:
             self._packed.popitem()[1].unpack()
 
-    @torch.inference_mode(False)  # inference tensors made during `generate` couldn't be updated outside it
+    @torch.inference_mode(False)  # Inference tensors made during `generate` couldn't be updated outside it.
     def move(self, device: torch.device) -> None:
         self.module.to(device)
 
@@ -83,7 +83,7 @@ class ModuleWeights:
         kept = set(map(id, self.module.buffers())) - set(map(id, quantised))
 
         def convert(tensor: Tensor) -> Tensor:
-            is_there = tensor.device.type == device.type  # a tied weight comes twice
+            is_there = tensor.device.type == device.type  # A tied weight comes twice.
             return tensor.to(device) if is_there or id(tensor) in kept else make(tensor)
 
         self.module._apply(convert)
@@ -100,12 +100,12 @@ class ModuleWeights:
 
     def _read(self, weights: Path, step: int) -> None:
         converted = self._quantised | self._packed
-        if self._lora is None or step == 0:  # version 0 is the base model's full weights, even with LoRA
+        if self._lora is None or step == 0:  # Version 0 is the base model's full weights, even with LoRA.
             if is_adapter_file(weights):
                 raise BadRecord("it is adapters alone, but this recipe's versions are whole weights")
             load_into(self.module, weights, converted)
             return
-        pairs = read_pairs(weights, self._targets, self._lora.rank)  # LoRA's A and B, by weight name
+        pairs = read_pairs(weights, self._targets, self._lora.rank)
         if self.is_discarded:
             for name, weight in (dict(self.module.named_parameters()) | converted).items():
                 if name not in self._targets:

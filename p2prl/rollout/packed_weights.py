@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from p2prl.models.lora import is_conv1d
 
-MIN_VALUES = 2**18  # a smaller matrix gains less than the call costs
-MAX_TOTAL_VALUES = 4 * 10**9  # packing takes 10 ns a value, and must end within a load's time limit
+MIN_VALUES = 2**18  # A smaller matrix gains less than the call costs.
+MAX_TOTAL_VALUES = 4 * 10**9  # Packing takes 10 ns a value, and must end within a load's time limit.
 # Values that are packed at once. The allocator reuses such blocks, while larger ones cost page faults at each load.
 BLOCK_VALUES = 2**22
 TRANSPOSED_ROWS = 8  # This many rows are transposed at once, so that they stay in the cache.
@@ -55,7 +55,7 @@ class PackedWeight:
         self.shape = layer.weight.shape
         self._layer = layer
         self._is_shared = is_shared
-        self._packed: list[Any] = []  # blocks of outputs
+        self._packed: list[Any] = []  # Each block computes some of the layer's outputs.
         self.copy_(layer.weight.detach())
 
     def copy_(self, weight: Tensor) -> None:
@@ -68,7 +68,7 @@ class PackedWeight:
                 weight = torch.cat([rows.t() for rows in weight.split(TRANSPOSED_ROWS)], dim=1)
             self._packed = [*map(self._layout.pack, weight.split(_block_height(weight.shape[1])))]
             layer.forward = self._forward
-            if not self._is_shared:  # a model that reads the parameter by itself then fails the probe
+            if not self._is_shared:  # The NaNs make a model fail the probe if it reads the parameter directly.
                 layer.weight.data = torch.tensor(torch.nan).expand(self.shape)
 
     def unpack(self) -> None:

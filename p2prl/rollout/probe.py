@@ -48,7 +48,7 @@ class Prober:
         sampled = array("f", b"".join(completion.logprobs for _, completion in rows))
         gaps = [abs(got - want) for got, want in zip(sampled, wanted, strict=True)]
         del reference
-        gc.collect()  # the reference is part of a cycle, and keeps the weights file mapped
+        gc.collect()  # The reference is part of a cycle, and keeps the weights file mapped.
         gap = sum(gaps) / len(gaps)
         if not gap <= self._tolerance:
             raise EngineError(f"its log-probs differ from plain transformers by {gap:.2g} in the mean")

@@ -51,24 +51,24 @@ from p2prl.rollout.packed_weights import MIN_PACKED_TOKENS, SHORT_TOKENS
 from p2prl.runtime.failure import is_out_of_memory
 from p2prl.runtime.heap import trim_heap
 
-BATCH_TOKENS = 2**16  # positions of the KV cache: slots x (longest prompt + longest completion)
+BATCH_TOKENS = 2**16  # This budget for the KV cache counts slots x (longest prompt + longest completion).
 # This limits a prefill pass to a few seconds, so that heartbeats stay regular.
 FILL_FLOPS = {"cpu": 2**38, "cuda": 2**46}
-FILL_POSITIONS = 2**12  # tokens per prefill pass, which bounds activation memory
+FILL_POSITIONS = 2**12  # A prefill pass has at most this many tokens, which bounds its activations.
 MAX_LOGITS = 2**26  # This limit on one decoding step bounds its rows.
-FLOAT32_WEIGHT = "float32_weight"  # the attribute of an output layer that caches its conversion
+FLOAT32_WEIGHT = "float32_weight"  # An output layer caches its converted weight in this attribute.
 
 
 class Shortcuts(NamedTuple):
-    slots: bool = False  # continuous batching over a preallocated cache
-    pads: bool = True  # prompts of unequal length share a batch
-    chunks_prefill: bool = True  # a long prompt fills the cache in several passes
+    slots: bool = False  # Batching is continuous, over a preallocated cache.
+    pads: bool = True  # Prompts of unequal length share a batch.
+    chunks_prefill: bool = True  # A long prompt fills the cache in several passes.
     caches: bool = True  # Without a KV cache, each token takes a pass over the whole text.
     compiles: bool = False  # The decoding step is compiled, on a GPU.
     packs: bool = False  # The weights are packed, on a CPU.
 
 
-CONFIGURATIONS = {  # what the probe falls back to, fastest first, with what each switches off
+CONFIGURATIONS = {  # The probe falls back to these, fastest first. Each text says what is switched off.
     Shortcuts(slots=True): "compiling and packed weights are",
     Shortcuts(): "continuous batching is",
     Shortcuts(chunks_prefill=False): "prefill in several passes is",
@@ -189,7 +189,7 @@ class TransformersEngine(Engine):
             raise EngineError(f"can't load {version}: {error}") from error
         self._drop_caches()
         trim_heap()
-        if version != self.version:  # their prompts were chosen for the version before
+        if version != self.version:  # The waiting requests' prompts were chosen for the previous version.
             self._waiting = []
         self.version = version
 
@@ -328,7 +328,7 @@ class TransformersEngine(Engine):
         for row, (token, logprob) in zip(rows, sampled, strict=True):
             row.tokens.append(token)
             row.logprobs.append(logprob)
-            row.stamps.add(self.version)  # record which version sampled it
+            row.stamps.add(self.version)
             row.has_stopped = token in self._stop_ids or self._stops.complete(row.tokens)
 
     def _new_decoder(self, num_slots: int, max_length: int) -> Decoder:

@@ -38,12 +38,13 @@ from p2prl.trust.audits import log_likelihood_ratio
 class Limits(NamedTuple):
     """How far rounding moves honest tokens; `benchmarks.audits.draw_limits` measures it."""
 
-    misses: tuple[float, float, float]  # distances of a number from its interval, exceeded at the rates RARE
-    usual: float  # log-prob error that most tokens of a completion stay within
-    gross: float  # log-prob error that is exceeded at the rate RARE[-1]
+    # A random number misses its token's interval by more than these distances at the rates RARE.
+    misses: tuple[float, float, float]
+    usual: float  # Most tokens of a completion have a log-prob error within this.
+    gross: float  # This log-prob error is exceeded at the rate RARE[-1].
 
 
-RARE = (2e-2, 1e-3, 1e-4)  # upper bounds on the fractions of honest tokens beyond each of `Limits.misses`
+RARE = (2e-2, 1e-3, 1e-4)  # At most these shares of honest tokens lie beyond each of `Limits.misses`.
 # These limits hold for float32 too, since the trainer may compute in bfloat16.
 WIDE = Limits((0.08, 0.4, 0.8), 0.1, 1.5)
 LIMITS = {
@@ -54,11 +55,11 @@ LIMITS = {
 }
 # Hypotheses for the forged fraction of a completion's tokens, so that honest tokens can't hide a forged phrase.
 SHARES = (0.02, 0.2, 0.98)
-LOG_ODDS_FALSE = math.log(100)  # the least evidence against a completion whose log-probs are mostly wrong
+LOG_ODDS_FALSE = math.log(100)  # This is the least evidence against a completion whose log-probs are mostly wrong.
 LOG_ODDS_ABSURD = 100.0  # This is the evidence against a completion with log-probs so low that a step leaves it out.
-LOG_PROVEN = math.log(1e12)  # a group's log-likelihood ratio above which its other versions are not scored
-EPS = 1e-4  # the precision of cumulative probabilities
-ANY_AGE = 2**62  # a staleness limit that masks no token
+LOG_PROVEN = math.log(1e12)  # Above this log-likelihood ratio, a group's other versions are not scored.
+EPS = 1e-4  # Cumulative probabilities have this precision.
+ANY_AGE = 2**62  # This limit on staleness masks no token.
 
 
 @torch.no_grad()

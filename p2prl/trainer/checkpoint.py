@@ -35,7 +35,7 @@ def tensors_of(policy: Policy, snapshot: Mapping[str, Tensor] | None = None) -> 
     With a `snapshot` of the policy's weights, the module is free for other work meanwhile.
     """
     optimiser = policy.optimiser
-    if policy.ranks.count > 1:  # all must take part in gathering, but only the first one writes
+    if policy.ranks.count > 1:  # All ranks must take part in gathering, but only the first one writes.
         payloads = [exact_payload(f"master/{name}", master) for name, master in policy.masters.items()]
     else:
         weights = snapshot or dict(zip(policy.shapes, policy.trained, strict=True))
@@ -55,7 +55,7 @@ def tensors_of(policy: Policy, snapshot: Mapping[str, Tensor] | None = None) -> 
 def save(policy: Policy, folder: Path, now: float, keep: int = KEEP) -> Path:
     """Write a checkpoint, delete the oldest over `keep`, and return the manifest's path."""
     tensors = tensors_of(policy)
-    if not policy.ranks.number:  # the first process has all values
+    if not policy.ranks.number:  # The first process has all values.
         store(tensors, policy.version, folder, now, keep)
     return checkpoint_paths(folder, policy.version)[1]
 
@@ -80,11 +80,11 @@ def store(
 ) -> CheckpointFile:
     """Like `write`, into the folder of checkpoints. The oldest ones over `keep` are deleted."""
     data, manifest = checkpoint_paths(folder, version)
-    staged = folder / ".staged"  # a killed process leaves one at most
+    staged = folder / ".staged"  # With a fixed name, killed processes leave at most one such file.
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         written = write(tensors, version, staged, now, on_read)
-        manifest.unlink(missing_ok=True)  # an older one of this very version describes other bytes
+        manifest.unlink(missing_ok=True)  # An older manifest of the same version would describe other bytes.
         commit(staged, data)
         staged.write_bytes(msgspec.json.encode(written.manifest))
         commit(staged, manifest)
@@ -124,7 +124,7 @@ def restore_moments(
     for name, old in masters.items():
         current = policy.optimiser.master(name).cpu()
         policy.optimiser.set_master(name, torch.where(old.bfloat16() == current.bfloat16(), old, current))
-    if step - version.step > MAX_BEHIND:  # the gradients' sizes still hold, but not their directions
+    if step - version.step > MAX_BEHIND:  # The gradients' sizes still hold, but not their directions.
         moments = {number: state | {"exp_avg": torch.zeros_like(state["exp_avg"])} for number, state in moments.items()}
     policy.optimiser.set_moments(moments)
     policy.merge_adapters()
@@ -162,7 +162,7 @@ def _load_copy(policy: Policy, copied: CheckpointFile) -> Loaded:
 
 
 def _load(policy: Policy, path: Path, manifest: Manifest) -> Loaded:
-    if manifest.rule != RULE or hash_of(path) != manifest.data_hash:  # `rule` is the format version
+    if manifest.rule != RULE or hash_of(path) != manifest.data_hash:  # `rule` is the format version.
         raise StoreError("its data is not what its manifest says")
     masters: dict[str, Tensor] = {}
     moments: Moments = {}

@@ -36,8 +36,9 @@ class Rows:
     length: Tensor  # long [B], prompt and completion
     temperature: Tensor  # float [B]
     batch: Batch
-    num_dropped: int  # completions that contradict themselves
-    chances: dict[int, float] = field(default_factory=dict)  # relative sampling probability of each group's prompt
+    num_dropped: int  # This many completions were left out because they contradict themselves.
+    # This has the relative sampling probability of each group's prompt.
+    chances: dict[int, float] = field(default_factory=dict)
 
     def only(self, chosen: Tensor) -> "Rows":
         """Return the rows without the completions that are not `chosen` (bool [B]); statistics are still those of all."""
@@ -58,7 +59,7 @@ class Rows:
         """Return the numbers of the live rows (long [N]), at most `budget` distinct tokens at a time."""
         live = self.batch.live.nonzero().flatten()
         rows = zip(self.ids[live].tolist(), self.length[live].tolist(), strict=True)
-        inputs = [ids[: length - 1] for ids, length in rows]  # the last token is only predicted
+        inputs = [ids[: length - 1] for ids, length in rows]  # The last token is only predicted.
         return [live[numbers] for numbers in packed_micro_batches(inputs, budget)]
 
     def group_batches(self, budget: int, enough: int) -> list[list[Tensor]]:
@@ -98,7 +99,8 @@ def collate(step: StepInput, max_age: int) -> Rows:
     prompts = [len(group.prompt_ids) for _, group, _ in rows]
     lengths = [len(group.prompt_ids) + len(trajectory.completion.token_ids) for _, group, trajectory in rows]
     longest = max(map(len, ages), default=1)
-    ids = numpy.zeros((len(rows), max(lengths, default=1)), numpy.int64)  # faster than torch for many short rows
+    # numpy is faster than torch for many short rows.
+    ids = numpy.zeros((len(rows), max(lengths, default=1)), numpy.int64)
     mask = numpy.zeros((len(rows), longest), numpy.bool_)
     age = numpy.zeros((len(rows), longest), numpy.int64)
     behavior = numpy.zeros((len(rows), longest), numpy.float32)

@@ -20,11 +20,11 @@ from p2prl.trainer.model.lm_head import Tokens
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.steering import WINDOW, Movement
 
-PROBE_SHARE = 0.25  # of a batch's completions
+PROBE_SHARE = 0.25  # A probe takes at most this share of a batch's completions.
 MAX_POSITIONS = 1024
-TOP_TOKENS = 256  # that are compared at each position; all others count as one
-NUM_PROBES = 4  # that wait for their window, so that the momentum has forgotten them
-BFLOAT16_NOISE = 0.001  # the divergence between two passes whose products are rounded differently
+TOP_TOKENS = 256  # This many tokens are compared at each position, and all others count as one.
+NUM_PROBES = 4  # Probes wait in a queue of this length, so that the momentum has forgotten their batch.
+BFLOAT16_NOISE = 0.001  # Two passes diverge by this much if their products are rounded differently.
 MIN_PROBABILITY = 1e-6
 TAKEOVER_WINDOW = 2  # A new leader measures early, so that the rate adapts even if no leader stays for long.
 
@@ -65,7 +65,8 @@ def advance(window: Window, policy: Policy, rows: Rows, recipe: Recipe) -> tuple
     if window.before is not None:
         before = window.before.probabilities
         after = _distributions(policy, window.probes[0], window.before.tokens).probabilities
-        divergence = ((before - after) * (before / after).log()).sum(1).mean().item() / 2  # the mean of both directions
+        # This is the mean of the KL divergences in both directions.
+        divergence = ((before - after) * (before / after).log()).sum(1).mean().item() / 2
         noise = BFLOAT16_NOISE if policy.compute == "bfloat16" else 0.0
         if math.isfinite(divergence):
             movement = Movement(max(0.0, divergence - noise), sum(window.rates))

@@ -54,7 +54,7 @@ def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:
 
 
 def _measure(policy: Policy, groups: Sequence[Aged], step: StepInput, recipe: Recipe) -> EssState:
-    partial_grad = PartialGradient()  # only accumulates the effective sample size here
+    partial_grad = PartialGradient()  # Here it only accumulates the effective sample size.
     objective = recipe_objective(recipe)
     chosen = msgspec.structs.replace(
         step, groups=tuple(group for group, _ in groups), group_ids=(), ages=tuple(ages for _, ages in groups)

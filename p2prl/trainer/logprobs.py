@@ -67,7 +67,7 @@ def recompute_prox(policy: Policy, rows: Rows, budget: int) -> Rows:
 def with_base(policy: Policy, rows: Rows, budget: int) -> Rows:
     """Add the base model's log-probs. The backup of the policy's weights takes half the memory of the later gradient."""
     with swapped_weights(policy, policy.device) as load_weights:
-        load_weights(None if policy.adapters else policy.bases)  # with LoRA, zero adapters give the base model
+        load_weights(None if policy.adapters else policy.bases)  # With LoRA, zero adapters give the base model.
         return replace(rows, batch=replace(rows.batch, base_logp=all_logprobs(policy, rows, budget)))
 
 

@@ -42,8 +42,9 @@ class PartialGradient:
     num_groups: int = 0
     sums: dict[str, float] = field(default_factory=dict)
     maxima: dict[str, float] = field(default_factory=dict)
-    faults: tuple[str, ...] = ()  # why the step must be skipped
-    log_ratios: tuple[tuple[int, float], ...] = ()  # (group's index in the step, log importance ratio)
+    faults: tuple[str, ...] = ()  # Each fault is a reason to skip the step.
+    # Each pair is a group's index in the step, and a log importance ratio.
+    log_ratios: tuple[tuple[int, float], ...] = ()
     # (a group's lowest reward, its prompt's relative sampling probability)
     lowest: tuple[tuple[float, float], ...] = ()
 

@@ -19,8 +19,8 @@ MIN_ROOM = 1 / 8  # If a prompt alone fills the budget, its completions get this
 
 
 class MicroBatch(NamedTuple):
-    picked: Tensor  # the numbers of its rows, long [N]
-    is_real: bool = True  # a dummy only keeps the ranks in step
+    picked: Tensor  # long [N], row indices
+    is_real: bool = True  # A dummy only keeps the ranks in step.
     prefix: SharedPrefix | None = None
 
 
@@ -47,7 +47,7 @@ def split_groups(policy: Policy, rows: Rows, budget: int) -> Iterator[list[Micro
         pieces = policy.micro_batches(rows.only(in_group), max(budget, int(length * (1 + MIN_ROOM))))
         prefix = None
         if len(pieces) > 1 and length >= MIN_PROMPT:
-            with policy.computing():  # the last token stays with the completions, since it predicts their first
+            with policy.computing():  # The last token stays with the completions, since it predicts their first.
                 prefix = SharedPrefix(policy.module, rows.ids[pieces[0][0], : length - 1].tolist(), policy.device)
         yield [MicroBatch(picked, prefix=prefix) for picked in pieces]
         if prefix is not None:

@@ -19,7 +19,7 @@ from p2prl.trainer.logprobs import interpolate_prox
 def recipe_objective(recipe: Recipe) -> Objective:
     section = recipe.objective
     objective = find_objective(section.name)
-    if section.step_size == "segments":  # measure the effective sample size over short token segments
+    if section.step_size == "segments":  # Measure the effective sample size over short token segments.
         objective = objective.with_log_weights(lambda batch, logp, _: segment_log_ratio(batch, logp))
     common = {"clip": section.clip, "baseline": section.baseline, "max_length": recipe.max_sampled_tokens}
     overrides = {name: None if value == "none" else value for name, value in section.options.items()}

@@ -71,6 +71,6 @@ class OldWeights:
             return
         with swapped_weights(policy, torch.device("cpu")) as load_weights:
             for version in older:
-                is_base_model = policy.adapters and version.step == 0  # the file of version 0 has no adapters
+                is_base_model = policy.adapters and version.step == 0  # The file of version 0 has no adapters.
                 load_weights(None if is_base_model else map_state(self._paths[version]))
                 yield version

@@ -27,8 +27,8 @@ Moments = dict[int, dict[str, Any]]
 EPS = 1e-8
 WARM_STEPS = 5
 SLACK = 1.01  # This factor allows for rounding.
-_NOISE_PERIOD = 65_521  # a prime, so that the rows of a matrix get different residuals
-_SLICE = 2**22  # values of a parameter that are worked on at once
+_NOISE_PERIOD = 65_521  # The period is a prime, so that the rows of a matrix get different residuals.
+_SLICE = 2**22  # This many values of a parameter are processed at once.
 _CPU_SLICE = 2**17  # With this many values for each thread, the passes over a slice run in its cache.
 
 
@@ -143,15 +143,15 @@ class Optimiser:
             return "it has impossible values"
         (beta1, beta2) = learner.betas
         squares = state["exp_avg_sq"]
-        if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # steps would stand still
+        if squares.sum() > (SLACK * learner.max_grad_norm) ** 2:  # Such large moments would stall the steps.
             return "its moments are impossible with clipped gradients"
-        if self._is_schedule_free:  # the lead is less than the sum of all steps, each of which is bounded
+        if self._is_schedule_free:  # The lead is less than the sum of all steps, each of which is bounded.
             max_step = 1 / math.sqrt(1 - beta2) + learner.weight_decay * master.abs().max().item()
             # Releases before 0.7 doubled the rate for sparse gradients, and their checkpoints must stay valid.
             max_step *= 2 * learner.learning_rate
             if state["exp_avg"].abs().max() > SLACK * num_versions * max_step:
                 return "its lead is impossible after so few versions"
-        elif beta1**2 < beta2:  # then Cauchy-Schwarz bounds the length of a step
+        elif beta1**2 < beta2:  # In this case, Cauchy-Schwarz bounds the length of a step.
             bound = SLACK * (1 - beta1) / math.sqrt((1 - beta2) * (1 - beta1**2 / beta2))
             if (state["exp_avg"].abs() > bound * squares.sqrt() + EPS).any():
                 return "its momentum is impossible with its second moments"
@@ -213,7 +213,7 @@ class Optimiser:
         """
         beta, beta2 = self._learner.betas
         square.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
-        if not rate.learning_rate:  # the mean would go on following z
+        if not rate.learning_rate:  # Even at a rate of 0, the mean x would go on moving towards z.
             return
         move = gradient / (square / (1 - beta2 ** (self.num_steps + 1))).sqrt_().add_(EPS)
         move.add_(master, alpha=self._learner.weight_decay).mul_(-rate.learning_rate)

@@ -26,8 +26,8 @@ from p2prl.models.packed_attention import (
     packed_logits,
 )
 
-BLOCK_TOKENS = 128  # short branches share one masked attention call up to this size; its cost is quadratic
-CPU_KEY_BLOCK = 512  # the CPU's causal kernel skips nothing within so many keys
+BLOCK_TOKENS = 128  # Short branches share one masked attention call up to this size; its cost is quadratic.
+CPU_KEY_BLOCK = 512  # The CPU's causal kernel skips nothing within so many keys.
 # Beyond this many copies for each node, the backward pass makes them again, since the memory plan has no room for them.
 MAX_KEY_COPIES = 1.5
 
@@ -52,7 +52,7 @@ class SharedPrefix:
         self.length = len(ids)
         tree = PrefixTree([ids], device)
         computed: dict[int, Tensor] = {}
-        is_recording = True  # false when a checkpointed layer runs again
+        is_recording = True  # This is false when a checkpointed layer runs again.
 
         def attention(layer: AttentionLayer, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
             if is_recording:
@@ -66,7 +66,7 @@ class SharedPrefix:
         self._pairs = {
             name: (each, each.detach().requires_grad_(each.requires_grad)) for name, each in computed.items()
         }
-        computed.clear()  # a checkpoint's graph holds `attention`, and would keep itself alive
+        computed.clear()  # A checkpoint's graph holds `attention`, and would keep itself alive.
 
     def before(self, layer: AttentionLayer, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
         """Return a layer's keys and values with those of the prefix in front."""
@@ -120,7 +120,7 @@ class PrefixTree:
         ids = sequences[0][:first]
         positions = list(range(first))
         keys: list[list[int]] = []
-        subtree_ends: dict[int, int] = {}  # the first node that is no descendant
+        subtree_ends: dict[int, int] = {}  # This maps a node to the first later one that is not its descendant.
         path = list(range(first))
         for index, num_common in _depth_first(sequences):
             num_shared = max(first, num_common)
@@ -167,7 +167,8 @@ class PrefixTree:
         )
         outputs = []
         for queries, keys, values, bias in blocks:
-            num_unused = len(keys) - len(queries) if bias is None else 0  # the causal kernel wants a query for each key
+            # The causal kernel wants a query for each key.
+            num_unused = len(keys) - len(queries) if bias is None else 0
             padded = nn.functional.pad(queries, (0, 0, 0, 0, num_unused, 0)) if num_unused else queries
             outputs.append(attend(layer, padded, keys, values, bias)[num_unused:])
         return torch.cat(outputs) if len(outputs) > 1 else outputs[0]

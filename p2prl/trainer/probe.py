@@ -31,7 +31,7 @@ def probe_trainer(recipe: Recipe, cache: Path) -> tuple[float, list[str]]:
         expected = PlainModel(files).all_logprobs([(prompt, completion) for completion in completions])
     except P2prlError:
         raise
-    except Exception as error:  # model code raises errors of every kind
+    except Exception as error:  # Model code raises errors of every kind.
         reason = f"{type(error).__name__}: {str(error)[:300]}"
         raise ConfigError(f"the trainer can't run this model: {reason}; use another model") from error
     gap = float((actual.detach() - expected).abs().mean())

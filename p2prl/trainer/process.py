@@ -104,7 +104,7 @@ def main(fd: int) -> int:
             return 1
         torchrun = cluster.find()
         num_ranks = torchrun.size if torchrun else setup.num_ranks or max(1, torch.cuda.device_count())
-        if setup.rank and torchrun:  # the first process may be gone in the middle of a step, and its machine with it
+        if setup.rank and torchrun:  # The first process may be gone in the middle of a step, and its machine with it.
             on_hangup(pipe.detach(), lambda: os._exit(1))
         setup = msgspec.structs.replace(setup, num_ranks=num_ranks)
         if setup.rank or num_ranks == 1:
@@ -132,14 +132,14 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
     trim_heap()
     pipe.send(ready)
     heartbeat = _Heartbeat(pipe)
-    if not setup.rank:  # the ranks work in step, so the first one speaks for all
+    if not setup.rank:  # The ranks work in step, so the first one speaks for all.
         trainer.report_progress(heartbeat.progressed)
 
     def send_unless_closed(reply: protocol.Reply) -> None:
-        with suppress(PipeClosed):  # the main thread notices that too
+        with suppress(PipeClosed):  # The main thread notices that too.
             pipe.send(reply)
 
-    has_computed = False  # a member loads one version between two work units
+    has_computed = False  # A member loads one version between two work units.
     while not isinstance(request := pipe.receive(), protocol.Stop):
         heartbeat.restart()
         if isinstance(request, protocol.Checkpoint) and trainer.can_overlap_checkpoint:

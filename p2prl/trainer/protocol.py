@@ -39,10 +39,10 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     threads: int
     was_killed: bool = False
     shares_gpu: bool = False
-    pass_tokens: int = 0  # the most tokens in a micro-batch; 0: as the recipe says
+    pass_tokens: int = 0  # A micro-batch has at most this many tokens. With 0, the recipe decides.
     num_ranks: int = 1
     rank: int = 0
-    place: str = ""  # the rendezvous: a file, or host:port
+    place: str = ""  # The ranks meet at this file, or at this host:port.
     keep_checkpoints: int = 2
 
 
@@ -273,7 +273,7 @@ Reply = (
 
 
 HEADER_BYTES = 2 * 2**20  # This bounds the header of a partial gradient's file.
-_SLACK = 1.1  # overhead of tables, quantisation steps and imperfect entropy coding
+_SLACK = 1.1  # This allows for tables, quantisation steps and imperfect entropy coding.
 
 
 def num_sent(num_values: int, share: float) -> int:
@@ -295,7 +295,7 @@ def gradient_bytes(num_values: int, share: float, bits: int) -> int:
     return math.ceil(_SLACK * num * (index_bits + bits + 0.2) / 8)
 
 
-RULE = 1  # format version of checkpoints
+RULE = 1  # This is the version of the checkpoints' format.
 KEEP = 2  # This many checkpoints are kept.
 MAX_BEHIND = 100  # After this many versions, a checkpoint's momentum is of no more use.
 

@@ -50,8 +50,9 @@ def scored_step(
         return tokens.logp
 
     score_pass = None
-    for rows in (*idle, *reversed(pieces)):  # the first piece, with the longest rows, stays
-        score_pass = None  # free one piece before the next is run
+    # The first piece has the longest rows. It runs last, so that its graph is kept.
+    for rows in (*idle, *reversed(pieces)):
+        score_pass = None  # Free one piece before the next is run.
         score_pass = norms.run(lambda rows=rows: logprobs(rows))
         norm[rows] = score_pass.norms.to(norm.dtype)
         logp[rows] = score_pass.logp.to(logp.dtype)

@@ -10,9 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_MIN_COLUMNS = 16  # the shortest prompt worth sharing, in tokens
+_MIN_COLUMNS = 16  # A prompt with fewer tokens is not worth sharing.
 _MIN_SAVING = 0.25  # If it saves a smaller share of all tokens, the second pass does not pay.
-_KEYS_AND_VALUES = 0.1  # the KV cache's share of a token's memory: each completion has a copy of its prompt's
+# The KV cache takes this share of a token's memory, and each completion copies its prompt's cache.
+_KEYS_AND_VALUES = 0.1
 
 
 def cheaper_micro_batches(
@@ -57,7 +58,7 @@ def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tu
 
     With the 0 in a loss, the backward pass enters each layer by its output, which is where FSDP gathers its weights.
     """
-    from transformers import DynamicCache  # only a trainer process has transformers
+    from transformers import DynamicCache  # Only a trainer process has transformers.
 
     model: Any = module
     cache: Any = DynamicCache(config=model.config)

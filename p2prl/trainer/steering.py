@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from p2prl.recipe import Recipe
 
-WINDOW = 4  # steps of one measurement
-POWER = 0.25  # half of the correction that a measurement suggests, since measurements are noisy
+WINDOW = 4  # One measurement spans this many steps.
+POWER = 0.25  # This applies half of the correction that a measurement suggests, since measurements are noisy.
 MAX_FALL = 4.0
 MAX_RISE = 1.5
-MIN_SHARE = 0.01  # of the recipe's rate
-MIN_FULL_STEPS = 1.0  # in a window; below that, a small divergence is mostly rounding
+MIN_SHARE = 0.01  # The brake keeps at least this share of the recipe's rate.
+MIN_FULL_STEPS = 1.0  # If a window's rates add up to fewer full steps, a small divergence is mostly rounding.
 
 
 class Movement(NamedTuple):
@@ -47,7 +47,8 @@ def choose_rate(recipe: Recipe, stated: float, movement: Movement | None) -> Rat
     if movement is None or not movement.summed_rate:
         return RateChoice(rate, {})
     # A larger batch raises the recipe's rate and limit, but that must not make more steps count as too short to measure.
-    exceeds_limit = movement.divergence > WINDOW**2 * recipe.learner.max_step_kl / recipe.batch_scale  # even unscaled
+    # Such a divergence is too large even before it is scaled up to the full rate.
+    exceeds_limit = movement.divergence > WINDOW**2 * recipe.learner.max_step_kl / recipe.batch_scale
     if movement.summed_rate < MIN_FULL_STEPS * rate / math.sqrt(recipe.batch_scale) and not exceeds_limit:
         return RateChoice(rate, {})
     step_kl = movement.divergence * (rate / movement.summed_rate) ** 2

@@ -88,7 +88,7 @@ class Trainer(RequestServer):
         self._has_followed = False
         # These are the parents of the last steps, which the daemon may yet discard.
         self._parents = deque[Version](maxlen=2)
-        self._snapshot: dict[str, torch.Tensor] | None = None  # the file of the last step's weights, mapped
+        self._snapshot: dict[str, torch.Tensor] | None = None  # These tensors map the file of the last step's weights.
         # This is cleared while a thread reads the optimiser for a checkpoint.
         self._optimiser_is_free = threading.Event()
         self._optimiser_is_free.set()
@@ -102,7 +102,7 @@ class Trainer(RequestServer):
 
     def _end_turn(self, *, keeps_base: bool) -> None:
         """Give the GPU's memory back to the driver. torch keeps whatever is freed after this."""
-        gc.collect()  # a traceback and its frames, which hold activations, may form a cycle
+        gc.collect()  # A traceback and its frames, which hold activations, may form a cycle.
         self._policy.end_turn(keeps_base=keeps_base)
         torch.cuda.empty_cache()
         has_engines_copy = keeps_base and self._policy.is_offloaded
@@ -129,7 +129,7 @@ class Trainer(RequestServer):
         def write() -> protocol.Checkpointed:
             now = time.time()
             try:
-                if self.ranks.number:  # the first process has all values, and writes them
+                if self.ranks.number:  # The first process has all values, and writes them.
                     file = None
                 elif request.path:
                     file = checkpoint.write(tensors, version, Path(request.path), now, is_read.set)
@@ -345,7 +345,8 @@ class Trainer(RequestServer):
                 self._snapshot = map_state(snapshot)
         except (P2prlError, OSError, MemoryError, torch.AcceleratorError):
             raise
-        except Exception as error:  # it must not look like a fault of the batch, which changes nothing
+        except Exception as error:
+            # This must not look like a fault of the batch, after which the weights are unchanged.
             raise LearnerError(f"the new weights can't be written: {error}") from error
         return policy.ranks.from_rank_zero(state_hash)
 
@@ -391,7 +392,7 @@ class Trainer(RequestServer):
                     if not is_oom:
                         raise
                     if not self.micro_batch_size.halve():
-                        self.micro_batch_size.restore(tokens_before)  # the size was not the cause
+                        self.micro_batch_size.restore(tokens_before)  # The size was not the cause.
                         raise
                     if self.ranks.count > 1:
                         raise

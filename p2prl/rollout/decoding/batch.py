@@ -16,7 +16,7 @@ class Row:
 
     prompt: Sequence[int]
     uniform: list[float]  # There is one random number for each token that the row may sample.
-    stamps: Stamps  # which policy version sampled each token
+    stamps: Stamps
     tokens: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
     has_stopped: bool = False
@@ -59,7 +59,8 @@ class RunningBatch:
 
     def _prefill(self, decoder: Decoder, rows: Sequence[Row], heartbeat: Heartbeat, first_slot: int) -> Tensor:
         texts = [(*row.prompt, *row.tokens) for row in rows]
-        slots = {text: slot for slot, text in enumerate(sorted(set(texts)), first_slot)}  # neighbours share prefixes
+        # Sorting puts texts with a common prefix into neighbouring slots.
+        slots = {text: slot for slot, text in enumerate(sorted(set(texts)), first_slot)}
         for row, text in zip(rows, texts, strict=True):
             row.slot = slots[text]
         return decoder.prefill(list(slots), heartbeat)

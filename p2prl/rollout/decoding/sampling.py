@@ -9,8 +9,8 @@ from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.decoder import to_device
 
-CPU_LOGITS = 2**17  # logits per chunk, so that a chunk stays in the CPU's cache
-GPU_LOGITS = 2**24  # bounds the memory of a chunk's intermediate results
+CPU_LOGITS = 2**17  # A chunk of this many logits stays in the CPU's cache.
+GPU_LOGITS = 2**24  # This bounds the memory of a chunk's intermediate results.
 
 
 def sample(logits: Tensor, slots: Sequence[int], uniform: Tensor, sampling: Sampling) -> list[tuple[int, float]]:
@@ -38,7 +38,8 @@ def filtered_logprobs(logits: Tensor, sampling: Sampling) -> Tensor:
         logprobs = torch.log_softmax(logprobs.masked_fill(logprobs < floor, float("-inf")), -1)
     if sampling.top_p < 1.0:
         ordered, order = logprobs.sort(-1, descending=True)
-        mass_before = ordered.exp().cumsum(-1) - ordered.exp()  # the most likely token has 0 before it: always kept
+        # The likeliest token has no mass before it, so it is always kept.
+        mass_before = ordered.exp().cumsum(-1) - ordered.exp()
         excluded = torch.zeros_like(mass_before, dtype=torch.bool).scatter(1, order, mass_before >= sampling.top_p)
         logprobs = torch.log_softmax(logprobs.masked_fill(excluded, float("-inf")), -1)
     return logprobs

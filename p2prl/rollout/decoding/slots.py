@@ -69,7 +69,8 @@ class SlotDecoder:
         self._steps = None
         self._num_cleared = max(self._lengths)
         used = (slice(len(self._lengths)), slice(None), slice(self._num_cleared))
-        for layer in self._layers.values():  # one tensor at a time, so that the memory never holds two caches
+        # Tensors are replaced one at a time, so that the memory never holds two caches.
+        for layer in self._layers.values():
             for number, old in enumerate(layer):
                 layer[number] = self._allocate(old[:, :, 0])
                 layer[number][used] = old[used]
@@ -133,7 +134,8 @@ class SlotDecoder:
     def _allocate(self, like: Tensor) -> Tensor:
         _, num_heads, head_dim = like.shape
         num_slots, max_length = self._shape
-        if self._compiled is not None:  # torch would compile a step apart whose slice is the whole cache
+        # Without spare room, torch would compile again for a step that uses the whole cache.
+        if self._compiled is not None:
             return like.new_zeros(num_slots + 1, num_heads, max_length + 1, head_dim)
         stored = like.new_empty(num_slots, num_heads, max_length, head_dim)
         stored[:, :, : self._num_cleared] = 0
@@ -165,7 +167,7 @@ def _prefill_passes(texts: Sequence[Sequence[int]], first_slot: int, budget: int
     room = budget
     previous: Sequence[int] = ()
     for slot, text in enumerate(texts, first_slot):
-        num_shared = common_prefix_length(previous, text[:-1])  # the last token must run, for its logits
+        num_shared = common_prefix_length(previous, text[:-1])  # The last token must run, for its logits.
         start = num_shared
         while start < len(text):
             if not room:

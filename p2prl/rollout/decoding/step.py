@@ -19,7 +19,7 @@ from p2prl.runtime.installer import has_compiler
 
 Layers = dict[int, list[Tensor]]  # keys and values [slots, heads, max_length, head_dim], by layer
 MIN_ROWS = 8
-MIN_LENGTH = 64  # all lengths are multiples of it, which aligns the mask as CUDA's attention kernel wants
+MIN_LENGTH = 64  # All lengths are multiples of this, which aligns the mask for CUDA's attention kernel.
 
 
 def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor, shortest: int = 0) -> Tensor:
@@ -33,7 +33,7 @@ def decode_step(module: Any, layers: Layers, inputs: Tensor, key_columns: Tensor
     length = key_columns.shape[0]
     slots = torch.arange(num_rows, device=tokens.device)
     biases: dict[int | None, Tensor] = {}  # Each attention window has one bias.
-    if torch.compiler.is_compiling():  # with the same symbolic sizes, all layers share their kernels
+    if torch.compiler.is_compiling():  # With the same symbolic sizes, all layers share their kernels.
         first, *others = (stored for layer in layers.values() for stored in layer)
         for stored in others:
             torch._check(stored.shape[0] == first.shape[0])
@@ -123,7 +123,7 @@ class BucketedSteps:
         self._num_slots = num_slots
         # The key is the number of rows and the length.
         self._steps: dict[tuple[int, int], tuple[Tensor, Tensor, Callable[[], None]]] = {}
-        self._logits: Tensor | None = None  # the output of all buckets
+        self._logits: Tensor | None = None  # All buckets write their output here.
         self._pool: Any = None  # All buckets share this memory for activations, since none keeps anything there.
 
     def __call__(self, tokens: Sequence[int], columns: Sequence[int], length: int) -> Tensor:

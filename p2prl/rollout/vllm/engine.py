@@ -110,7 +110,7 @@ LOGITS_BYTES = 4 * 2**20  # One completion needs four float32 copies of the logi
 LOGITS_SHARE = 0.1  # Logits take at most this share of the free GPU memory.
 MAX_PADDING = 128  # vLLM rounds the block of a recurrent state up by at most so many tokens.
 T = TypeVar("T")
-KILL_S = 5.0  # a killed process is gone at once, unless it waits for the disk
+KILL_S = 5.0  # A killed process is gone at once, unless it waits for the disk.
 SEED_STRIDE = 0x9E3779B97F4A7C15  # The stride is odd, so that different numbers give different seeds modulo 2**63.
 
 
@@ -173,7 +173,7 @@ class VllmEngine:
         self._versions_by_request: dict[int, list[Version]] = {}
         self._loading = asyncio.Lock()
         self._ended = asyncio.Event()
-        self._asleep: contextlib.AsyncExitStack | None = None  # keeps `_slots` paused during sleep
+        self._asleep: contextlib.AsyncExitStack | None = None  # This keeps `_slots` paused during sleep.
         self._num_requests = 0
         self.version: Version | None = None
         self.num_tokens = 0  # This count of sampled tokens rises while vLLM is at work.
@@ -193,7 +193,7 @@ class VllmEngine:
         from vllm import __version__ as vllm_version  # pyright: ignore[reportMissingImports, reportAttributeAccessIssue]
         from vllm.v1.engine.async_llm import AsyncLLM  # pyright: ignore[reportMissingImports]
 
-        max_num_seqs = max(max_sequences(plan), group_size)  # a group is handed over together
+        max_num_seqs = max(max_sequences(plan), group_size)  # A group is handed over together.
         args = engine_args(plan, max_num_seqs, weights, sleeps, verifiable)
         try:
             llm = AsyncLLM.from_engine_args(args)
@@ -203,7 +203,7 @@ class VllmEngine:
                 "Set rollout.engine to auto or transformers"
             ) from error
         cache = llm.vllm_config.cache_config
-        num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # one block is vLLM's own
+        num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # One block is vLLM's own.
         name = f"vllm {vllm_version} {plan.device} {plan.dtype}"
         slots = Slots(num_positions, max_num_seqs)
         model = llm.model_config
@@ -231,12 +231,13 @@ class VllmEngine:
     async def load(self, weights: Path, version: Version) -> None:
         """Switch to other weights. Raises EngineError and keeps the old ones when it can't."""
         async with self._loading:
-            folder = await asyncio.to_thread(self._weights, weights, version)  # prepares the folder that vLLM reads
+            # This prepares the folder that vLLM reads.
+            folder = await asyncio.to_thread(self._weights, weights, version)
             if self._asleep is not None:
                 await self._llm.wake_up(["weights"])
                 await self._weights.put(self._llm, folder)
                 self.version = version
-                await self._llm.wake_up(["kv_cache"])  # also resumes generation
+                await self._llm.wake_up(["kv_cache"])  # This also resumes generation.
                 await self._asleep.aclose()
                 self._asleep = None
                 return
@@ -275,7 +276,7 @@ class VllmEngine:
         before = -1
         while before != self.num_tokens or not self._llm.engine_core.outputs_queue.empty():
             before = self.num_tokens
-            for _ in range(10):  # let outputs travel from vLLM's queue through its collector to `_complete`
+            for _ in range(10):  # Let outputs travel from vLLM's queue through its collector to `_complete`.
                 await asyncio.sleep(0)
 
     async def generate(
@@ -360,7 +361,7 @@ class VllmEngine:
     ) -> Completion:
         from vllm.v1.engine.exceptions import EngineDeadError, EngineGenerateError  # pyright: ignore[reportMissingImports]
 
-        stamps = Stamps(versions)  # records which version sampled each token
+        stamps = Stamps(versions)
         token_ids = list[int]()
         logprobs = list[float]()
         reason = None

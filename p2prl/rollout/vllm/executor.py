@@ -11,7 +11,7 @@ import signal
 
 from vllm.v1.executor.uniproc_executor import UniProcExecutor  # pyright: ignore[reportMissingImports]
 
-PR_SET_PDEATHSIG = 1  # linux/prctl.h
+PR_SET_PDEATHSIG = 1  # The value is from linux/prctl.h.
 
 
 class OneProcess(UniProcExecutor):

@@ -43,7 +43,7 @@ class VersionLoader(DefaultModelLoader):
         # With LoRA adapters merged in, and tied weights repeated.
         for name, tensor in version_tensors(Path(model_config.model), stored, self._repeated):
             if name in self._repeated and name.split(".")[-2] not in layers:
-                continue  # vLLM's model has no output layer of its own, and uses the embeddings
+                continue  # vLLM's model has no output layer of its own, and uses the embeddings.
             if (new_name := renamed(name, self._prefixes)) is not None:
                 yield new_name, tensor
 

@@ -54,7 +54,7 @@ def run(
         )
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code)  # nothing is left to clear up, and Python takes seconds to unload vLLM's modules
+    os._exit(code)  # Nothing is left to clear up, and Python takes seconds to unload vLLM's modules.
 
 
 def weights_of(setup: Setup, files: ModelFiles, scratch: Path, *, keeps_base: bool = False) -> Folders:
@@ -92,7 +92,7 @@ class Server:
         self._num_completions = num_completions
         self._working: dict[asyncio.Task, Request] = {}
         self._dead = asyncio.Event()
-        self.prober: Prober | None = None  # compares log-probs with plain transformers
+        self.prober: Prober | None = None
 
     async def serve(self) -> int:
         """Return 0 at a `Stop` or when the daemon has closed the pipe, 1 when vLLM is dead."""
@@ -144,7 +144,7 @@ class Server:
             )
             if fatal:
                 self._dead.set()
-        except Exception as error:  # the process ends in `_handled`; the daemon gets the reason first
+        except Exception as error:  # The process ends in `_handled`; the daemon gets the reason first.
             reason = f"vLLM failed: {type(error).__name__}: {str(error)[:300]}"
             if isinstance(error, MemoryError):
                 reason = NO_MEMORY

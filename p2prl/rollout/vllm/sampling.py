@@ -26,8 +26,8 @@ from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.sampling import filtered_logprobs
 
-MAX_ROWS = 64  # rows of logits processed at once, which bounds memory
-NAME = "p2prl"  # our key in `SamplingParams.extra_args`
+MAX_ROWS = 64  # This many rows of logits are processed at once, which bounds the memory.
+NAME = "p2prl"  # This is our key in `SamplingParams.extra_args`.
 
 
 class SamplingSpec(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class SamplingSpec(msgspec.Struct, frozen=True):
 
 
 class SamplingState(NamedTuple):
-    numbers: list[float]  # one uniform random number per token
+    numbers: list[float]  # Each token has one uniform random number.
     sampling: Sampling
     num_prompt: int
     token_ids: list[int]  # These are the tokens sampled so far. The newer runner gives none.

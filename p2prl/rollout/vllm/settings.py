@@ -13,13 +13,14 @@ from p2prl.rollout.vllm.weights import OVERRIDES, Folders
 
 ONE_PROCESS = "p2prl.rollout.vllm.executor.OneProcess"
 LOGITS_PROCESSOR = "p2prl.rollout.vllm.sampling:VerifiableSampling"
-KEPT_COMPILED = 6  # folders of compiled models in vLLM's cache
-Randomness = int | Numbers  # a seed for vLLM's sampler, or the random stream of verifiable sampling
+KEPT_COMPILED = 6  # This many compiled models stay in vLLM's cache.
+Randomness = int | Numbers  # An int seeds vLLM's own sampler, and `Numbers` are for verifiable sampling.
 
 
 def set_environment(threads: int, cache: Path, device: str) -> None:
     """Call before vllm is imported: loopback only, no telemetry, files in our cache, our number of threads."""
-    if device == "cpu":  # vLLM compiles a small function at the first token, also with enforce_eager: minutes when busy
+    # Even with enforce_eager, vLLM compiles a function at the first token, which takes minutes on a busy CPU.
+    if device == "cpu":
         os.environ["TORCH_COMPILE_DISABLE"] = "1"
     os.environ.update(
         VLLM_HOST_IP="127.0.0.1",
@@ -53,7 +54,7 @@ def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, v
     from vllm.engine.arg_utils import AsyncEngineArgs  # pyright: ignore[reportMissingImports]
 
     return AsyncEngineArgs(
-        model=str(weights.first()),  # the base model's folder
+        model=str(weights.first()),  # vLLM starts from the base model's folder.
         hf_overrides=OVERRIDES,
         dtype=plan.dtype,  # pyright: ignore[reportArgumentType]
         enforce_eager=plan.device == "cpu",
@@ -69,7 +70,7 @@ def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, v
         **({"gpu_memory_utilization": plan.device_share} if plan.device_share else {}),
         logprobs_mode="processed_logits" if verifiable else "processed_logprobs",
         logits_processors=[LOGITS_PROCESSOR] if verifiable else None,
-        generation_config="vllm",  # a model folder's defaults are not the recipe's
+        generation_config="vllm",  # A model folder's defaults are not the recipe's.
         skip_tokenizer_init=True,
         enable_sleep_mode=sleeps and plan.device == "cuda",
         disable_log_stats=True,

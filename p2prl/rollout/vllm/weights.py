@@ -43,7 +43,7 @@ LOAD_FORMAT = "p2prl"
 LOCK = ".lock"
 ADAPTERS_NAME = "policy"
 ADAPTERS_NUMBER = 1
-RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)  # the values that vLLM accepts for `max_lora_rank`
+RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)  # vLLM accepts only these for `max_lora_rank`.
 
 
 @contextmanager
@@ -54,7 +54,7 @@ def scratch_folder(cache: Path, name: str = "model") -> Iterator[Path]:
     """
     parent = cache / ".vllm" / "weights"
     parent.mkdir(parents=True, exist_ok=True)
-    with FileLock(parent / LOCK):  # a new folder isn't locked yet, and must not be taken for abandoned
+    with FileLock(parent / LOCK):  # A new folder isn't locked yet, and must not be taken for abandoned.
         for lock_file in parent.glob(f"*/{LOCK}"):
             with suppress(Timeout), FileLock(lock_file, timeout=0):
                 shutil.rmtree(lock_file.parent, ignore_errors=True)
@@ -102,7 +102,7 @@ def version_tensors(
     shared = {}
     for name, tensor in stored:
         if spec and name in spec.transposed:
-            pair = factors[name + HALVES[0]], factors[name + HALVES[1]]  # LoRA's A and B
+            pair = factors[name + HALVES[0]], factors[name + HALVES[1]]  # These are LoRA's A and B.
             tensor = merge(tensor.to(device), pair, spec.lora, spec.transposed[name])
         if name in repeated.values():
             tensor = shared[name] = tensor.to(device) if spec else tensor  # It then crosses the bus once.
@@ -114,7 +114,7 @@ def version_tensors(
 class Folders:
     """Makes the folder of the newest version in `scratch`, and has vLLM read it."""
 
-    sleep_level = 2  # vLLM discards its weights, and reloads them on waking
+    sleep_level = 2  # vLLM discards its weights, and reloads them on waking.
 
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None, *, keeps_base: bool = False) -> None:
         assert files.folder is not None
@@ -176,7 +176,8 @@ class Folders:
             spec_file.unlink(missing_ok=True)
         else:
             targets = find_targets(self._module, lora.targets)
-            read_pairs(weights, targets, lora.rank)  # refuses a wrong file here, not halfway through vLLM's reload
+            # This refuses a wrong file before vLLM is halfway through its reload.
+            read_pairs(weights, targets, lora.rank)
             transposed = {name: target.transposed for name, target in targets.items()}
             spec = Merge(
                 adapters=str(weights.absolute()), lora=lora, transposed=transposed, keeps_base=self._keeps_base
@@ -219,7 +220,7 @@ class Folders:
 class Adapters(Folders):
     """Makes the folder of the newest version's adapters; the base model's stays as it was."""
 
-    sleep_level = 1  # vLLM moves its weights to the CPU's memory
+    sleep_level = 1  # vLLM moves its weights to the CPU's memory.
 
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora) -> None:
         """Raises EngineError for a rank or a layer that vLLM has no adapters for."""

@@ -35,7 +35,8 @@ class Adapter:
     a: nn.Parameter  # [rank, d_in]
     b: nn.Parameter  # [d_out, rank]
     lora: Lora
-    base: Tensor | QuantisedWeight  # bf16, of the weight's shape; never changes, and may lie on another device
+    # The base has the weight's shape and bf16 values. It never changes, and may lie on another device.
+    base: Tensor | QuantisedWeight
 
     @property
     def halves(self) -> tuple[tuple[str, nn.Parameter], tuple[str, nn.Parameter]]:
@@ -143,11 +144,12 @@ def adapt(
         if quantised is not None and torch.equal(quantised.wide(), weight.detach().bfloat16()):
             base = quantised
             del target.layer.weight
-            target.layer.quantised = base  # moves with the module
+            target.layer.quantised = base  # As a submodule, the base moves with the layer.
         else:
             base = bases[name] if name in bases else weight.detach().bfloat16().clone()
         adapters[name] = Adapter(target, a, b, lora, base)
-        vars(target.layer).pop("forward", None)  # the override that `layers.narrow` installed for bf16 storage
+        # This removes the override that `layers.narrow` installed for bf16 storage.
+        vars(target.layer).pop("forward", None)
         target.layer.__class__ = AdaptedLayer
         # The adapter is no submodule, so it stays out of the module's state.
         vars(target.layer)["adapter"] = adapters[name]

@@ -23,7 +23,7 @@ from p2prl.trainer.packing import packed_states
 from p2prl.trainer.shared_prompt import run_prompts
 
 TOLERANCE = 2e-3  # In float32, this bounds the error of a log-prob, and of a gradient relative to its norm.
-_PROMPT = (3, 7, 4, 6, 5)  # arbitrary token ids
+_PROMPT = (3, 7, 4, 6, 5)  # These token ids are arbitrary.
 _COMPLETIONS = ((2, 5, 7), (6, 3, 4))
 
 
@@ -31,10 +31,10 @@ def load_for_training(source: str, cache: Path) -> tuple[nn.Module, list[str]]:
     """Return the base model in as little memory as its code allows, and notes for the log. Raises ConfigError."""
     module = load_bf16(source, cache)
     files = prepare(source, cache, lambda _: None)
-    if files.folder is None:  # the tiny built-in model, which is known to work
+    if files.folder is None:  # Only the built-in model has no folder, and it is known to work.
         return module, []
     expected = PlainModel(files).logprobs(_PROMPT, _COMPLETIONS[0])
-    gc.collect()  # the reference is part of a cycle, and keeps the weights file mapped
+    gc.collect()  # The reference is part of a cycle, and keeps the weights file mapped.
 
     @torch.no_grad()
     def compare(module: nn.Module) -> str:
@@ -129,7 +129,7 @@ def _why_failed(probe: Callable[[nn.Module], str], module: nn.Module) -> str:
     """Return what the probe found, or the error that the model's code raised."""
     try:
         return probe(module)
-    except Exception as error:  # model code raises errors of every kind
+    except Exception as error:  # Model code raises errors of every kind.
         if is_out_of_memory(error):
             raise
         return f"{type(error).__name__}: {str(error)[:120]}"

@@ -21,7 +21,7 @@ from p2prl.models.load import load_mapped
 from p2prl.models.lora import is_conv1d
 from p2prl.models.tensor_cores import TILE, tiled_linear
 
-MAX_SCRATCH = 2**21  # elements of the largest reused buffer; larger tensors don't come from the heap
+MAX_SCRATCH = 2**21  # A reused buffer has at most this many elements, since larger tensors don't come from the heap.
 _skips_weights = False
 _accumulates = False
 
@@ -160,7 +160,7 @@ class _Linear(torch.autograd.Function):
     def forward(ctx: Any, value: Tensor, weight: Tensor, bias: Tensor | None, transposed: bool) -> Tensor:
         ctx.save_for_backward(value, weight)
         ctx.transposed = transposed
-        ctx.weight = weight  # a checkpoint returns a detached copy of a saved tensor
+        ctx.weight = weight  # A checkpoint returns a detached copy of a saved tensor.
         ctx.is_tiled = weight.numel() > TILE and not transposed and not torch.is_autocast_enabled(value.device.type)
         if ctx.is_tiled:
             return tiled_linear(value, weight, bias)

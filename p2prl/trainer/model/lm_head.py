@@ -20,7 +20,7 @@ from p2prl.models.tensor_cores import float32_product, has_tensor_cores
 from p2prl.planning.trainer import GPU_TILE, MAX_LOGITS
 from p2prl.trainer.model.layers import gradient_buffer, needs_weight_grad
 
-CPU_TILE = 2**19  # values that are worked on together, so that they stay in the cache
+CPU_TILE = 2**19  # A tile of this many values stays in the CPU's cache.
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class LmHead:
         self._cap: float | None = getattr(self._config, "final_logit_softcapping", None)
         is_last = type(self._output) is nn.Linear and _is_last(module, self._output, self._cap)
         self.layer: nn.Linear | None = self._output if is_last else None
-        self.on_use: Callable[[LmHeadInputs], None] | None = None  # a hook for per-completion gradient norms
+        self.on_use: Callable[[LmHeadInputs], None] | None = None  # Per-completion gradient norms use this hook.
 
     @contextmanager
     def cut(self) -> Iterator[None]:
@@ -163,7 +163,8 @@ class _Logprobs(torch.autograd.Function):
             logits = _all_logits(hidden[chunk], weight, temperature[chunk], cap)
             for rows in _tiles(logits):
                 all_logp = logits[rows].log_softmax(-1)
-                logsumexp[chunk][rows] = logits[rows].amax(-1) - all_logp.amax(-1)  # logit - log-prob, at any token
+                # The logsumexp is any token's logit minus its log-prob.
+                logsumexp[chunk][rows] = logits[rows].amax(-1) - all_logp.amax(-1)
                 logp[chunk][rows] = all_logp.gather(1, ids[chunk][rows, None]).squeeze(1)
                 entropy[chunk][rows] = _entropy(all_logp)
             saved_logits = logits if chunk.start == 0 else None

@@ -104,7 +104,7 @@ class Policy:
         with torch.no_grad():
             for value in module.parameters():
                 value.copy_(value.bfloat16())
-        target = home if self.ranks.count == 1 else None  # several ranks move only their shards, below
+        target = home if self.ranks.count == 1 else None  # Several ranks move only their shards, below.
         if lora is not None:
             self.adapters = adapt(module, lora, self.bases, quantises, target)
         module.to(target)
@@ -125,7 +125,7 @@ class Policy:
         # The roundings of the master weights, under their names in the version's file; backward passes leave gradients there.
         halves = {name + half: value for name, adapter in self.adapters.items() for half, value in adapter.halves}
         self._trained: dict[str, torch.nn.Parameter] = halves or dict(module.named_parameters())
-        self._halves = torch.nn.ParameterList(halves.values())  # LoRA's A and B, which are not in the module
+        self._halves = torch.nn.ParameterList(halves.values())  # These are LoRA's A and B, which are not in the module.
         self.shards.train(self._trained)
         if self.ranks.count > 1:
             module.to(home or "cpu")
@@ -297,7 +297,7 @@ class Policy:
             payloads += [exact_payload(name, value) for name, value in self.fixed.items()]
             return write(path, payloads) if ranks.number == 0 else b""
         finally:
-            if ranks.count > 1:  # the other processes wait for our part of each value, whatever becomes of the file
+            if ranks.count > 1:  # The other processes wait for our part of each value, whatever becomes of the file.
                 deque(remaining, maxlen=0)
 
     def micro_batches(self, rows: Rows, budget: int) -> list[Tensor]:
@@ -356,9 +356,9 @@ class Policy:
             return self.module(input_ids=ids[:, :last], use_cache=False).logits[rows, positions - 1]
         shared = distinct_prompts(ids[:, :last], first - 1) if self.shares_prompts else None
         cache = None
-        zero = 0  # a 0 that depends on the prompts' pass, so that FSDP gathers weights for its backward pass
+        zero = 0  # This zero will depend on the prompts' pass, so that FSDP gathers weights for its backward pass.
         begin = first - 1 if shared else 0
-        if self.shares_prompts and any(self.ranks.all_gather(bool(shared))):  # all processes run equally many passes
+        if self.shares_prompts and any(self.ranks.all_gather(bool(shared))):  # All processes run equally many passes.
             cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
         past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}
         wanted = torch.arange(first - 1, last, device=ids.device) - begin

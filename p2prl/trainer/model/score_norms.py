@@ -48,13 +48,13 @@ class ParameterUse:
     """
 
     parameter: Tensor
-    transposed: bool = False  # the matrix is [d_in, d_out]
+    transposed: bool = False  # If true, the matrix is [d_in, d_out].
     inputs: list[Tensor] = field(default_factory=list)  # [B, T, d_in]
     grad_outputs: list[Tensor] = field(default_factory=list)  # [B, T, d_out]
     ids: list[Tensor] = field(default_factory=list)  # long [B, T], rows of an embedding that were looked up
     row_grad_outputs: list[Tensor] = field(default_factory=list)  # [B, T, d]
     vector: Tensor | None = None  # [B, d], the gradient itself: biases and scales are small
-    head: LmHeadInputs | None = None  # the LM head, whose output gradients are recomputed in chunks
+    head: LmHeadInputs | None = None  # The LM head's output gradients are recomputed in chunks.
 
     def add_vector(self, value: Tensor) -> None:
         self.vector = value if self.vector is None else self.vector + value
@@ -311,7 +311,7 @@ class _Call:
 
     layer: torch.nn.Module
     value: Tensor
-    version: int  # autograd's count of in-place changes to `value`
+    version: int  # This is autograd's count of in-place changes to `value`.
     rows: int
     edge: GradientEdge | None
     num_inputs: int
@@ -329,7 +329,7 @@ class ScoreNorms:
         self._trained = list({id(item): item for layer in module.modules() for item in trained(layer)}.values())
         self._rules: dict[torch.nn.Module, Rule] = {}
         self._rows = 1
-        self.unknown = ""  # why every pass falls back
+        self.unknown = ""  # This names a layer without a rule, which makes every pass fall back.
         for name, layer in module.named_modules():
             if not trained(layer) or (head is not None and layer is head.layer):
                 continue
@@ -359,7 +359,7 @@ class ScoreNorms:
         running = True
 
         def note(layer: torch.nn.Module, args: tuple[Any, ...], named: dict[str, Any], result: Tensor) -> Tensor:
-            if not running:  # checkpointing runs layers again during the backward pass
+            if not running:  # Checkpointing runs layers again during the backward pass.
                 return result
             inputs = [item for item in (*args, *named.values()) if isinstance(item, Tensor)]
             value = inputs[0]
@@ -447,7 +447,7 @@ class ScoreNorms:
     def _one_by_one(self, logp: Tensor, reason: str) -> ScorePass:
         square = _zeros(logp)
         wanted = [self.shards.in_use(item) for item in self._trained]
-        for turn in range(max(self.shards.ranks.all_gather(len(logp)))):  # all processes run equally many passes
+        for turn in range(max(self.shards.ranks.all_gather(len(logp)))):  # All processes run equally many passes.
             row = turn % len(logp)
             grads = torch.autograd.grad(logp[row].sum(), wanted, retain_graph=True, allow_unused=True)
             square[row] = sum(value.to(square.dtype).square().sum() for value in grads if value is not None)

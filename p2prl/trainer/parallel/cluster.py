@@ -26,8 +26,8 @@ from p2prl.trainer.protocol import Stop
 GATHER_S = 120.0  # The other ranks must connect within this time, once the trainer listens.
 DISMISS_S = 10.0
 RETRY_S = 0.5  # A rank waits this long between two attempts to connect.
-OVER = 64  # exit code of a rank that was told to stop
-_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}  # detects a dead machine after 25 s
+OVER = 64  # A rank that was told to stop exits with this code.
+_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}  # These options detect a dead machine after 25 s.
 
 
 class Cluster(msgspec.Struct, frozen=True):

@@ -21,10 +21,10 @@ from p2prl.trainer.protocol import num_sent
 from p2prl.versions.deltas import delta_entropy, delta_integers
 from p2prl.versions.deltas.delta_entropy import take
 
-BLOCK = 256  # entries with a common step
-_RUN = 2**20  # entries that are coded at once
-_SLICE = 2**22  # values that are scanned at once
-_NUM_KEYS = 2**15  # magnitudes are compared by the upper half of a float32, without its sign
+BLOCK = 256  # This many entries share a quantisation step.
+_ENTRIES_PER_RUN = 2**20
+_VALUES_PER_SCAN = 2**22
+_NUM_KEYS = 2**15  # Magnitudes are compared by the upper half of a float32, without its sign.
 _HEAD = struct.Struct("<I")
 
 
@@ -42,9 +42,9 @@ def encode(gradient: Sequence[Tensor], share: float, bits: int) -> bytes:
         raise LearnerError("the gradient is not finite")
     last_index = -1
     runs = []
-    for begin in range(0, len(indices), _RUN):
-        part = indices[begin : begin + _RUN]
-        runs.append(_encode_run(part, last_index, values[begin : begin + _RUN], 2 ** (bits - 1) - 1))
+    for begin in range(0, len(indices), _ENTRIES_PER_RUN):
+        part = indices[begin : begin + _ENTRIES_PER_RUN]
+        runs.append(_encode_run(part, last_index, values[begin : begin + _ENTRIES_PER_RUN], 2 ** (bits - 1) - 1))
         last_index = int(part[-1])
     return b"".join(runs)
 
@@ -63,7 +63,7 @@ def decode(data: memoryview, num_values: int, share: float, bits: int) -> Iterat
     last_index = -1
     while data:
         (num,) = _HEAD.unpack(take(data, _HEAD.size))
-        if not 0 < num <= min(left, _RUN):
+        if not 0 < num <= min(left, _ENTRIES_PER_RUN):
             raise BadRecord("a partial gradient has more entries than the recipe allows")
         indices, values, data = _decode_run(data[_HEAD.size :], num, last_index, 2 ** (bits - 1) - 1)
         left = left - num
@@ -108,9 +108,10 @@ def _largest(gradient: Sequence[Tensor], num: int) -> tuple[np.ndarray, np.ndarr
     for _, values in _slices(gradient):
         counts += torch.bincount(_keys(values), minlength=_NUM_KEYS).cpu()
     counts[0] = 0
-    above = counts.flip(0).cumsum(0).flip(0)  # how many have this key or a larger one
-    min_key = int((above > num).sum())  # the smallest key whose entries all fit
-    spare = num - int(above[min_key]) if min_key < _NUM_KEYS else num  # room for entries with the key below
+    above = counts.flip(0).cumsum(0).flip(0)  # This counts the entries with each key or a larger one.
+    min_key = int((above > num).sum())  # From this key upwards, all entries fit.
+    # Entries with the next lower key fill the remaining room.
+    spare = num - int(above[min_key]) if min_key < _NUM_KEYS else num
     indices = []
     selected = []
     for begin, values in _slices(gradient):
@@ -129,7 +130,7 @@ def _largest(gradient: Sequence[Tensor], num: int) -> tuple[np.ndarray, np.ndarr
 def _slices(gradient: Sequence[Tensor]) -> Iterator[tuple[int, Tensor]]:
     begin = 0
     for value in gradient:
-        for part in value.detach().flatten().split(_SLICE):
+        for part in value.detach().flatten().split(_VALUES_PER_SCAN):
             yield begin, part
             begin += len(part)
 
@@ -151,7 +152,7 @@ def _rounded(values: np.ndarray, max_level: int) -> tuple[np.ndarray, np.ndarray
 def _encode_run(indices: np.ndarray, last_index: int, values: np.ndarray, max_level: int) -> bytes:
     steps, magnitudes = _rounded(values, max_level)
     kept = magnitudes > 0
-    kept[::BLOCK] = kept[-1] = True  # no block is empty, and the next run starts from the last index
+    kept[::BLOCK] = kept[-1] = True  # No block is empty, and the next run starts from the last index.
     counts = np.add.reduceat(kept, np.arange(0, len(kept), BLOCK), dtype=np.int64)
     gaps = np.diff(indices[kept], prepend=last_index) - 1
     if gaps.max() > delta_integers.MAX_NUMBER:
@@ -175,7 +176,7 @@ def _decode_run(
     symbols, data = delta_entropy.decode(data[5 * num_steps :], _contexts(num), 2)
     gaps, is_negative, data = delta_integers.numbers_of(symbols[:num], data)
     magnitudes = symbols[num:]
-    with np.errstate(over="ignore"):  # infinite values are refused here
+    with np.errstate(over="ignore"):  # Infinite values are refused here.
         are_finite = np.isfinite(steps * np.float32(max_level))
     if magnitudes.max() > max_level or not (are_finite & (steps >= 0)).all():
         raise BadRecord("a partial gradient has a value that is too large")

@@ -18,7 +18,7 @@ from p2prl.errors import BadRecord, LearnerError
 from p2prl.trainer.parallel.compression import BLOCK, Run
 from p2prl.versions.deltas.delta_entropy import take
 
-_RUN = 2**18  # values that are coded at once
+_VALUES_PER_RUN = 2**18
 _LENGTH = struct.Struct("<I")
 _PAIRED_BITS = 4
 
@@ -46,8 +46,8 @@ def encode(gradient: Sequence[Tensor], bits: int) -> bytes:
 
 def decode(data: memoryview, num_values: int, bits: int) -> Iterator[Run]:
     max_level = 2 ** (bits - 1) - 1
-    for begin in range(0, num_values, _RUN):
-        indices = range(begin, min(begin + _RUN, num_values))
+    for begin in range(0, num_values, _VALUES_PER_RUN):
+        indices = range(begin, min(begin + _VALUES_PER_RUN, num_values))
         num_blocks = -(-len(indices) // BLOCK)
         steps = np.frombuffer(take(data, 4 * num_blocks), "<f4")
         (length,) = _LENGTH.unpack(take(data[steps.nbytes :], _LENGTH.size))
@@ -76,10 +76,10 @@ def _levels(frame: memoryview, num: int, bits: int) -> np.ndarray:
 def _runs(gradient: Sequence[Tensor]) -> Iterator[np.ndarray]:
     rest = torch.zeros(0)
     for value in gradient:
-        for part in value.detach().flatten().split(_RUN):
+        for part in value.detach().flatten().split(_VALUES_PER_RUN):
             rest = torch.cat([rest, part.cpu()])
-            if len(rest) >= _RUN:
-                yield rest[:_RUN].numpy()
-                rest = rest[_RUN:]
+            if len(rest) >= _VALUES_PER_RUN:
+                yield rest[:_VALUES_PER_RUN].numpy()
+                rest = rest[_VALUES_PER_RUN:]
     if len(rest):
         yield rest.numpy()

@@ -25,12 +25,12 @@ class Shards:
         self.ranks = ranks or Ranks()
         self._root: Any = None
         self._trained: Mapping[str, nn.Parameter] = {}
-        self._in_use: dict[int, Tensor] = {}  # the unsharded parameter, by the id of the trained one
-        self._totals: dict[int, Tensor] = {}  # this rank's gradient shard, by the id of the unsharded parameter
+        self._in_use: dict[int, Tensor] = {}  # This maps a trained parameter's id to the unsharded parameter.
+        self._totals: dict[int, Tensor] = {}  # This maps an unsharded parameter's id to this rank's gradient shard.
 
     def divide(self, module: nn.Module, compute_device: torch.device, storage_device: torch.device) -> None:
         """Shard the module's bf16 matrices, keeping this rank's rows on `storage_device`. Nothing large goes elsewhere."""
-        from torch.distributed.device_mesh import init_device_mesh  # these take a second to import
+        from torch.distributed.device_mesh import init_device_mesh  # These imports take a second.
         from torch.distributed.fsdp import fully_shard
 
         matrices = _take_matrices(module)

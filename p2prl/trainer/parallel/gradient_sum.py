@@ -45,7 +45,7 @@ class GradientSum:
         if learner.part_share < 1 and 0 < norm < math.inf:
             own = replace(own, gradient=[value.contiguous() for value in own.gradient])
             compression.sparsify(own.gradient, learner.part_share, learner.part_bits)
-        for total, value in zip(self._gradient, own.gradient, strict=False):  # either may be empty
+        for total, value in zip(self._gradient, own.gradient, strict=False):  # Either gradient may be empty.
             total.add_(value.to(total.device))
         self._gradient = self._gradient or [value.to(self._policy.device).contiguous() for value in own.gradient]
         self._count(unit, own)

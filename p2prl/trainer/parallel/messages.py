@@ -37,7 +37,7 @@ class LotRequest(Wire, frozen=True):
     """Asks for work on the version whose manifest is `parent_id`, which the caller has loaded."""
 
     parent_id: Hash
-    stops_drawing: bool = False  # whether training would pause the caller's sampling, because both share one GPU
+    stops_drawing: bool = False  # If true, training would pause the caller's sampling, because both share one GPU.
 
 
 class HeldLots(Wire, frozen=True):

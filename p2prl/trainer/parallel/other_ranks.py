@@ -28,7 +28,7 @@ class OtherRanks:
         self._processes: list[subprocess.Popen] = []
         self._is_ending = False
         if cluster is None:
-            self.rendezvous = f"{self._folder.name}/rendezvous"  # a file store for torch.distributed
+            self.rendezvous = f"{self._folder.name}/rendezvous"  # torch.distributed uses this file as its store.
             sockets = [self._start() for _ in range(1, setup.num_ranks)]
         else:
             with socket.create_server(("", 0)) as free:
@@ -66,8 +66,8 @@ class OtherRanks:
     def shutdown(self) -> None:
         self._is_ending = True
         for sock in self._sockets:
-            with suppress(OSError):  # it may be gone
-                sock.shutdown(socket.SHUT_RDWR)  # closing alone has no effect while `on_hangup` waits
+            with suppress(OSError):  # The other rank may be gone.
+                sock.shutdown(socket.SHUT_RDWR)  # Closing alone has no effect while `on_hangup` waits.
             sock.close()
         for process in self._processes:
             try:
@@ -86,4 +86,4 @@ class OtherRanks:
     def _on_rank_exit(self, rank: int) -> None:
         if not self._is_ending:
             print(f"the learner's process for GPU {rank} ended; all end", file=sys.stderr, flush=True)
-            os._exit(1)  # rank 0 may be blocked in a collective; the daemon ends the rest
+            os._exit(1)  # Rank 0 may be blocked in a collective; the daemon ends the rest.

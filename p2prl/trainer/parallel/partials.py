@@ -34,8 +34,8 @@ from p2prl.trainer.server import BadPartials
 
 # Tolerances between a member's partial gradient and the leader's recomputation.
 MIN_COSINE = 0.9
-MAX_NORM_RATIO = 1.15  # ratio of the two norms, in either direction
-PENALTY_NOISE = 8.0  # see `noise_floor`; up to 2.5 was measured with the built-in model
+MAX_NORM_RATIO = 1.15  # Neither norm may exceed the other by more than this factor.
+PENALTY_NOISE = 8.0  # This scales `noise_floor`. Up to 2.5 was measured with the built-in model.
 # This caps `noise_floor` by our own norm, for adapters' small gradients. Up to 1.6 was measured.
 MAX_NOISE_RATIO = 10.0
 MAX_LOG_RATIO = 0.3  # This bounds the mean difference of a completion's log ratio.
@@ -43,13 +43,13 @@ TOKEN_LOG_RATIO = 0.05  # For long completions, the bound is this times the squa
 FLOAT32_LOG_RATIO = 0.002  # In float32, this is the only bound. One step moves the ratios more, so an old parent shows.
 # One completion may differ by this multiple of the limit: one false ratio can ruin the effective sample size.
 OUTLIER_FACTOR = 6
-MAX_RHO = 0.1  # difference in the effective sample size ratio
+MAX_RHO = 0.1  # The effective sample size ratios may differ by this much.
 MAX_ENTROPY_GAP = 0.2  # The gap is measured as a share of the leader's entropy.
 ENTROPY_NOISE = 0.02  # This many nats per token are allowed on top of MAX_ENTROPY_GAP.
-MAX_ROUNDING = 0.02  # the largest shift of a completion's mean log-prob that `as_rounded` applies
-PROBED = 2  # groups of a work unit that are scored under the version before, too
-NEARER = 2.0  # how many times closer to the previous version the log ratios must be for `looks_old`
-SAMPLED = 2**20  # weights hashed by `weights_sample`; a step changes thousands of them
+MAX_ROUNDING = 0.02  # `as_rounded` shifts a completion's mean log-prob by at most this.
+PROBED = 2  # This many groups of a work unit are also scored under the previous version.
+NEARER = 2.0  # Log ratios look old if they are this many times closer to the previous version's.
+SAMPLED = 2**20  # `weights_sample` hashes this many weights, of which a step changes thousands.
 
 
 def is_float32(learner: LearnerSection) -> bool:
@@ -62,7 +62,7 @@ def weights_sample(policy: Policy, unit: StepInput) -> bytes:
 
     It can't be derived from a manifest or another partial gradient. Every rank of a learner must call this.
     """
-    if policy.adapters and not unit.parent.step:  # no file has these adapters: each machine samples and rounds its own
+    if policy.adapters and not unit.parent.step:  # No file has these adapters: each machine samples and rounds its own.
         return bytes(32)
     ranks = policy.ranks
     digest = blake3(b"p2prl weights sample 1\0" + b"".join(unit.group_ids))
@@ -113,7 +113,8 @@ def looks_old(theirs: Ratios, mine: Ratios, older: Ratios) -> bool:
 
 
 def _gaps(one: Ratios, other: Ratios) -> list[float]:
-    pairs = zip(one, other, strict=True)  # sorted below, since micro-batching may reorder a group's completions
+    # Each group is sorted below, since micro-batching may reorder its completions.
+    pairs = zip(one, other, strict=True)
     return [abs(left - right) for pair in pairs for left, right in zip(*map(sorted, pair), strict=True)]
 
 
@@ -228,7 +229,7 @@ def check(
         raise BadPartials({0: str(error)}) from None
     if fault := difference(replace(theirs, gradient=gradient), mine, is_float32(learner), floor):
         raise BadPartials({0: fault})
-    entropy = mine.sums.get("entropy", 0.0)  # with `max_step_kl`, it scales the learning rate
+    entropy = mine.sums.get("entropy", 0.0)  # With `max_step_kl`, the entropy scales the learning rate.
     tolerance = MAX_ENTROPY_GAP * entropy + ENTROPY_NOISE * mine.num_tokens
     if learner.max_step_kl and abs(theirs.sums.get("entropy", 0.0) - entropy) > tolerance:
         raise BadPartials({0: "its entropy is not that of the version"})

@@ -22,7 +22,7 @@ from p2prl.errors import BatchError, LearnerError, P2prlError
 from p2prl.recipe.sections import LearnerSection
 from p2prl.trainer.optimiser import Moments, Optimiser, PartialStepError, Rate
 
-TIMEOUT = timedelta(hours=1)  # the daemon gives up a step long before
+TIMEOUT = timedelta(hours=1)  # The daemon gives up a step long before this.
 T = TypeVar("T")
 
 
@@ -53,7 +53,7 @@ class Ranks:
     def __init__(self, number: int = 0, count: int = 1) -> None:
         self.number = number
         self.count = count
-        self._agreed: Exception | None = None  # the last failure that all processes know of
+        self._agreed: Exception | None = None  # This is the last failure that all processes know of.
 
     def init_process_group(self, rendezvous: str) -> None:
         """Initialise the process group. `rendezvous` is the same on all ranks: a new file, or an address of rank 0."""
@@ -64,7 +64,7 @@ class Ranks:
                 store = stores.TCPStore(host, int(port), self.count, self.number == 0, timeout=TIMEOUT)
             else:
                 store = stores.FileStore(rendezvous, self.count)
-                for kind in ("GLOO", "NCCL"):  # nothing of this leaves the machine
+                for kind in ("GLOO", "NCCL"):  # The ranks' traffic must not leave this machine.
                     os.environ.setdefault(f"{kind}_SOCKET_IFNAME", "lo")
             kind = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
             dist.init_process_group(kind, store=store, rank=self.number, world_size=self.count, timeout=TIMEOUT)
@@ -93,8 +93,8 @@ class Ranks:
         try:
             yield
         except (torch.AcceleratorError, PartialStepError):
-            raise  # this process ends, and the others with it
-        except Exception as error:  # raised again when the other processes know of it
+            raise  # This process ends, and the others with it.
+        except Exception as error:  # The error is raised again once the other processes know of it.
             known = LearnerError if isinstance(error, P2prlError | OSError) else RuntimeError
             self.all_gather((BatchError if isinstance(error, BatchError) else known)(str(error)))
             self._agreed = error if self.count > 1 else None
