@@ -78,7 +78,7 @@ class Cell(NamedTuple):
     def settings(self, process: str) -> tuple[object, ...]:
         """Return what the process depends on. Cells with equal settings share a run."""
         plan = self.plan
-        of_trainer = (plan.role, plan.pass_tokens, plan.pass_limit, plan.kept_bytes, self.shape.is_rounded)
+        of_trainer = (plan.role, plan.pass_tokens, plan.pass_limit, plan.kept_bytes, self.shape.is_quantised)
         own = of_trainer if process == "trainer" else plan.engine
         return process, plan.num_parameters, plan.training, self.hardware.machine.dtypes, own
 

@@ -161,7 +161,7 @@ def vllm_stages(cell: Cell, base: Path) -> Iterator[str]:
 def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
     plan = cell.plan
     folder = base.parent
-    model = cell.recipe.model.model_copy(update={"source": ROUNDED * cell.shape.is_rounded, "hash": "01" * 32})
+    model = cell.recipe.model.model_copy(update={"source": ROUNDED * cell.shape.is_quantised, "hash": "01" * 32})
     recipe = cell.recipe.model_copy(update={"model": model})
     with device().without_values():
         policy = Policy.load(recipe, folder, "cuda", offloads=plan.role == "full")

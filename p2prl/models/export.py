@@ -228,11 +228,11 @@ def _adapter_base(request: Request) -> Repository:
     The source's own path would mean nothing on other machines, and show this one's folders.
     """
     kind, target = parse_source(request.source)
-    is_rounded = request.source.endswith(ROUNDED)
-    if kind == "hf" and not is_rounded:
+    is_quantised = request.source.endswith(ROUNDED)
+    if kind == "hf" and not is_quantised:
         return parse_repository(target)
     name = re.sub(r"[^\w.-]+", "-", Path(target).name.partition("@")[0])
-    return Repository(f"./{name}{'-nf4' if is_rounded else ''}-{request.base_hash[:8]}", "")
+    return Repository(f"./{name}{'-nf4' if is_quantised else ''}-{request.base_hash[:8]}", "")
 
 
 # -- configuration, tokenizer, card ---------------------------------------------------------------------------------

@@ -69,7 +69,8 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     is_tied: bool = False  # the embeddings are the output layer too
     has_head_norms: bool = False  # queries and keys are normalised, as in Qwen3
     num_parameters: int = 0  # 0: computed from `matrices`
-    is_rounded: bool = False  # the layers' matrices are rounded to 4 bits (nf4)
+    # If true, the layers' matrices are rounded to 4 bits (nf4). Stored shapes have this under its earlier name.
+    is_quantised: bool = msgspec.field(default=False, name="is_rounded")
     linear: tuple[Linear, ...] = ()  # all but the output layer; (): derived from `matrices`
     all_linear: tuple[str, ...] = LINEAR_LAYERS  # the layers that the LoRA target "all-linear" selects
     num_in_experts: int = 0  # parameters of stacked experts, which are no linear layers
@@ -223,7 +224,7 @@ def find_shape(source: str, cache: Path) -> Shape:
     kind, target = parse_source(source)
     if kind == "builtin":
         return BUILTIN
-    return msgspec.structs.replace(_find(source, kind, target, cache), is_rounded=source.endswith(ROUNDED))
+    return msgspec.structs.replace(_find(source, kind, target, cache), is_quantised=source.endswith(ROUNDED))
 
 
 def _find(source: str, kind: str, target: str, cache: Path) -> Shape:

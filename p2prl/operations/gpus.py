@@ -54,10 +54,10 @@ class GpuChoice(NamedTuple):
 
 
 class Fit(NamedTuple):
-    """A training mode that fits. `changes`: overrides of [learner]. `is_rounded`: the model needs 4-bit quantisation."""
+    """A training mode that fits. `changes`: overrides of [learner]. `is_quantised`: the model needs 4-bit quantisation."""
 
     changes: Mapping[str, object]
-    is_rounded: bool
+    is_quantised: bool
     plans: list[tuple[GpuChoice, MachinePlan]]
 
     @property
@@ -115,19 +115,19 @@ def fit(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit:
 
 
 def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit | None:
-    for changes, is_rounded in TRAINING_MODES:
+    for changes, is_quantised in TRAINING_MODES:
         if "compute" in changes and recipe.revision >= 4:  # A card without bfloat16 then keeps float32.
             changes = {**changes, "compute": "auto"}
         candidate = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
         for gpu in gpus:
-            quantises = is_rounded and gpu.hardware.machine.device == "cuda"
-            quantised = msgspec.structs.replace(shape, is_rounded=shape.is_rounded or quantises)
+            quantises = is_quantised and gpu.hardware.machine.device == "cuda"
+            quantised = msgspec.structs.replace(shape, is_quantised=shape.is_quantised or quantises)
             hardware = gpu.hardware
             if recipe.revision >= 3 and WITHOUT_BFLOAT16.search(gpu.name):
                 hardware = _without_bfloat16(hardware)
             plans.append((gpu, plan_for_choice(candidate, quantised, hardware)))
-        fitted = Fit(changes, is_rounded, plans)
+        fitted = Fit(changes, is_quantised, plans)
         # One computer must be able to train, and one to generate. `no_engine` is the reason why it can't, or "".
         if fitted.num_learners and any(not plan.no_engine for _, plan in plans):
             return fitted

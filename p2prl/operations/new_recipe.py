@@ -146,7 +146,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         if adapter is None
         else _with_rounding(merged_source(home, adapter, reporter, revision), request.model)
     )
-    if fitting is not None and fitting.is_rounded:
+    if fitting is not None and fitting.is_quantised:
         model = (model or origin.model.source) + ROUNDED
     for note in set_model(document, model, home, request.template_options, request.settings, strings):
         reporter.note(note)

@@ -165,11 +165,11 @@ def _first_fitting(
     settings: Settings,
     planner: Callable[[Recipe, Shape, Hardware], MachinePlan],
 ) -> Settings | None:
-    stays_quantised = shape.is_rounded and hardware.machine.device == "cuda"
+    stays_quantised = shape.is_quantised and hardware.machine.device == "cuda"
     for mode in modes:
         learner = recipe.learner.model_copy(update={**mode, **_sharing(recipe, mode, shape, settings)})
         plan = planner(
-            recipe.model_copy(update={"learner": learner}), replace(shape, is_rounded=stays_quantised), hardware
+            recipe.model_copy(update={"learner": learner}), replace(shape, is_quantised=stays_quantised), hardware
         )
         if not plan.no_learner and not plan.only_helps:
             return mode

@@ -225,9 +225,9 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
         max_bytes=engine.memory,
         named_adapters=engine.adapters == "name" and recipe.learner.training == "lora",
     )
-    # A model whose weights are rounded to 4 bits (`is_rounded`) saves memory only where they can stay quantised.
+    # A model whose weights are rounded to 4 bits (`is_quantised`) saves memory only where they can stay quantised.
     supports_nf4 = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
-    shape = msgspec.structs.replace(shape, is_rounded=shape.is_rounded and supports_nf4)
+    shape = msgspec.structs.replace(shape, is_quantised=shape.is_quantised and supports_nf4)
     plan = make_plan(recipe, shape, hardware, wish)
     idle_bytes = int(IDLE_GPU_SHARE * hardware.machine.total_bytes)
     if idle_bytes <= hardware.machine.free_bytes:
@@ -308,8 +308,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         num_extra = int(
             recipe.learner.training == "lora" and bool(recipe.objective.kl_base)
         )  # The base model runs too.
-        moved_bytes += 0 if kept_bytes or shape.is_rounded else num_extra * WEIGHT_BYTES * shape.num_in_layers
-        turn_s = moved_bytes / BUS_BYTES + (1 if shape.is_rounded else 2 + num_extra) * merge_s
+        moved_bytes += 0 if kept_bytes or shape.is_quantised else num_extra * WEIGHT_BYTES * shape.num_in_layers
+        turn_s = moved_bytes / BUS_BYTES + (1 if shape.is_quantised else 2 + num_extra) * merge_s
     as_run = _with_learner(recipe, gradient_checkpointing=True) if fit.checkpointed else recipe
     learn_s = 0.0 if fit.why_not else _learn_s(as_run, shape, hardware, fit.tokens) + turn_s
     reference_hardware = Hardware(Machine("cuda", USUAL_LEARNER_BYTES, frozenset()), ram_bytes=0)
@@ -382,7 +382,7 @@ def plan_for_choice(recipe: Recipe, shape: Shape, hardware: Hardware) -> Machine
     # Neither an old card nor a base in 4 bits counted as slow.
     as_run = _with_learner(recipe, gradient_checkpointing=True) if plan.adds_checkpointing else recipe
     modern = replace(hardware, machine=replace(hardware.machine, dtypes=WIDE))
-    learn_s = _learn_s(as_run, replace(shape, is_rounded=False), modern, plan.pass_tokens) + plan.turn_s
+    learn_s = _learn_s(as_run, replace(shape, is_quantised=False), modern, plan.pass_tokens) + plan.turn_s
     return replace(plan, learn_s=min(plan.learn_s, learn_s))
 
 
@@ -464,7 +464,7 @@ def _fit_learner(
     if tokens > saturating and learner_memory_use(shape, learner, tokens).total > GROWTH_SHARE * available_bytes:
         tokens = saturating
     sum_bytes = _sum_bytes(recipe, shape) // num_gpus if leads and not takes_turns else 0
-    copy_bytes = WEIGHT_BYTES * shape.num_in_layers if engine.base_bytes and not shape.is_rounded else 0
+    copy_bytes = WEIGHT_BYTES * shape.num_in_layers if engine.base_bytes and not shape.is_quantised else 0
     may_checkpoint = device == "cuda" and not learner.gradient_checkpointing
     checkpointing = learner.model_copy(update={"gradient_checkpointing": True})
     memory_use = partial(learner_memory_use, shape, leads=leads, norms=needs_norms(recipe.objective), num_gpus=num_gpus)

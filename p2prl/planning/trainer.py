@@ -86,7 +86,7 @@ def model_bytes(shape: Shape, learner: LearnerSection, num_gpus: int = 1) -> int
     weights = WEIGHT_BYTES * shape.num_in_trainer
     widened = shape.counts.trainer_bytes - weights if shape.counts else WEIGHT_BYTES * shape.num_in_experts
     in_layers = shape.num_in_layers
-    if learner.training == "lora" and shape.is_rounded:  # the base model is in 4 bits
+    if learner.training == "lora" and shape.is_quantised:  # the base model is in 4 bits
         weights -= int((WEIGHT_BYTES - PRECISIONS["nf4"]) * in_layers)
     elif num_gpus > 1:
         unsharded = shape.num_in_trainer - in_layers + 2 * in_layers // shape.num_layers

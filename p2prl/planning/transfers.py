@@ -42,7 +42,7 @@ def merge_s(shape: Shape, learner: LearnerSection, bytes_per_s: float) -> float:
 
 def unpack_s(shape: Shape, learner: LearnerSection, bytes_per_s: float, *, has_residuals: bool) -> float:
     """Return the time in which a pass over a base in 4 bits makes its matrices. See `trainer/model/adapters.py`."""
-    if learner.training != "lora" or not shape.is_rounded:
+    if learner.training != "lora" or not shape.is_quantised:
         return 0.0
     merges = learner.compute != "bfloat16" or not has_residuals
     return (DEQUANTISE_BYTES + MERGE_BYTES * merges) * shape.num_in_layers / bytes_per_s

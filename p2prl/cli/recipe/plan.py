@@ -247,7 +247,7 @@ def fit_text(fitted: Fit) -> str:
         lines.append(f"  {gpu.number} x {gpu.name}: {ability}")
     if fitted.num_learners == 1:
         lines.append("  Only one of them can train: while it is away, the others wait.")
-    if fitted.is_rounded:
+    if fitted.is_quantised:
         lines.append(f"  The model has 4 bits, to fit. On computers that train, run: {install_command('4bit')}")
     return "\n".join(lines)
 
@@ -265,14 +265,14 @@ def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Sha
     for name, shape in (MODELS | family_shapes()).items():
         # Title, training mode, and whether the base model is quantised.
         modes = (("full", "full", False), ("LoRA", "lora", False), ("LoRA, 4 bits", "lora", True))
-        for title, training, is_rounded in modes[: 3 if shape.size > SMALL else 2] if name in MODELS else modes[1:2]:
+        for title, training, is_quantised in modes[: 3 if shape.size > SMALL else 2] if name in MODELS else modes[1:2]:
             if recipe is None:
                 variant = typical_recipe(shape, {"learner.training": training, "sampling.max_new_tokens": TABLE_TOKENS})
             else:
                 variant = recipe.model_copy(
                     update={"learner": recipe.learner.model_copy(update={"training": training})}
                 )
-            rows[f"{name}, {title}"] = variant, msgspec.structs.replace(shape, is_rounded=is_rounded)
+            rows[f"{name}, {title}"] = variant, msgspec.structs.replace(shape, is_quantised=is_quantised)
     return rows
 
 

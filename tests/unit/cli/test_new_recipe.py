@@ -57,7 +57,7 @@ def test_ctrl_c_says_that_nothing_was_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("model", "cards", "training", "is_rounded", "says"),
+    ("model", "cards", "training", "is_quantised", "says"),
     [
         ("Qwen3 0.6B", "RTX 3060, cpu", "full", False, "1 x no GPU: generates rollouts"),
         ("Qwen3 1.7B", "2x 8GB", "lora", False, "2 x 8GB: generates rollouts and can train"),
@@ -66,10 +66,10 @@ def test_ctrl_c_says_that_nothing_was_written(tmp_path: Path) -> None:
     ],
 )
 def test_the_way_to_train_fits_the_computers(
-    model: str, cards: str, training: str, is_rounded: bool, says: str
+    model: str, cards: str, training: str, is_quantised: bool, says: str
 ) -> None:
     found = fit(recipe.find("qwen-five-tasks")[0], MODELS[model], parse_gpus(cards))
-    assert (found.changes.get("training", "full"), found.is_rounded) == (training, is_rounded)
+    assert (found.changes.get("training", "full"), found.is_quantised) == (training, is_quantised)
     assert says in fit_text(found)
 
 

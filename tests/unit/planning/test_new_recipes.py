@@ -100,7 +100,7 @@ def test_a_gaming_pc_trains_under_wsl_and_its_old_script_keeps_its_recipe():
 
 def test_the_plan_counts_a_t4s_speed_and_what_4_bits_cost():
     assert planned("Qwen3 1.7B", card(16, dtypes=("float32",))).learn_s > 5 * planned("Qwen3 1.7B", card(16)).learn_s
-    rounded = replace(MODELS["Qwen3 4B"], is_rounded=True)
+    rounded = replace(MODELS["Qwen3 4B"], is_quantised=True)
     old_card = card(80, dtypes=("float32",))
     assert 1 < make_plan(RECIPES["Qwen3 4B"], rounded, old_card).learn_s / planned("Qwen3 4B", old_card).learn_s < 1.5
 
@@ -116,4 +116,4 @@ def test_a_new_recipe_for_a_gaming_pc_under_wsl_needs_no_savings():
 def test_named_cards_get_neither_needless_4_bits_nor_a_precision_that_they_lack(model, cards, tokens):
     shape = (MODELS | family_shapes())[model]
     fitted = fit(typical_recipe(shape, {"sampling.max_new_tokens": tokens}), shape, parse_gpus(cards))
-    assert not fitted.is_rounded and fitted.changes.get("compute", "auto") == "auto"
+    assert not fitted.is_quantised and fitted.changes.get("compute", "auto") == "auto"
