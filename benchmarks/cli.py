@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from benchmarks.endurance.study import endurance
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.agent import agent
 from benchmarks.learning.long_run import long_run
@@ -60,6 +61,7 @@ class Benchmarks(click.Group):
 @click.group(
     cls=Benchmarks,
     commands=[
+        endurance,
         fake_gpu,
         faults,
         history,

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, Self
 
@@ -68,18 +68,19 @@ class Processes:
         module: str = "p2prl",
         options: Sequence[str] = (),
         python: str = sys.executable,
+        variables: Mapping[str, str] | None = None,
     ) -> subprocess.Popen:
         """Start `p2prl run` in the home `root/name`; `recipe` may be an invite."""
         home = self.root / name
         command = [python, "-P", "-m", module, "--home", str(home), "run", recipe, "--role", role]
-        command += ["--parent-pipe", str(self._read_end), *options]
+        command += ["--parent-pipe", str(self._read_end)]
         for value in LOCAL:
             command += ["--set", value]
         for address in join:
             command += ["--join", address]
         home.mkdir(exist_ok=True)
         with (self.root / f"{name}.log").open("wb") as log:
-            return self._start(command, stdout=log, stderr=log)
+            return self._start([*command, *options], variables, stdout=log, stderr=log)
 
     def child(self, module: str, reply: Any, plan: object = None) -> Any:
         """Run a measuring child (see `measuring`) to its end; its JSON as a `reply`."""
@@ -132,10 +133,12 @@ class Processes:
             time.sleep(0.01)
         self._running = [process for process in self._running if process not in ending]
 
-    def _start(self, command: list[str], **streams: Any) -> subprocess.Popen:
+    def _start(
+        self, command: list[str], variables: Mapping[str, str] | None = None, **streams: Any
+    ) -> subprocess.Popen:
         process = subprocess.Popen(
             command, pass_fds=(self._read_end,), stdin=subprocess.DEVNULL, start_new_session=True,
-            env={**os.environ, "TMPDIR": str(self.root)}, **streams,
+            env={**os.environ, **(variables or {}), "TMPDIR": str(self.root)}, **streams,
         )  # fmt: skip
         self._running.append(process)
         return process

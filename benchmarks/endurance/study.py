@@ -1,0 +1,126 @@
+"""`bin/bench endurance`: train a recipe to its end on three disturbed nodes, and score the versions that were kept."""
+
+import json
+import math
+from collections import Counter, defaultdict
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import click
+
+import p2prl
+from benchmarks.endurance.nodes import FOUNDER, Nodes, command, prepare_homes
+from benchmarks.endurance.plot import draw
+from benchmarks.endurance.records import Event, Result, Score, Trained, Usage
+from benchmarks.endurance.stretch import EXPORTS, Stretch, exported_versions, read_journal
+from benchmarks.harness.processes import Processes
+from benchmarks.harness.report import Report, Say, add_line, benchmark, read_lines
+from benchmarks.staleness.off_policy_run import settings_of
+from p2prl import recipe as recipes
+from p2prl.cli.code_consent import consent_option
+from p2prl.cli.terminal import Terminal
+from p2prl.errors import ConfigError
+from p2prl.evaluation.details import MAX_LABELS
+from p2prl.operations.consent import require_consent
+
+CURVES = ("step", "reward", "entropy", "lr", "age_mean")
+NUM_POINTS = 100
+STALE_AGE = 16
+FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+PATH = click.Path(path_type=Path, resolve_path=True)
+
+
+@benchmark
+@click.argument("recipe")
+@click.argument("folder", type=PATH)
+@click.option("--delay", default=20, show_default=True, type=click.IntRange(0), help="Workers' delay, in versions.")
+@click.option("--minutes", default=math.inf, help="Stop after this time. The same command goes on later.")
+@click.option(
+    "--test", type=FILE, help="Score these JSON lines of prompts and answers, in place of the recipe's test set."
+)
+@click.option("--raw", type=PATH, help="Add the finished run to this file.")
+@click.option("--plot", type=PATH, help="Draw the finished run into this image.")
+@consent_option
+def endurance(
+    report: Report,
+    recipe: str,
+    folder: Path,
+    delay: int,
+    minutes: float,
+    test: Path | None,
+    raw: Path | None,
+    plot: Path | None,
+    trust_code: Any,
+) -> None:
+    """Train RECIPE on three nodes with late rollouts, kill leaders, and send friends away.
+
+    FOLDER keeps the whole run. To go on with another machine, copy it without each home's folder `cache`.
+    """
+    chosen = recipes.find(recipe, (report.home.recipes,))[0]
+    last_version = chosen.learner.last_version
+    if not last_version:
+        raise ConfigError(f"{recipe} has no end. Make it with --set learner.last_version=2000")
+    answers = {row["prompt"]: row["answer"] for row in read_lines(test, dict)} if test else {}
+    require_consent(report.home, chosen, recipe, trust_code, Terminal())
+    prepare_homes(folder, report.home)
+    if last_version not in exported_versions(folder):
+        with Processes() as processes:
+            nodes = Nodes(processes, folder, recipe, delay)
+            Stretch(nodes, folder, last_version, chosen.learner.training == "lora", report.say).run(minutes)
+    if last_version not in exported_versions(folder):
+        report.say("The run is not finished. The same command continues it.")
+        return
+    result = _result(chosen, folder, [recipe, *(["--test", str(test)] if test else [])], answers, report.say)
+    if raw:
+        add_line(raw, result)
+    if plot:
+        draw(result, plot)
+    if report.as_json:
+        report.print_json(result)
+        return
+    for version, score in result.scores.items():
+        click.echo(f"version {version}: a greedy reward of {score.greedy:.3f}")
+    click.echo(f"The last version has a sampled reward of {result.sampled:.3f}.")
+    click.echo(f"{result.share_from_age(STALE_AGE):.0%} of the trained groups were {STALE_AGE} or more versions old.")
+
+
+def _result(recipe: recipes.Recipe, folder: Path, task: list[str], answers: dict[str, str], say: Say) -> Result:
+    scores = {}
+    for version in (0, *exported_versions(folder)):
+        say(f"scoring version {version}")
+        scores[version] = _score(_evaluate(folder, version, [*task, "--greedy"]), answers)
+    journal = read_journal(folder)
+    ages = {entry.version: entry.ages for entry in journal if isinstance(entry, Trained)}
+    steps = [row for row in p2prl.Node(folder / FOUNDER).metrics() if row.keys() >= set(CURVES)]
+    size = math.ceil(len(steps) / NUM_POINTS)
+    bins = [steps[first : first + size] for first in range(0, len(steps), size)]
+    return Result(
+        task=recipe.name,
+        settings=settings_of(recipe),
+        groups_by_age=Counter(sorted(age for of_step in ages.values() for age in of_step)),
+        scores=scores,
+        sampled=fmean(row["reward"] for row in _evaluate(folder, max(scores), task)),
+        curves={name: [float(f"{fmean(row[name] for row in part):.4g}") for part in bins] for name in CURVES},
+        events=[entry for entry in journal if isinstance(entry, Event)],
+        usage=[entry for entry in journal if isinstance(entry, Usage)],
+    )
+
+
+def _evaluate(folder: Path, version: int, options: list[str]) -> list[dict[str, Any]]:
+    """Return the scored completions of an exported version, or of the base model."""
+    out = folder / "completions.jsonl"
+    out.unlink(missing_ok=True)
+    weights = ["--weights", folder / EXPORTS / str(version)] if version else []
+    command(folder / FOUNDER, "eval", *options, *weights, "--trust-code", "--out", out)
+    return [row for row in map(json.loads, out.read_bytes().splitlines()) if row["reward"] is not None]
+
+
+def _score(completions: list[dict[str, Any]], answers: dict[str, str]) -> Score:
+    """If the answers are a few labels and the prompts have no template, each label gets its own score."""
+    rewards = defaultdict[str, list[float]](list)
+    for row in completions:
+        if row["prompt"] in answers:
+            rewards[answers[row["prompt"]]].append(row["reward"])
+    labels = sorted(rewards) if len(rewards) <= MAX_LABELS else []
+    return Score(fmean(row["reward"] for row in completions), {each: round(fmean(rewards[each]), 3) for each in labels})

@@ -1,0 +1,38 @@
+"""`bin/bench endurance` on the tiny model."""
+
+import json
+import shutil
+from collections import Counter
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks.cli import bench
+from benchmarks.endurance.nodes import command
+
+
+def test_a_recipe_without_an_end_is_refused(tmp_path):
+    result = CliRunner().invoke(bench, ["endurance", "addition", str(tmp_path / "run"), "--home", str(tmp_path)])
+    assert result.exit_code == 2 and "learner.last_version" in result.stderr
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_a_disturbed_run_goes_on_from_a_copy_without_caches(tmp_path, monkeypatch, pytestconfig):
+    monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath))
+    monkeypatch.chdir(tmp_path)
+    command(tmp_path / "home", "recipe", "new", "tiny", "--from", "addition", "--set", "learner.last_version=400")
+    words = ["endurance", "tiny.toml", "--delay", "6", "--home", "home", "--json", "--plot", "run.png"]
+    first = CliRunner().invoke(bench, [*words, "here", "--minutes", "1"], catch_exceptions=False)
+    assert "not finished" in first.stderr
+    shutil.copytree("here", "there", ignore=shutil.ignore_patterns("cache"))
+    shutil.rmtree("here")
+    second = CliRunner().invoke(bench, [*words, "there"], catch_exceptions=False)
+    assert second.exit_code == 0, second.stderr
+    run = json.loads(second.stdout)
+    events = Counter(event["what"] for event in run["events"])
+    assert (events["start"], events["friends leave"], events["friends return"]) == (2, 1, 1)
+    assert events["leader killed"] >= 2
+    assert sum(num for age, num in run["groups_by_age"].items() if int(age) >= 6) > 100
+    assert run["scores"]["400"]["greedy"] > run["scores"]["0"]["greedy"]
+    assert (tmp_path / "run.png").read_bytes().startswith(b"\x89PNG")
