@@ -24,7 +24,7 @@ COUNTERPARTS = (
     Counterpart(
         "learning_rate",
         "learner.learning_rate=5e-6",
-        "Stale data and groups that are all correct scale it down.",
+        "Stale data scales it down.",
     ),
     Counterpart("max_steps", "learner.last_version=500", "Each step makes one version."),
     Counterpart(
@@ -38,8 +38,7 @@ COUNTERPARTS = (
     Counterpart(
         "lr_scheduler_type",
         "learner.versions=500",
-        "The rate decays linearly to 0 at this version, and is constant without it. There is no cosine decay, since the "
-        "rate already falls as groups get solved.",
+        "The rate decays linearly to 0 at this version, and is constant without it. There is no cosine decay.",
     ),
     Counterpart(
         "per_device_train_batch_size gradient_accumulation_steps",
