@@ -105,11 +105,16 @@ class JudgeCheck:
             context.log.blame(error, leader)
 
     async def _score_again(self, records: Sequence[Rewards]) -> list[Pair]:
-        """Return the groups of which both judges scored every completion."""
+        """Return the groups of which both judges scored every completion.
+
+        A reward may follow a schedule, so each group is scored for the step at which the leader scored it.
+        """
         items = {}
+        newest = self._leadership.newest.step
         for record in records:
+            step = newest if record.step is None else min(record.step, newest)
             for group in (await self._groups.load_one(record.group_id)).values():
-                items[record] = replace(scoring_item_of(group), step=self._leadership.newest.step)
+                items[record] = replace(scoring_item_of(group), step=step)
         try:
             scores = await score_all(self._environment, [*items.values()])
         except P2prlError as error:

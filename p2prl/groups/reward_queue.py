@@ -211,17 +211,20 @@ class ScoringLoop:
         if (group := (await self._groups.load_one(row.id)).get(row.id)) is None:
             return None
         retry = self._retry(row)
+        step = self._step()
         if group.receipt:  # its host has scored the live environments, which can't be repeated
             scores = scores_of(receipt_of(group))
         else:
-            item = replace(scoring_item_of(group), step=self._step(), is_retry=row.id in self._retries)
+            item = replace(scoring_item_of(group), step=step, is_retry=row.id in self._retries)
             scores = await self._call(item, is_of_new_key=self._context.trust.standing(row.maker).is_new)
         self._report(scores)
         if not self._leadership.leads or not self._groups.still_waiting([row.id]):
             return scores
         num_failures = retry.num_failures + (self._breaker.num_successes > retry.num_successes)
         if not scores.is_unscored:
-            record = Rewards(group_id=row.id, totals=scores.totals, values=scores.values, errors=scores.errors)
+            record = Rewards(
+                group_id=row.id, totals=scores.totals, values=scores.values, errors=scores.errors, step=step
+            )
             self._groups.keep_rewards(record, self._context.sign_record(record))
         elif scores.failure and num_failures < ATTEMPTS and not group.receipt:
             self._retries[row.id] = _Retry(self._context.now() + RETRY_S, num_failures, self._breaker.num_successes)
