@@ -18,7 +18,6 @@ from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
 from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
 from p2prl.node import branch_notices, contribution, removal_pin
-from p2prl.recipe.rates import MAX_STEP_KL
 from p2prl.trust.reputation import INNOCENT
 from tests.sim import long_run_limits, lost_versions, scores
 from tests.sim.life import Life
@@ -123,7 +122,7 @@ def _with_collapses(source: random.Random, scenario: Scenario) -> Scenario:
     if not scenario.is_invite_only or has_successor or source.random() < 0.25:
         return scenario
     collapses = (source.randint(5, 14), source.randint(25, 45))[: source.randint(1, 2)]
-    return replace(scenario, collapses=collapses, learning=replace(scenario.learning, max_step_kl=MAX_STEP_KL))
+    return replace(scenario, collapses=collapses)
 
 
 def _with_nights(source: random.Random, scenario: Scenario) -> Scenario:

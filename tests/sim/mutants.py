@@ -81,7 +81,7 @@ _LONG = replace(
 )
 SCENARIOS |= {"night": replace(_LONG, num_learners=3, last_night=Night(0.0, (1, 2), long_run_limits.NIGHT_VERSIONS))}
 SCENARIOS |= {"scored fork": replace(_LONG, events=FORK.events)}
-_RECOVERING = replace(_LONG, learning=replace(_LONG.learning, max_step_kl=0.01), collapses=(9,))
+_RECOVERING = replace(_LONG, collapses=(9,))
 SCENARIOS |= {"collapse": replace(_RECOVERING, events=(Crash(40.0, LEADER, 30.0), Crash(110.0, LEADER, 10.0)))}
 
 

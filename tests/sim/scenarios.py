@@ -8,9 +8,9 @@ from typing import Literal
 
 import msgspec
 
-from p2prl.operations.training_choice import SHARING
-from p2prl.recipe import REVISION, presets
-from p2prl.recipe.sections import SURPLUS_SCREENING
+from p2prl.models.shape import SMOLLM2
+from p2prl.operations.typical_recipe import typical_recipe
+from p2prl.recipe import presets
 from tests.sim.memory_transport import Conditions, Link
 
 LEADER = -1
@@ -256,32 +256,35 @@ class Pace(msgspec.Struct, frozen=True):
     has_large_checkpoints: bool = False  # six times a version's size, as real ones are; otherwise a few bytes
 
 
+NEW_RECIPE = typical_recipe(SMOLLM2, {})
+
+
 class Learning(msgspec.Struct, frozen=True):
     """The recipe's settings. Sizes and times are small; the others are what `recipe new` writes for a real model."""
 
     group_size: int = 2
     groups_per_step: int = 16
     longest_wait_s: float = 4.0
-    max_age: int = presets.MAX_AGE
+    max_age: int = NEW_RECIPE.learner.max_age
     max_in_flight: int = 2
-    fill_step: bool = False
-    checkpoint_every: int = presets.CHECKPOINT_EVERY
+    fill_step: bool = NEW_RECIPE.learner.fill_step
+    checkpoint_every: int = NEW_RECIPE.learner.checkpoint_every
     scorers: tuple[int, ...] = ()  # with any, the recipe has reward code, which these nodes agree to run
     is_dictated: bool = False  # verifiable sampling, with audits
     max_new_tokens: int = 5
     eval_prompts: int = 0
     eval_every: int = 8
-    committee: int = SHARING["committee"]
-    members: Literal["roster", "any"] = "roster"
-    part_share: float = SHARING["part_share"]
-    screening: int = 1
-    surplus: int = SURPLUS_SCREENING
+    committee: int = NEW_RECIPE.learner.committee
+    members: Literal["roster", "any"] = NEW_RECIPE.learner.members
+    part_share: float = NEW_RECIPE.learner.part_share
+    screening: int = NEW_RECIPE.learner.screening
+    surplus: int = NEW_RECIPE.learner.surplus
     last_version: int = 0
     tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
-    revision: int = REVISION
-    batch_growth: int = SHARING["batch_growth"]
-    counts_rows: bool = False
-    max_step_kl: float = 0.0
+    revision: int = NEW_RECIPE.revision
+    batch_growth: int = NEW_RECIPE.learner.batch_growth
+    counts_rows: bool = NEW_RECIPE.learner.counts_rows
+    max_step_kl: float = NEW_RECIPE.learner.max_step_kl
 
 
 class Scenario(msgspec.Struct, frozen=True):

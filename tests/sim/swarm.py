@@ -50,7 +50,7 @@ from tests.sim.event_loop import VirtualLoop, context_of, is_asleep
 from tests.sim.life import Life, Place, World, added, identity_of
 from tests.sim.long_run_limits import shrunk_limits
 from tests.sim.memory_transport import MemoryNetwork
-from tests.sim.scenarios import LAST, LEADER, Scenario
+from tests.sim.scenarios import LAST, LEADER, NEW_RECIPE, Scenario
 from tests.sim.scripted_ports import base_weights, write_version
 from tests.sim.trace import End, Fall, Groups, HeadMove, LeaderMove, Published, Recorder, Step, Trace
 from tests.successors import sign, successor_of
@@ -135,7 +135,10 @@ async def simulate(scenario: Scenario, folder: Path, watch: Watch | None = None)
 
 
 def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
+    """Return a new recipe with the scenario's settings. Scripted trainers have no adapter, so it trains all weights."""
     numbers = scenario.learning
+    learner = NEW_RECIPE.learner.model_dump(exclude_unset=True, exclude={"training", "lora"})
+    learner |= {key: getattr(numbers, key) for key in numbers.__struct_fields__ if key in LearnerSection.model_fields}
     return Recipe(
         schema=SCHEMA if scenario.num_learners else UNSAID,
         name="simulated",
@@ -152,22 +155,9 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             max_new_tokens=numbers.max_new_tokens,
             draws="dictated" if numbers.is_dictated else "free",
         ),
+        objective=NEW_RECIPE.objective,
         learner=LearnerSection(
-            groups_per_step=numbers.groups_per_step,
-            fill_step=numbers.fill_step,
-            checkpoint_every=numbers.checkpoint_every,
-            longest_wait_s=numbers.longest_wait_s,
-            max_age=numbers.max_age,
-            max_in_flight=numbers.max_in_flight,
-            committee=numbers.committee,
-            members=numbers.members,
-            part_share=numbers.part_share,
-            screening=numbers.screening,
-            surplus=numbers.surplus,
-            batch_growth=numbers.batch_growth,
-            counts_rows=numbers.counts_rows,
-            max_step_kl=numbers.max_step_kl,
-            last_version=numbers.last_version,
+            **learner,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
         ),
         eval=EvalSection(prompts=numbers.eval_prompts, every=numbers.eval_every)

@@ -50,7 +50,7 @@ def test_a_member_that_falls_costs_a_lot_and_five_seconds(event: Event) -> None:
 @pytest.mark.slow
 def test_all_members_die_at_once_and_come_back() -> None:
     events = [kind(at, node) for kind, at in ((Kill, 20.0), (Restart, 25.0)) for node in (1, 2, 3)]
-    trace = four(65.0, *events, conditions=Conditions(loss=0.03))
+    trace = four(90.0, *events, conditions=Conditions(loss=0.03))
     assert learners(trace, 45.0) == {0, 1, 2, 3}
 
 
@@ -120,5 +120,5 @@ def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:
 @pytest.mark.parametrize(("generate_s", "wanted"), [(0.1, {0, 1, 2, 3}), (12.0, {0})], ids=["piling up", "starving"])
 def test_members_with_one_gpu_learn_only_while_groups_wait(generate_s: float, wanted: set[int]) -> None:
     pace = Pace(speeds=SPEEDS, lot_group_s=0.2, generate_s=generate_s, has_gpu=True)
-    trace = four(400.0, pace=pace, num_versions=7)
-    assert learners(trace, trace.chain[-3].at) == wanted
+    trace = four(400.0, pace=pace, num_versions=10)
+    assert learners(trace, trace.chain[4].at) == wanted
