@@ -6,6 +6,8 @@ pins exactly. In a user's own environment, they apply only to packages that aren
 The name p2prl is never passed to an installer, because this project doesn't own it on PyPI.
 """
 
+import contextlib
+import fcntl
 import importlib
 import os
 import platform
@@ -17,7 +19,7 @@ import sysconfig
 import tempfile
 import tomllib
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
@@ -139,6 +141,23 @@ def is_pip_preferred() -> bool:
     if wanted:
         return wanted == "pip"
     return bool(installed_version("pip") and PIP_SOURCES.search(_output(*PIP, "config", "list")))
+
+
+@contextlib.contextmanager
+def only_installer(environment: str) -> Iterator[None]:
+    """Wait for any other installation into this folder, since pip fails on the half-written packages of another pip."""
+    descriptor = os.open(environment, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        say(f"waiting for another command that is installing into {environment}")
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    except OSError:
+        pass  # Some network file systems can't lock a folder.
+    try:
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def install(extras: Sequence[str]) -> None:
@@ -323,7 +342,8 @@ def main(typed: str) -> int:
         print(with_program_name(USAGE + "\n".join(lines)), file=sys.stderr)
         return ConfigError.exit_code
     try:
-        install(extras)
+        with only_installer(sys.prefix):
+            install(extras)
     except P2prlError as error:
         print(f"error: {error}", file=sys.stderr)
         return error.exit_code

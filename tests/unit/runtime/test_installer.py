@@ -2,11 +2,13 @@
 
 import os
 import platform
+import queue
 import shutil
 import subprocess
 import sys
 import tempfile
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -58,8 +60,9 @@ class Machine:
 
 
 @pytest.fixture(autouse=True)
-def logs_in_tmp_path(tmp_path, monkeypatch):
+def logs_and_locks_in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
 
 
 @pytest.fixture
@@ -75,6 +78,16 @@ def test_no_package_stays_in_the_users_cache_unless_they_name_one(machine: Machi
     assert installer.main("data") == 0 and all(flag in line for line in machine.commands if "--only-binary" not in line)
     monkeypatch.setenv("UV_CACHE_DIR" if uv else "PIP_CACHE_DIR", "/somewhere")
     assert installer.main("data") == 0 and flag not in machine.commands[-1]
+
+
+def test_a_second_installation_waits_for_the_first(machine: Machine, monkeypatch) -> None:
+    said = queue.Queue()
+    monkeypatch.setattr(installer, "say", said.put)
+    with ThreadPoolExecutor() as pool, installer.only_installer(sys.prefix):
+        second = pool.submit(installer.main, "data")
+        assert "waiting" in said.get(timeout=30)
+        assert not machine.commands
+    assert second.result() == 0 and machine.commands
 
 
 def test_an_old_macos_is_refused_before_any_download(machine: Machine, monkeypatch, capsys) -> None:
