@@ -2,6 +2,8 @@
 
 Checkpoints on the disk let a learner go on after a restart. Those that only the standby asked for are
 needed within seconds or never, so they stay in memory where there is room.
+
+A stop writes a checkpoint if one is owed (`is_owed`). A pause writes none, so that it frees the machine at once.
 """
 
 import asyncio

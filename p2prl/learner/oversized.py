@@ -5,7 +5,10 @@ run out, each group that is longer than any that has fitted since is tried alone
 
 A group is skipped only if a stub of it fits, so a machine without any memory skips nothing. Its row stays open in this pass
 over the data if a game may have taken the memory, or another learner has a larger GPU. Such groups also count against this
-node's lead.
+node's lead (`core/fitness.py`). Otherwise the prompt is left out until the next pass.
+
+A shortage can also end the trainer's process, as it may in RAM and does on several GPUs. Another learner then takes
+over, and a lone one finds the group by splitting the batch (`suspects.py`), which is slow.
 """
 
 import math

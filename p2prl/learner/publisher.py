@@ -3,8 +3,9 @@
 The trainer leaves a snapshot of its weights. Threads encode the deltas and sync them to the disk. Then the manifest is
 synced too, and only after that does the version become the head, which the lease announces.
 
-One step is published at a time, so the trainer is at most one version ahead of the head. A step whose parent is no longer
-the head, or whose leader's term has ended, is discarded, and its groups wait for another step.
+One step is published at a time, so the trainer is at most one version ahead of the head. A batch that it begins while
+a version is still being synced is thus one version staler. A step whose parent is no longer the head, or whose leader's
+term has ended, is discarded, and its groups wait for another step.
 """
 
 import asyncio

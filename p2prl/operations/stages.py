@@ -2,6 +2,9 @@
 
 A script writes its second stage as it wrote the first, but the defaults depend on the release and on the other settings. So a
 new recipe lists them in a comment, with their values: one that is edited later counts as the founder's choice.
+
+A new recipe that names a rate, and no kind of training, means full training. If the run has an adapter, and that rate
+is below `LOW_SHARE` of the adapter's default, it is scaled up with a warning.
 """
 
 import re

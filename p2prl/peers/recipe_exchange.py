@@ -22,7 +22,7 @@ from p2prl.runtime.paths import Home
 
 METHOD = "p2prl/recipe"
 PATIENCE_S = 60.0
-IPFS_PATIENCE_S = 180.0
+IPFS_PATIENCE_S = 180.0  # A newcomer searches the IPFS network for so long. A running node never gives up.
 RETRY_S = 2.0
 
 

@@ -61,7 +61,7 @@ NAMES = {  # for messages
     "p2prl.trainer.process": "the learner process",
 }
 NOTICES = ("Beat", "Planned")  # message types that aren't replies: a heartbeat, and the engine's memory plan
-MAX_LOG_BYTES = 8 * 2**20
+MAX_LOG_BYTES = 8 * 2**20  # children.log is rotated at this size.
 # These run a model, and are judged by their progress. The others run foreign code, which must not extend its own timeout.
 MODEL_MODULES = ("p2prl.rollout.engine_process", "p2prl.trainer.process")
 ACTIVITIES = {  # for messages, by the type of a request

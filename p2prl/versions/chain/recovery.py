@@ -2,6 +2,8 @@
 
 Versions live in memory. The disk has their deltas, and now and then a state (a version's full weights) from which those
 start. A copy for each version would wear out an SSD within months, and without any the rebuilding would never end.
+A copy is due about once an hour. It comes sooner once the deltas since the last one are too many, or take too much room
+(`max_delta_bytes`), as with adapters.
 """
 
 from collections import deque
