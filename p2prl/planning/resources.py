@@ -12,7 +12,7 @@ MEASURED_RATE = 3e-5  # the learning rate of that measurement in full training
 COPY_EVERY_S = 3600.0  # between two full copies of the weights on the disk
 MAX_DELTAS = 512  # after which a copy is written sooner; their manifests stay in memory
 # Deltas of this many times a version's size bring a copy, which adds an eighth to the writes and shortens crash recovery.
-MAX_DELTA_SHARE = 8  # Deltas of at most so many times a version's size may follow a copy, however large the budget is.
+MAX_DELTA_SHARE = 8
 MIN_DELTA_SHARE = 0.25  # of a version: so many bytes of deltas may follow a copy, however small the disk's budget is
 NUM_UPCOMING = 2  # versions that a leader needs memory for: one that it publishes, and the one that it trains meanwhile
 LEADER_STATES = NUM_UPCOMING + 3  # with the newest version, and the last two that were published in full
