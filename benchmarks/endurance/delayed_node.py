@@ -1,6 +1,7 @@
 """Run `p2prl` with a delay line for its rollouts, and record the staleness of the groups that it trains on.
 
-While the node does not lead, each of its groups is held back until it is so many versions old. Groups keep their order.
+While the node does not lead, each of its groups is held back until all its tokens are so many versions old.
+Groups keep their order.
 The leader's quota can't see the line, so the node puts at most a third of the recipe's batch into it for each version.
 """
 
@@ -26,8 +27,8 @@ BATCH_SHARE = 1 / 3
 
 def delay_groups(num_versions: int) -> None:
     held = deque[Group]()
-    publish = RolloutLoop._publish
-    step = RolloutLoop._step
+    publish = RolloutLoop._save_and_announce
+    step = RolloutLoop._start_or_wait
     num_allowed = RolloutLoop._num_allowed
 
     async def hold(loop: RolloutLoop, groups: Sequence[Group]) -> None:
@@ -37,7 +38,7 @@ def delay_groups(num_versions: int) -> None:
     async def release(loop: RolloutLoop) -> None:
         newest_due = math.inf if loop._leadership.leads else loop._leadership.newest.step - num_versions
         due = []
-        while held and held[0].versions[0].step <= newest_due:
+        while held and max(version.step for version in held[0].versions) <= newest_due:
             due.append(held.popleft())
         if due:
             await publish(loop, due)
@@ -54,8 +55,8 @@ def delay_groups(num_versions: int) -> None:
         room = math.ceil(BATCH_SHARE * loop._context.recipe.learner.groups_per_step) - num_begun
         return min(allowed, num_in_flight + room)
 
-    RolloutLoop._publish = hold
-    RolloutLoop._step = release_and_step
+    RolloutLoop._save_and_announce = hold
+    RolloutLoop._start_or_wait = release_and_step
     RolloutLoop._num_allowed = num_allowed_by_line
 
 

@@ -72,8 +72,7 @@ class Nodes:
         self._processes.end(self.running.pop(name))
 
     def kill(self, name: str) -> None:
-        self.running[name].kill()
-        self.running.pop(name).wait()
+        self._processes.crash(self.running.pop(name))
 
     def statuses(self) -> dict[str, Status]:
         """Return the status of each node that answers."""

@@ -1,10 +1,13 @@
 """What an endurance run writes: the lines of its journal, and its result."""
 
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
 
 Disturbance = Literal["leader killed", "friends leave", "friends return"]
+STALE_AGE = 16
 
 
 class Trained(msgspec.Struct, frozen=True, tag=True):
@@ -17,7 +20,7 @@ class Trained(msgspec.Struct, frozen=True, tag=True):
 class Event(msgspec.Struct, frozen=True, tag=True):
     version: int
     minute: float  # Minutes count only while the swarm runs.
-    what: Disturbance | Literal["start", "stop", "warning"]
+    what: Disturbance | Literal["start", "stop", "warning", "head fell"]
     detail: str = ""
 
 
@@ -46,5 +49,11 @@ class Result(msgspec.Struct, frozen=True):
     events: list[Event]
     usage: list[Usage]
 
-    def share_from_age(self, age: int) -> float:
-        return sum(num for each, num in self.groups_by_age.items() if each >= age) / sum(self.groups_by_age.values())
+
+def groups_by_age(journal: Sequence[Entry]) -> Counter[int]:
+    ages = {entry.version: entry.ages for entry in journal if isinstance(entry, Trained)}
+    return Counter(sorted(age for of_step in ages.values() for age in of_step))
+
+
+def stale_share(by_age: Mapping[int, int]) -> float:
+    return sum(num for age, num in by_age.items() if age >= STALE_AGE) / max(1, sum(by_age.values()))

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -12,7 +12,7 @@ import click
 import p2prl
 from benchmarks.endurance.nodes import FOUNDER, Nodes, command, prepare_homes
 from benchmarks.endurance.plot import draw
-from benchmarks.endurance.records import Event, Result, Score, Trained, Usage
+from benchmarks.endurance.records import STALE_AGE, Event, Result, Score, Usage, groups_by_age, stale_share
 from benchmarks.endurance.stretch import EXPORTS, Stretch, exported_versions, read_journal
 from benchmarks.harness.processes import Processes
 from benchmarks.harness.report import Report, Say, add_line, benchmark, read_lines
@@ -26,7 +26,6 @@ from p2prl.operations.consent import require_consent
 
 CURVES = ("step", "reward", "entropy", "lr", "age_mean")
 NUM_POINTS = 100
-STALE_AGE = 16
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 PATH = click.Path(path_type=Path, resolve_path=True)
 
@@ -56,11 +55,16 @@ def endurance(
     """Train RECIPE on three nodes with late rollouts, kill leaders, and send friends away.
 
     FOLDER keeps the whole run. To go on with another machine, copy it without each home's folder `cache`.
+    Restarted nodes import the code anew, so don't edit this checkout during a run.
     """
     chosen = recipes.find(recipe, (report.home.recipes,))[0]
     last_version = chosen.learner.last_version
-    if not last_version:
-        raise ConfigError(f"{recipe} has no end. Make it with --set learner.last_version=2000")
+    if not last_version or chosen.learner.counts_rows:
+        raise ConfigError(f"{recipe} has no fixed end. Make it with --set learner.last_version=2000, and no --epochs")
+    if chosen.learner.founder:
+        raise ConfigError(f"{recipe} is a public swarm's, whose workers can't take over. Make it with `recipe new`")
+    if delay >= chosen.learner.max_age:
+        raise ConfigError(f"all delayed groups would be dropped. Give a --delay below {chosen.learner.max_age}")
     answers = {row["prompt"]: row["answer"] for row in read_lines(test, dict)} if test else {}
     require_consent(report.home, chosen, recipe, trust_code, Terminal())
     prepare_homes(folder, report.home)
@@ -82,7 +86,7 @@ def endurance(
     for version, score in result.scores.items():
         click.echo(f"version {version}: a greedy reward of {score.greedy:.3f}")
     click.echo(f"The last version has a sampled reward of {result.sampled:.3f}.")
-    click.echo(f"{result.share_from_age(STALE_AGE):.0%} of the trained groups were {STALE_AGE} or more versions old.")
+    click.echo(f"{stale_share(result.groups_by_age):.0%} of the trained groups were {STALE_AGE} or more versions old.")
 
 
 def _result(recipe: recipes.Recipe, folder: Path, task: list[str], answers: dict[str, str], say: Say) -> Result:
@@ -91,14 +95,13 @@ def _result(recipe: recipes.Recipe, folder: Path, task: list[str], answers: dict
         say(f"scoring version {version}")
         scores[version] = _score(_evaluate(folder, version, [*task, "--greedy"]), answers)
     journal = read_journal(folder)
-    ages = {entry.version: entry.ages for entry in journal if isinstance(entry, Trained)}
     steps = [row for row in p2prl.Node(folder / FOUNDER).metrics() if row.keys() >= set(CURVES)]
     size = math.ceil(len(steps) / NUM_POINTS)
     bins = [steps[first : first + size] for first in range(0, len(steps), size)]
     return Result(
         task=recipe.name,
         settings=settings_of(recipe),
-        groups_by_age=Counter(sorted(age for of_step in ages.values() for age in of_step)),
+        groups_by_age=groups_by_age(journal),
         scores=scores,
         sampled=fmean(row["reward"] for row in _evaluate(folder, max(scores), task)),
         curves={name: [float(f"{fmean(row[name] for row in part):.4g}") for part in bins] for name in CURVES},

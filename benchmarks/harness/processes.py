@@ -133,6 +133,12 @@ class Processes:
             time.sleep(0.01)
         self._running = [process for process in self._running if process not in ending]
 
+    def crash(self, process: subprocess.Popen) -> None:
+        """Kill only this process, and forget it, since its pid may be given to another."""
+        process.kill()
+        process.wait()
+        self._running.remove(process)
+
     def _start(
         self, command: list[str], variables: Mapping[str, str] | None = None, **streams: Any
     ) -> subprocess.Popen:

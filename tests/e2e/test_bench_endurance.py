@@ -9,11 +9,22 @@ from click.testing import CliRunner
 
 from benchmarks.cli import bench
 from benchmarks.endurance.nodes import command
+from p2prl import recipe as recipes
 
 
-def test_a_recipe_without_an_end_is_refused(tmp_path):
-    result = CliRunner().invoke(bench, ["endurance", "addition", str(tmp_path / "run"), "--home", str(tmp_path)])
-    assert result.exit_code == 2 and "learner.last_version" in result.stderr
+@pytest.mark.parametrize(
+    ("keys", "delay", "remedy"),
+    [
+        ("", 2, "last_version"),
+        ("last_version = 9\ncounts_rows = true", 2, "--epochs"),
+        ("last_version = 9", 999, "--delay"),
+    ],
+)
+def test_a_recipe_that_would_stall_is_refused(tmp_path, keys, delay, remedy):
+    (tmp_path / "tiny.toml").write_text(recipes.find("addition")[1].replace("[learner]", f"[learner]\n{keys}"))
+    words = [tmp_path / "tiny.toml", tmp_path / "run", "--delay", delay, "--home", tmp_path]
+    result = CliRunner().invoke(bench, ["endurance", *map(str, words)])
+    assert result.exit_code == 2 and remedy in result.stderr
 
 
 @pytest.mark.long
