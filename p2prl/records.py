@@ -232,7 +232,7 @@ class Rewards(Wire, frozen=True):
         tuple[Annotated[tuple[Reward | None, ...], Meta(max_length=MAX_REWARD_FUNCTIONS)], ...], Meta(max_length=256)
     ]
     errors: Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=256)]
-    step: Count | None = None  # The reward code saw this `trainer_state.global_step`. Releases before 0.8.0 don't say.
+    step: Count | None = None  # The leader scored the group at this step. Releases before 0.8.0 don't say.
 
 
 class HostedRound(Wire, frozen=True):

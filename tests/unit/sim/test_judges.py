@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from p2prl.evaluation import judge_check
 from p2prl.founder_code.totals import combine, unscored
 from p2prl.trust.store import Standing
 from tests.sim.scenarios import Learning, Pace, Scenario
@@ -14,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 class Judge:
-    """`fails(item)` decides whether a call raises. Rewards are multiplied by `factor`."""
+    """`fails(item)` decides whether a call raises. Rewards are multiplied by `factor`, and get `bonus(item)`."""
 
     call_s = 0.0
     factor = 1.0
@@ -22,6 +23,9 @@ class Judge:
 
     def fails(self, item):
         return False
+
+    def bonus(self, item):
+        return 0.0
 
 
 @pytest.fixture
@@ -33,7 +37,7 @@ def judge(monkeypatch):
         await asyncio.sleep(0.005 + judge.call_s)
         if judge.fails(item):
             return unscored(len(item.completions), 1, "f raised OSError: 503")
-        values = [(judge.factor * reward,) for reward in self._grader.check(item).rewards]
+        values = [(judge.factor * reward + judge.bonus(item),) for reward in self._grader.check(item).rewards]
         return combine(values, [""] * len(values), [1.0])
 
     monkeypatch.setattr(ScriptedEnvironment, "run_reward_code", run_reward_code)
@@ -139,3 +143,16 @@ def test_a_judge_that_pays_nothing_while_it_is_down_gets_no_leader_stopped(judge
         assert await swarm.until(lambda: "reward_changed" not in notices(swarm), 90, 2.0)
 
     play(scenario(3, 4, num_learners=3, step_s=2.0, eval_prompts=32, eval_every=4), program)
+
+
+def test_a_reward_that_follows_a_schedule_is_not_taken_for_another_judge(judge, monkeypatch):
+    compared = []
+    compare = judge_check.compare
+    monkeypatch.setattr(judge_check, "compare", lambda *pairs: compared.append(compare(*pairs)) or compared[-1])
+    judge.bonus = lambda item: 10.0 * item.step
+
+    async def program(swarm):
+        assert await swarm.until(lambda: compared, 300, 1.0)
+        assert len(swarm.chain()) >= 3 and not compared[0].differs
+
+    play(scenario(2, 4, num_learners=2, step_s=2.0), program)
