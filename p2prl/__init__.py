@@ -23,17 +23,24 @@ orchestrates training in the daemon; `trainer/` is the torch process. A home is 
 
 From a prompt to a new version:
 
-    rollout/loop.py           _generate   assigned prompts, completions by the engine, rewards by the environment
-    groups/store.py           add_own     the group is signed and saved
-    groups/exchange.py        announce    the leader and the standby get its header, and pull its body
-    groups/admission_loop.py  run         the learner checks signature, versions and rules, and recomputes the rewards
-    groups/store.py           admit       the group is saved for training
-    groups/batch_selection.py choose      admitted groups form a batch
-    learner/loop.py           _step       the batch is audited for forgeries, and goes to the trainer process
-    trainer/server.py         handle      the trainer checks that it holds the parent version and knows all tokens
-    trainer/trainer.py        _train      one optimiser step (`step.py`, `objectives/`); a snapshot of the weights
-    learner/publisher.py      _publish    the delta and a signed manifest reach the disk, while the next step runs
-    versions/store.py         adopt       the version is the new head, which the next lease names
+    rollout/loop.py                  _generate        a worker begins the groups of its assigned prompts
+    rollout/group_sampler.py         sample           the engine completes them, and a built-in grader scores them
+    groups/store.py                  keep_own         each group is signed and saved; the leader's own skip admission
+    groups/exchange.py               announce         the leader and the standby get its header
+    groups/exchange.py               _pull            they fetch its body, and pass it to `AdmissionLoop.take`
+    groups/admission_loop.py         run              they check signature, versions and rules, and run the grader again
+    groups/store.py                  admit            the group is saved for training
+    groups/reward_queue.py           _score           a founder's reward functions run only here, on the leader
+    learner/loop.py                  _step_when_full  a batch is chosen, screened (`batch.py`) and audited for forgeries
+    learner/loop.py                  _step            the batch and its reward range become a `StepInput`
+    learner/committee/shared_step.py make             other learners compute parts of the gradient, where that pays
+    learner/trainer_client.py        request          the step goes to the trainer process (`trainer/process.py`)
+    trainer/server.py                handle           the trainer checks that it holds the parent version
+    trainer/collate.py               collate          the groups become tensors, with advantages (`objectives/batch.py`)
+    trainer/step.py                  compute_gradient micro-batches run through the model and the objective
+    trainer/trainer.py               _train           the optimiser steps, and a snapshot of the weights is written
+    learner/publisher.py             _publish         the delta and a signed manifest reach the disk, beside the next step
+    versions/store.py                adopt            the version is the new head, which the next lease names
 
 From a version to an engine:
 

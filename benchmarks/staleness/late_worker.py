@@ -13,7 +13,7 @@ from p2prl.rollout.loop import IDLE_S, RolloutLoop
 
 
 def delay_groups(num_versions: int) -> None:
-    publish = RolloutLoop._publish
+    publish = RolloutLoop._save_and_announce
 
     async def publish_late(loop: RolloutLoop, groups: Sequence[Group]) -> None:
         due = max((group.versions[0].step + num_versions for group in groups), default=0)
@@ -21,7 +21,7 @@ def delay_groups(num_versions: int) -> None:
             await asyncio.sleep(IDLE_S)
         await publish(loop, groups)
 
-    RolloutLoop._publish = publish_late
+    RolloutLoop._save_and_announce = publish_late
 
 
 if __name__ == "__main__":

@@ -173,8 +173,8 @@ class Buffer:
     def next_step(self, parent: Version, now: float, rho_on: float) -> StepInput | None:
         """The batch that replay takes from the waiting groups."""
         entries = [
-            batch_selection.Entry(group_id, group.maker, self._youngest(group), admitted_at, group.has_advantage)
-            for group_id, (group, admitted_at) in self._waiting.items()
+            batch_selection.Entry(group_id, group.maker, self._youngest(group), waiting_since, group.has_advantage)
+            for group_id, (group, waiting_since) in self._waiting.items()
         ]
         choice = batch_selection.choose(entries, now, self._replay)
         for group_id in choice.dropped:

@@ -55,7 +55,7 @@ class BestKeeper:
             if candidate is not None and candidate not in kept and self._store.table.has(candidate):
                 if versions.files.is_saved(candidate.hash):
                     self._keep(candidate, versions.files.saved_path(candidate.hash))
-                elif weights or versions.recoveries(candidate):
+                elif weights or versions.rebuild_plans(candidate):
                     self._keep(candidate, weights)
         except (OSError, StoreError) as error:
             self._context.log.warning("the best version is not kept", why=str(error)[:200])
@@ -77,7 +77,7 @@ class BestKeeper:
         for best in find_kept(self._context.home.states):
             is_void = not store.table.has(best.version) or best.version.step < store.results.judged_from
             is_void |= best.reward != UNSCORED and best.version.step in unreliable
-            if is_void or not (best.is_saved or versions.recoveries(best.version)):
+            if is_void or not (best.is_saved or versions.rebuild_plans(best.version)):
                 if best.is_saved:
                     versions.keep_survivor(best.version, best.path)
                 best.path.unlink()

@@ -31,12 +31,12 @@ NEW = ""  # stands for all new workers together
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """An admitted group. `age` is the age of its youngest version, None when that version is no longer known."""
+    """An admitted group. `age` is its `Groups.staleness`, or None when its version is no longer known."""
 
     id: bytes
     maker: str  # the worker that generated the rollouts
     age: int | None
-    admitted_at: float
+    waiting_since: float
     has_advantage: bool = True  # its completions have different rewards
     is_new: bool = False  # few groups of its worker were checked so far
     queued: int = 0  # a new worker's position in the queue of new workers
@@ -118,7 +118,7 @@ def choose(
     usable = in_order(usable, secret)
     counted = [entry for entry in usable if entry.has_advantage or not rules.max_zero_advantage]
     batch = _fair(_new_first(counted), rules.groups_per_step, rules.leader)
-    waited_s = now - max(since, min(entry.admitted_at for entry in usable))
+    waited_s = now - max(since, min(entry.waiting_since for entry in usable))
     is_full = len(batch) >= rules.groups_per_step and not all(entry.is_new for entry in batch)
     # More time fills a batch that lacks groups, but not one that a worker's share or a newcomer's quota limits.
     is_filling = len(usable) < rules.num_awaited and not any(entry.is_new for entry in usable)

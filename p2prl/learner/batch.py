@@ -39,7 +39,7 @@ class Waiting(NamedTuple):
 
     rows: list[StoredGroup]
     ages: dict[Hash, int | None]
-    new: frozenset[str]  # These workers have had few good groups so far.
+    restricted: frozenset[str]  # These workers are new or suspected, and share one limit in each batch.
     now: float
     unix: float
 
@@ -126,7 +126,7 @@ class BatchBuilder:
         return choice
 
     def _queue_of(self, waiting: Waiting, has_batch: bool) -> Queue:
-        supplied = (row for row in waiting.rows if not row.own and row.maker not in waiting.new)
+        supplied = (row for row in waiting.rows if not row.own and row.maker not in waiting.restricted)
         num_proven, num_new = batch_selection.num_usable(self._entries, self._rules)
         return Queue(
             supplied={row.id: row.num_answers for row in supplied},
@@ -243,11 +243,11 @@ class BatchBuilder:
         rows = [row for row in rows if ages[row.id] in valid_ages or under_head[row.id] not in valid_ages]
         rows = [row for row in rows if self._audits.may_choose(row.id) or ages[row.id] not in valid_ages]
         workers = list({row.maker for row in rows})
-        new = set[str]()
+        restricted = set[str]()
         for start in range(0, len(workers), WORKERS_AT_ONCE):
-            new.update(filter(self._is_restricted, workers[start : start + WORKERS_AT_ONCE]))
+            restricted.update(filter(self._is_restricted, workers[start : start + WORKERS_AT_ONCE]))
             await asyncio.sleep(0)
-        return Waiting(rows, ages, frozenset(new), self._context.now(), self._context.unix())
+        return Waiting(rows, ages, frozenset(restricted), self._context.now(), self._context.unix())
 
     def candidates(self, waiting: Waiting) -> list[batch_selection.Entry]:
         known = self._waiting_since
@@ -258,12 +258,12 @@ class BatchBuilder:
         }
         head_step = self.parent.step
         self._first_seen = {row.id: self._first_seen.get(row.id, head_step) for row in waiting.rows}
-        queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.new)
+        queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.restricted)
         # A key whose group grew too old keeps its turn: otherwise the most distant ones would come last every time.
-        for worker in [worker for worker in queue if worker not in waiting.new][:-MAX_ABSENT]:
+        for worker in [worker for worker in queue if worker not in waiting.restricted][:-MAX_ABSENT]:
             del queue[worker]
         self._queue = queue
-        order = [worker for worker in queue if worker in waiting.new]
+        order = [worker for worker in queue if worker in waiting.restricted]
         # Every other turn is random, as a group may expire before its turn comes. This counts turns and not steps: with
         # small batches, new keys get a turn every second or fourth step, which could all be random ones.
         if self._num_new_turns % 2:
@@ -275,10 +275,10 @@ class BatchBuilder:
                 id=row.id,
                 maker=row.maker,
                 age=waiting.ages[row.id],
-                admitted_at=since[row.id],
+                waiting_since=since[row.id],
                 has_advantage=row.has_advantage,
-                is_new=row.maker in waiting.new,
-                queued=FRONT if row.id in resuming and row.maker in waiting.new else positions.get(row.maker, 0),
+                is_new=row.maker in waiting.restricted,
+                queued=FRONT if row.id in resuming and row.maker in waiting.restricted else positions.get(row.maker, 0),
                 num_waited=head_step - self._first_seen[row.id],
                 reward_mean=row.reward_mean,
             )

@@ -107,7 +107,7 @@ def drop_taken_back(folder: Path, versions: Versions) -> None:
     """Delete the checkpoints of versions that were taken back. They would be restored once the run is at their step again."""
     for path in list(folder.glob("*.json")):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
-            version = msgspec.json.decode(path.read_bytes(), type=protocol.Manifest).version
+            version = msgspec.json.decode(path.read_bytes(), type=protocol.CheckpointInfo).version
             if versions.was_taken_back(version):
                 path.unlink()
                 protocol.checkpoint_paths(folder, version)[0].unlink()

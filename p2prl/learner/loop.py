@@ -65,7 +65,8 @@ POLL_S = 0.1
 SKIPPED_NOTICE = "steps_skipped"
 MIN_S = 1e-3
 SMALL_VERSION_BYTES = 250e6  # Such a version, usually an adapter, is published in about a second.
-OVERLAP_FROM = 0.01  # A publication is awaited for this share of a step's time, which keeps the next batch fresher.
+# A publication is awaited for this share of a step's time, which keeps the next batch fresher.
+PUBLISH_WAIT_SHARE = 0.01
 Failure = P2prlError | protocol.UntrainableBatch
 
 
@@ -160,7 +161,7 @@ class LearnerLoop:
             if not context.fitness.num_setbacks and not leadership.leads:
                 context.log.clear(SKIPPED_NOTICE)
             self._oversized.expire_notice()
-            await self._publisher.finish(0 if leadership.leads else None)
+            await self._publisher.wait(0 if leadership.leads else None)
             if context.pause.draining and self._checkpoints.is_owed and self._trainer.alive:
                 await self._checkpoint_before_stop()
             helps = context.offers_to_help and leadership.is_in_committee(context.me)
@@ -190,7 +191,7 @@ class LearnerLoop:
                     self._count_failure(error)
             elif not (helps and await self._member.help(loaded_id, self._versions.head, self._compute)):
                 if loaded_id == self._versions.head_id:
-                    await self._audits.help(self._score)
+                    await self._audits.help(self._request_audit)
                 await asyncio.sleep(POLL_S)
 
     def _interrupt(self) -> None:
@@ -199,13 +200,13 @@ class LearnerLoop:
         self._load.interrupt()
 
     async def _hand_over(self) -> None:
-        await self._publisher.finish()
+        await self._publisher.wait()
         if self.handover.is_due and self._trainer.holds_head:
             await self.handover.complete()
             self._interrupt()
 
     async def _checkpoint_before_stop(self) -> None:
-        await self._publisher.finish()
+        await self._publisher.wait()
         await self._prepare_trainer()  # This takes back a step that was discarded.
         if self._checkpoints.is_owed:
             await self._checkpoints.begin(self._trainer)
@@ -217,7 +218,7 @@ class LearnerLoop:
             self._checkpoints.optimiser_lost()
             await self._trainer.start()
         if not self._trainer.holds_head:
-            await self._publisher.finish()
+            await self._publisher.wait()
             await versions.wait_for_weights()
             if versions.tree.link(versions.head_id).learner != self._context.me:
                 self._checkpoints.optimiser_lost()
@@ -294,14 +295,14 @@ class LearnerLoop:
         audit = self._unit_of(due)
         began = self._context.now()
         with self._suspecting(audit.group_ids):
-            reply = await self._score(audit)
+            reply = await self._request_audit(audit)
         if isinstance(reply, protocol.Audited):
             batch = self.audit_queue.audited(batch, audit, reply, self._context.now() - began)
             return await self._audit(batch, seed)  # A suspicion makes more groups due.
         self._on_untrainable(reply, audit.group_ids)
         return {}
 
-    async def _score(self, audit: StepInput) -> protocol.Audited | protocol.UntrainableBatch:
+    async def _request_audit(self, audit: StepInput) -> protocol.Audited | protocol.UntrainableBatch:
         states = self.audit_queue.states(audit)
         with self._versions.reading(*(state.version for state in states)):
             reply = await self._trainer.request(lambda number: protocol.Audit(number, audit, states))
@@ -326,7 +327,7 @@ class LearnerLoop:
             scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
         fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `rho_on`.
         reward_range = rewards.nonzero_range(rewards.range_in(scale))
-        unscreened = {each: passed.get(selection.displaced.get(each, each), passed[each]) for each in ids}
+        first_drawn = {each: passed.get(selection.displaced.get(each, each), passed[each]) for each in ids}
         step = StepInput(
             groups=groups,
             group_ids=ids,
@@ -339,7 +340,7 @@ class LearnerLoop:
             # These are the prompts' relative sampling probabilities.
             chances=self._groups.prompts.chances(ids, groups),
             reward_range=reward_range,
-            mean_reward=rewards.mean_share(unscreened.values(), reward_range),
+            mean_reward=rewards.mean_share(first_drawn.values(), reward_range),
             steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
             rate_share=versions.recoveries_so_far.rate_share,
         )
@@ -352,18 +353,18 @@ class LearnerLoop:
                 if isinstance(reply, protocol.UntrainableBatch):
                     self._on_untrainable(reply, step.group_ids)
                 return
-            sample = [unscreened[group_id] for group_id in step.group_ids]
+            unscreened = [first_drawn[group_id] for group_id in step.group_ids]
             report: StepReport = reply.report
             if receipts:  # The trainer's own time leaves out the partial gradients.
                 report = msgspec.structs.replace(report, wall_s=self._context.now() - began)
-            report.metrics.update(reward_metrics(sample, scale, was_selected=bool(selection.displaced)))
-            await self._publisher.finish()  # The parent must be published first.
+            report.metrics.update(reward_metrics(unscreened, scale, was_selected=bool(selection.displaced)))
+            await self._publisher.wait()  # The parent must be published first.
             follows_head = self._trainer.holds_head and step.parent == versions.head
             if not follows_head or not leadership.leads or report.version.term != leadership.term:
-                self._trainer.forget_weights()  # Another head won meanwhile: the groups wait for the next step.
+                self._trainer.forget_weights()  # The head or the lead has changed, so the groups wait for another step.
                 return
             report.metrics.update(self._recovery.metrics(restoration))
-            made = self._conclude(report, step, receipts, selection, sample)
+            made = self._conclude(report, step, receipts, selection, unscreened)
             self._publisher.begin(made, partial(self._on_publication_end, made))
             unless_published.pop_all()
         await self._after_step(made)
@@ -374,7 +375,7 @@ class LearnerLoop:
         # Without this wait, the engine would wake with the old version, only to load the new one next.
         wakes_engine = self._gpu_lock.shared and self._versions.max_bytes <= SMALL_VERSION_BYTES
         is_recovery = RESTORED_STEP in report.metrics  # It drops the groups from which the next batch would be chosen.
-        await self._publisher.finish(None if wakes_engine or is_recovery else OVERLAP_FROM * report.wall_s)
+        await self._publisher.wait(None if wakes_engine or is_recovery else PUBLISH_WAIT_SHARE * report.wall_s)
         if self._batches.parent != report.version:
             return  # The step was discarded.
         await self._archive.keep(report, step)
@@ -520,9 +521,9 @@ class LearnerLoop:
         step: StepInput,
         receipts: tuple[PartReceipt, ...],
         selection: Selection,
-        sample: list[Group],
+        unscreened: list[Group],
     ) -> MadeStep:
-        """Return the step for the publisher. `sample` is the batch before screening, with unbiased rewards."""
+        """Return the step for the publisher. `unscreened` is the batch before screening, with unbiased rewards."""
         context = self._context
         trained = [
             TrainedGroup(
@@ -531,11 +532,11 @@ class LearnerLoop:
                 num_answers=len(sampled.trajectories),
                 maker=group.maker,
             )
-            for group_id, group, sampled in zip(step.group_ids, step.groups, sample, strict=True)
+            for group_id, group, sampled in zip(step.group_ids, step.groups, unscreened, strict=True)
         ]
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
         ages = [group_ages[0] for group_ages in step.ages]
-        self._finish_metrics(report, step, sample, was_screened=bool(selection.displaced))
+        self._finish_metrics(report, step, unscreened, was_screened=bool(selection.displaced))
         context.measures.trained(report, ages, context.unix())
         if not receipts:  # Only a lone step shows this node's own speed.
             context.measures.learned(report.num_tokens, report.wall_s)
@@ -544,17 +545,19 @@ class LearnerLoop:
         code = self._load.find_bottleneck(self._controller, step.groups, len(screened_out), num_learners)
         report.metrics[bottleneck.METRIC] = code
         report.metrics.update(self._leadership.quota().in_metrics())
-        scaled = [rewards.normalised(group, step.reward_range) for group in sample]
+        scaled = [rewards.normalised(group, step.reward_range) for group in unscreened]
         return MadeStep(step, report, trained, scaled, receipts, screened_out, self._alone_ms(report))
 
-    def _finish_metrics(self, report: StepReport, step: StepInput, sample: list[Group], *, was_screened: bool) -> None:
+    def _finish_metrics(
+        self, report: StepReport, step: StepInput, unscreened: list[Group], *, was_screened: bool
+    ) -> None:
         """Add the timings and the rollouts' statistics, which the trainer does not know."""
         context = self._context
         began = context.now() - report.wall_s
         waited_s = max(0.0, began - self._batches.last_step_at) if math.isfinite(self._batches.last_step_at) else 0.0
         report.metrics.update(wall_s=report.wall_s, wait_s=waited_s)
         has_surplus = context.recipe.learner.surplus > 1
-        report.metrics.update(rollout_metrics(step, sample, has_surplus=has_surplus, was_screened=was_screened))
+        report.metrics.update(rollout_metrics(step, unscreened, has_surplus=has_surplus, was_screened=was_screened))
         report.metrics.update(split_staleness(step.groups, step.ages, self._batches.waits(step.group_ids)))
         report.metrics[QUEUE_S] = self._groups.queue_s(step.group_ids)
 

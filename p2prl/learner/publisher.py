@@ -32,13 +32,13 @@ from p2prl.versions.sync.weights import WeightsFetcher
 class MadeStep(NamedTuple):
     """A step that the trainer has made. `report.path` is its snapshot, and `report.contents` is still empty.
 
-    `sample` is the batch before screening, with normalised rewards, from which the prompts' difficulty is estimated.
+    `unscreened` is the batch before screening, with normalised rewards, from which the prompts' difficulty is estimated.
     """
 
     step: StepInput
     report: StepReport
     trained: Sequence[TrainedGroup]
-    sample: Sequence[Group]
+    unscreened: Sequence[Group]
     receipts: tuple[PartReceipt, ...] = ()
     screened_out: Sequence[Hash] = ()
     alone_ms: int = 0
@@ -81,7 +81,7 @@ class Publisher:
         self._task = asyncio.create_task(work, name="publish")
         self._task.add_done_callback(lambda _: pin.close())
 
-    async def finish(self, timeout_s: float | None = None) -> None:
+    async def wait(self, timeout_s: float | None = None) -> None:
         """Wait for the publication under way, at most `timeout_s`. Raises the error that it ended with."""
         if self._task is not None and not self._task.done() and timeout_s != 0:
             await asyncio.wait({self._task}, timeout=timeout_s)
@@ -119,12 +119,12 @@ class Publisher:
                 made.trained,
                 self._leadership.votes,
                 made.receipts,
-                self._groups.prompts.advance_table(made.step.parent, made.sample),
+                self._groups.prompts.advance_table(made.step.parent, made.unscreened),
                 self._strikes(),
                 made.screened_out,
                 alone_ms=made.alone_ms,
             )
-            await self._weights.secure(report.version)
+            await self._weights.make_durable(report.version)
             if not self._is_wanted(report, parent_id) or manifest_id not in versions.tree:
                 return False
             versions.adopt(manifest_id)

@@ -108,7 +108,7 @@ class Standby:
         max_bytes = CHECKPOINT_SIZE_RATIO * self._versions.max_bytes
         if context.pause.disk_full or not (reply := await context.transport.call(leader, CHECKPOINT, b"")):
             return False
-        offered = codec.decode(reply, protocol.Manifest)
+        offered = codec.decode(reply, protocol.CheckpointInfo)
         if self._versions.age_of(offered.version) is None or offered.version.step > self._versions.head.step:
             return False  # The learner would make the steps up to a later checkpoint twice.
         items = context.transport.stream(leader, OPTIMISER, codec.encode(offered.version), max_bytes=max_bytes)
@@ -130,7 +130,9 @@ class Standby:
         context.log.info("copied the leader's optimiser", version=str(offered.version))
         return True
 
-    async def _receive_to_disk(self, items: AsyncIterator[bytes], leader: str, offered: protocol.Manifest) -> None:
+    async def _receive_to_disk(
+        self, items: AsyncIterator[bytes], leader: str, offered: protocol.CheckpointInfo
+    ) -> None:
         data, manifest = protocol.checkpoint_paths(self._context.home.checkpoints, offered.version)
         data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         await receive(items, leader, offered.data_hash, data)

@@ -97,11 +97,11 @@ def optimiser_change(parent: Recipe, recipe: Recipe) -> str:
     return "learner.max_grad_norm" if after.max_grad_norm < before.max_grad_norm else ""
 
 
-def find_checkpoint(origin: StoredVersions, step: int) -> protocol.Manifest | None:
+def find_checkpoint(origin: StoredVersions, step: int) -> protocol.CheckpointInfo | None:
     """Return the newest checkpoint that is still of use at `step`."""
     for path in sorted(origin.home.checkpoints.glob("*.json"), reverse=True):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
-            checkpoint = msgspec.json.decode(path.read_bytes(), type=protocol.Manifest)
+            checkpoint = msgspec.json.decode(path.read_bytes(), type=protocol.CheckpointInfo)
             if step - protocol.max_behind(origin.recipe.learner.checkpoint_every) <= checkpoint.version.step <= step:
                 return checkpoint
     return None

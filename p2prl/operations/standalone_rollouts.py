@@ -36,7 +36,7 @@ from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Prompt, Version
 from p2prl.rollout.engine_client import EngineClient, engine_child, was_killed
-from p2prl.rollout.group_sampler import Batch, SampledGroup, Sampler, batch_limits, call_seed, next_batch
+from p2prl.rollout.group_sampler import SampledBatch, SampledGroup, Sampler, batch_limits, call_seed, next_batch
 from p2prl.rollout.held_out import complete
 from p2prl.runtime.paths import Home
 
@@ -182,7 +182,7 @@ class StandaloneRollouts:
                 text = (await self._environment.prompts([choice.prompt_index]))[0].text
             return [DecodedGroup(choice.prompt_index, text, error=str(error))]
 
-    async def _decode_all(self, batches: Sequence[Batch]) -> list[DecodedGroup]:
+    async def _decode_all(self, batches: Sequence[SampledBatch]) -> list[DecodedGroup]:
         """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
         decoded = [await self._decoded(*pair) for batch in batches for pair in batch.groups]
         decoded += self._skipped

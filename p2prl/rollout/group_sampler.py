@@ -234,7 +234,7 @@ class SampledGroup(NamedTuple):
         return [segment for rollout in self.rollouts for segment in rollout.completion.segments]
 
 
-class Batch(NamedTuple):
+class SampledBatch(NamedTuple):
     """Scored groups that were sampled together; the engine worked on them for `wall_s`."""
 
     groups: list[tuple[SampledGroup, ScoringResult]]
@@ -277,7 +277,7 @@ class Sampler:
 
     async def sample(
         self, counters: Sequence[int], choose: Choose, num_completions: int, seed: int, hosts: Hosts | None = None
-    ) -> AsyncIterator[Batch]:
+    ) -> AsyncIterator[SampledBatch]:
         """Complete the prompt of each counter, as `choose` names it for the loaded version.
 
         Prompts that were not begun before another version was loaded are chosen again and come in a further batch, as do
@@ -367,7 +367,9 @@ class Sampler:
             return [episodes.by_counter[choice.counter].transcript.prompt for choice in choices]
         return await self._environment.prompts([choice.prompt_index for choice in choices])
 
-    async def _finish(self, groups: list[SampledGroup], version: Version, seeds: Iterator[int], wall_s: float) -> Batch:
+    async def _finish(
+        self, groups: list[SampledGroup], version: Version, seeds: Iterator[int], wall_s: float
+    ) -> SampledBatch:
         """Sample the turns after the first, which took the engine `wall_s`, and check the groups."""
         if any(group.episodes for group in groups):
             # Each group goes at its own pace, so the engine samples for the others while one waits for its tools.
@@ -381,7 +383,7 @@ class Sampler:
             wall_s += await self._converse(rollouts, self._replies, version, seeds)
         groups = [group for group in groups if len({segment.version for segment in group.segments}) <= MAX_VERSIONS]
         items = tuple(scoring_item(group.prompt, group.completions) for group in groups)
-        return Batch(list(zip(groups, await self._environment.score_items(items), strict=True)), wall_s)
+        return SampledBatch(list(zip(groups, await self._environment.score_items(items), strict=True)), wall_s)
 
     def _fits(self, prompt: Prompt) -> bool:
         """Whether the prompt leaves room for the longest completion, with all its turns."""
@@ -397,7 +399,7 @@ class Sampler:
             return False
         return True
 
-    def reward_items(self, batch: Batch) -> dict[int, ScoringItem]:
+    def reward_items(self, batch: SampledBatch) -> dict[int, ScoringItem]:
         """Return the groups that reward code scores, by their place in the batch."""
         # Indices from SETS_FROM on belong to the extra evaluation sets, which have their own graders.
         return {
@@ -409,7 +411,7 @@ class Sampler:
             and not result.refused
         }
 
-    async def scored(self, batch: Batch) -> Batch:
+    async def scored(self, batch: SampledBatch) -> SampledBatch:
         """Return the batch with the rewards of the recipe's reward code, if it has any. Raises ConfigError."""
         groups = list(batch.groups)
         by_place = {place: group.outcome.scores for place, (group, _) in enumerate(groups) if group.outcome}

@@ -27,14 +27,16 @@ from p2prl.evaluation.statistics import mean_and_error
 from p2prl.evaluation.summary import score_of, share_unscored
 from p2prl.records import Prompt, Version
 from p2prl.rollout import group_sampler
-from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
+from p2prl.rollout.group_sampler import PromptChoice, SampledBatch, Sampler
 from p2prl.runtime.text import quote
 
 # When another learner checks the leader, this many completions per prompt detect a false score.
 CROSS_CHECK_COMPLETIONS = 1
 
 
-async def complete(sampler: Sampler, indices: Sequence[int], size: int, seed: int, num_copies: int = 1) -> list[Batch]:
+async def complete(
+    sampler: Sampler, indices: Sequence[int], size: int, seed: int, num_copies: int = 1
+) -> list[SampledBatch]:
     """Return a scored group of `size` completions for each index. Reward code gets each completion `num_copies` times."""
 
     def choose(version: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
@@ -48,7 +50,7 @@ async def complete(sampler: Sampler, indices: Sequence[int], size: int, seed: in
 
 
 class Completed(NamedTuple):
-    batches: list[Batch]
+    batches: list[SampledBatch]
     groups: list[DecodedGroup]  # These have rewards but no texts. A lost group appears without completions.
 
     @property

@@ -39,7 +39,7 @@ from p2prl.leadership.store import REPEAT_S, Leadership
 from p2prl.records import Group, Prompt, Version
 from p2prl.rollout import group_sampler
 from p2prl.rollout.engine_client import EngineClient
-from p2prl.rollout.group_sampler import Batch, PromptChoice, Sampler
+from p2prl.rollout.group_sampler import PromptChoice, SampledBatch, Sampler
 from p2prl.rollout.held_out import HeldOutScorer
 from p2prl.runtime.waiting import wait_for
 from p2prl.trust.audits import MAX_AUDITED_VERSIONS
@@ -120,9 +120,11 @@ class RolloutLoop:
                 await self._engine.start(ready.stop_ids, ready.pad_id)
                 if self._gpu_lock.shared and not self._engine.on_gpu:
                     self._gpu_lock.release_engine()
-                self._background_tasks = [asyncio.create_task(loop()) for loop in (self._follow_head, self._yield_gpu)]
+                self._background_tasks = [
+                    asyncio.create_task(loop()) for loop in (self._load_new_heads, self._yield_gpu)
+                ]
                 while self._context.pause.current is None or self._generating:
-                    await self._step()
+                    await self._start_or_wait()
                     if self._engine.should_restart and not self._context.pause.reason:
                         await self._wait_for_batches_below(1)
                         self._context.log.info("the engine restarts, since more memory may be free by now")
@@ -138,7 +140,7 @@ class RolloutLoop:
                 if self._gpu_lock.shared:  # The trainer needs its GPU memory.
                     await self._engine.stop(END_S if self._context.pause.current else None)
 
-    async def _step(self) -> None:
+    async def _start_or_wait(self) -> None:
         """Start a batch, or wait a moment when none may start."""
         pause = self._context.pause
         recipe = self._context.recipe
@@ -307,7 +309,7 @@ class RolloutLoop:
                 await self._versions.wait_for_weights()
                 await self._load(self._versions.head)
 
-    async def _follow_head(self) -> None:
+    async def _load_new_heads(self) -> None:
         """Load each new head at once, while batches go on."""
         while True:
             await self._versions.wait_for_head()
@@ -377,11 +379,11 @@ class RolloutLoop:
             self.num_tokens += batch.num_tokens
             self._note_speed(batch)
             context.measures.generated(groups, batch.wall_s, context.unix(), not context.recipe.has_reward_code)
-            await self._publish(groups)
+            await self._save_and_announce(groups)
         if self._num_skipped_in_a_row >= MAX_SKIPPED_IN_A_ROW:
             await asyncio.sleep(1.0)  # Avoid a busy loop.
 
-    def _note_speed(self, batch: Batch) -> None:
+    def _note_speed(self, batch: SampledBatch) -> None:
         """Keep the engine's best speed. Batches that have ended while this one ran count with their time of overlap."""
         measures = self._context.measures
         now = self._context.now()
@@ -405,7 +407,7 @@ class RolloutLoop:
     def _on_lost(self, index: int, why: str) -> None:
         self._context.log.debug("a group's episodes were lost", why=why)
 
-    def _make_groups(self, batch: Batch) -> list[Group]:
+    def _make_groups(self, batch: SampledBatch) -> list[Group]:
         """Return the records; a group that receivers would refuse is left out."""
         context = self._context
         ready = self._environment.ready
@@ -428,14 +430,14 @@ class RolloutLoop:
             groups.append(group_sampler.make_group(origin, *parts, result, made_at, sampled.receipt))
         return groups
 
-    async def _publish(self, groups: Sequence[Group]) -> None:
+    async def _save_and_announce(self, groups: Sequence[Group]) -> None:
         await self._groups.make_room()  # The database's write-ahead log may be full.
         headers = [header for group in groups if (header := await self._groups.keep_own(group)) is not None]
         if headers:
             is_scored = not self._context.recipe.has_reward_code
             reward = sum(header.reward_mean for header in headers) / len(headers) if is_scored else None
             self._context.log.events.publish("rollout", {"groups": len(headers), "reward": reward})
-            if self._leadership.leads:  # No other peer validates the leader's groups.
+            if self._leadership.leads:  # The leader gets no verdict on its own groups.
                 self._groups.outbox.leader_admitted(len(headers))
                 for header in headers if self._is_ranked else ():
                     self._leadership.group_arrived(self._context.me, header.version.step)
@@ -484,7 +486,7 @@ class RolloutLoop:
             log.warning("evaluation is incomplete", why=str(error)[:200])
 
     async def _score_again(self, version: Version) -> Score:
-        """Score a version without reporting it. The next `_step` loads the head again before it samples."""
+        """Score a version without reporting it. The next `_start_or_wait` loads the head again before it samples."""
         self.waiting = self.waiting and "evaluating"
         await self._wait_for_batches_below(1)
         async with self._loading:
@@ -494,7 +496,7 @@ class RolloutLoop:
         return scored.score
 
     async def _evaluate_average(self, job: EvaluationJob) -> None:
-        """Score the mean weights of the last versions. The next `_step` loads the head again before it samples."""
+        """Score the mean weights of the last versions. The next `_start_or_wait` loads the head again before it samples."""
         await self._wait_for_batches_below(1)  # No running completion may go on with averaged weights.
         async with self._evaluator.average(job) as (path, name), self._loading:
             await self._engine.load(path, name)

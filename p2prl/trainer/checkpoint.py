@@ -24,7 +24,16 @@ from p2prl.models.tensors import exact_payload
 from p2prl.records import Version
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.optimiser import Moments
-from p2prl.trainer.protocol import KEEP, MAX_BEHIND, RULE, CheckpointFile, Manifest, checkpoint_paths, hash_of, prune
+from p2prl.trainer.protocol import (
+    KEEP,
+    MAX_BEHIND,
+    RULE,
+    CheckpointFile,
+    CheckpointInfo,
+    checkpoint_paths,
+    hash_of,
+    prune,
+)
 
 Loaded = tuple[Version, dict[str, Tensor], Moments]
 
@@ -67,7 +76,7 @@ def write(
     fill_state(path, tensors)
     on_read()
     name = checkpoint_paths(Path(), version)[0].name
-    return CheckpointFile(Manifest(RULE, version, name, hash_of(path), now), str(path))
+    return CheckpointFile(CheckpointInfo(RULE, version, name, hash_of(path), now), str(path))
 
 
 def store(
@@ -146,7 +155,7 @@ def _newest(
                 notes.append(f"the copy of the checkpoint {path.stem} can't be used: {str(error)[:200]}")
             continue
         try:
-            manifest = msgspec.json.decode(path.read_bytes(), type=Manifest)
+            manifest = msgspec.json.decode(path.read_bytes(), type=CheckpointInfo)
             if wanted(manifest.version):
                 return _load(policy, folder / Path(manifest.data).name, manifest), notes
         except (OSError, msgspec.MsgspecError, SafetensorError, StoreError) as error:
@@ -161,7 +170,7 @@ def _load_copy(policy: Policy, copied: CheckpointFile) -> Loaded:
     return version, masters, cloned
 
 
-def _load(policy: Policy, path: Path, manifest: Manifest) -> Loaded:
+def _load(policy: Policy, path: Path, manifest: CheckpointInfo) -> Loaded:
     if manifest.rule != RULE or hash_of(path) != manifest.data_hash:  # `rule` is the format version.
         raise StoreError("its data is not what its manifest says")
     masters: dict[str, Tensor] = {}

@@ -100,7 +100,7 @@ def main(fd: int) -> int:
         if isinstance(setup, protocol.Stop):
             return cluster.OVER
         if not isinstance(setup, protocol.Setup):
-            pipe.send(protocol.Failed(-1, "the first message to a learner is its Setup"))
+            pipe.send(protocol.Failed(-1, "the first message to a trainer is its Setup"))
             return 1
         torchrun = cluster.find()
         num_ranks = torchrun.size if torchrun else setup.num_ranks or max(1, torch.cuda.device_count())

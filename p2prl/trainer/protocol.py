@@ -39,7 +39,7 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     threads: int
     was_killed: bool = False
     shares_gpu: bool = False
-    pass_tokens: int = 0  # A micro-batch has at most this many tokens. With 0, the recipe decides.
+    pass_tokens: int = 0  # A micro-batch has at most this many tokens. With 0, it has the fastest size.
     num_ranks: int = 1
     rank: int = 0
     place: str = ""  # The ranks meet at this file, or at this host:port.
@@ -55,7 +55,7 @@ class Follow(msgspec.Struct, frozen=True, tag=True):
     recovery_step: int = 0
 
 
-class Manifest(msgspec.Struct, frozen=True):
+class CheckpointInfo(msgspec.Struct, frozen=True):
     """Describes an optimiser checkpoint, for the trainer that writes it and the daemon that copies it."""
 
     rule: int
@@ -68,7 +68,7 @@ class Manifest(msgspec.Struct, frozen=True):
 class CheckpointFile(msgspec.Struct, frozen=True):
     """A checkpoint and the path of its data, which may be in the daemon's memory."""
 
-    manifest: Manifest
+    manifest: CheckpointInfo
     path: str
 
 

@@ -57,7 +57,7 @@ class RequestServer(ABC):
             self._validate(request.step if isinstance(request, protocol.Train | protocol.Audit) else request.unit)
         match request:
             case protocol.Follow(id, path, version, recovery_step):
-                return protocol.Followed(id, version, tuple(self._follow(Path(path), version, recovery_step)))
+                return protocol.Followed(id, version, tuple(self._load_version(Path(path), version, recovery_step)))
             case protocol.Train():
                 if request.is_summed and request.step.group_ids != self._summed_ids:
                     raise LearnerError("the summed gradient is of other groups than the step")
@@ -81,12 +81,12 @@ class RequestServer(ABC):
                 self._end_turn(keeps_base=keeps_base)
                 return protocol.TurnEnded(id)
             case _:
-                raise LearnerError(f"the learner can't be asked for {type(request).__name__} now")
+                raise LearnerError(f"the trainer can't be asked for {type(request).__name__} now")
 
     def _validate(self, step: StepInput) -> None:
         loaded = self.version
         if step.parent != loaded:
-            raise LearnerError(f"the learner holds {loaded}, not the step's parent {step.parent}; follow that first")
+            raise LearnerError(f"the trainer holds {loaded}, not the step's parent {step.parent}; follow that first")
         pairs = zip(step.groups, step.group_ids, strict=True)
         if bad := [group_id for group, group_id in pairs if not is_in_vocabulary(group, self._vocab_size)]:
             raise BadGroups(bad, self._vocab_size)
@@ -99,7 +99,7 @@ class RequestServer(ABC):
     @abstractmethod
     def begin_checkpoint(self, request: protocol.Checkpoint) -> Callable[[], protocol.Checkpointed]: ...
     @abstractmethod
-    def _follow(self, path: Path, version: Version, recovery_step: int) -> list[protocol.Note]: ...
+    def _load_version(self, path: Path, version: Version, recovery_step: int) -> list[protocol.Note]: ...
     @abstractmethod
     def _train(self, request: protocol.Train) -> protocol.Trained: ...
     @abstractmethod

@@ -47,7 +47,7 @@ def choose_rate(recipe: Recipe, stated: float, movement: Movement | None) -> Rat
     if movement is None or not movement.summed_rate:
         return RateChoice(rate, {})
     # A larger batch raises the recipe's rate and limit, but that must not make more steps count as too short to measure.
-    # Such a divergence is too large even before it is scaled up to the full rate.
+    # Short steps are still measured if their divergence exceeds the limit before it is scaled up to the full rate.
     exceeds_limit = movement.divergence > WINDOW**2 * recipe.learner.max_step_kl / recipe.batch_scale
     if movement.summed_rate < MIN_FULL_STEPS * rate / math.sqrt(recipe.batch_scale) and not exceeds_limit:
         return RateChoice(rate, {})

@@ -84,7 +84,7 @@ def compute_gradient(policy: Policy, rows: Rows, recipe: Recipe) -> PartialGradi
             partial_grad, rows = _measure_equal(policy, partial_grad, rows, recipe, loss_of)
         with accumulating_in_place(runs_prompts_apart(policy, rows) and not objective.needs_score_norms):
             return _with_gradient(policy, partial_grad, rows, recipe, loss_of)
-    except BatchError as error:  # Some log-probs are not finite.
+    except BatchError as error:  # The objective can't use this batch, as when its log-probs are not finite.
         return replace(partial_grad, faults=(str(error),))
 
 

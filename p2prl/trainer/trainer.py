@@ -122,7 +122,7 @@ class Trainer(RequestServer):
         self._optimiser_is_free.wait()
         version = self._policy.version
         if version.hash == ZERO_HASH:
-            raise LearnerError("the learner holds no version; follow one first")
+            raise LearnerError("the trainer holds no version; follow one first")
         tensors = checkpoint.tensors_of(self._policy, self._snapshot)
         is_read = self._optimiser_is_free = threading.Event()
 
@@ -148,7 +148,7 @@ class Trainer(RequestServer):
         self._optimiser_is_free.wait()
         self._snapshot = None
 
-    def _follow(self, path: Path, version: Version, recovery_step: int) -> list[Note]:
+    def _load_version(self, path: Path, version: Version, recovery_step: int) -> list[Note]:
         """Load a version and return notes for the log."""
         loaded = self._policy.version
         if loaded == version:

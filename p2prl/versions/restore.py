@@ -116,11 +116,11 @@ def _best_intact_head(context: NodeContext, versions: Versions) -> bytes:
     last_head = versions.table.head()
     while True:
         usable = [name for name, known in versions.known.items() if versions.has_state(known.manifest.version)]
-        if (last := versions.manifest(last_head)) is not None and versions.recoveries(last.version):
+        if (last := versions.manifest(last_head)) is not None and versions.rebuild_plans(last.version):
             usable.append(last_head)
         head = versions.tree.best([codec.ZERO_HASH, *usable])
         version = versions.tree.link(head).version
-        root = versions.recoveries(version)[version].root
+        root = versions.rebuild_plans(version)[version].root
         problem = root.hash != versions.base.hash and why_state_invalid(versions.state_path(root), root.hash)
         if not problem:
             return head

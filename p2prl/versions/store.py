@@ -153,7 +153,7 @@ class HeadMove(NamedTuple):
     is_switch: bool = False  # The last head is not known to be an ancestor of the new one.
 
 
-class Loss(NamedTuple):
+class LostHead(NamedTuple):
     """The head went back from `manifest_id`, which had `from_step`. `at` is in monotonic seconds."""
 
     manifest_id: Hash
@@ -205,7 +205,7 @@ class Versions:
         self.news = asyncio.Event()  # set when there may be a head to follow or a file to fetch again
         self.adopted = asyncio.Event()  # set with each new head
         self._has_weights = asyncio.Event()  # set when the head's weights have become available
-        self.lost: Loss | None = None  # the last time that damaged files took the head back
+        self.lost: LostHead | None = None  # the last time that damaged files took the head back
         self.dropped = DroppedBranches(context.home, self.base, context.config.storage.cache)
         self.may_follow: Callable[[Hash], bool] = lambda manifest_id: True
         self._subscribers: list[Callable[[HeadMove], None]] = []
@@ -358,7 +358,7 @@ class Versions:
     def _note_loss(self, last_id: bytes) -> None:
         """Note what a move of the head costs. A valid head gives way to a worse one only if its weights can't be built."""
         if last_id in self.tree and self.tree.is_valid(last_id) and self.is_better(last_id):
-            self.lost = Loss(last_id, self.tree.link(last_id).version.step, self.head.step, self._context.now())
+            self.lost = LostHead(last_id, self.tree.link(last_id).version.step, self.head.step, self._context.now())
         elif self.lost and self.tree.is_on_chain(self.head_id, self.lost.manifest_id):
             self.lost = None  # a peer had it
         if last_id in self.tree and not (self.lost and self.lost.manifest_id == last_id):
@@ -387,7 +387,7 @@ class Versions:
         else:
             log.warning("dropped a branch of versions", last=str(head), num_versions=branch.num_versions)
         manifests = [*filter(None, map(self.manifest, self.tree.ancestors(last_id)))]
-        self.dropped.add(branch, self.recoveries(head).get(head), manifests)
+        self.dropped.add(branch, self.rebuild_plans(head).get(head), manifests)
 
     def keep_survivor(self, version: Version, weights: Path) -> None:
         """Keep a file as a dropped branch if damage has taken the head back before its version. Raises OSError."""
@@ -601,7 +601,7 @@ class Versions:
         audited = [manifest.version for _, manifest in history[max_age : max_age + 1] if self.audits]
         held = self.files.held
         spare = find_spare(self.head, self.manifests(), {*held.states, self.base.hash}, held.contents)
-        recoveries = (*self.recoveries(self.head, *self.pins().recoverable, *audited).values(), spare)
+        recoveries = (*self.rebuild_plans(self.head, *self.pins().recoverable, *audited).values(), spare)
         from_step = min((each.root.step for each in recoveries if each and each.deltas), default=math.inf)
         kept = newest(history, sizes, max_age, self.uploads.now(self._context.now()), from_step)
         for name in list(self.known):
@@ -648,7 +648,7 @@ class Versions:
         """Whether this node may have to audit rollouts, for which it needs the weights of older versions."""
         return self._context.recipe.sampling.is_verifiable and self._context.can_learn
 
-    def recoveries(self, *targets: Version) -> dict[Version, Recovery]:
+    def rebuild_plans(self, *targets: Version) -> dict[Version, Recovery]:
         """Return how the disk alone rebuilds each of these versions, where it can."""
         held = self.files.held
         return find_recoveries(targets, self.manifests(), {*held.states, self.base.hash}, held.contents)

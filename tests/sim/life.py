@@ -297,7 +297,7 @@ class Life:
     def _slow_down_publishing(self, seconds: float) -> None:
         """Let a leader's threads take time: half of it before the manifest is signed, and half while that is synced."""
         weights = self.loops.follower.weights
-        start_learner, secure = self.loops._start_learner, weights.secure
+        start_learner, make_durable = self.loops._start_learner, weights.make_durable
 
         def slowly(call):
             async def delayed(*args):
@@ -312,7 +312,7 @@ class Life:
             publisher = self.loops.learner._publisher
             publisher._with_contents = slowly(publisher._with_contents)
 
-        self.loops._start_learner, weights.secure = on_start_learner, slowly(secure)
+        self.loops._start_learner, weights.make_durable = on_start_learner, slowly(make_durable)
 
     async def kill(self) -> None:
         """At once, in the middle of whatever it does."""

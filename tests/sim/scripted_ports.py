@@ -286,7 +286,7 @@ class LearnerScript(RequestServer):
     def begin_checkpoint(self, request: learning.Checkpoint) -> Callable[[], learning.Checkpointed]:
         return partial(self._save, request, self._held, self._num_steps)
 
-    def _follow(self, path: Path, version: Version, recovery_step: int) -> list[learning.Note]:
+    def _load_version(self, path: Path, version: Version, recovery_step: int) -> list[learning.Note]:
         if not path.is_file():
             raise P2prlError(f"the weights of {version} are not at {path}")
         if self._num_steps and version.step > self._held.step:
@@ -359,7 +359,7 @@ class LearnerScript(RequestServer):
         on_disk.parent.mkdir(parents=True, exist_ok=True)
         num_bytes = CHECKPOINT_SIZE_RATIO * len(self._weights) if self._pace.has_large_checkpoints else 0
         data.write_text(str(num_steps).ljust(num_bytes))
-        manifest = protocol.Manifest(1, version, on_disk.name, protocol.hash_of(data), 0.0)
+        manifest = protocol.CheckpointInfo(1, version, on_disk.name, protocol.hash_of(data), 0.0)
         if not request.path:
             path.write_bytes(msgspec.json.encode(manifest))
         return learning.Checkpointed(request.id, version, protocol.CheckpointFile(manifest, str(data)))

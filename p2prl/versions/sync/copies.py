@@ -59,7 +59,7 @@ class FullCopies:
         if manifest is None or self._context.pause.disk_full:
             return None
         lasting = versions.pins().lasting
-        recoveries = versions.recoveries(head, *lasting)
+        recoveries = versions.rebuild_plans(head, *lasting)
         recovery = recoveries.get(head)
         if recovery is not None and recovery.root != self._root:  # such as an anchor that was downloaded
             self._root = recovery.root
@@ -119,7 +119,7 @@ class FullCopies:
             head = versions.head
             if not context.can_learn or not self._needs_saving(head):  # a worker's versions are the learners' too
                 continue
-            if (recovery := versions.recoveries(head).get(head)) is None:
+            if (recovery := versions.rebuild_plans(head).get(head)) is None:
                 continue
             for delta in recovery.deltas:
                 await self._scrub_file(delta.content_hash, delta.content_bytes, is_state=False)

@@ -224,7 +224,7 @@ class Follower:
             version = versions.tree.link(manifest_id).version
             await self.weights.obtain(version, holders, first, replaces_head=True)
             with versions.applying():
-                await self.weights.secure(version)
+                await self.weights.make_durable(version)
         if versions.is_better(manifest_id):
             if versions.head == versions.base:
                 self._joined_at = versions.tree.link(manifest_id).version.step
@@ -410,7 +410,7 @@ class Follower:
             return
         try:
             await self.weights.obtain(version, tuple)  # `tuple()`: no peers to download from
-            await self.weights.secure(version)
+            await self.weights.make_durable(version)
             if versions.is_better(best):
                 versions.adopt(best)
         except PeerError as error:

@@ -232,13 +232,13 @@ class WeightsFetcher:
                 with self._versions.reading(path.base):
                     await self._apply(path.base, path.sources, self._files.staged_state())
 
-    async def secure(self, version: Version) -> None:
+    async def make_durable(self, version: Version) -> None:
         """Make sure that a version, whose manifest and weights are here, survives a power cut. Raises StoreError."""
         versions = self._versions
         files = self._files
-        recovery = versions.recoveries(version).get(version)
+        recovery = versions.rebuild_plans(version).get(version)
 
-        def secure() -> None:
+        def write_and_sync() -> None:
             is_whole = recovery is not None and all(path.exists() for path in self._paths_of(recovery))
             if not is_whole and files.is_in_memory(version.hash):
                 files.forget_missing()  # the cache may be deleted at any time
@@ -246,7 +246,7 @@ class WeightsFetcher:
             versions.table.sync()
 
         with versions.reading(version):
-            await asyncio.to_thread(secure)
+            await asyncio.to_thread(write_and_sync)
 
     def _paths_of(self, recovery: Recovery) -> Iterator[Path]:
         if recovery.root.hash != self._versions.base.hash:

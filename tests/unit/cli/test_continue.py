@@ -148,7 +148,7 @@ def test_weights_that_are_gone_or_damaged_are_refused(home, chain):
 def test_the_optimiser_carries_over_where_it_still_fits(home, chain, change, carried):
     data, manifest = protocol.checkpoint_paths(home.checkpoints, chain[3].version)
     data.write_bytes(b"moments")
-    manifest.write_bytes(msgspec.json.encode(protocol.Manifest(1, chain[3].version, data.name, "h", 0.0)))
+    manifest.write_bytes(msgspec.json.encode(protocol.CheckpointInfo(1, chain[3].version, data.name, "h", 0.0)))
     assert continued(home, *change)["optimiser_step"] == carried
     copies = [path.read_bytes() for path in home.of(start_node(home).swarm_id).checkpoints.glob("*.safetensors")]
     assert copies == [b"moments"] * bool(carried) and data.exists()

@@ -25,9 +25,9 @@ RULES = SelectionRules(groups_per_step=4, longest_wait_s=10.0, max_age=5)
 
 
 def entry(
-    number: int, maker: str = "a", age: int | None = 0, admitted_at: float = 0.0, has_advantage: bool = True
+    number: int, maker: str = "a", age: int | None = 0, waiting_since: float = 0.0, has_advantage: bool = True
 ) -> Entry:
-    return Entry(bytes([number]) * 32, maker, age, admitted_at, has_advantage)
+    return Entry(bytes([number]) * 32, maker, age, waiting_since, has_advantage)
 
 
 def numbers(ids: tuple[bytes, ...]) -> list[int]:
@@ -102,7 +102,9 @@ def test_with_a_surplus_the_chance_to_be_trained_on_depends_on_neither_length_no
 def test_a_filled_step_has_the_groups_without_a_gradient_on_top() -> None:
     """43 % of all groups are equal: a step of 12 waits for 12 others, and takes about 9 equal ones beside them."""
     limits = SelectionRules(groups_per_step=12, longest_wait_s=10.0, max_age=8, max_zero_advantage=84)
-    pool = {number: entry(number, admitted_at=0.0, has_advantage=number % 7 not in (0, 1, 2)) for number in range(200)}
+    pool = {
+        number: entry(number, waiting_since=0.0, has_advantage=number % 7 not in (0, 1, 2)) for number in range(200)
+    }
     beside = []
     for _ in range(9):
         choice = choose(pool.values(), 0.0, limits)
@@ -132,7 +134,7 @@ def test_the_order_is_secret() -> None:
 
 
 def test_a_small_batch_waits_its_time() -> None:
-    found = [entry(1, admitted_at=3.0), entry(2, admitted_at=5.0)]
+    found = [entry(1, waiting_since=3.0), entry(2, waiting_since=5.0)]
     early = choose(found, 9.0, RULES)
     assert (early.batch, early.wait_s) == ((), 4.0)
     assert sorted(numbers(choose(found, 13.0, RULES).batch)) == [1, 2]

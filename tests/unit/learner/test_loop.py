@@ -80,12 +80,12 @@ async def test_waits_go_on_when_the_wall_clock_is_set_back(open_node_stores: Mak
     made(stores, 0, stores.versions.base, factories.NOW - 5.0)
     chooses = next_batch_of(stores)
     (entry,) = chooses.candidates(await chooses.waiting())
-    assert entry.admitted_at == 95.0
+    assert entry.waiting_since == 95.0
     clock.now, clock.wall = 130.0, factories.NOW - 3600.0
     assert chooses.candidates(await chooses.waiting()) == [entry]
     other = next_batch_of(stores)
     (fresh,) = other.candidates(await other.waiting())
-    assert fresh.admitted_at == 130.0  # made "in the future": it waits since we saw it
+    assert fresh.waiting_since == 130.0  # made "in the future": it waits since we saw it
 
 
 async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores) -> None:
@@ -95,7 +95,9 @@ async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores)
 
     def turns(*workers: str) -> list[int]:
         rows = [replace(waiting.rows[0], maker=worker) for worker in workers]
-        return [entry.queued for entry in chooses.candidates(waiting._replace(rows=rows, new=frozenset(workers)))]
+        return [
+            entry.queued for entry in chooses.candidates(waiting._replace(rows=rows, restricted=frozenset(workers)))
+        ]
 
     assert (turns("distant"), turns(), turns("near", "distant")) == ([0], [], [1, 0])
 
@@ -106,7 +108,9 @@ async def test_every_other_turn_of_new_keys_is_in_order_whatever_its_step(stores
     chooses._is_restricted = lambda worker: True
     waiting = await chooses.waiting()
     workers = [f"worker {number}" for number in range(8)]
-    waiting = waiting._replace(rows=[replace(waiting.rows[0], maker=each) for each in workers], new=frozenset(workers))
+    waiting = waiting._replace(
+        rows=[replace(waiting.rows[0], maker=each) for each in workers], restricted=frozenset(workers)
+    )
     in_order = []
     for counter in range(1, 5):
         in_order.append([entry.queued for entry in chooses.candidates(waiting)] == list(range(8)))

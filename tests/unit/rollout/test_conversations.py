@@ -23,7 +23,7 @@ from p2prl.records import Completion, Group, Trajectory, Version
 from p2prl.rollout import messages
 from p2prl.rollout.engine_client import EngineClient
 from p2prl.rollout.engine_process import Server, make_engine, prepare_plan
-from p2prl.rollout.group_sampler import Batch, Origin, PromptChoice, Sampler, make_group, next_batch
+from p2prl.rollout.group_sampler import Origin, PromptChoice, SampledBatch, Sampler, make_group, next_batch
 from p2prl.runtime.paths import Home
 from tests import factories
 from tests.plugins import install
@@ -111,7 +111,9 @@ class EngineHere:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def drawn(tmp_path_factory: pytest.TempPathFactory, environment: EnvironmentClient) -> tuple[EngineClient, Batch]:
+async def drawn(
+    tmp_path_factory: pytest.TempPathFactory, environment: EnvironmentClient
+) -> tuple[EngineClient, SampledBatch]:
     """Six groups of two sums, by the built-in policy."""
     client = EngineClient(
         EngineHere(), Home.locate(tmp_path_factory.mktemp("home")), NodeConfig(), sums(), 1, structlog.get_logger()
@@ -129,7 +131,7 @@ async def drawn(tmp_path_factory: pytest.TempPathFactory, environment: Environme
 
 
 async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
-    drawn: tuple[EngineClient, Batch], environment: EnvironmentClient
+    drawn: tuple[EngineClient, SampledBatch], environment: EnvironmentClient
 ) -> None:
     engine, batch = drawn
     ready = environment.ready

@@ -18,7 +18,7 @@ from p2prl.models.char_tokenizer import END_ID
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Prompt, Segment, Version
 from p2prl.rollout import messages
-from p2prl.rollout.group_sampler import Batch, Origin, PromptChoice, SampledGroup, Sampler, make_group
+from p2prl.rollout.group_sampler import Origin, PromptChoice, SampledBatch, SampledGroup, Sampler, make_group
 from tests import factories
 from tests.factories import completion, version
 
@@ -212,7 +212,7 @@ def test_whatever_is_said_every_token_stays_and_the_record_is_admitted(scripts: 
     def choose(under: Version, counters: Sequence[int]) -> Sequence[PromptChoice]:
         return [PromptChoice(0, made.prompt_index)]
 
-    async def drawn() -> list[Batch]:
+    async def drawn() -> list[SampledBatch]:
         drawer = Sampler(play, play, conversing())  # pyright: ignore[reportArgumentType]
         return [batch async for batch in drawer.sample([0], choose, 2, seed=0)]
 

@@ -46,7 +46,7 @@ def damage(path):
 
 
 def second_delta(versions):
-    return versions.files.content_path(versions.recoveries(versions.head)[versions.head].deltas[1].content_hash)
+    return versions.files.content_path(versions.rebuild_plans(versions.head)[versions.head].deltas[1].content_hash)
 
 
 @pytest.mark.parametrize("kind", ["delta", "copy"])

@@ -59,14 +59,14 @@ def test_a_step_whose_parent_could_not_be_published_is_discarded_and_its_groups_
         await while_publishing(swarm, leader)
         publisher = leader.loops.learner._publisher
         failed = publisher.pending
-        secure = leader.loops.follower.weights.secure
+        make_durable = leader.loops.follower.weights.make_durable
 
         async def fail_once(version):
-            leader.loops.follower.weights.secure = secure
+            leader.loops.follower.weights.make_durable = make_durable
             await asyncio.sleep(2 * PACE.step_s)  # the next step is made meanwhile
             raise StoreError("the disk fails")
 
-        leader.loops.follower.weights.secure = fail_once
+        leader.loops.follower.weights.make_durable = fail_once
         await reach(swarm, failed.report.version.step + 12)
         used = Counter(group.id for version in swarm.chain() for group in version.groups)
         used.update({each.group for each in swarm.recorder.given_up if each.reason == SCREENED_OUT})
@@ -88,7 +88,7 @@ def test_a_version_is_announced_only_when_it_is_on_the_disk():
         versions.table.sync = lambda: synced.update(manifest_id for manifest_id, _ in versions.table.all())
         are_safe = []
         versions.subscribe(
-            lambda move: are_safe.append(versions.head_id in synced and bool(versions.recoveries(versions.head)))
+            lambda move: are_safe.append(versions.head_id in synced and bool(versions.rebuild_plans(versions.head)))
         )
         await reach(swarm, 10)
         assert len(are_safe) >= 5 and all(are_safe)
@@ -128,10 +128,10 @@ def test_hours_cost_a_copy_each_and_the_best_version_outlives_its_deltas(monkeyp
         for life in swarm.lives.values():
             versions = life.stores.versions
             assert 1 <= copies[versions.files] <= 2
-            assert versions.recoveries(versions.head)
+            assert versions.rebuild_plans(versions.head)
         leader = swarm.lives[swarm.leader()]
         best = find_best(leader.context.home.states)
-        assert best.is_saved or leader.stores.versions.recoveries(best.version)
+        assert best.is_saved or leader.stores.versions.rebuild_plans(best.version)
         assert not swarm.recorder.faults
 
     monkeypatch.setattr(WeightStore, "add_state", counted)

@@ -71,7 +71,9 @@ def test_checkpoints_and_credit_of_versions_that_were_taken_back_are_dropped(is_
         for version in (versions.tree.link(ids[number]).version for number in (1, 5)):
             data, path = files[version.step] = protocol.checkpoint_paths(home.checkpoints, version)
             data.write_text("1")
-            path.write_bytes(msgspec.json.encode(protocol.Manifest(1, version, data.name, protocol.hash_of(data), 0.0)))
+            path.write_bytes(
+                msgspec.json.encode(protocol.CheckpointInfo(1, version, data.name, protocol.hash_of(data), 0.0))
+            )
         if step:  # its last lease still names a later version
             await swarm.kill(thief)
         if not is_running:

@@ -249,7 +249,7 @@ def test_a_checkpoint_holds_no_base_weights(adapted, tmp_path) -> None:
     assert {name.partition("/")[0] for name in tensors} == {"master"}
     save_file(tensors | {f"base/{next(iter(adapted.masters))}": torch.zeros(2)}, path)
     manifest = path.with_suffix(".json")
-    old = msgspec.json.decode(manifest.read_bytes(), type=checkpoint.Manifest)
+    old = msgspec.json.decode(manifest.read_bytes(), type=checkpoint.CheckpointInfo)
     manifest.write_bytes(msgspec.json.encode(msgspec.structs.replace(old, data_hash=hash_of(path))))
     version, notes = checkpoint.restore_newest(adapted, tmp_path)
     assert version is None and "older p2prl" in notes[0]

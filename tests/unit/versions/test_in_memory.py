@@ -47,7 +47,7 @@ async def follow(swarm, node, step):
     """Adopt a version as the follower does."""
     swarm.teach(node, step)
     await node.fetcher.obtain(swarm.version(step), lambda: (swarm.learner.context.me,), replaces_head=True)
-    await node.fetcher.secure(swarm.version(step))
+    await node.fetcher.make_durable(swarm.version(step))
     node.versions.adopt(swarm.manifests[step - 1][0])
     await node.follower._collect_garbage()
 
