@@ -71,6 +71,15 @@ def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
 
 
 @pytest.mark.long
+def test_slow_workers_bring_no_burst_of_stale_groups_before_the_leader_has_ranked_them():
+    async def program(swarm):
+        await asyncio.sleep(160)
+        assert fmean(await watch(swarm, 80)) < 2
+
+    play(crowd(6, 4.0, slow_steps=12), program)
+
+
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_40_slow_workers_leave_most_groups_fresh():
     async def program(swarm):

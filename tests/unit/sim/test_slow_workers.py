@@ -126,12 +126,12 @@ def test_a_worker_whose_line_is_slower_than_the_versions_skips_ahead(monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("group_s", "surplus", "lowest", "highest"),
-    [(0.25, 4, 2 / 3, 3 / 2), (0.0, 1, 2, 24), (0.0, 4, 2, 4 * 24)],
-    ids=["scarce", "surplus", "screening keeps one in four"],
+    ("group_s", "surplus", "max_in_flight", "lowest", "highest"),
+    [(0.25, 4, 8, 2 / 3, 3 / 2), (0.25, 1, 4, 2 / 3, 3 / 2), (0.0, 1, 8, 2, 24), (0.0, 4, 8, 2, 4 * 24)],
+    ids=["scarce", "scarce, with a quota that must stretch", "surplus", "screening keeps one in four"],
 )
 def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surplus(
-    group_s, surplus, lowest, highest
+    group_s, surplus, max_in_flight, lowest, highest
 ) -> None:
     async def program(swarm: Swarm) -> Counter[int]:
         await asyncio.sleep(25)
@@ -141,7 +141,7 @@ def test_equal_machines_at_20_and_400_ms_contribute_alike_unless_there_is_a_surp
         return swarm.trained_by(since)
 
     pace = Pace(step_s=0.25, generate_s=0.05, follow_s=0.02, load_s=0.01, group_s=group_s, speeds=(2.0, 1.0, 1.0))
-    learning = Learning(groups_per_step=4, max_in_flight=8, surplus=surplus)
+    learning = Learning(groups_per_step=4, max_in_flight=max_in_flight, surplus=surplus)
     near = Conditions(latency_s=0.01, jitter_s=0.001)
     trained = play(Scenario(3, 1e3, 1, near, pace=pace, learning=learning, links={2: Link(0.19)}), program)
     print(trained)
