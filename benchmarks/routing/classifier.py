@@ -25,8 +25,13 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        gradient = gradients[0]
         transposed = ctx.layer.transposed
-        return FLOAT32.multiply(gradients[0].to(transposed.dtype).contiguous(), transposed).float(), None
+        is_used = gradient.any(-1)  # The tokens of a solved prompt have no gradient.
+        result = gradient.new_zeros(*gradient.shape[:-1], transposed.shape[0])
+        if is_used.any():
+            result[is_used] = FLOAT32.multiply(gradient[is_used].to(transposed.dtype), transposed).float()
+        return result, None
 
 
 class Frozen(nn.Module):

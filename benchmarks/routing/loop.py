@@ -84,7 +84,10 @@ class Loop:
         texts = [tokenizer.decode([token]) for token in range(vocab_size)]
         self._rewards = functools.cache(lambda label: torch.tensor(right_topic(texts, [label] * len(texts))))
         self._rows = _shuffled_for_ever(rows, trial.seed)
-        self._adam = torch.optim.AdamW(self.classifier.weights, betas=recipe.learner.betas, weight_decay=0, fused=True)
+        learner = recipe.learner
+        self._adam = torch.optim.AdamW(
+            self.classifier.weights, betas=learner.betas, weight_decay=learner.weight_decay, fused=True
+        )
         self._waiting: deque[Rollouts] = deque()
         self._mean_square_norm = 0.0
         self._allowed = recipe.learner.learning_rate
@@ -119,7 +122,10 @@ class Loop:
             reward=reward.flatten(),
             age=torch.full(logp.shape, step - rollouts.step),
         ).prepare()
-        loss, _ = self._objective(replace(batch, step=step), logp)
+        # An exact score norm would take a backward pass for each completion, so VCPO gets the norm at the logits.
+        square = 1 - 2 * logp.exp().reshape(num_groups, size) + (2 * all_logp).exp().sum(1, keepdim=True)
+        score_norm = square.detach().clamp(min=0).sqrt().flatten()
+        loss, _ = self._objective(replace(batch, step=step, score_norm=score_norm), logp)
         bonus = entropy.clamp(max=self._trial.floor) * (reward.amax(1) == 0 if self._trial.failed else 1)
         (loss - self._trial.bonus * bonus.mean()).backward()
         return BatchFacts(
