@@ -20,6 +20,7 @@ from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
 
 from benchmarks.harness.lockstep import Lockstep, cpu_seconds
 from benchmarks.harness.report import Say
+from benchmarks.harness.trl_options import TIMED_ON_CPU
 from benchmarks.learning.speed_up_run import Run, Schedule, record_evaluation
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.protocol import HELD_OUT_FROM
@@ -99,13 +100,8 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
             temperature=recipe.sampling.temperature,
             disable_dropout=True,
             shuffle_dataset=False,
-            use_cpu=True,
             bf16=False,
-            gradient_checkpointing=False,
-            report_to="none",
-            save_strategy="no",
-            logging_strategy="no",
-            disable_tqdm=True,
+            **TIMED_ON_CPU,
         )
         data = importlib.import_module("datasets").Dataset.from_dict(rows)
         trainer = trl.GRPOTrainer(str(folder), rewards, config, data, processing_class=tokenizer)

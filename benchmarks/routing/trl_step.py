@@ -15,6 +15,7 @@ import torch
 from transformers import PrinterCallback, TrainerCallback
 
 from benchmarks.harness.report import read_lines
+from benchmarks.harness.trl_options import TIMED_ON_CPU
 from configs.examples.routing import right_topic
 from p2prl import recipe as recipes
 
@@ -33,12 +34,7 @@ def trl_trainer(recipe: recipes.Recipe, rows: list[dict[str, str]], folder: str,
         max_completion_length=1,
         model_init_kwargs={"dtype": dtype},
         bf16=dtype == "bfloat16",
-        use_cpu=True,
-        gradient_checkpointing=False,
-        report_to="none",
-        save_strategy="no",
-        logging_strategy="no",
-        disable_tqdm=True,
+        **TIMED_ON_CPU,
     )
     lora = recipe.learner.lora
     adapter = peft.LoraConfig(r=lora.rank, lora_alpha=lora.alpha, target_modules="all-linear")

@@ -15,6 +15,7 @@ import torch
 from transformers import AutoTokenizer, TrainerCallback
 
 from benchmarks.harness.lockstep import cpu_seconds
+from benchmarks.harness.trl_options import TIMED_ON_CPU
 from p2prl.models.load import prepare
 
 
@@ -54,12 +55,7 @@ def main(plan, scratch):
         per_device_train_batch_size=micro_batch,
         gradient_accumulation_steps=num_rows // micro_batch,
         shuffle_dataset=False,
-        use_cpu=True,
-        gradient_checkpointing=False,
-        report_to="none",
-        save_strategy="no",
-        logging_strategy="no",
-        disable_tqdm=True,
+        **TIMED_ON_CPU,
         **options,
     )
     timer = Timer()

@@ -17,6 +17,7 @@ def test_an_invite_is_enough_to_join(make_node) -> None:
     guest = make_node("guest").start(recipe=invite)
     guest.wait(lambda: guest.step() > 1, "versions at the guest")
     assert guest.status()["swarm"]["id"] == host.status()["swarm"]["id"]
-    assert guest.status()["swarm"]["leader"] == host.status()["node"]["peer_id"]
+    host_id = host.status()["node"]["peer_id"]
+    guest.wait(lambda: guest.status()["swarm"]["leader"] == host_id, "the host's lease")
     assert "other peers see:     this machine's network address" in guest.log
     assert "others can reach it: yes" in guest.log
