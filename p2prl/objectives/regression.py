@@ -13,7 +13,7 @@ from torch import Tensor
 
 from p2prl.learning_signal import SHORT_TOKENS, is_short_failure
 from p2prl.objectives.batch import Batch, require_whole_groups, sequence_log_ratio, token_ratio
-from p2prl.objectives.groups import group_index, group_logsumexp, group_sum
+from p2prl.objectives.groups import group_index, group_logsumexp, group_max, group_sum
 from p2prl.objectives.objective import (
     Loss,
     Metrics,
@@ -73,8 +73,8 @@ def gepo_explore(
     A policy that is sure of a wrong answer samples only that one, so its group has no advantages. The further term, an
     unlikelihood loss (arXiv 1908.04319) on the completion's probability P, moves probability to the next likeliest answers.
     It fades as P falls, so it needs no importance ratio and no target for the entropy. f is the share of the batch's mean
-    reward that the group's best completion lacks, and 0 for a completion with a positive advantage. `learning_signal.py`
-    says which groups are short and have failed.
+    reward that the group's best completion lacks. It is 0 for all but the group's worst completions, since a likely answer
+    would otherwise be pushed down harder than a rarer and worse one. `learning_signal.py` says which groups have failed.
 
     Short groups also get equal weights v, since GEPO's would let a likely answer gain on a better one. From twice their
     length on, this is exactly `gepo_token`.
@@ -94,8 +94,9 @@ def gepo_explore(
 def _shortfall(batch: Batch, mean_length: Tensor) -> Tensor:
     """Return the f [B] of `gepo_explore`."""
     number, index = group_index(batch.group)
-    best = batch.reward.new_zeros(number).scatter_reduce(0, index, batch.reward, "amax")[index]
-    has_failed = is_short_failure(best, mean_length, batch.mean_reward) & (batch.advantage <= ROUNDING)
+    best = group_max(batch.reward, index, number).clamp(min=0)[index]
+    worst = -group_max(torch.where(batch.live, -batch.reward, -torch.inf), index, number)[index]
+    has_failed = is_short_failure(best, mean_length, batch.mean_reward) & (batch.reward <= worst)
     return torch.where(has_failed, 1 - best / batch.mean_reward, 0.0)
 
 

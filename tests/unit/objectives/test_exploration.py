@@ -32,6 +32,12 @@ def test_the_best_answer_to_a_prompt_that_pays_little_is_not_pushed_down(rewards
     assert solve("gepo_explore", {}, batch_of([rewards, [1, 1]], logp), logp)[1][0] <= 0
 
 
+def test_a_likely_answer_in_a_failed_group_is_not_pushed_down_harder_than_a_worse_one():
+    logp = torch.tensor([0.01, 0.9, 0.01, 0.5, 0.5, 0.5]).log()[:, None]
+    best, likely, worst = solve("gepo_explore", {}, batch_of([[0.04, 0.01, 0], [1, 1, 1]], logp), logp)[1][:3, 0]
+    assert best < likely < worst
+
+
 def test_long_completions_that_mostly_fail_have_the_gradient_of_gepo_token():
     logp = -0.01 * torch.rand(12, 32, generator=torch.Generator().manual_seed(0))
     batch = batch_of([[0, 0, 0, 0], [0, 0, 0, 0], [0, 1, 0, 0]], logp)
