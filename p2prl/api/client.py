@@ -3,6 +3,7 @@
 Proxies of the environment are never used: the daemon is on this machine, and its token must stay here.
 """
 
+import contextlib
 import http.client
 import json
 import os
@@ -140,6 +141,12 @@ def is_starting(home: Home) -> bool:
 
 
 def no_daemon(home: Home) -> NoDaemon:
+    with contextlib.suppress(OSError):  # The lock may belong to another user.
+        if is_starting(home):
+            return NoDaemon(
+                f"the node in {home.state} is starting or stopping. A start can take minutes, since it may download the "
+                "model. Try again later"
+            )
     return NoDaemon(f"no node is running in {home.state}. Start one with: {home.command} run")
 
 

@@ -72,7 +72,7 @@ def find_run(home: Home, name: str = "", *, as_written: bool = False) -> Run:
     """
     if not name:
         if not home.last_recipe.is_file():
-            raise ConfigError(f"no node ever ran in {home.state}, so there is no run. Begin with: p2prl run")
+            raise ConfigError(f"there is no run in {home.state}. Begin one with: {home.command} run")
         last = Run(*recipes.find(str(home.last_recipe)))
         return last if as_written else _chosen(home, last)
     is_file = name.endswith(".toml") or os.path.isfile(name)

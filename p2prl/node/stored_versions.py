@@ -451,7 +451,7 @@ class StoredVersions:
 def read_versions(home: Home, name: str = "") -> StoredVersions:
     """Read a home, for the run `name` or the recipe that ran last.
 
-    Raises ConfigError if no node ever ran there, StoreError for files that can't be read.
+    Raises ConfigError if it has no run, StoreError for files that can't be read.
     """
     return versions_of(home, *find_run(home, name, as_written=not name))
 

@@ -4,6 +4,7 @@ The work needs torch, so it runs in a child process (`models/export.py`).
 """
 
 import asyncio
+import re
 import subprocess
 import sys
 import tempfile
@@ -280,9 +281,12 @@ def _function_scores(versions: StoredVersions, step: int, since: int) -> dict[st
 
 
 def describe_prompts(recipe: Recipe) -> str:
+    text = ""
+    if not re.fullmatch(r"(\{[^{}]*\})?", str(recipe.environment.params.get("template", ""))):
+        text = "Write each prompt as the template in the recipe below does. "
     if recipe.model.text_prompts == "exact":
-        return "The model got each prompt exactly as the data has it. No chat template was added."
-    text = "The messages of each prompt went through the tokenizer's chat template, or were plain text if it has none."
+        return f"{text}The model got its prompts as plain text, so add no chat template."
+    text += "The messages of each prompt went through the tokenizer's chat template, or were plain text if it has none."
     if recipe.environment.system or recipe.environment.examples:
         text += " Begin each chat with the system prompt and few-shot turns of the recipe below."
     if recipe.tools.agent:
@@ -290,7 +294,7 @@ def describe_prompts(recipe: Recipe) -> str:
     elif recipe.has_tools:
         text += " The model was trained to call tools: pass them to apply_chat_template as tools=[...]."
     if recipe.sampling.stop:
-        text += " For the stop strings in the generation settings, call model.generate(..., tokenizer=tokenizer)."
+        text += " For the recipe's stop strings, call model.generate(..., tokenizer=tokenizer)."
     return text
 
 

@@ -77,6 +77,10 @@ class Trial(NamedTuple):
     score: Score
     warnings: list[str]
 
+    @property
+    def can_learn(self) -> bool:
+        return max(self.shares.values()) >= WEAK
+
 
 def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
     """Sample a group for each of some prompts, and summarise their rewards."""
@@ -196,9 +200,7 @@ def propose(
     recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float], num_parameters: int
 ) -> list[Proposal]:
     """Return the settings that the trial supports, including those that the recipe has already."""
-    size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
-    why = f"only groups whose rewards differ give a gradient. With {size} completions, {shares[size]:.0%} of them do"
-    why += f"; with 8, {shares[8]:.0%}" if size > 8 else ""
+    size, why = _group_size(recipe, shares)
     proposals = [Proposal("sampling.group_size", size, why)]
     longest = recipe.sampling.max_new_tokens
     truncated_share = cut_share(recipe, groups)
@@ -219,6 +221,15 @@ def propose(
     if is_resized and (values := follow_batch(proposed, recipe, num_parameters)):
         return proposals + [Proposal(f"learner.{key}", value, FOLLOWS_BATCH) for key, value in values.items()]
     return [*proposals, rate_for(recipe, num_parameters)]
+
+
+def _group_size(recipe: Recipe, shares: dict[int, float]) -> tuple[int, str]:
+    """Return the size to propose, and the reason."""
+    if not any(shares.values()):
+        return recipe.sampling.group_size, f"no rewards differed even in groups of {SIZES[-1]}"
+    size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
+    why = f"only groups whose rewards differ give a gradient. With {size} completions, {shares[size]:.0%} of them do"
+    return size, why + (f"; with 8, {shares[8]:.0%}" if size > 8 else "")
 
 
 def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:

@@ -210,9 +210,14 @@ class Peers:
         )
 
     def known_addresses(self) -> tuple[str, ...]:
-        """Return the addresses at which peers of this swarm answered in this run or an earlier one, the newest first."""
+        """Return the addresses at which peers of this swarm answered in this run or an earlier one, the newest first.
+
+        Those of removed members are left out, so that nobody dials or misses them.
+        """
         saved = saved_addresses(self._database, self._context.recipe.root_id)
-        return tuple(dict.fromkeys((*saved, *self._members.good_addresses())))
+        removed = self._context.members.removed if self._context.members else ()
+        addresses = dict.fromkeys((*saved, *self._members.good_addresses()))
+        return tuple(address for address in addresses if address.rpartition("/")[2] not in removed)
 
     def save_addresses(self) -> None:
         """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""

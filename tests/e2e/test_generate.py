@@ -67,6 +67,20 @@ def test_a_trial_says_whether_there_is_something_to_learn(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+def test_the_proposed_trial_runs_as_printed_and_a_hopeless_one_does_not_advise_to_start(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("rows.csv").write_text("prompt\n" + "".join(f"{number}+1=\n" for number in range(40)))
+    Path("never.py").write_text("def never(completions, **kwargs):\n    return [0.0] * len(completions)\n")
+    made = p2prl(
+        tmp_path / "home", "recipe", "new", "a", "--from", "addition", "--data", "rows.csv", "--reward", "never.py"
+    )
+    proposed = next(line for line in made.stdout.splitlines() if " try " in line)
+    tried = p2prl(tmp_path / "home", "recipe", *proposed.partition(" recipe ")[2].split(), "--prompts", "4")
+    assert tried.returncode == 0, tried.stderr
+    assert tried.stdout.endswith("generate a.toml --trust-code\n") and "Start the swarm" not in tried.stdout
+
+
+@pytest.mark.slow
 def test_a_task_that_raises_is_shown_and_no_answer_at_all_is_a_failure(tmp_path: Path) -> None:
     source = (
         "class Odd:\n    def prompt(self, index): return '1+1='\n"

@@ -107,9 +107,8 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
         step, best = versions.best()
         if step:
             name = score_name(versions.recipe)
-            echo(
-                f"best trained version {versions.version(step)}, {name} {best:.3f}; to save it: p2prl export DIR --best"
-            )
+            export = f"{versions.home.command} export DIR --best"
+            echo(f"best trained version {versions.version(step)}, {name} {best:.3f}; to save it: {export}")
             for warning in versions.best_warnings():
                 echo(f"! {warning}")
     for branch in dropped:
@@ -166,7 +165,8 @@ def _describe_other(home: Home, folders: dict[Path, int]) -> str:
     try:
         other = read_versions(home, str(home.recipe_file))
     except (ConfigError, StoreError):
-        return f"trained weights of another recipe or an older release, {where}; to save them: p2prl export DIR --recipe FILE"
+        export = f"{home.command} export DIR --recipe FILE"
+        return f"trained weights of another recipe or an older release, {where}; to save them: {export}"
     return (
         f"trained weights of {other.recipe.name} (swarm {home.swarm[:8]}) up to version {other.head.step}, {where}; "
         f"to save them: {home.command} export DIR --recipe {shlex.quote(str(home.recipe_file))}"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import click
 
-from p2prl.api.client import decode
+from p2prl.api.client import decode, is_starting
 from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, table
 from p2prl.config import limits as rules
@@ -91,7 +91,10 @@ def _apply(
             save_limits(home.limits_file, updated)
             if is_new:
                 echo(f"Created a new home in {folder}. If you meant an existing node, check --home.", err=True)
-            echo("No node is running now. This applies from its next start.", err=True)
+            if is_starting(home):
+                echo("The node is starting or stopping. This applies when it has started.", err=True)
+            else:
+                echo("No node is running now. This applies from its next start.", err=True)
         # Without a node there are no sensor readings, so only a manual pause and the working hours count.
         return report(updated, rest=rules.decide(updated, rules.SensorReadings(), clock.time()))
 

@@ -9,7 +9,7 @@ import click
 from p2prl.cli.options import home_of
 from p2prl.cli.recipe.env import parse_params
 from p2prl.cli.recipe.plan import fit_text
-from p2prl.cli.recipe.trial import next_steps, trial_text
+from p2prl.cli.recipe.trial import command_for, next_steps, trial_text
 from p2prl.cli.recipe.wizard import run_wizard
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
@@ -198,11 +198,10 @@ def new(
     if tries:
         _try(ctx, path, made.recipe)
         return
-    command = f"{home_of(ctx).command} recipe"
-    file = shlex.quote(str(path))
-    echo(f"Check that it runs here: {command} check {file}")
-    echo(f"Find out whether the model can learn this, and the settings for it: {command} try {file} --write")
-    echo(f"Start the swarm: {home_of(ctx).command} run {file}{' --trust-code' if made.recipe.has_reward_code else ''}")
+    echo(f"Check that it runs here: {home_of(ctx).command} recipe check {shlex.quote(str(path))}")
+    trial = command_for(ctx, "recipe try", str(path), made.recipe)
+    echo(f"Find out whether the model can learn this, and the settings for it: {trial} --write")
+    echo(f"Start the swarm: {command_for(ctx, 'run', str(path), made.recipe)}")
 
 
 def _try(ctx: click.Context, path: Path, recipe: Recipe) -> None:
@@ -212,9 +211,8 @@ def _try(ctx: click.Context, path: Path, recipe: Recipe) -> None:
         trial = try_recipe(home_of(ctx), TrialRequest(recipe=str(path), writes=True), Terminal())
     except (P2prlError, KeyboardInterrupt) as error:
         echo(f"\nThe trial gave no result{f': {error}' if str(error) else ''}. The recipe has the usual settings.")
-        echo(
-            f"To try it later, or on a larger computer: {home_of(ctx).command} recipe try {shlex.quote(str(path))} --write"
-        )
+        echo(f"To try it later, or on a larger computer: {command_for(ctx, 'recipe try', str(path), recipe)} --write")
+        echo(next_steps(ctx, str(path), recipe))
     else:
         echo(trial_text(trial))
-    echo(next_steps(ctx, str(path), recipe))
+        echo(next_steps(ctx, str(path), recipe, can_learn=trial.can_learn))

@@ -43,17 +43,25 @@ def try_(ctx: click.Context, name: str, prompts: int, write: bool, trust_code: b
         return
     echo(trial_text(trial))
     if changes(recipe, trial.proposals) and not write:
-        echo(f"\nWrite these into the recipe: {home_of(ctx).command} recipe try {shlex.quote(name)} --write")
-    echo(next_steps(ctx, name, recipe))
+        echo(f"\nWrite these into the recipe: {command_for(ctx, 'recipe try', name, recipe)} --write")
+    echo(next_steps(ctx, name, recipe, can_learn=trial.can_learn))
 
 
-def next_steps(ctx: click.Context, name: str, recipe: Recipe) -> str:
-    command = home_of(ctx).command
+def command_for(ctx: click.Context, words: str, name: str, recipe: Recipe) -> str:
+    """Return a command that runs the recipe's reward code, with the consent that this needs."""
     trust_flag = " --trust-code" if recipe.has_reward_code else ""
+    return f"{home_of(ctx).command} {words} {shlex.quote(name)}{trust_flag}"
+
+
+def next_steps(ctx: click.Context, name: str, recipe: Recipe, *, can_learn: bool = True) -> str:
+    if not can_learn:
+        return (
+            f"\nRead the completions and their rewards before you start: {command_for(ctx, 'generate', name, recipe)}"
+        )
     return (
-        f"\nStart the swarm:             {command} run {shlex.quote(name)}{trust_flag}\n"
-        f"Then, in another terminal:   {command} invite\n"
-        f"and send your friends:       {command} run 'WHAT THAT PRINTED'"
+        f"\nStart the swarm:             {command_for(ctx, 'run', name, recipe)}\n"
+        f"Then, in another terminal:   {home_of(ctx).command} invite\n"
+        "and send your friends:       p2prl run 'WHAT THAT PRINTED'"
     )
 
 

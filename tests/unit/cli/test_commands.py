@@ -174,6 +174,13 @@ def test_without_a_node_the_error_says_how_to_start_one(home: Path, command: str
     assert result.stderr == f"error: no node is running in {home}/state. Start one with: p2prl --home {home} run\n"
 
 
+@pytest.mark.parametrize("command", ["status", "stop", "resume"])
+def test_a_node_that_does_not_answer_yet_is_not_called_absent(home: Path, command: str) -> None:
+    (located := Home.locate(home)).create()
+    with FileLock(located.lock):
+        assert "is starting" in p2prl(home, command).stderr
+
+
 def test_logs_without_a_node_shows_the_old_log_file(home: Path) -> None:
     file = home / "state/logs/p2prl.jsonl"
     file.parent.mkdir(parents=True)

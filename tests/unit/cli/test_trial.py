@@ -44,6 +44,10 @@ def test_the_verdict(right: int, says: str) -> None:
     assert says in verdict
 
 
+def test_groups_stay_as_they_are_if_larger_ones_would_teach_nothing_either():
+    assert judged(*[group(0, tokens=20)] * 8, recipe=find("smollm2-chain-sum")[0])[1] == {}
+
+
 def test_group_size_length_and_learning_rate_have_reasons() -> None:
     recipe = find("smollm2-chain-sum")[0]
     assert judged(*[group(8)] * 8, recipe=recipe)[1] == {"sampling.max_new_tokens": 8}

@@ -141,3 +141,9 @@ def test_no_hint_puts_a_worked_solution_into_the_prompt(tmp_path, column):
         f"question,{column},answer\n" + "".join(f"{n}+0?,Ann has {n} and gets no more,{n}\n" for n in range(9))
     )
     assert (f"{{{column}}}" in converted(file)[1]) == (column == "story")
+
+
+def test_a_founder_whose_reward_reads_the_label_is_told_how_to_get_scores_by_label(tmp_path):
+    file = jsonl(tmp_path / "a.jsonl", [{"prompt": "Pie:", "kind": "food", "shop": "A"}])
+    assert "--param answer=COLUMN" in converted(file, options=ConvertOptions(has_reward=True))[1]
+    assert "answer=" not in converted(file, options=ConvertOptions(has_reward=True, answer="kind"))[1]

@@ -9,6 +9,8 @@ import pytest
 from p2prl.evaluation.results import scores_by_step
 from p2prl.models.card import ExportInfo, Training, card, training_summary
 from p2prl.models.export import licence_of
+from p2prl.operations.export import describe_prompts
+from p2prl.recipe import find
 from p2prl.records import Manifest
 from p2prl.runtime.identity import friendly_name
 from p2prl.versions.chain.credit import short_peer_hash
@@ -130,3 +132,14 @@ def test_rewards_from_before_a_change_of_reward_are_left_out() -> None:
     made = training_summary(factories.version(45), chain(45), SCORES, 2, **RECIPE)
     assert (made.spans[0].first, made.num_groups) == (3, 45)
     assert "0.9000, at version 2 0.7000" in card(made, WHOLE)
+
+
+@pytest.mark.parametrize("kind", ["adapter", "merged"])
+@pytest.mark.parametrize(("template", "has_own_words"), [("{prompt}", False), ("Pie: food. {text}:", True)])
+def test_the_card_says_how_to_prompt_the_model(kind, template, has_own_words):
+    recipe = find("smollm2-chain-sum")[0]
+    environment = recipe.environment.model_copy(update={"params": {"template": template}})
+    model = recipe.model.model_copy(update={"text_prompts": "exact"})
+    prompts = describe_prompts(recipe.model_copy(update={"environment": environment, "model": model}))
+    text = card(training(prompts=prompts), msgspec.structs.replace(WHOLE, kind=kind, has_char_tokenizer=False))
+    assert "add no chat template" in text and ("template in the recipe" in text) == has_own_words

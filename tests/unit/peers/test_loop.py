@@ -71,6 +71,16 @@ async def test_the_way_into_a_swarm_is_remembered_for_this_swarm(open_node_store
     assert open_node_stores(recipe=other).peers.known_addresses() == ()
 
 
+async def test_the_owner_does_not_miss_a_removed_member(open_node_stores):
+    recipe = find("addition")[0].model_copy(update={"invite_only": True})
+    await loop_of(open_node_stores(recipe=recipe, config=NodeConfig(swarm=SwarmSection(join=(DEAD,))))).dial()
+    stores = open_node_stores(recipe=recipe)
+    assert stores.peers.known_addresses() == (DEAD,)
+    stores.context.members.found(stores.context.identity, 1.0, b"", remove=[DEAD.rpartition("/")[2]])
+    await loop_of(stores).dial()
+    assert stores.peers.joined and "no_peers" not in stores.context.log.notices
+
+
 @pytest.mark.parametrize("num_peers", [300, 10_000])
 def test_a_learner_that_knows_many_peers_calls_ten_in_a_round(open_node_stores: MakeStores, num_peers: int) -> None:
     """Half of the peers were heard, and the others are only connected. One of these is a learner, which it must meet."""
