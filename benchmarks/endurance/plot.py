@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from benchmarks.endurance.records import Result
+from benchmarks.endurance.records import STALE_AGE, Result
 
 
 def draw(result: Result, path: Path) -> None:
@@ -16,7 +16,7 @@ def draw(result: Result, path: Path) -> None:
     greedy = [score.greedy for score in result.scores.values()]
     rewards.plot(list(result.scores), greedy, "C0o-", label="test rows, greedy")
     rewards.plot(result.curves["step"], result.curves["reward"], "C1", linewidth=1, label="training rollouts, sampled")
-    staleness.plot(result.curves["step"], result.curves["age_mean"], "C2", linewidth=1)
+    staleness.plot(result.curves["step"], result.curves["stale_share"], "C2", linewidth=1)
     for axes in (rewards, staleness):
         across = axes.get_xaxis_transform()
         axes.vlines(versions_of("leader killed"), 0, 1, "C3", ":", "leader killed", transform=across)
@@ -24,5 +24,5 @@ def draw(result: Result, path: Path) -> None:
             axes.axvspan(left, returned, color="0.92", label="both friends away")
     rewards.set(ylabel="reward", title=f"{result.task} on three real nodes")
     rewards.legend(loc="lower center", bbox_to_anchor=(0.68, 0), frameon=False)
-    staleness.set(xlabel="version", ylabel="mean\nstaleness")
+    staleness.set(xlabel="version", ylabel=f"share that is\n{STALE_AGE}+ versions old", ylim=(0, 1))
     figure.savefig(path, dpi=110)

@@ -42,9 +42,10 @@ class Score(msgspec.Struct, frozen=True):
 class Result(msgspec.Struct, frozen=True):
     task: str
     settings: dict[str, Any]
+    delay: int
     groups_by_age: dict[int, int]
     scores: dict[int, Score]
-    sampled: float  # The last version's reward with one sampled completion for each test row.
+    sampled: float  # This is the last version's reward when it samples.
     curves: dict[str, list[float]]  # Each value is a mean over several versions, and "step" has their numbers.
     events: list[Event]
     usage: list[Usage]

@@ -2,7 +2,8 @@
 
 import json
 import math
-from collections import defaultdict
+import zlib
+from collections import Counter, defaultdict
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -12,7 +13,7 @@ import click
 import p2prl
 from benchmarks.endurance.nodes import FOUNDER, Nodes, command, prepare_homes
 from benchmarks.endurance.plot import draw
-from benchmarks.endurance.records import STALE_AGE, Event, Result, Score, Usage, groups_by_age, stale_share
+from benchmarks.endurance.records import STALE_AGE, Event, Result, Score, Trained, Usage, groups_by_age, stale_share
 from benchmarks.endurance.stretch import EXPORTS, Stretch, exported_versions, read_journal
 from benchmarks.harness.processes import Processes
 from benchmarks.harness.report import Report, Say, add_line, benchmark, read_lines
@@ -24,7 +25,7 @@ from p2prl.errors import ConfigError
 from p2prl.evaluation.details import MAX_LABELS
 from p2prl.operations.consent import require_consent
 
-CURVES = ("step", "reward", "entropy", "lr", "age_mean")
+CURVES = ("step", "reward", "entropy", "lr", "stale_share")
 NUM_POINTS = 100
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 PATH = click.Path(path_type=Path, resolve_path=True)
@@ -75,8 +76,8 @@ def endurance(
     if last_version not in exported_versions(folder):
         report.say("The run is not finished. The same command continues it.")
         return
-    result = _result(chosen, folder, [recipe, *(["--test", str(test)] if test else [])], answers, report.say)
-    if raw:
+    result = _result(chosen, folder, delay, [recipe, *(["--test", str(test)] if test else [])], answers, report.say)
+    if raw and result not in read_lines(raw, Result):
         add_line(raw, result)
     if plot:
         draw(result, plot)
@@ -89,18 +90,23 @@ def endurance(
     click.echo(f"{stale_share(result.groups_by_age):.0%} of the trained groups were {STALE_AGE} or more versions old.")
 
 
-def _result(recipe: recipes.Recipe, folder: Path, task: list[str], answers: dict[str, str], say: Say) -> Result:
+def _result(
+    recipe: recipes.Recipe, folder: Path, delay: int, task: list[str], answers: dict[str, str], say: Say
+) -> Result:
     scores = {}
     for version in (0, *exported_versions(folder)):
         say(f"scoring version {version}")
         scores[version] = _score(_evaluate(folder, version, [*task, "--greedy"]), answers)
     journal = read_journal(folder)
-    steps = [row for row in p2prl.Node(folder / FOUNDER).metrics() if row.keys() >= set(CURVES)]
+    shares = {each.version: stale_share(Counter(each.ages)) for each in journal if isinstance(each, Trained)}
+    rows = (row | {"stale_share": shares.get(int(row["step"]), 0.0)} for row in p2prl.Node(folder / FOUNDER).metrics())
+    steps = [row for row in rows if row.keys() >= set(CURVES)]
     size = math.ceil(len(steps) / NUM_POINTS)
     bins = [steps[first : first + size] for first in range(0, len(steps), size)]
     return Result(
         task=recipe.name,
         settings=settings_of(recipe),
+        delay=delay,
         groups_by_age=groups_by_age(journal),
         scores=scores,
         sampled=fmean(row["reward"] for row in _evaluate(folder, max(scores), task)),
@@ -111,12 +117,16 @@ def _result(recipe: recipes.Recipe, folder: Path, task: list[str], answers: dict
 
 
 def _evaluate(folder: Path, version: int, options: list[str]) -> list[dict[str, Any]]:
-    """Return the scored completions of an exported version, or of the base model."""
-    out = folder / "completions.jsonl"
-    out.unlink(missing_ok=True)
-    weights = ["--weights", folder / EXPORTS / str(version)] if version else []
-    command(folder / FOUNDER, "eval", *options, *weights, "--trust-code", "--out", out)
-    return [row for row in map(json.loads, out.read_bytes().splitlines()) if row["reward"] is not None]
+    """Return the scored completions of an exported version, or of the base model. They are kept for a later call."""
+    inputs = b" ".join(Path(word).read_bytes() if Path(word).is_file() else word.encode() for word in options)
+    kept = folder / f"completions-{version}-{zlib.crc32(inputs):x}.jsonl"
+    if not kept.exists():
+        out = folder / "completions.jsonl"
+        out.unlink(missing_ok=True)
+        weights = ["--weights", folder / EXPORTS / str(version)] if version else []
+        command(folder / FOUNDER, "eval", *options, *weights, "--trust-code", "--out", out)
+        out.rename(kept)
+    return [row for row in map(json.loads, kept.read_bytes().splitlines()) if row["reward"] is not None]
 
 
 def _score(completions: list[dict[str, Any]], answers: dict[str, str]) -> Score:
