@@ -144,8 +144,8 @@ def no_daemon(home: Home) -> NoDaemon:
     with contextlib.suppress(OSError):  # The lock may belong to another user.
         if is_starting(home):
             return NoDaemon(
-                f"the node in {home.state} is starting or stopping. A start can take minutes, since it may download the "
-                "model. Try again later"
+                f"the node in {home.state} is starting or stopping, or another command is changing its files. "
+                "A start can take minutes, since it may download the model. Try again later"
             )
     return NoDaemon(f"no node is running in {home.state}. Start one with: {home.command} run")
 

@@ -101,6 +101,11 @@ class Pause:
         """End the user's pause. Other limits stay."""
         self._save_and_apply(limits.resumed(self.limits))
 
+    def read_again(self) -> None:
+        """Adopt what a command has saved while the node's API did not answer yet. Raises ConfigError."""
+        self.limits = read_limits(self._file)
+        self._update()
+
     def update_readings(self, facts: SensorReadings) -> None:
         """Re-evaluate the limits against new readings of the machine."""
         self.facts = facts

@@ -25,6 +25,11 @@ def fields(template: str) -> list[str]:
     return [name for name in _FIELD.findall(template) if name]
 
 
+def has_own_words(template: str) -> bool:
+    """Whether a template adds any text to the values of its columns."""
+    return bool(_FIELD.sub(lambda match: "" if match[1] else match[0], template).strip())
+
+
 def lookup(columns: Mapping[str, Any], name: str) -> Any:
     """Return the value of a column in any case, or of a nested one like reward_model.ground_truth; else MISSING."""
     if name in columns:

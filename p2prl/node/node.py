@@ -83,7 +83,7 @@ from p2prl.runtime.heap import trim_heap
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.installer import installed_version
 from p2prl.runtime.memory_files import MemoryFiles
-from p2prl.runtime.paths import Home, replace_file
+from p2prl.runtime.paths import LOCK_WAIT_S, Home, replace_file
 from p2prl.runtime.tempdir import TempFolder
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.logs import Logs
@@ -292,6 +292,7 @@ class Node:
         self._server = Server(app, self._web_socket)
         await self._server.start()
         write_node_file(context.home, self.url)
+        context.pause.read_again()
         context.log.log_deferred()
         self.loops.supervisor.start("limits", self._sensors.run)
         self.loops.supervisor.start("share", self._throttle.run)
@@ -544,7 +545,7 @@ def make_transport(
 def take_lock(home: Home) -> FileLock:
     lock = FileLock(home.lock)
     try:
-        lock.acquire(timeout=0.3)  # `is_starting` takes it for a moment
+        lock.acquire(timeout=LOCK_WAIT_S)
     except Timeout:
         pid = ""
         with contextlib.suppress(OSError, ValueError):

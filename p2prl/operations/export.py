@@ -4,7 +4,6 @@ The work needs torch, so it runs in a child process (`models/export.py`).
 """
 
 import asyncio
-import re
 import subprocess
 import sys
 import tempfile
@@ -16,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from p2prl.core.lineage import Lineage
+from p2prl.data.prompt_template import has_own_words
 from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.evaluation.curves import recipe_changes
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL
@@ -282,7 +282,7 @@ def _function_scores(versions: StoredVersions, step: int, since: int) -> dict[st
 
 def describe_prompts(recipe: Recipe) -> str:
     text = ""
-    if not re.fullmatch(r"(\{[^{}]*\})?", str(recipe.environment.params.get("template", ""))):
+    if has_own_words(str(recipe.environment.params.get("template", ""))):
         text = "Write each prompt as the template in the recipe below does. "
     if recipe.model.text_prompts == "exact":
         return f"{text}The model got its prompts as plain text, so add no chat template."

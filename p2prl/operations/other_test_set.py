@@ -1,11 +1,14 @@
 """`p2prl eval --test DATA`: a recipe's model on rows that the recipe does not name, such as a public benchmark."""
 
+import json
+import shlex
 from pathlib import Path
 from typing import Any
 
 import tomlkit
 
 from p2prl import recipe as recipes
+from p2prl.data.prompt_template import has_own_words
 from p2prl.errors import ConfigError
 from p2prl.operations.data import store_data
 from p2prl.operations.document import editable_copy
@@ -47,6 +50,12 @@ def with_test_set(
         has_reset=recipe.tools.rows_are_tasks,
         revision=recipe.revision,
     )
+    trained = str(recipe.environment.params.get("template", ""))
+    if "template" not in params and has_own_words(trained) and stored.converted.template != trained:
+        assignment = shlex.quote(f"template={json.dumps(trained, ensure_ascii=False)}")
+        reporter.warn(
+            f"these prompts lack the template that the model was trained with. To apply it: --param {assignment}"
+        )
     values = document.unwrap()
     kept = {key: value for key, value in values["environment"].items() if key in kept_keys(recipe)}
     values["environment"] = {"name": stored.name, "params": stored.params, **kept}

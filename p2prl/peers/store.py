@@ -212,7 +212,7 @@ class Peers:
     def known_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which peers of this swarm answered in this run or an earlier one, the newest first.
 
-        Those of removed members are left out, so that nobody dials or misses them.
+        Those of removed members are left out, so that their silence is not reported as a problem.
         """
         saved = saved_addresses(self._database, self._context.recipe.root_id)
         removed = self._context.members.removed if self._context.members else ()

@@ -40,7 +40,7 @@ def delete(ctx: click.Context, run: str, yes: bool) -> None:
 
     label = delete_run(home_of(ctx), run, lambda question: yes or click.confirm(question, abort=True, err=True))
     echo(f"The run {label} is deleted.")
-    echo(f"Downloaded models stay in {home_of(ctx).models}. You can delete that folder while the node is stopped.")
+    echo(f"Downloaded models stay in the cache. To see whether you can delete that: {home_of(ctx).command} paths")
 
 
 def _text(home: Home, row: RunRow) -> str:

@@ -24,7 +24,7 @@ from p2prl.cli.render import echo, size
 from p2prl.errors import ConfigError, HomeLocked, StoreError
 from p2prl.evaluation.best import find_unsaved
 from p2prl.evaluation.ranking import score_name
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import LOCK_WAIT_S, Home
 
 if TYPE_CHECKING:
     from p2prl.node.storage.account import DiskAccount
@@ -346,7 +346,7 @@ def _locked(home: Home) -> Iterator[None]:
     from filelock import FileLock, Timeout
 
     try:
-        with FileLock(home.lock, timeout=0):
+        with FileLock(home.lock, timeout=LOCK_WAIT_S):
             yield
     except Timeout:
         raise HomeLocked(

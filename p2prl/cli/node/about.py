@@ -13,7 +13,7 @@ from p2prl import __version__
 from p2prl.cli.options import choose_recipe, daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.runtime import releases
-from p2prl.runtime.paths import Home
+from p2prl.runtime.paths import LOCK_WAIT_S, Home
 from p2prl.telemetry.status import PeerRow
 
 PACKAGES = ("torch", "transformers", "hivemind")
@@ -96,7 +96,7 @@ def _is_cache_spare(home: Home) -> bool:
     if not home.last_recipe.exists():
         return True
     try:
-        with FileLock(home.lock, timeout=0):
+        with FileLock(home.lock, timeout=LOCK_WAIT_S):
             return not relocate(home)
     except OSError:  # a node runs
         return home.weights != home.cache

@@ -92,7 +92,9 @@ def _apply(
             if is_new:
                 echo(f"Created a new home in {folder}. If you meant an existing node, check --home.", err=True)
             if is_starting(home):
-                echo("The node is starting or stopping. This applies when it has started.", err=True)
+                echo(
+                    "The node does not answer now, perhaps because it is starting. This applies once it runs.", err=True
+                )
             else:
                 echo("No node is running now. This applies from its next start.", err=True)
         # Without a node there are no sensor readings, so only a manual pause and the working hours count.

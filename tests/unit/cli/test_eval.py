@@ -1,6 +1,7 @@
 """`p2prl eval` with the built-in model: sampling, and test sets that the recipe does not name."""
 
 import json
+import shlex
 from pathlib import Path
 
 import pytest
@@ -128,3 +129,14 @@ def test_revision_1_keeps_its_first_rows_and_its_number_of_samples(
     assert prompts == ["50+77="] * size + ["51+77="] * size
     assert report["functions"]["size"] == size
     assert ("--samples 3" in str(report["warnings"])) == (network == "true")
+
+
+@pytest.mark.slow
+def test_a_test_set_without_the_trained_template_gets_a_warning_whose_advice_works(tmp_path):
+    Path("rows.csv").write_text("question,answer\n" + "".join(f"{number}+20,1\n" for number in range(10, 60)))
+    p2prl(tmp_path, "recipe", "new", "a", "--from", "addition", "--data", "rows.csv", "--param", "template={question}=")
+    words = ["eval", "a.toml", "--test", "rows.csv", "--greedy", "--limit", "2", "--out", "all.jsonl"]
+    warning = next(line for line in p2prl(tmp_path, *words).stderr.splitlines() if "trained with" in line)
+    Path("all.jsonl").unlink()
+    assert "trained with" not in p2prl(tmp_path, *words, *shlex.split(warning.partition("apply it:")[2])).stderr
+    assert json.loads(Path("all.jsonl").read_text().splitlines()[0])["prompt"].endswith("+20=")

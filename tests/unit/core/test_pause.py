@@ -54,3 +54,11 @@ def test_a_pause_that_cannot_be_saved_applies_and_is_saved_later(stores: Stores)
     file.rmdir()
     pause.disk(False, "", "")
     assert read_limits(file) == pause.limits and not notices
+
+
+def test_a_pause_that_was_saved_during_the_start_applies(stores):
+    context = stores.context
+    Pause(context.log, context.clock, context.home.limits_file).pause("")
+    assert not context.pause.reason
+    context.pause.read_again()
+    assert context.pause.reason
