@@ -16,9 +16,8 @@ from p2prl.errors import StoreError
 from p2prl.runtime.folders import link_new_folder
 from p2prl.runtime.program import program
 
-LOCK_WAIT_S = (
-    0.3  # Whoever needs a home's lock waits this long, since a check for a starting node takes it for a moment.
-)
+# Whoever needs a home's lock waits this long, since a check for a starting node takes it for a moment.
+LOCK_WAIT_S = 0.3
 
 
 def replace_file(path: Path, data: bytes) -> None:
