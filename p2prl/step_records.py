@@ -23,12 +23,10 @@ FUNCTION_EVAL = "eval_reward/"  # likewise, on held-out prompts
 SYMPTOM = "sampled_"  # This prefix marks the metrics of `evaluation/symptoms.py`.
 VARYING_FUNCTIONS = "varying_functions"  # bit N is set if the recipe's reward function N varied within some group
 STEERED_RATE = "steered_lr"  # a metric in swarms with `max_step_kl`: the learning rate before all factors
-REWARD_REACH = (
-    2.0  # a reward that lies more than this many widths outside the range is an outlier, and is clipped there
-)
-RESTORED_STEP = (
-    "restored_step"  # Only a version that undoes a collapse has this metric: the step whose weights it took.
-)
+# A reward that lies more than this many widths outside the range is an outlier, and is clipped there.
+REWARD_REACH = 2.0
+# Only a version that undoes a collapse has this metric, which is the step whose weights it took.
+RESTORED_STEP = "restored_step"
 MAX_FUTILE_RECOVERIES = 3
 MAX_HALVINGS = 10
 

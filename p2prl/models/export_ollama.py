@@ -20,11 +20,8 @@ IMPORTED = frozenset(
     "Ministral3 Mistral3 Mixtral Mllama NemotronH Olmo3 Phi3 Qwen2 Qwen2_5_VL Qwen3Next Qwen3VL Qwen3VLMoe Qwen3_5 "
     "Qwen3_5Moe".split()
 )
-PREFERRED_WORDS = (
-    "tools",
-    "tool_call",
-    "</think>",
-)  # with one of them, a model's own template wins over the Modelfile's
+# A model's own template wins over the Modelfile's if it has one of these words.
+PREFERRED_WORDS = ("tools", "tool_call", "</think>")
 
 
 class Usage(msgspec.Struct, frozen=True):

@@ -165,9 +165,8 @@ def _merge_blocks(result: Tensor, base: Tensor, pair: Pair, lora: Lora, transpos
             part.copy_((rows @ right).mul_(lora.scale).add_(weights.double()).float().bfloat16())
         return
     row_keys, column_keys = _residual_keys(result)
-    low_bits, high_bits, shift = torch.tensor(
-        [_LOW_BITS, ~_LOW_BITS, 16], dtype=torch.int32
-    )  # Python's ints are slower.
+    # Operations with Python's ints are slower.
+    low_bits, high_bits, shift = torch.tensor([_LOW_BITS, ~_LOW_BITS, 16], dtype=torch.int32)
     exact = right.new_empty(result[:height].shape)
     rounded = torch.empty_like(exact, dtype=torch.float32)
     bits = rounded.view(torch.int32)

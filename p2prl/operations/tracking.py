@@ -81,9 +81,8 @@ class Ledger:
         with suppress(OSError, msgspec.DecodeError):
             saved = msgspec.msgpack.decode(file.read_bytes(), type=dict[int, dict[str, float]])
             self._sent = {step: marks for step, marks in saved.items() if step <= last_step}
-        self._unrecorded = range(
-            max(self._sent, default=-1) + 1, last_step + 1
-        )  # These arrived, but the ledger is lost.
+        # The tracker has these steps, but their entries in the ledger are lost.
+        self._unrecorded = range(max(self._sent, default=-1) + 1, last_step + 1)
 
     def unsent(self, step: int, values: Values) -> dict[str, float]:
         marks = _marks(values)

@@ -201,9 +201,8 @@ def _objective(config: Mapping[str, Any], given: _Inputs, chosen: object) -> lis
 
     A config that selects the loss gets all of TRL's effective values, since the defaults here are those of the papers.
     """
-    name = (
-        "dapo" if given.loss_type == "bnpo" else given.loss_type
-    )  # They differ only across devices and micro-batches.
+    # These two losses differ only across devices and micro-batches.
+    name = "dapo" if given.loss_type == "bnpo" else given.loss_type
     level = given.importance_sampling_level
     high = given.epsilon_high or given.epsilon
     if level == "sequence" and chosen == "gspo":

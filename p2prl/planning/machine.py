@@ -305,9 +305,8 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         moved_bytes = loaded_bytes + transfers.trainer_bytes(shape, recipe.learner, keeps_base=bool(kept_bytes))
         merge_s = transfers.merge_s(shape, recipe.learner, hardware.speed.bytes_per_s)
         load_s = loaded_bytes / BUS_BYTES + merge_s
-        num_extra = int(
-            recipe.learner.training == "lora" and bool(recipe.objective.kl_base)
-        )  # The base model runs too.
+        # With a KL penalty, the base model runs too.
+        num_extra = int(recipe.learner.training == "lora" and bool(recipe.objective.kl_base))
         moved_bytes += 0 if kept_bytes or shape.is_quantised else num_extra * WEIGHT_BYTES * shape.num_in_layers
         turn_s = moved_bytes / BUS_BYTES + (1 if shape.is_quantised else 2 + num_extra) * merge_s
     as_run = _with_learner(recipe, gradient_checkpointing=True) if fit.checkpointed else recipe

@@ -14,9 +14,8 @@ class FailureKind(StrEnum):
 
     OTHER = "other"
     OUT_OF_MEMORY = "out_of_memory"
-    UNEXPLAINED = (
-        "unexplained"  # vLLM's core ended without a reason. On a home GPU, another program usually took its memory.
-    )
+    # vLLM's core ended without a reason. On a home GPU, another program usually took its memory.
+    UNEXPLAINED = "unexplained"
     DEVICE = "device"
     STOPPED = "stopped"  # A service manager sends SIGTERM to a node's children too.
 

@@ -46,9 +46,8 @@ class Audits:
         self._passed = BoundedDict[Hash, None](MAX_REMEMBERED)
         self._flagged = BoundedDict[str, None](MAX_REMEMBERED)
         self._disputed = BoundedDict[Hash, None](MAX_REMEMBERED)  # groups that another learner did not pass
-        self._vouched = BoundedDict[Hash, tuple[str, str]](
-            MAX_REMEMBERED
-        )  # groups that another learner passed: that learner, the worker
+        # For each group that another learner passed, this has that learner and the group's worker.
+        self._vouched = BoundedDict[Hash, tuple[str, str]](MAX_REMEMBERED)
         self.barred: set[str] = set()  # learners that passed a forged group
 
     def is_due(self, worker: str, group_id: Hash, parent: Hash, is_exact: bool = True) -> bool:

@@ -127,9 +127,8 @@ def run_program(program: str, stdin: bytes, limits: SandboxLimits = SandboxLimit
     with _memory_file(filter_program(platform.machine(), ALL_BUT_COMPUTING)) as rules, _memory_file() as output:
         # Not -I, which ignores PYTHONHASHSEED: the order of a set must be the same on every machine.
         command = [*_bubblewrap(rules.fileno()), "--", _PYTHON, "-P", "-s", "-S", "-B", "-c", prelude + program]
-        errors = (
-            subprocess.PIPE if program == TRIAL else subprocess.DEVNULL
-        )  # a model's program could write without end
+        # A model's program could write without end.
+        errors = subprocess.PIPE if program == TRIAL else subprocess.DEVNULL
         try:
             ended = subprocess.run(
                 command, input=stdin, stdout=output, stderr=errors, timeout=limits.wall_s, check=False,

@@ -16,9 +16,8 @@ FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 300.0
 MIN_S = 1e-3  # a shorter wait may be below the clock's resolution
 MAX_HOLDERS = 64
-REPEAT_S = (
-    10.0  # the longest interval between two leases (heartbeats with its head) that the leader gossips to all nodes
-)
+# The leader gossips a lease, which is a heartbeat with its head, to all nodes at least this often.
+REPEAT_S = 10.0
 NUM_ASKS = 2  # polls for newer versions within that interval
 NEWEST = b"newest"  # in place of a manifest id: the newest version of the peer that relays versions to us
 
