@@ -45,7 +45,12 @@ def check(text: str) -> str:
 
 def peer_of(text: str) -> str:
     """Return the peer that an address leads to. Raises ConfigError when the address is wrong."""
-    return check(text).rsplit("/", 1)[1]
+    return named_peer(check(text))
+
+
+def named_peer(address: str) -> str:
+    """Return the peer id at the end of an address, without checking either."""
+    return address.rpartition("/")[2]
 
 
 def route_of(text: str) -> Multiaddr:

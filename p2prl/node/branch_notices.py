@@ -7,6 +7,7 @@ from itertools import islice
 from shlex import quote
 
 from p2prl.errors import PeerError
+from p2prl.network.addresses import named_peer
 from p2prl.node.stores import Stores
 from p2prl.records import Hash, Manifest
 from p2prl.runtime import codec
@@ -107,7 +108,7 @@ class BranchNotices:
         if context.members:
             friends = {context.members.owner, *context.members.known()}
         else:
-            friends = {address.rpartition("/")[2] for address in self._stores.peers.known_addresses()}
+            friends = {named_peer(address) for address in self._stores.peers.known_addresses()}
         return not context.rosters.founder and any(map(context.rosters.may_learn, friends - {context.me}))
 
     def _show_left_behind(self) -> None:

@@ -34,6 +34,7 @@ from p2prl.errors import (
     StoreError,
     Unreachable,
 )
+from p2prl.network.addresses import named_peer
 from p2prl.network.transport import JoinReport, Transport
 from p2prl.peers import neighbours, skew
 from p2prl.peers.cards import swarm_card
@@ -185,12 +186,12 @@ class PeersLoop:
                 continue  # `run` dials all addresses
             skipped = {*connected, *self._in_other_swarms, context.me}
             named = dict.fromkeys((*context.config.swarm.join, *self._card_addresses()))
-            bootstraps = [address for address in named if _peer_of(address) not in skipped]
+            bootstraps = [address for address in named if named_peer(address) not in skipped]
             remembered = [
                 address
                 for address in self._peers.known_addresses()
-                if _peer_of(address) not in skipped and address not in bootstraps
-                if not (is_voter and learners) or _peer_of(address) in learners
+                if named_peer(address) not in skipped and address not in bootstraps
+                if not (is_voter and learners) or named_peer(address) in learners
             ]
             if lost := bootstraps + self._random.sample(remembered, min(NUM_SEARCHED, len(remembered))):
                 await context.transport.join(lost)
@@ -217,7 +218,8 @@ class PeersLoop:
 
     def _card_addresses(self) -> list[str]:
         listed = swarm_card(self._context.home, self._context.recipe, self._context.unix())
-        return [address for address in listed.card.addresses if _peer_of(address) != self._context.me] if listed else []
+        addresses = listed.card.addresses if listed else ()
+        return [address for address in addresses if named_peer(address) != self._context.me]
 
     def _report_no_peers(self, failed: list[JoinReport]) -> None:
         context = self._context
@@ -227,7 +229,7 @@ class PeersLoop:
             others = f", nor at {len(failed) - 1} more addresses" if len(failed) > 1 else ""
             text = f"no peer answers at {failed[0].address} ({failed[0].error}){others}"
         have_left = {member.peer_id for member in self._peers.members() if member.left_at is not None}
-        if failed and all(_peer_of(report.address) in have_left for report in failed):
+        if failed and all(named_peer(report.address) in have_left for report in failed):
             text = "the other members have stopped their nodes"
             fix = "this node goes on by itself when one of them starts again"
         elif self.meeting.meeting is not None:
@@ -311,7 +313,7 @@ class PeersLoop:
         is_replaced = members.owner != context.me and any(
             number > members.ticket.number for number in members.refusals.values()
         )
-        named = {_peer_of(address) for address in context.config.swarm.join}
+        named = {named_peer(address) for address in context.config.swarm.join}
         refusals = [number for peer, number in members.refusals.items() if peer in named]
         is_uninvited = bool(refusals) and not members.has_had_members
         # A peer with an older secret than ours may only have missed a removal.
@@ -477,7 +479,3 @@ class PeersLoop:
                 self._context.log.notice(who, text, fix)
             else:
                 self._context.log.clear(who)
-
-
-def _peer_of(address: str) -> str:
-    return address.rpartition("/")[2]

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Set
 
 from p2prl import __version__
 from p2prl.core.context import NodeContext
-from p2prl.network.addresses import to_publish
+from p2prl.network.addresses import named_peer, to_publish
 from p2prl.peers.membership import Member, Membership, RecordOutcome
 from p2prl.records import WIRE_SCHEMAS, Hello, PeerInfo, Version
 from p2prl.runtime.accelerator import accelerator_bytes
@@ -217,7 +217,7 @@ class Peers:
         saved = saved_addresses(self._database, self._context.recipe.root_id)
         removed = self._context.members.removed if self._context.members else ()
         addresses = dict.fromkeys((*saved, *self._members.good_addresses()))
-        return tuple(address for address in addresses if address.rpartition("/")[2] not in removed)
+        return tuple(address for address in addresses if named_peer(address) not in removed)
 
     def save_addresses(self) -> None:
         """Keep the newest MAX_ADDRESSES addresses that the user named, or at which peers answered. Raises StoreError."""

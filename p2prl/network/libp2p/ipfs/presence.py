@@ -18,6 +18,7 @@ from typing import Literal
 
 from p2prl.errors import ConfigError
 from p2prl.network import addresses
+from p2prl.network.addresses import named_peer
 from p2prl.network.libp2p.ipfs.daemon import ERRORS, MAX_ROUTES, IpfsDaemon
 from p2prl.network.libp2p.ipfs.names import resolve
 from p2prl.network.meeting import (
@@ -130,10 +131,10 @@ class Presence:
                 return
 
     async def _note_servers(self, daemon: IpfsDaemon) -> None:
-        bootstrap = set(map(_peer_of, self._meeting().bootstrap))
-        ranks = {_peer_of(server): rank for rank, server in enumerate(self.servers)}
-        others = (server for server in await daemon.servers() if _peer_of(server) not in bootstrap)
-        self.servers = choose_servers(sorted(others, key=lambda server: ranks.get(_peer_of(server), len(ranks))))
+        bootstrap = set(map(named_peer, self._meeting().bootstrap))
+        ranks = {named_peer(server): rank for rank, server in enumerate(self.servers)}
+        others = (server for server in await daemon.servers() if named_peer(server) not in bootstrap)
+        self.servers = choose_servers(sorted(others, key=lambda server: ranks.get(named_peer(server), len(ranks))))
 
     def _entrances(self) -> list[list[str]]:
         """Return the addresses of each peer through which the network can be entered."""
@@ -183,10 +184,6 @@ class Presence:
     def _set_unreachable(self) -> None:
         self.now = "unreachable"
         self._has_tried.set()
-
-
-def _peer_of(address: str) -> str:
-    return address.rpartition("/")[2]
 
 
 async def _enter_at(daemon: IpfsDaemon, entrance: Sequence[str]) -> bool:
