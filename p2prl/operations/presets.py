@@ -120,6 +120,9 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         values["objective"] = objective
         if is_tiny and objective is presets.TINY_OBJECTIVE and settings.get("learner.optimiser") != "adamw":
             values |= {f"learner.{key}": value for key, value in presets.TINY_LEARNER.items()}
+    elif settings.get("revision") not in (1, 2, 3):
+        # The unsolved share would give a solved batch a rate of 0, although this objective may learn from it.
+        values["objective.step_unsolved"] = False
     has_one_learner = settings.get("learner.committee", origin.learner.committee) == 1
     may_round = has_one_learner or settings.get("revision") != 1  # revision 1 keeps a committee in float32
     if (is_like_hub or source.startswith("hf:")) and may_round and origin.learner.compute == "float32":

@@ -9,8 +9,8 @@ from benchmarks.harness.sampler import Sampler
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.models import builtin
 from p2prl.recipe import find
-from p2prl.recipe.sections import ObjectiveSection
 from p2prl.rollout.loop import RolloutLoop
+from p2prl.runtime import fork_server
 from p2prl.runtime.clock import LoopClock
 from p2prl.trainer import process, protocol
 from tests.e2e.recipe_files import write_recipe
@@ -62,12 +62,15 @@ class RealTrainer:
 
 @pytest.mark.slow
 def test_its_signal_from_equal_rewards_reaches_the_weights(monkeypatch, memory_path):
-    monkeypatch.syspath_prepend(install_listings(memory_path / "site", [PYPROJECT, OBJECTIVE]))
+    site = install_listings(memory_path / "site", [PYPROJECT, OBJECTIVE])
+    monkeypatch.syspath_prepend(site)
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=":")
+    monkeypatch.delenv(fork_server.SOCKET, raising=False)  # That server has another PYTHONPATH.
     monkeypatch.setenv(FORCE_SHARING, "1")
     # The leader asks for no surplus while every group has a gradient, so the workers ignore their quota.
     monkeypatch.setattr(RolloutLoop, "_num_allowed", lambda loop, num_in_flight: 24)
-    recipe, _ = find(write_recipe(memory_path, {"learner": LEARNER, "sampling.group_size": 2, "eval.prompts": 0}))
-    recipe = recipe.model_copy(update={"objective": ObjectiveSection(name="ties", step_unsolved=False)})
+    settings = {"objective.name": "ties", "learner": LEARNER, "sampling.group_size": 2, "eval.prompts": 0}
+    recipe, _ = find(write_recipe(memory_path, settings))
     recorder = Recorder()
     members_norms = []
 

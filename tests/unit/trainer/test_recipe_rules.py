@@ -14,6 +14,7 @@ from p2prl.trainer.parallel import partials
 from p2prl.trainer.parallel.gradient_sum import GradientSum
 from p2prl.trainer.parallel.partials import weights_sample
 from p2prl.trainer.step import apply_gradient, compute_gradient
+from tests.e2e.recipe_files import write_recipe
 from tests.unit.trainer.test_partials import recipe_with, relative_error
 from tests.unit.trainer.test_step import train
 
@@ -46,6 +47,17 @@ def test_the_floor_raises_entropy_however_a_step_is_cut(policy, recipe, tools, b
     )
     found = [train(policy, recipe, step).metrics["entropy"] for _ in range(4)]
     assert found[-1] > 1.1 * found[0]
+
+
+@pytest.mark.parametrize(("name", "revision"), [("gepo_explore", 4), ("grpo", 4), ("grpo", 3)])
+def test_from_revision_4_a_solved_batch_does_not_silence_the_loss(policy, tools, tmp_path, name, revision):
+    settings = {"objective.name": name, "objective.entropy_floor": 1.0, "revision": revision}
+    recipe, _ = find(write_recipe(tmp_path, settings))
+    step = tools.make_step(policy, 1, 2, group_size=2)
+    for answer in range(2):
+        step = tools.with_reward(step, 0, answer, 1.0)
+    metrics = train(policy, recipe, step).metrics
+    assert metrics["grad_norm"] > 0 and (metrics["lr"] > 0) == (revision == 4)
 
 
 def test_segments_size_a_step_of_parts(policy, recipe, tools, tmp_path, monkeypatch) -> None:
