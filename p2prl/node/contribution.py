@@ -150,7 +150,9 @@ class Contribution:
             state = versions.head_id, evaluation.table.last_change(), evaluation.history
             if state == self._diagnosed:
                 return
-            run = self._reader.read(versions.head.step, evaluation.history, evaluation.comparable)
+            run = self._reader.read(
+                versions.head.step, evaluation.history, evaluation.comparable, is_finished=versions.is_finished
+            )
         except StoreError:  # A failing disk has a notice of its own.
             return
         found = diagnose(replace(run, failed_call=context.measures.failed_call))

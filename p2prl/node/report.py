@@ -43,7 +43,9 @@ def _findings(run: RunFacts) -> tuple[Finding, ...]:
 def _facts(versions: StoredVersions, last: int) -> RunFacts:
     stages = [stage._replace(last=min(last, stage.last)) for stage in versions.run_curves.stages]
     run = [(stage.recipe, stage.history()) for stage in stages]
-    return FactReader(versions.recipe, versions.curve_table).read(last, run[0][1], ranking.comparable(run))
+    reader = FactReader(versions.recipe, versions.curve_table)
+    is_finished = versions.is_finished and last == versions.head.step
+    return reader.read(last, run[0][1], ranking.comparable(run), is_finished=is_finished)
 
 
 def make_report(versions: StoredVersions) -> Report:

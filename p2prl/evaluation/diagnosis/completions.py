@@ -35,6 +35,11 @@ def _recent(run: RunFacts) -> Sequence[Step]:
     return run.steps[-max(MIN_STEPS, wanted) :]
 
 
+def _has_lasted(run: RunFacts, steps: Sequence[int]) -> bool:
+    """Whether a fault of these newest scores is more than a phase. A run that ends with it won't outgrow it."""
+    return len(steps) >= LASTING_SCORES or (run.is_finished and run.last_step in steps)
+
+
 def _has_one_answer(score: Score) -> bool:
     answers = score.details.answers
     others = 1 - answers.fair_share
@@ -46,7 +51,7 @@ def _one_answer(run: RunFacts) -> Iterator[Finding]:
     recent = _recent(run)
     is_evaluated = any(score.details.answers.num_prompts for score in run.scores.values())
     # A model that begins with one answer gets some time to find others.
-    if steps and (len(steps) < len(run.scores) or len(steps) >= LASTING_SCORES):
+    if steps and (len(steps) < len(run.scores) or _has_lasted(run, steps)):
         answers = run.scores[steps[-1]].details.answers
         first = steps[0]
         evidence = (
@@ -83,7 +88,7 @@ def _is_lost(label: str, score: Score) -> bool:
 def _lost_labels(run: RunFacts) -> Iterator[Finding]:
     labels = run.scores[max(run.scores)].details.answers.labels if run.scores else ()
     streaks = {each: streak(run.scores, partial(_is_lost, each.label)) for each in labels}
-    lost = {each: steps[0] for each, steps in streaks.items() if len(steps) >= LASTING_SCORES}
+    lost = {each: steps[0] for each, steps in streaks.items() if _has_lasted(run, steps)}
     if lost:
         listed = ", ".join(f"{quote(each.label)} ({each.num_prompts} held-out prompts)" for each in lost)
         favourite = max(labels, key=lambda each: each.given)

@@ -46,6 +46,7 @@ class RunFacts:
     history: History = field(default_factory=History)
     recoveries: Sequence[Recovery] = ()
     failed_call: str = ""
+    is_finished: bool = False
 
     @property
     def last_step(self) -> int:
@@ -84,7 +85,7 @@ class FactReader:
         self._steps: dict[int, Step] = {}
         self._last_change = 0
 
-    def read(self, last: int, history: History, scores: Mapping[int, Score]) -> RunFacts:
+    def read(self, last: int, history: History, scores: Mapping[int, Score], *, is_finished: bool = False) -> RunFacts:
         """Return the facts up to a step. Raises StoreError."""
         table = self._table
         for number in table.changed_steps(self._last_change) if self._steps else ():
@@ -100,6 +101,7 @@ class FactReader:
             scores={step: score for step, score in scores.items() if step <= last},
             history=history.up_to(last),
             recoveries=self._recoveries(steps),
+            is_finished=is_finished,
         )
 
     def _recoveries(self, steps: Sequence[Step]) -> list[Recovery]:

@@ -124,6 +124,15 @@ def test_answers_are_read_from_completions_that_all_differ(references, policy, c
     assert [(each.code, each.first_step, named in each.message) for each in findings] == [(code, 20, True)] * bool(code)
 
 
+def test_a_short_run_that_ends_without_a_label_says_so():
+    references = ["car", "home", "work"] * 10
+    last = answered(references, lambda right: right.replace("car", "home"))
+    run = RunFacts(CODED, (), {0: answered(references, str), 15: last})
+    assert not found(run)
+    assert list(found(replace(run, is_finished=True))) == ["label_never_right"]
+    assert not found(replace(run, is_finished=True, steps=steps((20, {}))))  # The last version has no score yet.
+
+
 @pytest.mark.parametrize(
     ("labels", "form"), [("12345", "{}/5"), ("12345", "From 1 to 5, it is {}"), ("好中差劣优", "这条评论是{}评")]
 )
