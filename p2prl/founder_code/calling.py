@@ -14,10 +14,10 @@ from typing import Any
 
 from p2prl.environments.messages import RewardInput
 from p2prl.founder_code.messages import Setup
+from p2prl.runtime import failure
 
 MAX_REWARD = 1e9
 MAX_ERROR_CHARACTERS = 256
-_NO_MEMORY = re.compile(r"allocate memory|out of memory|start new thread|bad_alloc")
 Values = list[float | None]
 Cell = tuple[float | None, str]  # a function's value for a completion, and its error or ""
 Arguments = dict[str, list[Any]]  # one item for each completion
@@ -268,9 +268,8 @@ def redact(text: str, setup: Setup) -> str:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """torch and `threading` raise a RuntimeError."""
-    is_reported = isinstance(error, RuntimeError | OSError) and _NO_MEMORY.search(str(error))
-    return isinstance(error, MemoryError) or bool(is_reported)
+    """Other types of errors may only quote a completion or a judge's reply."""
+    return isinstance(error, MemoryError | RuntimeError | OSError) and failure.is_out_of_memory(error)
 
 
 def _schedule_advice(error: BaseException, frames: Sequence[traceback.FrameSummary], setup: Setup) -> str:

@@ -22,7 +22,14 @@ class FailureKind(StrEnum):
 
 # torch, cuBLAS, cuDNN, HIP, vLLM and other packages' engines raise plain errors, which only their wording tells apart.
 _FOREIGN_WORDS = {
-    FailureKind.OUT_OF_MEMORY: ("allocate memory", "out of memory", "_alloc_failed", "outofmemory", "bad_alloc"),
+    FailureKind.OUT_OF_MEMORY: (
+        "allocate memory",
+        "out of memory",
+        "_alloc_failed",
+        "outofmemory",
+        "bad_alloc",
+        "start new thread",  # `threading` found no memory for a stack.
+    ),
     FailureKind.UNEXPLAINED: ("enginecore encountered an issue", "engine core initialization failed"),
     FailureKind.DEVICE: ("cuda", "illegal memory access"),
 }
