@@ -13,7 +13,7 @@ from datetime import datetime
 import click
 
 from p2prl.runtime.program import with_program_name
-from p2prl.runtime.text import escape, truncate
+from p2prl.runtime.text import counted, escape, truncate
 from p2prl.telemetry.progress import best_text, held_out_text, pace_text, progress_text
 from p2prl.telemetry.status import PeerRow, Status, role_name
 
@@ -141,8 +141,8 @@ def status_text(status: Status, now: datetime) -> str:
                   if policy.version else "not loaded here")
                  + f"; the swarm's newest is {swarm.policy_version or '-'}"
                  + (f", a change of {size(delta)}" if (delta := training.last.get("delta_bytes", 0)) > 0 else ""),
-        "training": f"{_count(training.step, 'step')}, {_count(training.num_groups, 'group')}{since}; "
-                    f"{_count(training.buffered, 'more group')} waiting" + next_step,
+        "training": f"{counted(training.step, 'step')}, {counted(training.num_groups, 'group')}{since}; "
+                    f"{counted(training.buffered, 'more group')} waiting" + next_step,
         "run": training.last_version
                and progress_text(training.step, training.expected_last_version or training.last_version, training.step_s),
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",
@@ -151,7 +151,7 @@ def status_text(status: Status, now: datetime) -> str:
         "staleness": staleness_text(training.last),
         "pace": pace_text(training),
         "limit": training.bottleneck and f"{training.bottleneck} sets the pace: {training.advice}",
-        "you gave": f"{_count(work.groups, 'group')} since this start{carried_over} ({work.admitted} accepted so far): "
+        "you gave": f"{counted(work.groups, 'group')} since this start{carried_over} ({work.admitted} accepted so far): "
                     f"{work.trained} trained on, "
                     + screened_out + f"{work.waiting} not used yet, "
                     + too_old + f"refused: {refused or 'none'}",
@@ -159,7 +159,7 @@ def status_text(status: Status, now: datetime) -> str:
                      + (f": you supplied {percent(work.share)} of the data in the last {last_steps}" if work.share else ""),
         "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
-        "network": f"{_count(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
+        "network": f"{counted(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
                    f"receiving {size(rates.down_bytes_per_s)}/s over the last minute; "
                    f"{size(work.sent_bytes)} sent since this start"
                    + REACHABILITY_TEXT.get(swarm.reachability, "") + IPFS_TEXT.get(swarm.ipfs, ""),
@@ -170,7 +170,7 @@ def status_text(status: Status, now: datetime) -> str:
         f"p2prl {sanitise(status.version)}, running for {running}",
         *(f"{name:<10}{escape(text)}" for name, text in rows.items() if text),
         *(f"learner   {line}" for line in learner_lines(status)),
-        f"health    {_count(len(status.health), 'problem') if status.health else 'good'}",
+        f"health    {counted(len(status.health), 'problem') if status.health else 'good'}",
     ]
     for item in status.health:
         mark = "x" if item.level == "error" else "!"
@@ -191,14 +191,10 @@ def learner_lines(status: Status, names: Mapping[str, str] | None = None) -> lis
     names = names or {status.node.peer_id: "this node"}
     return [
         f"{sanitise(names.get(peer) or short(peer))}: {row.share:.0%} of the groups, {row.tokens_per_s} tokens/s, "
-        f"{row.checked} of {_count(row.parts, 'partial gradient')} checked"
+        f"{row.checked} of {counted(row.parts, 'partial gradient')} checked"
         for peer, row in status.training.learners.items()
         if row.parts
     ]
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def presence_text(peer: PeerRow) -> str:

@@ -111,7 +111,7 @@ def recognise(
         longest = max(columns, key=lambda name: len(columns[name]) if isinstance(columns[name], str) else 0)
         raise ConfigError(
             f"{where} has the columns {', '.join(columns)}, and none is known as the prompt. Name it, like "
-            f"--param 'template={{{longest}}}'"
+            f"--param 'template={{{longest}}}'. If those are a table's values, add a first row that names its columns"
         )
     if template and not fields(template):
         raise ConfigError(f"the template names no column in braces; the columns are {', '.join(columns)}")

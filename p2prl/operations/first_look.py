@@ -30,7 +30,7 @@ from p2prl.rollout.engine_client import engine_child
 from p2prl.rollout.messages import Generated
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
-from p2prl.runtime.text import escape
+from p2prl.runtime.text import counted, escape
 
 MAX_SHOWN_CHARACTERS = 2000
 MAX_TOKENS = 32  # of a completion, so that a large model on a CPU takes seconds
@@ -109,7 +109,8 @@ async def _look(home: Home, recipe: Recipe, reporter: Reporter, calls_reward: bo
             preview = replace(preview, prompt=await environment.verbatim(prompt.token_ids))
             _check_opening(home, recipe, prompt, reporter)
         short = with_sampling(recipe, max_new_tokens=min(MAX_TOKENS, recipe.sampling.max_new_tokens))
-        reporter.note(f"Trying the reward functions on completions of up to {short.sampling.max_new_tokens} tokens.")
+        length = counted(short.sampling.max_new_tokens, "token")
+        reporter.note(f"Trying the reward functions on completions of up to {length}.")
         engine = engine_child(child_threads(settings), log)
         rollouts = StandaloneRollouts(short, home, settings, engine, environment, lambda text: None)
         completions = await _complete(rollouts, prompt.token_ids, recipe.sampling.group_size, reporter)

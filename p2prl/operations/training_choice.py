@@ -16,6 +16,7 @@ from p2prl.planning.machine import Hardware, MachinePlan, make_plan, measure_mac
 from p2prl.recipe import LearnerSection, Recipe
 from p2prl.recipe.rates import LARGE, learning_rate, length_factor, max_step_kl
 from p2prl.runtime.accelerator import first_gpu
+from p2prl.runtime.text import counted
 
 SENDABLE = 2e6  # A home line sends the gradient of so many weights in the time of the round trips before it.
 RANK = 4
@@ -92,7 +93,7 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     notes.append(
         f"{kind} for {shape.size / 1e6:,.{int(shape.size < 1e7)}f}M parameters, at a learning rate of "
         f"{values.get('learning_rate', learner.learning_rate):g}. A step has {learner.groups_per_step} groups of "
-        f"{recipe.sampling.group_size} completions, of up to {recipe.sampling.max_new_tokens} tokens."
+        f"{recipe.sampling.group_size} completions, of up to {counted(recipe.sampling.max_new_tokens, 'token')}."
     )
     if values.get("max_step_kl"):
         notes[-1] += " The leader adapts that rate to each batch, and lowers it where needed."

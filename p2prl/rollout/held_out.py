@@ -1,6 +1,6 @@
 """Scores the weights that the engine has loaded, on prompts that are never trained on.
 
-A swarm of revision 1 keeps the conditions of its older members: the first rows, groups of any size, and each version's own
+A swarm of revision 1 keeps the conditions of its older nodes: the first rows, groups of any size, and each version's own
 step. Otherwise those of `evaluation/conditions.py` hold.
 """
 

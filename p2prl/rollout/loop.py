@@ -46,7 +46,7 @@ from p2prl.trust.audits import MAX_AUDITED_VERSIONS
 from p2prl.versions.store import Versions
 
 IDLE_S = 0.2
-TURN_WAIT_S = 1.0  # After a new version, a member's trainer usually asks for the GPU within this time.
+TURN_WAIT_S = 1.0  # In a committee, the trainer usually asks for the GPU within this time of a new version.
 NUM_TIMED = 64
 # One batch may use this many versions where sampling is not verifiable. A group can name 64.
 MAX_UNAUDITED_VERSIONS = 32
@@ -83,7 +83,7 @@ class RolloutLoop:
         self._gpu_lock = gpu_lock
         self._engine.sleeps = gpu_lock.shared
         self._engine.gpu_lock = gpu_lock
-        self._expects_turn = False  # The trainer's last turn made no version, so it was probably that of a member.
+        self._expects_turn = False  # The trainer's last turn made no version, so it probably served a committee.
         self._sampler = Sampler(self._engine, environment, context.recipe, self._on_skip, self._on_lost)
         self._held_out = HeldOutScorer(context, self._sampler, environment, evaluator)
         self._logged_prompt_indices = set[int]()

@@ -26,6 +26,10 @@ def truncate(text: str, max_chars: int) -> str:
     return text if len(text) <= max_chars else text[: max_chars - 3] + "..."
 
 
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
 def quote(text: object) -> str:
     """Return the text on one line, in quotes, cut to MAX_QUOTED_CHARS."""
     return repr(truncate(str(text), MAX_QUOTED_CHARS))

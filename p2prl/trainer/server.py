@@ -17,7 +17,7 @@ from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 
 NO_MEMORY = (
-    "the learner's memory ran out; free some, or run with --role rollout. "
+    "the trainer's memory ran out; free some, or run with --role rollout. "
     "If no learner has enough, the recipe needs shorter prompts or completions"
 )
 

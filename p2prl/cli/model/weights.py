@@ -25,6 +25,7 @@ from p2prl.errors import ConfigError, HomeLocked, StoreError
 from p2prl.evaluation.best import find_unsaved
 from p2prl.evaluation.ranking import score_name
 from p2prl.runtime.paths import LOCK_WAIT_S, Home
+from p2prl.runtime.text import counted
 
 if TYPE_CHECKING:
     from p2prl.node.storage.account import DiskAccount
@@ -97,9 +98,9 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
         )
         return
     newest = f"newest version {versions.head}" if versions.chain else "no version yet but the base model"
-    echo(f"{newest} of {versions.recipe.name}; {_count(len(retained), 'version')} here, {size(usage.num_bytes)}")
+    echo(f"{newest} of {versions.recipe.name}; {counted(len(retained), 'version')} here, {size(usage.num_bytes)}")
     if awaited and awaited.total.num_files:
-        files = f"{awaited.whole.num_files} of {_count(awaited.total.num_files, 'file')}"
+        files = f"{awaited.whole.num_files} of {counted(awaited.total.num_files, 'file')}"
         num_bytes = f"{size(awaited.here_bytes)} of {size(awaited.total.num_bytes)}"
         echo(f"waiting for {awaited.version}: {files} here, {num_bytes}")
     scores = versions.scores()
@@ -136,7 +137,7 @@ def _list(ctx: click.Context, as_json: bool, num_shown: int | None = None) -> No
         (usage.others, f"of no version known here; to delete them, run: {versions.home.command} weights gc"),
     ):
         if files.num_files:
-            echo(f"{_count(files.num_files, 'file')}, {size(files.num_bytes)}, {what}")
+            echo(f"{counted(files.num_files, 'file')}, {size(files.num_bytes)}, {what}")
     for swarm in dict.fromkeys(folder.name for folder in other_swarms):
         folders = {folder: num_bytes for folder, num_bytes in other_swarms.items() if folder.name == swarm}
         echo(_describe_other(replace(versions.home, swarm=swarm), folders))
@@ -210,7 +211,7 @@ def verify(ctx: click.Context, as_json: bool) -> None:
             )
             echo(f"corrupt: {fault['path']}: {fault['why']}; {aside}")
         result = f"{len(faults)} corrupt" if faults else "all whole"
-        echo(f"{_count(num_files, 'file')}, {size(total)}: {result}")
+        echo(f"{counted(num_files, 'file')}, {size(total)}: {result}")
     if faults:
         ctx.exit(FOUND_CORRUPT)
 
@@ -237,7 +238,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, forget: str | None, as_j
             )
         if not unread and (num := versions.num_unread()):
             raise StoreError(
-                f"{_count(num, 'version')} of this recipe can't be read by this p2prl, so it is unknown what they need: "
+                f"{counted(num, 'version')} of this recipe can't be read by this p2prl, so it is unknown what they need: "
                 "run the release that made them, or give them up with --unread"
             )
         store = _store(home)
@@ -269,7 +270,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, forget: str | None, as_j
         print_json({"schema": 1, "dry_run": dry_run, "files": len(sizes), "bytes": sum(sizes)})
     else:
         verb = "would be" if dry_run else "was" if len(sizes) == 1 else "were"
-        echo(f"{_count(len(sizes), 'file')}, {size(sum(sizes))}, {verb} deleted")
+        echo(f"{counted(len(sizes), 'file')}, {size(sum(sizes))}, {verb} deleted")
 
 
 # -- the home -------------------------------------------------------------------------------------------------------
@@ -353,10 +354,6 @@ def _locked(home: Home) -> Iterator[None]:
             f"a p2prl daemon runs for {home.state}, and deletes by itself what it does not need. "
             f"To do it now, stop it first: {home.command} stop"
         ) from None
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def _row(stored: "VersionFiles") -> dict[str, object]:

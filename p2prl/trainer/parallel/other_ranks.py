@@ -85,5 +85,5 @@ class OtherRanks:
 
     def _on_rank_exit(self, rank: int) -> None:
         if not self._is_ending:
-            print(f"the learner's process for GPU {rank} ended; all end", file=sys.stderr, flush=True)
+            print(f"the trainer's process for GPU {rank} ended, so the others end too", file=sys.stderr, flush=True)
             os._exit(1)  # Rank 0 may be blocked in a collective; the daemon ends the rest.
