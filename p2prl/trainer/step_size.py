@@ -12,7 +12,7 @@ from p2prl.objectives.ess import lr_multiplier
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import USUAL_RATES
 
-FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; docs/learning-rates.md has the runs
+FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; benchmarks/learning/README.md has the runs
 MAX_RATE_GROWTH = 1.5  # A grown batch multiplies the rate by at most this, since its rollouts are also staler.
 
 
