@@ -97,8 +97,8 @@ def _lost_labels(run: RunFacts) -> Iterator[Finding]:
             min(lost.values()),
             f"the model is almost never right where the answer is {listed}. It gives {quote(favourite.label)} in "
             f"{favourite.given:.0%} of its completions",
-            "it can't learn an answer that it never tries. The founder can let it explore with {}, or explain those "
-            "answers in the prompt",
+            "it learns an answer only after trying it, which can take hundreds of steps. The founder can train longer, "
+            "let it explore more with {}, or explain those answers in the prompt",
             go_on(run, *more_entropy(run)),
         )
 
