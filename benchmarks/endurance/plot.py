@@ -15,7 +15,7 @@ def draw(result: Result, path: Path) -> None:
     rewards, staleness = figure.subplots(2, sharex=True, height_ratios=(4, 1))
     greedy = [score.greedy for score in result.scores.values()]
     rewards.plot(list(result.scores), greedy, "C0o-", label="test rows, greedy")
-    rewards.plot(result.curves["step"], result.curves["reward"], "C1", linewidth=1, label="training rollouts, sampled")
+    rewards.plot(*zip(*result.validation.items(), strict=True), "C1", linewidth=1, label="validation rows, sampled")
     staleness.plot(result.curves["step"], result.curves["stale_share"], "C2", linewidth=1)
     for axes in (rewards, staleness):
         across = axes.get_xaxis_transform()

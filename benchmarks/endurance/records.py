@@ -46,6 +46,7 @@ class Result(msgspec.Struct, frozen=True):
     groups_by_age: dict[int, int]
     scores: dict[int, Score]
     sampled: float  # This is the last version's reward when it samples.
+    validation: dict[int, float]  # The nodes' own scores are frequent enough to show a short setback.
     curves: dict[str, list[float]]  # Each value is a mean over several versions, and "step" has their numbers.
     events: list[Event]
     usage: list[Usage]

@@ -99,7 +99,8 @@ def _result(
         scores[version] = _score(_evaluate(folder, version, [*task, "--greedy"]), answers)
     journal = read_journal(folder)
     shares = {each.version: stale_share(Counter(each.ages)) for each in journal if isinstance(each, Trained)}
-    rows = (row | {"stale_share": shares.get(int(row["step"]), 0.0)} for row in p2prl.Node(folder / FOUNDER).metrics())
+    metrics = list(p2prl.Node(folder / FOUNDER).metrics())
+    rows = (row | {"stale_share": shares.get(int(row["step"]), 0.0)} for row in metrics)
     steps = [row for row in rows if row.keys() >= set(CURVES)]
     size = math.ceil(len(steps) / NUM_POINTS)
     bins = [steps[first : first + size] for first in range(0, len(steps), size)]
@@ -110,6 +111,7 @@ def _result(
         groups_by_age=groups_by_age(journal),
         scores=scores,
         sampled=fmean(row["reward"] for row in _evaluate(folder, max(scores), task)),
+        validation={int(row["step"]): round(row["eval_reward"], 3) for row in metrics if "eval_reward" in row},
         curves={name: [float(f"{fmean(row[name] for row in part):.4g}") for part in bins] for name in CURVES},
         events=[entry for entry in journal if isinstance(entry, Event)],
         usage=[entry for entry in journal if isinstance(entry, Usage)],
