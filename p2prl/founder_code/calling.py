@@ -14,7 +14,7 @@ from typing import Any
 
 from p2prl.environments.messages import RewardInput
 from p2prl.founder_code.messages import Setup
-from p2prl.runtime import failure
+from p2prl.runtime.failure import FailureKind, kind_of_text
 
 MAX_REWARD = 1e9
 MAX_ERROR_CHARACTERS = 256
@@ -268,8 +268,10 @@ def redact(text: str, setup: Setup) -> str:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Other types of errors may only quote a completion or a judge's reply."""
-    return isinstance(error, MemoryError | RuntimeError | OSError) and failure.is_out_of_memory(error)
+    """Only the types that torch and `threading` raise are read, since others may quote a completion."""
+    message = str(error) if isinstance(error, RuntimeError | OSError) else ""
+    lacks_stack = "start new thread" in message  # A thread's stack counts towards this process's memory limit.
+    return isinstance(error, MemoryError) or lacks_stack or kind_of_text(message) is FailureKind.OUT_OF_MEMORY
 
 
 def _schedule_advice(error: BaseException, frames: Sequence[traceback.FrameSummary], setup: Setup) -> str:

@@ -22,14 +22,7 @@ class FailureKind(StrEnum):
 
 # torch, cuBLAS, cuDNN, HIP, vLLM and other packages' engines raise plain errors, which only their wording tells apart.
 _FOREIGN_WORDS = {
-    FailureKind.OUT_OF_MEMORY: (
-        "allocate memory",
-        "out of memory",
-        "_alloc_failed",
-        "outofmemory",
-        "bad_alloc",
-        "start new thread",  # `threading` found no memory for a stack.
-    ),
+    FailureKind.OUT_OF_MEMORY: ("allocate memory", "out of memory", "_alloc_failed", "outofmemory", "bad_alloc"),
     FailureKind.UNEXPLAINED: ("enginecore encountered an issue", "engine core initialization failed"),
     FailureKind.DEVICE: ("cuda", "illegal memory access"),
 }
@@ -45,7 +38,7 @@ class ChildFailed(P2prlError):
 
 
 def kind_of(error: BaseException) -> FailureKind:
-    """Classify an error by its type and its causes. This alone reads the texts of errors."""
+    """Classify an error by its type and its causes."""
     chain = [error]
     while len(chain) < _MAX_CAUSES and (cause := chain[-1].__cause__) is not None:
         chain.append(cause)
@@ -54,7 +47,12 @@ def kind_of(error: BaseException) -> FailureKind:
             return each.kind
         if isinstance(each, MemoryError | errors.OutOfMemory) or type(each).__name__ == "OutOfMemoryError":
             return FailureKind.OUT_OF_MEMORY
-    text = " ".join(map(str, chain)).lower()
+    return kind_of_text(" ".join(map(str, chain)))
+
+
+def kind_of_text(message: str) -> FailureKind:
+    """Classify another package's error by its wording."""
+    text = message.lower()
     found = (kind for kind, phrases in _FOREIGN_WORDS.items() if any(phrase in text for phrase in phrases))
     return next(found, FailureKind.OTHER)
 
