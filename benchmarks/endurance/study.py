@@ -27,7 +27,7 @@ from p2prl.operations.consent import require_consent
 
 CURVES = ("step", "reward", "entropy", "lr", "stale_share")
 NUM_POINTS = 100
-FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+FILE = click.Path(dir_okay=False, path_type=Path)
 PATH = click.Path(path_type=Path, resolve_path=True)
 
 
@@ -66,6 +66,8 @@ def endurance(
         raise ConfigError(f"{recipe} is a public swarm's, whose workers can't take over. Make it with `recipe new`")
     if delay >= chosen.learner.max_age:
         raise ConfigError(f"all delayed groups would be dropped. Give a --delay below {chosen.learner.max_age}")
+    if test and not test.exists():
+        raise ConfigError(f"{test} does not exist. Correct --test, or leave it out to score the recipe's test set")
     answers = {row["prompt"]: row["answer"] for row in read_lines(test, dict)} if test else {}
     require_consent(report.home, chosen, recipe, trust_code, Terminal())
     prepare_homes(folder, report.home)
