@@ -18,12 +18,15 @@ import pytest
 from benchmarks.harness.processes import is_gone
 from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
+from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL
 from p2prl.runtime.paths import Home
 from tests.e2e.recipe_files import default_recipe
 
 DEADLINE_S = 150.0  # a busy machine needs a minute for the first version
 GONE_S = 30.0
 LOCAL = ("swarm.host=127.0.0.1", "swarm.port=0", "web.port=0", "limits.threads=1")
+# The built-in model's score can fall by 0.2 within its first versions, and a fast machine trains it to its plateau.
+LEARNING_FINDINGS = ABOUT_THE_MODEL | {"score_plateau", "entropy_collapsed", "little_signal"}
 
 
 class Running:
@@ -63,8 +66,12 @@ class Running:
             return {}
 
     def health(self) -> dict[str, dict[str, str]]:
-        """Faults in the node's status, by code."""
+        """Problems in the node's status, by code."""
         return {item["code"]: item for item in self.status().get("health", [])}
+
+    def faults(self) -> set[str]:
+        """The codes of its problems, without those that depend on how the model happens to learn."""
+        return self.health().keys() - LEARNING_FINDINGS
 
     def now(self) -> str:
         return self.status().get("state", {}).get("now", "")

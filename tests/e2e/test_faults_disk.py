@@ -46,7 +46,7 @@ def test_a_node_waits_out_a_full_disk(make_node, small_disk) -> None:
     node.start()
     node.wait(lambda: node.step() > before, "the chain goes on after a restart")
     assert "corrupt" not in node.log
-    assert node.health().keys() <= {"no_peers"}
+    assert node.faults() <= {"no_peers"}
 
 
 @pytest.mark.slow

@@ -156,7 +156,7 @@ def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
     status = founder.node.status()
     assert parse_invite(status["swarm"].pop("invite")).secret == invite.secret  # while the file admits too
     assert len(invite.servers) == 3 and invite.secret.hex() not in json.dumps(status)
-    assert friend.node.health() == {} and "Traceback" not in founder.node.log + friend.node.log
+    assert not friend.node.faults() and "Traceback" not in founder.node.log + friend.node.log
 
 
 @pytest.mark.long
@@ -335,7 +335,7 @@ def test_behind_routers_that_randomise_ports_both_are_advised_a_relay_which_work
             friend.run(founder.invite(), "--role", "rollout", "--no-ipfs").wait_until_trained()
             friend.node.wait(lambda: friend.node.status()["policy"]["step"] >= 5, "later versions")
             founder.wait_for_paths("relay")
-            assert founder.node.health() == {}
+            assert not founder.node.faults()
         finally:
             relay.terminate()
     assert relay.returncode == 0

@@ -78,7 +78,7 @@ def test_machines_that_are_all_too_small_to_learn_say_what_would_fit(make_node, 
         assert "2 GB of free memory" in node.health()["none_is_able"]["fix"]
     able = make_node("able").start("--join", address)
     for node in (first, second):
-        node.wait(lambda node=node: node.step() >= 1 and not node.health(), "a version, and nothing to complain about")
+        node.wait(lambda node=node: node.step() >= 1 and not node.faults(), "a version, and nothing to complain about")
         assert node.log.count("no machine in this swarm can train its model") == 1
     for node in (able, second, first):
         assert node.end() == 0
