@@ -19,7 +19,7 @@ TERM = 1
 
 @dataclass
 class Learner:
-    """A policy that is trained as a node's learner process does it."""
+    """A policy that is trained as a node's trainer process does it."""
 
     policy: Policy
     recipe: Recipe

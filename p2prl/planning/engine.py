@@ -25,7 +25,7 @@ from p2prl.errors import ConfigError
 
 # Beyond this KV cache size, completions only wait for each other.
 MAX_BATCH_TOKENS = {"cpu": 2**16, "cuda": 2**20, "mps": 2**18}
-SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the learner and other programs need some too
+SHARE = {"cpu": 0.5, "cuda": 0.85, "mps": 0.5}  # of the free memory; the trainer and other programs need some too
 IDLE_GPU_SHARE = 0.9  # of a card's memory, beside a desktop
 REDUCED_SHARE = 0.75  # A cache of at least this share of a roomier one is not worth a restart.
 KILL_SHARE = 0.2  # an engine that used a smaller share of free memory wasn't killed for lack of memory

@@ -56,7 +56,7 @@ class Engine(Protocol):
 
     def sleep(self) -> None:
         """Free the device's memory until the next `load`. May be called from `between`."""
-        raise EngineError(f"{self.name} can't share a GPU with the learner; run with --role rollout")
+        raise EngineError(f"{self.name} can't share a GPU with the trainer; run with --role rollout")
 
     def configurations(self) -> Iterator[str]:
         """Switch to each set of optimisations in turn, fastest first, and yield what it disables.

@@ -58,7 +58,7 @@ NO_MEMORY = "memory ran out; free some, or run a recipe with a smaller model"
 NAMES = {  # for messages
     "p2prl.environments.process": "the environment process",
     "p2prl.founder_code.process": "the reward process",
-    "p2prl.trainer.process": "the learner process",
+    "p2prl.trainer.process": "the trainer process",
 }
 NOTICES = ("Beat", "Planned")  # message types that aren't replies: a heartbeat, and the engine's memory plan
 MAX_LOG_BYTES = 8 * 2**20  # children.log is rotated at this size.

@@ -40,7 +40,7 @@ def swapped_weights(
                 local_shard(value).copy_(saved)
             policy.merge_adapters()
         except (RuntimeError, MemoryError) as error:
-            raise PartialStepError(f"the learner's own weights could not be put back: {error}") from error
+            raise PartialStepError(f"the trainer's own weights could not be put back: {error}") from error
 
 
 class OldWeights:

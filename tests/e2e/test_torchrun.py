@@ -24,7 +24,7 @@ def test_a_node_of_two_ranks_publishes_and_outlives_one(make_node) -> None:
         node.wait(lambda: node.step() >= 2, "second version", 400)
         first = second_rank()
         first.kill()
-        node.wait(lambda: "the learner process ended" in node.log, "the end of the first rank")
+        node.wait(lambda: "the trainer process ended" in node.log, "the end of the first rank")
         before = node.step()
         node.wait(lambda: node.step() > before + 1, "versions of new ranks", 400)
         assert second_rank().pid != first.pid

@@ -238,7 +238,7 @@ class Committee:
             case protocol.UntrainableBatch(_, message):  # An honest member would have refused these groups too.
                 return message
             case other:
-                raise LearnerError(f"the learner answered a check with {type(other).__name__}")
+                raise LearnerError(f"the trainer answered a check with {type(other).__name__}")
 
     def record_failure(self, peer: str, why: str) -> None:
         self._checks.record_failure(peer, self._standing(peer))
