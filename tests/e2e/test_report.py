@@ -129,6 +129,17 @@ def test_a_label_that_takes_over_is_named_and_the_others_are_tried_again():
     assert node.report().labels[1].after > report.labels[1].after
 
 
+def test_a_run_that_ends_after_one_evaluation_names_the_label_that_it_never_learned():
+    answers = ("w4", "w5", "w6")
+    task = {"train": rows(*answers), "test": rows(*answers, first=130), "rewards": accuracy}
+    settings = {"learner.last_version": 2, "sampling.max_new_tokens": 4, "eval.prompts": 120, "eval.completions": 2}
+    recipe = make(settings, model=markov_model({START: {4: 1, 5: 1}}), **task)
+    with p2prl.start(recipe, home="home", config=LOCAL, trust_code=True) as node:
+        problems = {each.code: each.message for each in node.wait_for_version(2).health}
+    assert "'w6'" in problems["label_never_right"]
+    assert [each.code for each in node.report().findings] == ["label_never_right"]
+
+
 def test_a_collapse_without_evaluations_is_avoided_at_the_advised_rate():
     settings = {"learner.learning_rate": 0.05, "learner.optimiser": "adamw", "learner.warmup_steps": 20}
     settings |= {"learner.groups_per_step": 4, "eval.prompts": 0}

@@ -12,10 +12,11 @@ from p2prl.errors import BadRecord, TooLarge, Unreachable
 from p2prl.models.state import Payload, write_payloads
 from p2prl.node.stores import Stores
 from p2prl.recipe import Recipe, find
-from p2prl.records import Manifest, Version, Vote
+from p2prl.records import MAX_METRICS, Manifest, Version, Vote
 from p2prl.runtime import codec
+from p2prl.step_records import StepReport
 from p2prl.versions import store
-from p2prl.versions.chain.manifest import COMPRESSED, decompressed
+from p2prl.versions.chain.manifest import COMPRESSED, TrainedGroup, decompressed
 from p2prl.versions.chain.tree import MAX_TERM, MAX_TERM_STEP
 from p2prl.versions.store import SETTLED, KnownManifest, Versions
 from p2prl.versions.sync.manifests import ManifestExchange, ManifestsRequest
@@ -393,3 +394,15 @@ async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_one
         assert await exchange.fetch_newest(peer) == ids[newest]
         assert (not exchange.reliable({peer})) == is_blamed
     assert len(stores.versions.known) == 4
+
+
+def test_metrics_that_do_not_fit_a_manifest_are_named_once(stores: Stores, told) -> None:
+    metrics = {f"extra_{number:03}": 1.0 for number in range(MAX_METRICS + 1)}
+    me = stores.context.me
+    vote = stores.context.sign_record(Vote(1, me, me, (me,)))
+    for digest in (b"a" * 32, b"b" * 32):
+        report = StepReport(Version(1, 1, digest), "", (factories.anchor(1),), 1.0, dict(metrics), 1, 1, 1.0, ())
+        manifest_id = stores.versions.sign(report, [TrainedGroup(digest, 0.5, 8, me)], (vote,))
+        published = stores.versions.manifest(manifest_id).metrics
+    (left_out,) = [values["left_out"] for level, _, values in told if level == "warning"]
+    assert set(left_out.split(", ")) == metrics.keys() - published.keys()
