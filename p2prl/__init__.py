@@ -30,15 +30,17 @@ From a prompt to a new version:
     groups/exchange.py               _pull            they fetch its body, and pass it to `AdmissionLoop.take`
     groups/admission_loop.py         run              they check signature, versions and rules, and run the grader again
     groups/store.py                  admit            the group is saved for training
-    groups/reward_queue.py           _score           a founder's reward functions run only here, on the leader
-    learner/loop.py                  _step_when_full  a batch is chosen, screened (`batch.py`) and audited for forgeries
+    groups/reward_queue.py           _score           the leader alone runs a founder's reward functions on it
+    learner/loop.py                  _step_when_full  a batch is chosen, screened (`learner/batch.py`) and audited
     learner/loop.py                  _step            the batch and its reward range become a `StepInput`
     learner/committee/shared_step.py make             other learners compute parts of the gradient, where that pays
     learner/trainer_client.py        request          the step goes to the trainer process (`trainer/process.py`)
     trainer/server.py                handle           the trainer checks that it holds the parent version
+    trainer/trainer.py               _train           it makes the step as follows, and writes a snapshot of the weights
     trainer/collate.py               collate          the groups become tensors, with advantages (`objectives/batch.py`)
     trainer/step.py                  compute_gradient micro-batches run through the model and the objective
-    trainer/trainer.py               _train           the optimiser steps, and a snapshot of the weights is written
+    objectives/regression.py         gepo_explore     this is the objective of a new recipe for a real model
+    trainer/step.py                  apply_gradient   the step size is chosen, and the optimiser steps
     learner/publisher.py             _publish         the delta and a signed manifest reach the disk, beside the next step
     versions/store.py                adopt            the version is the new head, which the next lease names
 

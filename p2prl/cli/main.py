@@ -153,13 +153,19 @@ class LazyGroup(click.Group):
         except (click.Abort, KeyboardInterrupt):
             sys.exit(INTERRUPTED)
         except click.ClickException as error:
-            error.show()
+            self._explained(error).show()
             sys.exit(error.exit_code)
         except P2prlError as error:
             _fail(str(error), error.exit_code)
         except BrokenPipeError:  # `p2prl logs | head` is no failure; this keeps the interpreter's last flush quiet
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(1)
+
+    def _explained(self, error: click.ClickException) -> click.ClickException:
+        """Click calls a global option unknown if it follows the command."""
+        if isinstance(error, click.NoSuchOption) and any(error.option_name in each.opts for each in self.params):
+            return click.UsageError(f"{error.option_name} must stand before the command's name.", error.ctx)
+        return error
 
 
 def _fail(message: str, exit_code: int) -> NoReturn:

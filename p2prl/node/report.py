@@ -74,7 +74,7 @@ def _with_verdict(report: Report, run: RunFacts) -> Report:
     if len(run.scores) > 1:
         changes = _held_out_changes(run)
         sign = ranking.sign_of(run.recipe, run.recipe.eval.best_by)
-        span = f"from version {min(run.scores)} to version {max(run.scores)}"
+        span = f"from version {min(run.scores)} to version {max(run.scores)}, on sampled completions"
     elif len(steps) >= trends.STEP_WINDOWS[0]:
         first, last = (trends.mean(end, "reward") for end in trends.ends(steps))
         changes = [_change("training reward", first, last, trends.training_change(steps))]

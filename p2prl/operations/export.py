@@ -285,16 +285,23 @@ def describe_prompts(recipe: Recipe) -> str:
     if has_own_words(str(recipe.environment.params.get("template", ""))):
         text = "Write each prompt as the template in the recipe below does. "
     if recipe.model.text_prompts == "exact":
-        return f"{text}The model got its prompts as plain text, so add no chat template."
-    text += "The messages of each prompt went through the tokenizer's chat template, or were plain text if it has none."
+        text += "The model got its prompts as plain text, so add no chat template."
+    else:
+        text += _describe_chats(recipe)
+    text += f" Give model.generate the limit of the training, max_new_tokens={recipe.sampling.max_new_tokens}."
+    if recipe.sampling.stop:
+        text += " For the recipe's stop strings, also give it tokenizer=tokenizer."
+    return text
+
+
+def _describe_chats(recipe: Recipe) -> str:
+    text = "The messages of each prompt went through the tokenizer's chat template, or were plain text if it has none."
     if recipe.environment.system or recipe.environment.examples:
         text += " Begin each chat with the system prompt and few-shot turns of the recipe below."
     if recipe.tools.agent:
         text += " The model was trained under an agent: serve it with OpenAI's API, and run that agent against it."
     elif recipe.has_tools:
         text += " The model was trained to call tools: pass them to apply_chat_template as tools=[...]."
-    if recipe.sampling.stop:
-        text += " For the recipe's stop strings, call model.generate(..., tokenizer=tokenizer)."
     return text
 
 

@@ -12,7 +12,7 @@ from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
 from p2prl.operations.results import Evaluation
-from p2prl.runtime.text import escape
+from p2prl.runtime.text import counted, escape
 
 
 @click.command("eval")
@@ -111,7 +111,7 @@ def _text(result: Evaluation) -> str:
         for k, value in report.pass_at.items():
             by_function = ", ".join(f"{name} {each[k]:.3f}" for name, each in report.function_pass_at.items() if each)
             lines.append(f"  pass@{k:<7} {value:.3f}" + (f" ({by_function})" if by_function else ""))
-        lines.append(f"  length       {report.mean_tokens:.0f} tokens, {report.truncated:.0%} cut off")
+        lines.append(f"  length       {counted(round(report.mean_tokens), 'token')}, {report.truncated:.0%} cut off")
         if report.ended_by:
             lines.append(
                 f"  ended by     {', '.join(f'{ending} ({count})' for ending, count in report.ended_by.items())}"

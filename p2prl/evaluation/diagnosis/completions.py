@@ -67,8 +67,8 @@ def _one_answer(run: RunFacts) -> Iterator[Finding]:
         "one_answer",
         first,
         f"one answer has taken over since version {first}: {evidence}",
-        "the founder can go back and keep the model exploring with {}. It also helps if each answer is right for equally "
-        "many training rows",
+        "early in a run, this can pass by itself. If it lasts, the founder can go back and keep the model exploring "
+        "with {}. It also helps if each answer is right for equally many training rows",
         go_on(run, *more_entropy(run), start=before(run, first)),
     )
 

@@ -270,6 +270,12 @@ def test_usage_errors_and_interrupts_have_their_codes(home: Path, monkeypatch: p
     assert p2prl(home, "status").exit_code == 130
 
 
+def test_a_global_option_after_the_command_is_told_its_place(home: Path) -> None:
+    misplaced = p2prl(home, "env", "show", "addition", "--home", str(home))
+    assert misplaced.exit_code == 2 and "--home must stand before" in misplaced.output
+    assert "before" not in p2prl(home, "status", "--nothing").output
+
+
 def test_help_fits_on_a_screen_and_every_command_exists(home: Path) -> None:
     lines = p2prl(home, "--help").output.splitlines()
     assert len(lines) <= 56 and max(map(len, lines)) <= 80

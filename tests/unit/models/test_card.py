@@ -143,3 +143,14 @@ def test_the_card_says_how_to_prompt_the_model(kind, template, has_own_words):
     prompts = describe_prompts(recipe.model_copy(update={"environment": environment, "model": model}))
     text = card(training(prompts=prompts), msgspec.structs.replace(WHOLE, kind=kind, has_char_tokenizer=False))
     assert "add no chat template" in text and ("template in the recipe" in text) == has_own_words
+    assert f"max_new_tokens={recipe.sampling.max_new_tokens}" in text
+
+
+@pytest.mark.parametrize("text_prompts", ["exact", "message"])
+def test_the_card_says_what_stop_strings_need(text_prompts):
+    recipe = find("smollm2-chain-sum")[0]
+    model = recipe.model.model_copy(update={"text_prompts": text_prompts})
+    for stop in ((), ("</answer>",)):
+        sampling = recipe.sampling.model_copy(update={"stop": stop})
+        prompts = describe_prompts(recipe.model_copy(update={"model": model, "sampling": sampling}))
+        assert ("tokenizer=tokenizer" in prompts) == bool(stop)
