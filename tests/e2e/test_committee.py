@@ -83,10 +83,10 @@ def test_the_standby_of_a_single_learner_goes_on_with_its_optimiser(make_node, w
     print(*(line for line in standby.log.splitlines() if "copied the" in line), sep="\n")
     before = standby.log.count("optimiser taken from the checkpoint")
     left = leader.kill()
-    # Until then it may still adopt versions of the dead leader that it has downloaded.
-    standby.wait(lambda: standby.status().get("swarm", {}).get("role") == "leader", "lead")
+    # Its step says little before that: even as the leader, it may still adopt versions that it has downloaded.
+    standby.wait(lambda: standby.log.count("optimiser taken from the checkpoint") > before, "step with that optimiser")
     goes_on(standby, "the leader dies")
-    assert standby.log.count("optimiser taken from the checkpoint") > before and "corrupt" not in standby.log
+    assert standby.status()["swarm"]["role"] == "leader" and "corrupt" not in standby.log
     left += standby.descendants()
     assert standby.end() == 0
     wait_gone(left)
