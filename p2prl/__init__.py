@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from p2prl.telemetry.report import Finding, Report
     from p2prl.telemetry.status import RunRow, Status
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 _EXPORTED = {  # imported at their first use, so that child processes and quick commands don't pay for them
     "p2prl.api.node": ("Node", "attach", "runs", "start"),

@@ -21,7 +21,7 @@ ALWAYS = (
     "e2e/test_demo.py::test_a_swarm_survives_its_leader",
     "e2e/test_python_api.py::test_the_ported_trl_script_*",
     "e2e/test_own_task.py::test_a_stranger_joins_a_public_swarm_*",
-    "e2e/test_releases.py::test_two_releases_train_*0.7.0*",
+    "e2e/test_releases.py::test_two_releases_train_*0.8.0*",
     "e2e/test_older_script.py::*",
     "e2e/test_released_programs.py::test_the_tutorial_*",
     "e2e/test_joining.py::test_the_file_and_the_status_*",

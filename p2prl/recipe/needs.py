@@ -9,7 +9,15 @@ from collections.abc import Iterator
 from pydantic import BaseModel
 
 from p2prl.recipe import Recipe
-from p2prl.recipe.released_keys import KEYS_OF_0_3, KEYS_OF_0_4, KEYS_OF_0_5, KEYS_OF_0_6, KEYS_OF_0_7, RELEASED_KEYS
+from p2prl.recipe.released_keys import (
+    KEYS_OF_0_3,
+    KEYS_OF_0_4,
+    KEYS_OF_0_5,
+    KEYS_OF_0_6,
+    KEYS_OF_0_7,
+    KEYS_OF_0_8,
+    RELEASED_KEYS,
+)
 from p2prl.recipe.sections import ALL_LINEAR
 from p2prl.runtime.releases import later_of
 
@@ -29,7 +37,9 @@ LAST_REVISION_OF_0_5 = 3
 def oldest_release(recipe: Recipe) -> str:
     """Return what `needs` should say; "" if 0.2.0, which introduced that key, is enough. It is never lowered."""
     keys = set(_written_keys(recipe))
-    if keys - RELEASED_KEYS or recipe.revision >= 4 or _has_objective_of_0_8(recipe):
+    if keys - RELEASED_KEYS:
+        return later_of(recipe.needs, "0.9.0")
+    if keys & KEYS_OF_0_8 or recipe.revision >= 4 or _has_objective_of_0_8(recipe):
         return later_of(recipe.needs, "0.8.0")
     if keys & KEYS_OF_0_7 or recipe.revision >= 3:
         return later_of(recipe.needs, "0.7.0")

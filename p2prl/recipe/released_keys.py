@@ -53,4 +53,7 @@ KEYS_OF_0_6 = (
     | _keys("parent", "learning_rate")
 )
 KEYS_OF_0_7 = frozenset({"attempt"}) | _keys("learner", "counts_rows") | _keys("parent", "saved_steps")
-RELEASED_KEYS = KEYS_OF_0_1 | KEYS_OF_0_2 | KEYS_OF_0_3 | KEYS_OF_0_4 | KEYS_OF_0_5 | KEYS_OF_0_6 | KEYS_OF_0_7
+KEYS_OF_0_8 = _keys("eval", "completions") | _keys("parent", "recoveries") | _keys("tools", "agent failure_reward")
+RELEASED_KEYS = (
+    KEYS_OF_0_1 | KEYS_OF_0_2 | KEYS_OF_0_3 | KEYS_OF_0_4 | KEYS_OF_0_5 | KEYS_OF_0_6 | KEYS_OF_0_7 | KEYS_OF_0_8
+)

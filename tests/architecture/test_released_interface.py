@@ -8,7 +8,7 @@ from tests.architecture.signatures import RELEASES, accepts_calls_of, describe, 
 from tests.architecture.surface import surface
 from tests.architecture.test_public_imports import PUBLIC
 
-FROZEN = ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"]
+FROZEN = ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"]
 
 
 @pytest.mark.parametrize("release", FROZEN)

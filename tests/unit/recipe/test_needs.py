@@ -41,7 +41,7 @@ def test_a_new_key_counts_only_where_it_is_used(schema, key):
     without = LaterRecipe.model_validate(tomllib.loads(text))
     using = LaterRecipe.model_validate(tomllib.loads(f"{text}{key} = 1"))
     assert recipes.parse(text, "a").swarm_id == without.swarm_id != using.swarm_id
-    assert (oldest_release(without), oldest_release(using)) == ("0.3.0", "0.8.0")
+    assert (oldest_release(without), oldest_release(using)) == ("0.3.0", "0.9.0")
 
 
 @pytest.mark.parametrize(
@@ -58,6 +58,7 @@ def test_a_new_key_counts_only_where_it_is_used(schema, key):
         ("revision = 2", "0.6.0"),
         ("revision = 3", "0.7.0"),
         ("attempt = 2", "0.7.0"),
+        ("eval.completions = 1", "0.8.0"),
         ('needs = "0.4.0"\nlearner.screening = 2', "0.4.0"),
     ],
 )
