@@ -148,7 +148,7 @@ class SmallDisk:
 @pytest.fixture
 def prepare_in_process(monkeypatch):
     """Prepare models and check objectives in this process: each child would take seconds to import torch."""
-    from p2prl.node import base_model, prepare_process
+    from p2prl.node.startup import base_model, prepare_process
 
     async def run_here(module, arguments, progress):
         if module != prepare_process.__name__:

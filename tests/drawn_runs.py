@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 import numpy as np
 
 from p2prl.environments.display import DecodedCompletion, DecodedGroup, Turn
-from p2prl.evaluation.curve_table import MAX_SCORES, NUM_HIGHEST, NUM_NEWEST, spread_steps
+from p2prl.evaluation.curves.curve_table import MAX_SCORES, NUM_HIGHEST, NUM_NEWEST, spread_steps
 from p2prl.evaluation.details import MAX_FOLDS, Column, Details
 from p2prl.evaluation.diagnosis import diagnose
 from p2prl.evaluation.diagnosis.facts import RunFacts, Step, sampled_steps

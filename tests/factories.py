@@ -7,7 +7,7 @@ import msgspec
 
 from p2prl.groups.admission import AdmissionLookups, AdmissionRules
 from p2prl.groups.prompt_assignment import prompt_index
-from p2prl.models.char_tokenizer import END_ID, VOCAB_SIZE, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, VOCAB_SIZE, CharTokenizer
 from p2prl.peers.cards import Card
 from p2prl.records import Completion, Content, Group, Manifest, Sampling, Segment, Trajectory, Version
 from p2prl.runtime import codec

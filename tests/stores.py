@@ -7,8 +7,8 @@ from typing import Any
 from p2prl.config import NodeConfig
 from p2prl.core.context import make_context
 from p2prl.core.supervisor import Supervisor
-from p2prl.node.control import Control, Launcher
-from p2prl.node.status import Rates, make_status
+from p2prl.node.status.control import Control, Launcher
+from p2prl.node.status.status import Rates, make_status
 from p2prl.node.stores import Stores, open_stores
 from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.recipe import Recipe, find

@@ -10,10 +10,10 @@ from p2prl.environments.process import handle
 from p2prl.environments.scorer import Scorer, prompt_rules
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.episodes import SampledTurn
-from p2prl.models.tokenizer import FolderTokenizer
-from p2prl.models.tool_format import ToolFormat
+from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.chat.tool_format import ToolFormat
+from p2prl.operations.inputs.tool_files import CodeRequest, read_code
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.tool_files import CodeRequest, read_code
 from p2prl.runtime.paths import Home
 from tests.families import write_tokenizer
 

@@ -24,7 +24,7 @@ from benchmarks.harness.report import Figure, Report, benchmark
 from p2prl.cli.recipe.plan import table_rows
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.shape import Shape
-from p2prl.operations.gpus import table_cards
+from p2prl.operations.defaults.gpus import table_cards
 from p2prl.planning import transfers
 from p2prl.planning.engine import Wish
 from p2prl.planning.machine import CPU_OVERHEAD, GPU_OVERHEAD, Hardware, MachinePlan, make_plan

@@ -21,7 +21,7 @@ from p2prl.config import NodeConfig, RolloutSection
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.groups import rewards
 from p2prl.learner.committee.leader import unit_of
-from p2prl.node.base_model import prepare_base
+from p2prl.node.startup.base_model import prepare_base
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, greedy, standalone_rollouts
 from p2prl.planning.machine import usual_gradient_bytes
 from p2prl.records import Version

@@ -23,7 +23,7 @@ from p2prl import recipe as recipes
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, P2prlError
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.operations.consent import require_consent
 from p2prl.records import Manifest
 from p2prl.runtime.paths import Home

@@ -16,8 +16,8 @@ import msgspec
 import p2prl
 from benchmarks.harness.homes import CONFIG
 from benchmarks.harness.report import Report, add_line, benchmark
-from p2prl.operations.export import ExportRequest, export
 from p2prl.operations.reporter import Reporter
+from p2prl.operations.runs.export import ExportRequest, export
 from p2prl.runtime.paths import Home
 
 EXAMPLES = Path(__file__).parents[2] / "configs" / "examples"

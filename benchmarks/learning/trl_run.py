@@ -25,7 +25,7 @@ from benchmarks.harness.sampler import Sampler
 from benchmarks.learning import real_model
 from benchmarks.staleness.staleness import BASE_RECIPE, TASKS, Run, Settings
 from p2prl.environments.spec import open_environment, spec_of
-from p2prl.models.char_tokenizer import write_char_tokenizer
+from p2prl.models.chat.char_tokenizer import write_char_tokenizer
 from p2prl.models.load import load_module, prepare
 from p2prl.models.tensors import write_state
 from p2prl.recipe import Recipe, data_folders, find

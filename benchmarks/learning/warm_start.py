@@ -21,7 +21,7 @@ def warm_start(seed: int, target: float, out: Path, recipe: str, prompts: int) -
     from benchmarks.staleness.staleness import TASKS
     from p2prl.environments.protocol import HELD_OUT_FROM
     from p2prl.environments.spec import open_environment, spec_of
-    from p2prl.models.char_tokenizer import write_char_tokenizer
+    from p2prl.models.chat.char_tokenizer import write_char_tokenizer
     from p2prl.models.state import state_hash
     from p2prl.models.tensors import write_state
     from p2prl.recipe import data_folders, find

@@ -17,7 +17,7 @@ import torch
 
 from p2prl.errors import LearnerError
 from p2prl.models.builtin import make_builtin
-from p2prl.models.char_tokenizer import END_ID, PAD_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID, CharTokenizer
 
 if TYPE_CHECKING:
     from transformers import LlamaForCausalLM

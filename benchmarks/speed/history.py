@@ -22,7 +22,7 @@ from benchmarks.harness.report import Figure, Report, benchmark
 from p2prl.api.client import Daemon
 from p2prl.core.runs import find_run
 from p2prl.errors import P2prlError
-from p2prl.operations.tracking import Ledger, NewRows
+from p2prl.operations.runs.tracking import Ledger, NewRows
 
 LOCAL = {"swarm.host": "127.0.0.1", "swarm.port": 0, "swarm.ipfs": False, "web.port": 0, "limits.threads": 1}
 WARM_UP = 20  # versions

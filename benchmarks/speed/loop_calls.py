@@ -23,8 +23,8 @@ from p2prl.groups import admission
 from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
 from p2prl.groups.store import KNOWN_S
 from p2prl.leadership.make_roster import make_roster
-from p2prl.node.control import ROWS_AT_ONCE
-from p2prl.node.peer_rows import peer_rows
+from p2prl.node.status.control import ROWS_AT_ONCE
+from p2prl.node.status.peer_rows import peer_rows
 from p2prl.node.stores import Stores
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.record_exchange import RecordExchange

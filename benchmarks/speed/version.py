@@ -25,7 +25,7 @@ from p2prl import recipe as recipes
 from p2prl.config import NodeConfig
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import SMOLLM2, find_shape
-from p2prl.operations.typical_recipe import typical_recipe
+from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.planning.machine import plan_node
 from p2prl.recipe.presets import COMPUTE, HUB_OBJECTIVE
 from p2prl.runtime.accelerator import cpu_dtypes

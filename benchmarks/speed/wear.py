@@ -28,7 +28,7 @@ from benchmarks.harness.report import Figure, Report, add_line, benchmark
 from p2prl import recipe as recipes
 from p2prl.errors import P2prlError
 from p2prl.models.load import prepare
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.recipe import presets
 from p2prl.runtime.paths import Home
 

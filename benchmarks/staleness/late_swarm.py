@@ -20,7 +20,7 @@ from p2prl import recipe as recipes
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.operations.consent import require_consent
-from p2prl.operations.evaluate import EvaluationRequest, evaluate
+from p2prl.operations.runs.evaluate import EvaluationRequest, evaluate
 
 METRICS = ("reward", "age_mean", "age_generation", "age_transfer", "age_waiting", "completion_length", "entropy")
 

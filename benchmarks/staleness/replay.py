@@ -23,7 +23,7 @@ from benchmarks.staleness.staleness_study import write_whole
 from p2prl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from p2prl.node.stored_versions import StoredVersions
+    from p2prl.node.storage.stored_versions import StoredVersions
     from p2prl.recipe import Recipe
     from p2prl.records import Version
     from p2prl.step_records import StepInput
@@ -55,7 +55,7 @@ def replay(
     The node must have kept it: run it with --set learner.keep=all. An objective is a name like grpo, with choices behind
     colons as for `bin/bench staleness`. The recipe's own objective always takes part, under the name "recipe".
     """
-    from p2prl.node.stored_versions import read_versions
+    from p2prl.node.storage.stored_versions import read_versions
 
     versions, folder = read_versions(report.home, swarm), out or report.home.cache / "bench" / "replay"
     recipes = {OWN: versions.recipe} | {name: with_objective(versions.recipe, name, {}) for name in objectives}
@@ -120,7 +120,7 @@ def _run(
     from benchmarks.harness.learner import Learner
     from benchmarks.harness.sampler import Sampler
     from benchmarks.staleness.staleness_run import note
-    from p2prl.operations.export import prepare_base_weights
+    from p2prl.operations.runs.export import prepare_base_weights
     from p2prl.trainer.model.policy import Policy
 
     device = "cuda" if torch.cuda.is_available() else "cpu"

@@ -17,9 +17,9 @@ import msgspec
 from benchmarks.harness.report import Report, add_line, benchmark, read_lines
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
-from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.defaults.gpus import hypothetical_hardware
+from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.operations.speed_up import predict
-from p2prl.operations.typical_recipe import typical_recipe
 from p2prl.planning import machine
 from p2prl.planning.resources import DELTA_SHARE
 from p2prl.records import PIECE_BYTES

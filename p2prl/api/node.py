@@ -80,13 +80,13 @@ class Node:
 
     def metrics(self) -> list[dict[str, float]]:
         """Return the training curves of the whole run: a dict for each step that this home knows, ready for a DataFrame."""
-        from p2prl.node.stored_versions import read_versions
+        from p2prl.node.storage.stored_versions import read_versions
 
         return [{"step": step, **values} for step, values in read_versions(self.home, self._run).curves().items()]
 
     def report(self) -> Report:
         """Return what `p2prl report` shows: whether the run has improved, its best version, and what went wrong."""
-        from p2prl.operations.reading import read_report
+        from p2prl.operations.runs.reading import read_report
 
         return read_report(self.home, self._run)
 
@@ -94,7 +94,7 @@ class Node:
         self, version: int | None = None, *, beside: int | None = None, order: str = "newest", count: int = 4
     ) -> list[TrainedSample]:
         """Return groups of completions that this home has kept, as `p2prl answers` does. `order` may be best or worst."""
-        from p2prl.operations.reading import AnswersRequest, stored_answers
+        from p2prl.operations.runs.reading import AnswersRequest, stored_answers
 
         request = AnswersRequest(
             run=self._run, order=order, step=_step(version), beside=_step(beside), limit=int(count)
@@ -164,8 +164,8 @@ class Node:
 
         `against` is a version to compare with, where 0 is the base model, or another run of this home, as in `p2prl eval`.
         """
-        from p2prl.node.stored_versions import read_versions
-        from p2prl.operations.evaluate import EvaluationRequest, evaluate, parse_model
+        from p2prl.node.storage.stored_versions import read_versions
+        from p2prl.operations.runs.evaluate import EvaluationRequest, evaluate, parse_model
 
         if isinstance(against, Node):
             if against.home.state.resolve() != self.home.state.resolve():
@@ -185,7 +185,7 @@ class Node:
         self, folder: str | PathLike[str], *, version: int | None = None, best: bool = False, adapter: bool = False
     ) -> Export:
         """Write a version, by default the newest, into a new or empty folder. `adapter`: only LoRA's, for peft."""
-        from p2prl.operations.export import ExportRequest, export
+        from p2prl.operations.runs.export import ExportRequest, export
 
         request = ExportRequest(folder=Path(folder), recipe=self._run, step=_step(version), best=best, adapter=adapter)
         return call(export, self.home, request)
@@ -362,7 +362,7 @@ def _run_options(trust_code: bool | None, config: Mapping[str, object]) -> list[
 def _announce(home: Home, name: str) -> None:
     """Say beforehand if the recipe starts from the base model again, or is a run that the home has already."""
     from p2prl.core.runs import find_recipe, same_successor
-    from p2prl.operations.restart import repeat_notice, restart_warning
+    from p2prl.operations.runs.restart import repeat_notice, restart_warning
 
     try:
         recipe = find_recipe(home, name).recipe

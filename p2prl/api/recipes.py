@@ -18,12 +18,12 @@ from p2prl.api.reward_source import RewardModule, reward_module
 from p2prl.data import images
 from p2prl.errors import ConfigError
 from p2prl.founder_code import consent
+from p2prl.operations.defaults.trl_config import read_config
+from p2prl.operations.inputs.reward_file import split_choice
+from p2prl.operations.inputs.tool_files import CodeRequest
 from p2prl.operations.new_recipe import RecipeRequest, check_name
-from p2prl.operations.reward_file import split_choice
 from p2prl.operations.script_recipe import script_recipe
 from p2prl.operations.settings import without_none
-from p2prl.operations.tool_files import CodeRequest
-from p2prl.operations.trl_config import read_config
 from p2prl.runtime.paths import Home
 
 PathLike = str | os.PathLike[str]

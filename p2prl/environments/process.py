@@ -23,10 +23,10 @@ from p2prl.environments.mixture import num_held_out_of, period_of
 from p2prl.environments.scorer import Scorer, prompt_rules
 from p2prl.environments.spec import Spec, decode, open_environment
 from p2prl.errors import ConfigError, P2prlError
+from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.load import load_tokenizer
 from p2prl.models.stop_strings import StopStrings
-from p2prl.models.tokenizer import FolderTokenizer
-from p2prl.models.tool_format import ToolFormat
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output

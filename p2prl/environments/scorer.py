@@ -34,9 +34,9 @@ from p2prl.environments.mixture import Mixture, period_of
 from p2prl.environments.protocol import SETS_FROM, Environment
 from p2prl.environments.spec import Spec
 from p2prl.errors import ConfigError, P2prlError
-from p2prl.models.thoughts import THINK_OPEN, ThoughtMarks
-from p2prl.models.tool_format import ToolFormat
-from p2prl.models.tool_messages import split_tools, uses_tools
+from p2prl.models.chat.thoughts import THINK_OPEN, ThoughtMarks
+from p2prl.models.chat.tool_format import ToolFormat
+from p2prl.models.chat.tool_messages import split_tools, uses_tools
 from p2prl.records import Prompt
 
 MAX_DETAIL_CHARACTERS = 256
@@ -76,7 +76,7 @@ def prompt_rules(spec: Spec) -> PromptRules:
 
 
 class TextTokenizer(Protocol):
-    """The part of `models.tokenizer.Tokenizer` that is needed here."""
+    """The part of `models.chat.tokenizer.Tokenizer` that is needed here."""
 
     def encode_prompt(self, text: str | Sequence[Mapping[str, str]]) -> list[int]: ...
     def encode_turn(self, text: str, last: int) -> list[int]: ...

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from p2prl.core.context import NodeContext
 from p2prl.errors import StoreError
 from p2prl.evaluation.best import UNSCORED, Best, find_kept, find_unsaved
-from p2prl.evaluation.curve_table import CurveRow, Source
-from p2prl.evaluation.curve_writer import CurveWriter
+from p2prl.evaluation.curves.curve_table import CurveRow, Source
+from p2prl.evaluation.curves.curve_writer import CurveWriter
+from p2prl.evaluation.curves.run_curves import RunCurves, Stage, earlier_stages
 from p2prl.evaluation.history import History
 from p2prl.evaluation.ranking import comparable, deciding_scores, measurements
 from p2prl.evaluation.results import JUDGED_FROM, Evaluation, Evaluations, Score, score_in, score_metrics
-from p2prl.evaluation.run_curves import RunCurves, Stage, earlier_stages
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.eval_samples import forget_evaluated
 from p2prl.records import Hash, Manifest

@@ -5,7 +5,7 @@ only on a machine whose owner has agreed to that hash (`consent`). Everything el
 
 Tools are part of that bundle, and run in its processes:
 
-    sampler ── turns ──> episodes.LocalEpisodes ── tokens and messages ──> environment process (models/tool_format.py)
+    sampler ── turns ──> episodes.LocalEpisodes ── tokens and messages ──> environment process (models/chat/tool_format.py)
                                   └── tool_session.ToolSession ── calls ──> reward process (toolbox.py)
 
 Workers reach a learner's `LocalEpisodes` through `groups/episodes`. An agent with its own loop takes the place of the

@@ -25,7 +25,7 @@ from p2prl.allocation.screening import Selection
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import LearnerError, OutOfMemory, P2prlError
-from p2prl.evaluation.recovery import CollapseRecovery, Restoration
+from p2prl.evaluation.loops.recovery import CollapseRecovery, Restoration
 from p2prl.groups import rewards
 from p2prl.groups.outcomes import QUEUE_S
 from p2prl.groups.store import Groups, reward_mean

@@ -6,7 +6,7 @@ Only `make_builtin` imports torch and transformers. `WEIGHTS` is the path of the
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2prl.models.char_tokenizer import END_ID, PAD_ID, VOCAB_SIZE
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID, VOCAB_SIZE
 
 if TYPE_CHECKING:
     from transformers import LlamaForCausalLM

@@ -26,10 +26,10 @@ from filelock import FileLock
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models import architecture, builtin, gguf, hub
 from p2prl.models.architecture import as_config_error
-from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
-from p2prl.models.chat_template import TemplateOptions
+from p2prl.models.chat.char_tokenizer import VOCAB_SIZE, CharTokenizer
+from p2prl.models.chat.chat_template import TemplateOptions
+from p2prl.models.chat.tokenizer import FolderTokenizer, Tokenizer
 from p2prl.models.state import open_state, state_hash
-from p2prl.models.tokenizer import FolderTokenizer, Tokenizer
 from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:

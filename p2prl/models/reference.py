@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrize import register_parametrization
 
 from p2prl.models.architecture import read_config, stored_buffers, without_weights
+from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.load import ModelFiles
 from p2prl.models.lora import find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
 from p2prl.models.tensor_cores import tiled_linear
 from p2prl.models.tensors import map_state
-from p2prl.models.tokenizer import FolderTokenizer
 
 PROMPT_LENGTHS = (24, 19)  # unequal, so that a batch is padded; long enough for the trainer to share a prompt
 NUM_NEW_TOKENS = 8

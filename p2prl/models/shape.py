@@ -17,7 +17,7 @@ import msgspec
 
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models import architecture, builtin, hub
-from p2prl.models.char_tokenizer import VOCAB_SIZE
+from p2prl.models.chat.char_tokenizer import VOCAB_SIZE
 from p2prl.models.counts import Counts, find_counts
 from p2prl.models.load import ROUNDED, WEIGHTS_NAME, model_folder, parse_source
 from p2prl.models.lora_rule import all_linear, is_stack_of_experts

@@ -11,7 +11,7 @@ stop string at all.
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.models.load import load_tokenizer
 
 PARTIAL = "\ufffd"  # bytes of an unfinished character decode to it; no stop string holds it

@@ -1,8 +1,8 @@
 """The training curves of the whole run as the page plots them. Their cost does not depend on the run's length."""
 
-from p2prl.evaluation import curves
+from p2prl.evaluation.curves import curves
+from p2prl.evaluation.curves.run_curves import RunCurves
 from p2prl.evaluation.results import Score
-from p2prl.evaluation.run_curves import RunCurves
 
 MAX_POINTS = 512
 

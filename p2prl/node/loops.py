@@ -16,12 +16,12 @@ from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, Ports
 from p2prl.core.supervisor import Supervisor, end_tasks
 from p2prl.errors import P2prlError, PreflightFailed
-from p2prl.evaluation.best_exchange import BestExchange
-from p2prl.evaluation.curve_exchange import CurveExchange
-from p2prl.evaluation.evaluator import Evaluator
-from p2prl.evaluation.judge_check import JudgeCheck
-from p2prl.evaluation.last_score import LastScore
-from p2prl.evaluation.recovery import CollapseRecovery
+from p2prl.evaluation.loops.best_exchange import BestExchange
+from p2prl.evaluation.loops.curve_exchange import CurveExchange
+from p2prl.evaluation.loops.evaluator import Evaluator
+from p2prl.evaluation.loops.judge_check import JudgeCheck
+from p2prl.evaluation.loops.last_score import LastScore
+from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.groups import admission
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.episodes.host import EpisodeHost
@@ -36,13 +36,13 @@ from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
 from p2prl.learner.trainer_client import TrainerClient
-from p2prl.node.branch_notices import BranchNotices
-from p2prl.node.contribution import Contribution
-from p2prl.node.losses import Losses
+from p2prl.node.notices.branch_notices import BranchNotices
+from p2prl.node.notices.contribution import Contribution
+from p2prl.node.notices.losses import Losses
+from p2prl.node.public.swarm_news import ask_for_heads, serve_news
 from p2prl.node.removal_pin import RemovalPin
 from p2prl.node.stores import Stores
 from p2prl.node.succession import NUM_ASKED, Succession
-from p2prl.node.swarm_news import ask_for_heads, serve_news
 from p2prl.peers.card_exchange import CardExchange
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.reach import serve_reach, watch_reach

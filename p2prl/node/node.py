@@ -40,14 +40,15 @@ from p2prl.network.addresses import is_public, tcp_endpoint
 from p2prl.network.meeting import Meeting
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport
-from p2prl.node import disk, overuse
-from p2prl.node.base_model import PreparedModel, prepare_base
-from p2prl.node.card_keeper import keep_card_current
-from p2prl.node.control import Control, Launcher
-from p2prl.node.hub_download import limits_allow_hub
-from p2prl.node.inheritance import inherit
 from p2prl.node.loops import Loops
-from p2prl.node.peer_files import (
+from p2prl.node.notices import overuse
+from p2prl.node.public.card_keeper import keep_card_current
+from p2prl.node.public.public_page import keep_page_updated
+from p2prl.node.sensors import Sensors
+from p2prl.node.startup.base_model import PreparedModel, prepare_base
+from p2prl.node.startup.hub_download import limits_allow_hub
+from p2prl.node.startup.inheritance import inherit
+from p2prl.node.startup.peer_files import (
     download_from_peers,
     lacks_initial_weights,
     lacks_model,
@@ -55,9 +56,9 @@ from p2prl.node.peer_files import (
     outlast_outages,
     serve_data,
 )
-from p2prl.node.public_page import keep_page_updated
-from p2prl.node.sensors import Sensors
-from p2prl.node.status_loop import StatusLoop
+from p2prl.node.status.control import Control, Launcher
+from p2prl.node.status.status_loop import StatusLoop
+from p2prl.node.storage import disk
 from p2prl.node.storage.keeper import StorageKeeper
 from p2prl.node.storage.relocation import relocate
 from p2prl.node.stores import Stores, open_stores

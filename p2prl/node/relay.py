@@ -11,7 +11,7 @@ from time import thread_time
 
 from p2prl import __version__
 from p2prl.config import NodeConfig
-from p2prl.evaluation.cross_check import TOPIC as OPINIONS
+from p2prl.evaluation.loops.cross_check import TOPIC as OPINIONS
 from p2prl.leadership.store import EVERYBODY, VOTERS
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.peers.loop import HELLO, NO_SWARM

@@ -15,7 +15,7 @@ from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL, diagnose, trends
 from p2prl.evaluation.diagnosis.facts import FactReader, RunFacts
 from p2prl.evaluation.paired import Difference, difference, mean_of
 from p2prl.groups.eval_samples import Evaluated, paired_groups, read_evaluated
-from p2prl.node.stored_versions import StoredVersions
+from p2prl.node.storage.stored_versions import StoredVersions
 from p2prl.runtime.program import with_program_name
 from p2prl.telemetry.report import Example, Finding, LabelRow, Report, SampleCompletion, ScoreChange
 

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 from p2prl.core.lineage import differing_settings
 from p2prl.core.runs import all_runs
 from p2prl.errors import StoreError
-from p2prl.evaluation import curves
+from p2prl.evaluation.curves import curves
 from p2prl.evaluation.ranking import score_name
 from p2prl.node.report import findings_of
-from p2prl.node.stored_versions import StoredVersions, versions_of
+from p2prl.node.storage.stored_versions import StoredVersions, versions_of
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import RunRow
 

@@ -23,7 +23,7 @@ import psutil
 from p2prl.config.limits import Limits, SensorReadings
 from p2prl.core.context import NodeContext
 from p2prl.errors import StoreError
-from p2prl.node import disk
+from p2prl.node.storage import disk
 from p2prl.planning.footprint import DAY_S
 from p2prl.runtime.accelerator import nvidia_smi
 from p2prl.runtime.paths import replace_file

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2prl.core.context import NodeContext
-from p2prl.evaluation.cross_check import CrossCheck
+from p2prl.evaluation.loops.cross_check import CrossCheck
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
 from p2prl.learner.checkpoints import drop_taken_back
 from p2prl.node.achievement import Achievement
 from p2prl.node.contributors import Contributors
-from p2prl.node.curve_migration import migrate_curves
+from p2prl.node.storage.curve_migration import migrate_curves
 from p2prl.peers.store import Peers
 from p2prl.runtime.database import Database
 from p2prl.runtime.memory_files import MemoryFiles

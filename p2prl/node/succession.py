@@ -4,7 +4,7 @@ The lineage is the run's first recipe and its signed successors (`links`). A nod
 public swarm's founder has signed, or among friends the swarm's owner.
 
 `decide` is the rule. The loop only saves the choice and calls `on_switch`: whoever runs the node then stops it, and starts
-one for `Lineage.chosen` (see `node/inheritance.py` for the files that carry over).
+one for `Lineage.chosen` (see `node/startup/inheritance.py` for the files that carry over).
 """
 
 import asyncio

@@ -3,10 +3,12 @@
 The command line and the Python API both call these functions. Each takes the node's home, a typed request and a `Reporter`.
 It returns a typed result or raises a `P2prlError`, and it neither prints nor reads the terminal.
 
-    new_recipe.py   new_recipe      write a recipe for a model and a task
-    trial.py        try_recipe      sample the base model, and propose settings
-    successor.py    continue_run    go on from the trained weights with a changed recipe
-    removal.py      remove_members  replace the invite of a swarm among friends
-    evaluate.py     evaluate        score a model on the test set, or compare two
-    export.py       export          write a version as a Hugging Face folder
+    new_recipe.py       new_recipe      write a recipe for a model and a task
+    checks/trial.py     try_recipe      sample the base model, and propose settings
+    successor.py        continue_run    go on from the trained weights with a changed recipe
+    members/removal.py  remove_members  replace the invite of a swarm among friends
+    runs/evaluate.py    evaluate        score a model on the test set, or compare two
+    runs/export.py      export          write a version as a Hugging Face folder
+
+A new recipe gets the founder's model, data and code from `inputs/`, and its other values from `defaults/`.
 """

@@ -21,31 +21,20 @@ from p2prl.core.runs import find_recipe, stored_recipes
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
+from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.load import ROUNDED, is_pinned_folder
 from p2prl.models.shape import find_shape
-from p2prl.models.tokenizer import FolderTokenizer
-from p2prl.models.tool_format import ToolFormat
-from p2prl.operations import trial, trl_differences
-from p2prl.operations.adapter import find_adapter, merged_source
-from p2prl.operations.admission import key_for
-from p2prl.operations.agent_check import AgentRefused
-from p2prl.operations.data_source import recall
-from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
-from p2prl.operations.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
-from p2prl.operations.eval_size import recheck_reward_code, spread_evaluations
-from p2prl.operations.first_look import FirstLook, first_look
-from p2prl.operations.given_values import follow_length, keep_as_given
-from p2prl.operations.gpus import Fit, fit, parse_gpus
-from p2prl.operations.model_checks import (
-    cached_model,
-    check_source,
-    read_chat_template,
-    require_room,
-    set_model,
-    spell_out_targets,
-)
-from p2prl.operations.objective_check import check_changed_objective
-from p2prl.operations.presets import (
+from p2prl.operations.checks import trial
+from p2prl.operations.checks.agent_check import AgentRefused
+from p2prl.operations.checks.first_look import FirstLook, first_look
+from p2prl.operations.checks.objective_check import check_changed_objective
+from p2prl.operations.defaults import trl_differences
+from p2prl.operations.defaults.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
+from p2prl.operations.defaults.eval_size import recheck_reward_code, spread_evaluations
+from p2prl.operations.defaults.given_values import follow_length, keep_as_given
+from p2prl.operations.defaults.gpus import Fit, fit, parse_gpus
+from p2prl.operations.defaults.presets import (
     FOR_BUILTIN,
     FOR_HUB,
     apply_presets,
@@ -54,15 +43,8 @@ from p2prl.operations.presets import (
     keys_selecting_objective,
     shape_of,
 )
-from p2prl.operations.prompt_format import strings_of
-from p2prl.operations.renewal import renew_reward_code, reward_file_of
-from p2prl.operations.reporter import Reporter
-from p2prl.operations.reward_file import RewardFile
-from p2prl.operations.settings import dotted
-from p2prl.operations.stages import defaults_comment
-from p2prl.operations.task import Task, make_task, names_data
-from p2prl.operations.tool_files import CodeRequest, is_url, read_code
-from p2prl.operations.training_choice import (
+from p2prl.operations.defaults.stages import defaults_comment
+from p2prl.operations.defaults.training_choice import (
     FOLLOWS_BATCH,
     changes_rate,
     choose_training,
@@ -70,7 +52,32 @@ from p2prl.operations.training_choice import (
     idle_machine,
     prefer_adapter,
 )
-from p2prl.operations.trl_config import Translation, names_functions, names_weights, translate, weights_by_function
+from p2prl.operations.defaults.trl_config import (
+    Translation,
+    names_functions,
+    names_weights,
+    translate,
+    weights_by_function,
+)
+from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
+from p2prl.operations.inputs.adapter import find_adapter, merged_source
+from p2prl.operations.inputs.data_source import recall
+from p2prl.operations.inputs.model_checks import (
+    cached_model,
+    check_source,
+    read_chat_template,
+    require_room,
+    set_model,
+    spell_out_targets,
+)
+from p2prl.operations.inputs.prompt_format import strings_of
+from p2prl.operations.inputs.renewal import renew_reward_code, reward_file_of
+from p2prl.operations.inputs.reward_file import RewardFile
+from p2prl.operations.inputs.task import Task, make_task, names_data
+from p2prl.operations.inputs.tool_files import CodeRequest, is_url, read_code
+from p2prl.operations.members.admission import key_for
+from p2prl.operations.reporter import Reporter
+from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
 from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS

@@ -6,10 +6,10 @@ from dataclasses import replace
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes, incompatibility
 from p2prl.errors import ConfigError
+from p2prl.operations.checks.trial import PROPOSED_KEYS
+from p2prl.operations.defaults.trl_config import names_functions, names_weights, translate
 from p2prl.operations.new_recipe import NewRecipe, RecipeRequest, check_free, new_recipe
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.trial import PROPOSED_KEYS
-from p2prl.operations.trl_config import names_functions, names_weights, translate
 from p2prl.recipe import REVISION, Recipe
 from p2prl.runtime.paths import Home
 

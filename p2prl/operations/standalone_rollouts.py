@@ -30,7 +30,7 @@ from p2prl.founder_code.client import RewardCodeRefused
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.episodes import Outcome
 from p2prl.models.hub import is_adapter
-from p2prl.node.base_model import prepare_base, prepare_model
+from p2prl.node.startup.base_model import prepare_base, prepare_model
 from p2prl.operations.exported_adapter import read_adapter
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe

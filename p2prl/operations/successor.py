@@ -26,26 +26,26 @@ from p2prl.core.members import Members, Ticket, file_secret
 from p2prl.core.runs import Run, all_runs, find_run, runs_called
 from p2prl.errors import ConfigError, StoreError
 from p2prl.founder_code.consent import stored_consent
-from p2prl.node.inheritance import carry_optimiser, link_weights, optimiser_change
 from p2prl.node.node import known_addresses, try_reward_code
-from p2prl.node.stored_versions import StoredVersions, versions_of
+from p2prl.node.startup.inheritance import carry_optimiser, link_weights, optimiser_change
+from p2prl.node.storage.stored_versions import StoredVersions, versions_of
+from p2prl.operations.checks.objective_check import check_changed_objective
 from p2prl.operations.consent import settle_consent
-from p2prl.operations.data_source import DataSource
+from p2prl.operations.defaults.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
+from p2prl.operations.defaults.eval_size import recheck_reward_code
+from p2prl.operations.defaults.given_values import follow_length, keep_as_given
+from p2prl.operations.defaults.stages import inherit_brake, inherit_evaluations, inherit_training
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
-from p2prl.operations.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
-from p2prl.operations.eval_size import recheck_reward_code
-from p2prl.operations.given_values import follow_length, keep_as_given
+from p2prl.operations.inputs.data_source import DataSource
+from p2prl.operations.inputs.model_checks import require_room
+from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
+from p2prl.operations.inputs.stored_rows import num_trained_test_rows
 from p2prl.operations.inspector import check_prompts
-from p2prl.operations.model_checks import require_room
-from p2prl.operations.objective_check import check_changed_objective
-from p2prl.operations.removal import Removal
-from p2prl.operations.renewal import renew_data, renew_reward_code
+from p2prl.operations.members.removal import Removal
+from p2prl.operations.members.signing import find_signer, sign_successor, stopped_learners
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.settings import dotted
-from p2prl.operations.signing import find_signer, sign_successor, stopped_learners
-from p2prl.operations.stages import inherit_brake, inherit_evaluations, inherit_training
-from p2prl.operations.stored_rows import num_trained_test_rows
 from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key, without_key

@@ -1,7 +1,7 @@
 """Swarm cards: a founder's signed listing of a public swarm. Parse, verify and store them.
 
 A card has at most 2 KiB, no control characters, and the signature of the key that it is listed under. Only the swarm's
-recipe can confirm that this key founded it: `node/swarm_news.py` checks that.
+recipe can confirm that this key founded it: `node/public/swarm_news.py` checks that.
 """
 
 import base64

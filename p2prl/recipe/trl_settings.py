@@ -1,7 +1,7 @@
 """The counterparts of the usual settings of TRL's `GRPOConfig` and peft's `LoraConfig`.
 
 The table in docs/from-trl.md is written from this list, and so is the advice for a recipe that uses one of these names.
-`operations/trl_config.py` applies it to a whole config.
+`operations/defaults/trl_config.py` applies it to a whole config.
 """
 
 from typing import NamedTuple

@@ -20,7 +20,7 @@ from p2prl.evaluation import conditions, probes
 from p2prl.evaluation.answers import count_answers
 from p2prl.evaluation.conditions import EVAL_COMPLETIONS
 from p2prl.evaluation.details import TOTAL, Answers, Details, set_column
-from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
+from p2prl.evaluation.loops.evaluator import EvaluationJob, Evaluator
 from p2prl.evaluation.results import MANY_LOST, Score
 from p2prl.evaluation.reward_code import RewardControl
 from p2prl.evaluation.statistics import mean_and_error

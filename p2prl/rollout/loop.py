@@ -27,8 +27,8 @@ from p2prl.core.pause import END_S
 from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import EngineError, P2prlError
-from p2prl.evaluation.evaluator import EvaluationJob, Evaluator
-from p2prl.evaluation.recovery import CollapseRecovery
+from p2prl.evaluation.loops.evaluator import EvaluationJob, Evaluator
+from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.evaluation.results import Score
 from p2prl.groups.batch_selection import NEW, num_left_to, num_slots
 from p2prl.groups.episodes.remote import Hosts

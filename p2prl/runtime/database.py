@@ -75,7 +75,7 @@ MIGRATIONS: tuple[str, ...] = (
     """
     ALTER TABLE groups ADD COLUMN reward_variance REAL NOT NULL DEFAULT 0;
     """,
-    # See `evaluation/curve_table.py`.
+    # See `evaluation/curves/curve_table.py`.
     """
     CREATE TABLE curves (
         number INTEGER PRIMARY KEY AUTOINCREMENT, swarm BLOB NOT NULL, step INTEGER NOT NULL, source INTEGER NOT NULL,

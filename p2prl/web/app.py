@@ -70,7 +70,7 @@ Body = TypeVar("Body")
 
 
 class Commands(Protocol):
-    """Requests of the app to a node, implemented by `node/control.py`."""
+    """Requests of the app to a node, implemented by `node/status/control.py`."""
 
     def stop(self, timeout_s: float, /) -> None: ...  # begins to drain and returns at once
     async def peers(self) -> list[PeerRow]: ...

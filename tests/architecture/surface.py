@@ -14,16 +14,9 @@ import msgspec
 from p2prl import config, errors, recipe, records
 from p2prl.cli.main import COMMANDS, group
 from p2prl.core import gate
-from p2prl.evaluation import (
-    best_exchange,
-    cross_check,
-    curve_exchange,
-    curves,
-    details,
-    evaluator,
-    judge_check,
-    last_score,
-)
+from p2prl.evaluation import details
+from p2prl.evaluation.curves import curves
+from p2prl.evaluation.loops import best_exchange, cross_check, curve_exchange, evaluator, judge_check, last_score
 from p2prl.founder_code import episodes
 from p2prl.groups import exchange, reward_queue, samples, verdicts
 from p2prl.groups import exchange as digests
@@ -31,7 +24,8 @@ from p2prl.groups.admission import REASONS
 from p2prl.groups.episodes import records as rounds
 from p2prl.learner import audits, handover
 from p2prl.network.libp2p.ipfs import visits
-from p2prl.node import losses, swarm_news
+from p2prl.node.notices import losses
+from p2prl.node.public import swarm_news
 from p2prl.peers import cards, lineage_exchange, roster_exchange
 from p2prl.peers import loop as peers_loop
 from p2prl.runtime import codec

@@ -27,7 +27,7 @@ TESTS = [path.relative_to(ROOT / "tests").as_posix() for path in (ROOT / "tests"
         ("p2prl/runtime/codec.py", "tests/e2e/test_router.py", True),  # by its import
         ("tests/e2e/test_router.py", "tests/e2e/test_router.py", True),
         ("p2prl/network/libp2p/ipfs/place.py", "tests/e2e/test_meeting.py", True),
-        ("p2prl/evaluation/judge_check.py", "tests/unit/sim/test_revocation.py", True),
+        ("p2prl/evaluation/loops/judge_check.py", "tests/unit/sim/test_revocation.py", True),
         ("README.md", "tests/unit/sim/test_swarm.py", False),
     ],
 )

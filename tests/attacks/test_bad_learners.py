@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.evaluation.cross_check import CONCLUSIVE_AFTER, PUBLISH_EVERY_S, STOPPED
-from p2prl.evaluation.evaluator import ScoreReport
+from p2prl.evaluation.loops.cross_check import CONCLUSIVE_AFTER, PUBLISH_EVERY_S, STOPPED
+from p2prl.evaluation.loops.evaluator import ScoreReport
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.recipe.sections import EvalSection

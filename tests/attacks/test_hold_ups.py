@@ -18,7 +18,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, OverQuota, PeerError, Stale
 from p2prl.learner.audits import DelegatedAudits
 from p2prl.network.limits import LOOP_BURST_S, LOOP_SHARE
-from p2prl.node import peer_files
+from p2prl.node.startup import peer_files
 from p2prl.records import Group, Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock

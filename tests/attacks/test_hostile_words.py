@@ -12,7 +12,7 @@ from p2prl.data import rows
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.errors import ConfigError, PeerError
 from p2prl.models.load import prepare
-from p2prl.node.swarm_news import SwarmReply
+from p2prl.node.public.swarm_news import SwarmReply
 from p2prl.peers import card_exchange
 from p2prl.peers.cards import Cards, VerifiedCard, read_card
 from p2prl.runtime import codec

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
 from tests.e2e.test_own_task import p2prl
 

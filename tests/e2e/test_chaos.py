@@ -21,7 +21,7 @@ from typing import Any
 import psutil
 import pytest
 
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.records import Manifest
 from p2prl.runtime.paths import Home
 

@@ -6,7 +6,7 @@ import psutil
 import pytest
 
 from p2prl.allocation.gradients import FORCE_SHARING
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.recipe import find, presets
 from p2prl.recipe.sections import SURPLUS_SCREENING
 from p2prl.runtime.paths import Home

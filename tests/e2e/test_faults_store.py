@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from p2prl.models.state import state_hash
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
 from tests.e2e.recipe_files import write_recipe
 

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from p2prl.api.client import Daemon
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
 from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_chaos import address

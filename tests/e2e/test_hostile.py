@@ -20,7 +20,7 @@ from p2prl.environments.registry import load_environment
 from p2prl.groups.exchange import DELIVER, DigestReply, GroupsRequest, Offer
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.verdicts import VerdictBatch
-from p2prl.models.char_tokenizer import END_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, CharTokenizer
 from p2prl.recipe import find
 from p2prl.records import (
     WIRE_SCHEMAS,

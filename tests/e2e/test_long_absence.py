@@ -7,7 +7,7 @@ import pytest
 
 import p2prl
 from p2prl.evaluation.best import find_best
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
 from tests.e2e.test_releases import address
 from tests.long_homes import PEAK_SCORE, write_homes

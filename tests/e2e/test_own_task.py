@@ -8,7 +8,7 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.api.client import Daemon
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
 from tests import hub_server
 from tests.unit.cli.test_new_recipe import typed

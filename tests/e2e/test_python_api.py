@@ -9,7 +9,7 @@ import pytest
 
 import p2prl
 from p2prl.models.state import state_hash
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 
 pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).parents[2] / "configs" / "examples" / "trl_port.py"

@@ -6,7 +6,7 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.core.runs import find_run
-from p2prl.node.stored_versions import versions_of
+from p2prl.node.storage.stored_versions import versions_of
 from p2prl.runtime.paths import Home
 from p2prl.step_records import RESTORED_STEP, Recoveries
 from tests.e2e import test_generate

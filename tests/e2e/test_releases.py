@@ -17,7 +17,7 @@ from p2prl import __version__
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.api.client import Daemon
 from p2prl.cli.demo.command import with_committee
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 

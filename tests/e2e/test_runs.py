@@ -9,7 +9,7 @@ from transformers import AutoModelForCausalLM
 import p2prl
 from p2prl import recipe as recipes
 from p2prl.core.members import Members
-from p2prl.operations.delete_run import delete_run
+from p2prl.operations.runs.delete_run import delete_run
 from p2prl.runtime.paths import Home
 from tests import tiny_model
 from tests.e2e.test_python_api import LOCAL

@@ -18,9 +18,9 @@ import transformers
 
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
-from p2prl.models.chat_template import as_messages
-from p2prl.models.modelfile import modelfile
-from p2prl.models.tokenizer import FolderTokenizer
+from p2prl.models.chat.chat_template import as_messages
+from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.export.modelfile import modelfile
 from p2prl.runtime.paths import Home
 from tests.trl_episodes import write_family
 from tests.unit.cli.test_own_data import p2prl, sums

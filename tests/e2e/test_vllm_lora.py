@@ -7,7 +7,7 @@ import pytest
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.speed.version import with_signal
 from p2prl.models.shape import SMOLLM2
-from p2prl.operations.typical_recipe import typical_recipe
+from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.rollout import engine_client
 from p2prl.runtime.paths import Home
 

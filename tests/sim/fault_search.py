@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
 from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
-from p2prl.node import branch_notices, contribution, removal_pin
+from p2prl.node import removal_pin
+from p2prl.node.notices import branch_notices, contribution
 from p2prl.trust.reputation import INNOCENT
 from tests.sim import long_run_limits, lost_versions, scores
 from tests.sim.life import Life

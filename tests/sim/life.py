@@ -21,7 +21,7 @@ from p2prl.core.members import Admission, Members
 from p2prl.core.ports import Ports
 from p2prl.errors import P2prlError, StoreError
 from p2prl.node.loops import Loops
-from p2prl.node.status import Rates, make_status
+from p2prl.node.status.status import Rates, make_status
 from p2prl.node.stores import Stores, open_stores
 from p2prl.recipe import Recipe
 from p2prl.records import Group, GroupHeader, Hash, Hello

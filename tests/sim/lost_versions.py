@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from p2prl.node import branch_notices
+from p2prl.node.notices import branch_notices
 from tests.sim.swarm import Swarm
 from tests.sim.trace import Switch
 

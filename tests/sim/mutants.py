@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from p2prl.core.fitness import Fitness
 from p2prl.core.members import Members
-from p2prl.evaluation.curve_exchange import CurveExchange
-from p2prl.evaluation.curve_table import CurveTable
-from p2prl.evaluation.recovery import CollapseRecovery
+from p2prl.evaluation.curves.curve_table import CurveTable
+from p2prl.evaluation.loops.curve_exchange import CurveExchange
+from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.groups.admission_loop import AdmissionLoop
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.store import Groups

@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 from p2prl.models.shape import SMOLLM2
-from p2prl.operations.typical_recipe import typical_recipe
+from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.recipe import presets
 from tests.sim.memory_transport import Conditions, Link
 

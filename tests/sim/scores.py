@@ -7,7 +7,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from p2prl.evaluation.best import find_best
-from p2prl.evaluation.evaluator import Evaluator
+from p2prl.evaluation.loops.evaluator import Evaluator
 from p2prl.evaluation.results import Score
 from p2prl.records import Version
 from p2prl.rollout.loop import RolloutLoop

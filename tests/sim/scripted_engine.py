@@ -17,7 +17,7 @@ from blake3 import blake3
 from p2prl.engines import EngineKind
 from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import Numbers
-from p2prl.models.char_tokenizer import END_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, CharTokenizer
 from p2prl.records import Completion, Sampling, Segment, Version
 from p2prl.rollout.engine import Between, Drawn, Engine, Stamps, nothing_between
 

@@ -29,7 +29,7 @@ from p2prl.errors import OutOfMemory, P2prlError
 from p2prl.founder_code.totals import GroupScores, combine, unscored
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.learner.committee.exchange import reported_ratios
-from p2prl.models.char_tokenizer import VOCAB_SIZE, CharTokenizer
+from p2prl.models.chat.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.state import Payload, fill_state, open_state, write_payloads
 from p2prl.planning.engine import Plan
 from p2prl.planning.resources import CHECKPOINT_SIZE_RATIO

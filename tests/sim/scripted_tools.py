@@ -13,7 +13,7 @@ from p2prl.environments.messages import ReadTurn, RewardInput, ScoringItem
 from p2prl.environments.scorer import PromptRules, Scorer
 from p2prl.founder_code.episodes import LocalEpisodes, ToolsCrashed
 from p2prl.founder_code.messages import CallResults, Opened
-from p2prl.models.char_tokenizer import END_ID
+from p2prl.models.chat.char_tokenizer import END_ID
 from tests.sim.scripted_ports import ScriptedEnvironment
 
 CALL = ReadTurn(json.dumps({"role": "assistant", "content": "", "tool_calls": [{}]}))

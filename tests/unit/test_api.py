@@ -173,7 +173,7 @@ def test_a_wait_outlasts_a_judges_outage_but_not_reward_code_that_keeps_failing(
 
 
 def test_the_api_loads_no_torch():
-    script = "import sys; from p2prl import *; import p2prl.node.stored_versions; print('torch' in sys.modules)"
+    script = "import sys; from p2prl import *; import p2prl.node.storage.stored_versions; print('torch' in sys.modules)"
     assert (
         subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "False\n"
     )

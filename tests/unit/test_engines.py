@@ -9,7 +9,7 @@ import pytest
 
 from p2prl import config, engines
 from p2prl.errors import ConfigError
-from p2prl.models.char_tokenizer import END_ID, PAD_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID, CharTokenizer
 from p2prl.models.shape import BUILTIN
 from p2prl.planning.engine import Machine, Wish
 from p2prl.planning.machine import Hardware, make_plan

@@ -9,8 +9,8 @@ from peft import PeftModel
 from safetensors.torch import load_file
 
 from p2prl.models.adapter_start import merge_adapter
-from p2prl.models.card import Training
-from p2prl.models.export import Request, export
+from p2prl.models.export.card import Training
+from p2prl.models.export.export import Request, export
 from p2prl.models.load import _from_folder, load_tokenizer, prepare
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import find_shape

@@ -15,7 +15,7 @@ import yaml
 from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.char_tokenizer import PAD_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import PAD_ID, CharTokenizer
 from p2prl.models.load import load_module
 from p2prl.models.lora import find_targets
 from p2prl.models.lora_rule import lora_of

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2prl.evaluation.cross_check import Opinion
+from p2prl.evaluation.loops.cross_check import Opinion
 from p2prl.records import (
     Announcement,
     GroupHeader,

@@ -52,7 +52,7 @@ def answers(
             reply = daemon_of(ctx).read("/api/v1/answers", Reading, **query)
             title = daemon_of(ctx).read("/api/v1/recipe", Titled).title
     if reply is None:
-        from p2prl.operations.reading import AnswersRequest, stored_answers
+        from p2prl.operations.runs.reading import AnswersRequest, stored_answers
 
         if not run and not home_of(ctx).last_recipe.exists():
             raise no_daemon(home_of(ctx))

@@ -22,9 +22,9 @@ from p2prl.errors import P2prlError
 
 if TYPE_CHECKING:
     from p2prl.config import NodeConfig
-    from p2prl.models.tokenizer import Tokenizer
-    from p2prl.node.stored_versions import StoredVersions
-    from p2prl.operations.tool_chat import ToolChat
+    from p2prl.models.chat.tokenizer import Tokenizer
+    from p2prl.node.storage.stored_versions import StoredVersions
+    from p2prl.operations.runs.tool_chat import ToolChat
     from p2prl.records import Version
     from p2prl.rollout.engine_client import EngineClient
 
@@ -45,12 +45,12 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
     from p2prl.environments.display import readable_reply
     from p2prl.environments.spec import spec_of
     from p2prl.founder_code.environment import EnvironmentWithCode
+    from p2prl.models.chat.tokenizer import FolderTokenizer
     from p2prl.models.load import load_tokenizer
-    from p2prl.models.tokenizer import FolderTokenizer
-    from p2prl.node.stored_versions import read_versions
+    from p2prl.node.storage.stored_versions import read_versions
     from p2prl.operations.consent import settle_consent
-    from p2prl.operations.export import prepare_base_weights
-    from p2prl.operations.tool_chat import ToolChat
+    from p2prl.operations.runs.export import prepare_base_weights
+    from p2prl.operations.runs.tool_chat import ToolChat
     from p2prl.recipe import title_of
     from p2prl.runtime.children import open_log
 

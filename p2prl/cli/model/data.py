@@ -15,8 +15,8 @@ from p2prl.runtime.program import install_command
 from p2prl.step_records import StepInput
 
 if TYPE_CHECKING:
-    from p2prl.models.tokenizer import Tokenizer
-    from p2prl.node.stored_versions import StoredVersions
+    from p2prl.models.chat.tokenizer import Tokenizer
+    from p2prl.node.storage.stored_versions import StoredVersions
 
 MAX_ROWS = 16_384
 MAX_TOKENS = 2**22  # buffered in memory before a row group is written
@@ -59,7 +59,7 @@ def export(ctx: click.Context, file: Path, run: str, as_json: bool) -> None:
     """
     from p2prl.core.runs import find_run
     from p2prl.learner.archive import list_steps, read_steps
-    from p2prl.node.stored_versions import versions_of
+    from p2prl.node.storage.stored_versions import versions_of
 
     home = home_of(ctx)
     versions = versions_of(home, *find_run(home, run, as_written=True))  # each recipe has its own archive

@@ -65,7 +65,7 @@ def evaluate(
     `--against base` alone compares the newest version with the base model.
     """
     from p2prl.cli.recipe.env import parse_params
-    from p2prl.operations import evaluate as operation
+    from p2prl.operations.runs import evaluate as operation
 
     if weights is not None and step is not None:
         raise click.UsageError("--weights and --version both name the model; compare two with --against", ctx)

@@ -53,7 +53,7 @@ def export(
 
     DIR must be new or empty. This works whether or not the node is running.
     """
-    from p2prl.operations import export as operation
+    from p2prl.operations.runs import export as operation
 
     request = operation.ExportRequest(
         folder=folder,

@@ -22,7 +22,7 @@ def report(ctx: click.Context, run: str, as_json: bool) -> None:
 
     RUN is a name, an id or a recipe file, and by default the run that ran last. Its node need not be running.
     """
-    from p2prl.operations.reading import read_report
+    from p2prl.operations.runs.reading import read_report
 
     found = read_report(home_of(ctx), run)
     if wants_json(ctx, as_json):

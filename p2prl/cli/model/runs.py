@@ -36,7 +36,7 @@ def runs(ctx: click.Context, as_json: bool) -> None:
 @click.pass_context
 def delete(ctx: click.Context, run: str, yes: bool) -> None:
     """Delete RUN's versions, checkpoints and scores. The node must be stopped."""
-    from p2prl.operations.delete_run import delete_run
+    from p2prl.operations.runs.delete_run import delete_run
 
     label = delete_run(home_of(ctx), run, lambda question: yes or click.confirm(question, abort=True, err=True))
     echo(f"The run {label} is deleted.")

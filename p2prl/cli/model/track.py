@@ -16,7 +16,7 @@ from p2prl.cli.render import echo
 from p2prl.core.lineage import Lineage
 from p2prl.core.runs import find_run
 from p2prl.errors import P2prlError
-from p2prl.operations.tracking import TIME, Ledger, NewRows
+from p2prl.operations.runs.tracking import TIME, Ledger, NewRows
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.figures import FIGURES, values

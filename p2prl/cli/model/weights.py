@@ -29,7 +29,7 @@ from p2prl.runtime.text import counted
 
 if TYPE_CHECKING:
     from p2prl.node.storage.account import DiskAccount
-    from p2prl.node.stored_versions import StoredVersions
+    from p2prl.node.storage.stored_versions import StoredVersions
     from p2prl.versions.disk_report import DiskReport, VersionFiles
     from p2prl.versions.weight_files import WeightStore
 
@@ -160,7 +160,7 @@ def _show_account(account: "DiskAccount", limit_bytes: int) -> None:
 
 def _describe_other(home: Home, folders: dict[Path, int]) -> str:
     """Say what another swarm of this home has trained, and how to get at it."""
-    from p2prl.node.stored_versions import read_versions
+    from p2prl.node.storage.stored_versions import read_versions
 
     where = f"{size(sum(folders.values()))} in {' and '.join(map(str, folders))}"
     try:
@@ -277,7 +277,7 @@ def gc(ctx: click.Context, dry_run: bool, unread: bool, forget: str | None, as_j
 
 
 def _versions(ctx: click.Context) -> "StoredVersions":
-    from p2prl.node.stored_versions import read_versions
+    from p2prl.node.storage.stored_versions import read_versions
 
     return read_versions(home_of(ctx))
 

@@ -19,7 +19,7 @@ from p2prl.cli.render import echo
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError, NoDaemon, P2prlError, PeerError
 from p2prl.node.node import open_identity
-from p2prl.node.stored_versions import StoredVersions, credit_over, read_versions
+from p2prl.node.storage.stored_versions import StoredVersions, credit_over, read_versions
 from p2prl.records import Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import SystemClock

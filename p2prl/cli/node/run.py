@@ -90,7 +90,7 @@ def run(
     from p2prl.cli.node.vllm_offer import offer_vllm
     from p2prl.cli.swarm.join import set_up
     from p2prl.network.addresses import check
-    from p2prl.node.disk import check_room
+    from p2prl.node.storage.disk import check_room
     from p2prl.runtime.heap import use_one_heap
     from p2prl.trainer.parallel import cluster
 
@@ -231,8 +231,8 @@ class _Runner:
     async def _serve(self, setup: "Setup") -> "Node":
         """Run a node to its end."""
         from p2prl.cli.swarm.join import check_swarm, list_swarms, search_swarms
-        from p2prl.node.control import Launcher
         from p2prl.node.node import open_node
+        from p2prl.node.status.control import Launcher
         from p2prl.peers.recipe_exchange import serve_recipe
         from p2prl.recipe import title_of
 
@@ -282,7 +282,7 @@ class _Runner:
 
     def _on_started(self, setup: "Setup", node: "Node") -> None:
         from p2prl.core.runs import remember_run
-        from p2prl.node.inheritance import delete_earlier_weights
+        from p2prl.node.startup.inheritance import delete_earlier_weights
 
         self._has_started = True
         with contextlib.suppress(StoreError):  # a full disk: the node says so itself

@@ -16,15 +16,15 @@ from p2prl.cli.recipe.successor import continue_, follow
 from p2prl.cli.recipe.trial import try_
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
+from p2prl.operations.inputs.model_checks import check_source
+from p2prl.operations.inputs.task import task_section
 from p2prl.operations.inspector import check_environment, check_prompts
-from p2prl.operations.model_checks import check_source
-from p2prl.operations.task import task_section
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
     from p2prl.environments.messages import Ready
-    from p2prl.node.base_model import PreparedModel
-    from p2prl.operations.model_probe import ModelProbe
+    from p2prl.node.startup.base_model import PreparedModel
+    from p2prl.operations.checks.model_probe import ModelProbe
     from p2prl.recipe import Recipe
     from p2prl.runtime.paths import Home
 
@@ -89,7 +89,7 @@ def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
     Without NAME, this checks the recipe that your node ran last. It tries the tasks and the training method, and tests
     whether this machine calculates the model's results correctly. Exits with code 2 when the recipe must be corrected.
     """
-    from p2prl.node.base_model import prepare_base
+    from p2prl.node.startup.base_model import prepare_base
 
     home = home_of(ctx)
     if not name and not home.last_recipe.is_file():
@@ -120,7 +120,7 @@ def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
 def _probe(recipe: "Recipe", home: "Home", model: "PreparedModel", ready: "Ready") -> "ModelProbe":
     """Compare the engine's and the trainer's log-probs with plain transformers. `ready` has the tokenizer's special ids."""
     from p2prl import config as configs
-    from p2prl.operations.model_probe import probe_model
+    from p2prl.operations.checks.model_probe import probe_model
 
     settings, _ = configs.load(home.config_file, os.environ)
     return asyncio.run(probe_model(recipe, home, settings, model, ready.stop_ids, ready.pad_id, Terminal()))
@@ -133,7 +133,7 @@ def _find(ctx: click.Context, name: str) -> "tuple[Recipe, str]":
 
 def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
     """Return warnings about settings that may not work on other machines, or that train poorly."""
-    from p2prl.operations.model_checks import rule_warnings
+    from p2prl.operations.inputs.model_checks import rule_warnings
 
     warnings = rule_warnings(home, loaded)
     if loaded.model.source.startswith("folder:") and not loaded.model.files:

@@ -20,9 +20,9 @@ from p2prl.data.files import HUB_PREFIX
 from p2prl.environments import inspection
 from p2prl.environments.graders.revisions import NEWEST_REVISION
 from p2prl.errors import ConfigError
-from p2prl.operations.data import store_data
+from p2prl.operations.inputs.data import store_data
+from p2prl.operations.inputs.task import checked_params
 from p2prl.operations.inspector import ask_inspector
-from p2prl.operations.task import checked_params
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ def check(ctx: click.Context, recipe: str, trust_code: bool | None, as_json: boo
 
     The exit code is 1 if there is a problem.
     """
-    from p2prl.operations.reward_baselines import check_task
+    from p2prl.operations.checks.reward_baselines import check_task
 
     reply = check_task(home_of(ctx), choose_recipe(home_of(ctx), recipe)[0], recipe, trust_code, Terminal())
     if wants_json(ctx, as_json):
@@ -146,7 +146,7 @@ def check(ctx: click.Context, recipe: str, trust_code: bool | None, as_json: boo
 
 
 def _show_recipe(ctx: click.Context, name: str, trust_code: bool | None, as_json: bool) -> None:
-    from p2prl.operations.first_look import look_at_recipe
+    from p2prl.operations.checks.first_look import look_at_recipe
 
     look = look_at_recipe(home_of(ctx), name, trust_code, Terminal())
     if wants_json(ctx, as_json):

@@ -13,7 +13,7 @@ import msgspec
 from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, format_duration, size, table
 from p2prl.errors import ConfigError
-from p2prl.operations.gpus import Fit, hypothetical_hardware, learns
+from p2prl.operations.defaults.gpus import Fit, hypothetical_hardware, learns
 from p2prl.planning.footprint import (
     Footprint,
     LearnerFootprint,
@@ -53,7 +53,7 @@ def plan(
     """
     from p2prl import config as configs
     from p2prl.models.shape import find_shape
-    from p2prl.node.stored_versions import versions_of
+    from p2prl.node.storage.stored_versions import versions_of
     from p2prl.operations.speed_up import predict
     from p2prl.planning.engine import Wish
     from p2prl.planning.machine import make_plan, plan_node
@@ -259,7 +259,7 @@ def rough_duration(seconds: float) -> str:
 def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Shape"]]:
     """Return the models and ways of training that `gpus_table` compares, by their title. By default, recipes are new."""
     from p2prl.models.shape import MODELS, family_shapes
-    from p2prl.operations.typical_recipe import typical_recipe
+    from p2prl.operations.defaults.typical_recipe import typical_recipe
 
     rows = {}
     for name, shape in (MODELS | family_shapes()).items():
@@ -278,7 +278,7 @@ def table_rows(recipe: "Recipe | None" = None) -> dict[str, tuple["Recipe", "Sha
 
 def gpus_table(recipe: "Recipe | None") -> str:
     """Compare models and GPUs in Markdown."""
-    from p2prl.operations.gpus import table_cards
+    from p2prl.operations.defaults.gpus import table_cards
     from p2prl.planning.machine import make_plan
 
     cards = table_cards()

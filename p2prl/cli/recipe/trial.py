@@ -8,7 +8,7 @@ from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
-from p2prl.operations.trial import NUM_TASKS, Trial, TrialRequest, changes, try_recipe
+from p2prl.operations.checks.trial import NUM_TASKS, Trial, TrialRequest, changes, try_recipe
 from p2prl.recipe import Recipe
 
 

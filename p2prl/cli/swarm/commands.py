@@ -38,8 +38,8 @@ from p2prl.core.members import Members
 from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import ConfigError, PeerError
 from p2prl.leadership.make_roster import from_text, to_text
-from p2prl.node.stored_versions import read_versions, versions_of
-from p2prl.operations.founding import (
+from p2prl.node.storage.stored_versions import read_versions, versions_of
+from p2prl.operations.members.founding import (
     FoundingRequest,
     check_peers,
     found_swarm,
@@ -47,8 +47,8 @@ from p2prl.operations.founding import (
     revoke_in_lineage,
     sign_roster,
 )
-from p2prl.operations.removal import go_back, readmit
-from p2prl.operations.signing import founder_key
+from p2prl.operations.members.removal import go_back, readmit
+from p2prl.operations.members.signing import founder_key
 from p2prl.recipe import Recipe
 from p2prl.records import Roster
 from p2prl.runtime.codec import ZERO_HASH

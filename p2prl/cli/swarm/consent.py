@@ -13,7 +13,7 @@ from p2prl.config.limits import Limits
 from p2prl.core.pause import read_limits, report, save_limits
 from p2prl.errors import ConfigError, HubUnreachable
 from p2prl.models.shape import find_shape
-from p2prl.node.overuse import Told, remember
+from p2prl.node.notices.overuse import Told, remember
 from p2prl.planning.footprint import Pace, daily_traffic, guessed_pace, learner_footprint, worker_footprint
 from p2prl.planning.machine import MachinePlan, apply_plan, plan_node
 from p2prl.planning.resources import child_threads

@@ -10,8 +10,8 @@ from p2prl.cli.swarm.consent import is_interactive
 from p2prl.cli.terminal import Terminal
 from p2prl.core.members import Members
 from p2prl.errors import ConfigError
-from p2prl.node.stored_versions import versions_of
-from p2prl.operations.removal import Removal, go_back, names_owner, plan_removal, remove_members
+from p2prl.node.storage.stored_versions import versions_of
+from p2prl.operations.members.removal import Removal, go_back, names_owner, plan_removal, remove_members
 from p2prl.operations.successor import ContinueRequest, continue_run
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import Identity, friendly_name, unique_name

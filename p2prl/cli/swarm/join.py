@@ -34,10 +34,10 @@ from p2prl.errors import ConfigError, P2prlError, PeerError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.meeting import Meeting
 from p2prl.network.transport import Transport
-from p2prl.node.stored_versions import versions_of
-from p2prl.operations.admission import join_or_found
+from p2prl.node.storage.stored_versions import versions_of
+from p2prl.operations.members.admission import join_or_found
 from p2prl.operations.new_home import create_home
-from p2prl.operations.restart import repeat_notice, restart_warning
+from p2prl.operations.runs.restart import repeat_notice, restart_warning
 from p2prl.peers import recipe_exchange
 from p2prl.peers.cards import Cards, choose
 from p2prl.peers.invites import Invite, is_invite, joined_recipe, parse_invite
@@ -338,7 +338,7 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str, owne
 
 async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig, meeting: Meeting | None) -> _Fetched:
     from p2prl.node.node import make_transport
-    from p2prl.node.swarm_news import ask_for_pace
+    from p2prl.node.public.swarm_news import ask_for_pace
 
     transport = make_transport(Identity.create(file), file, settings, target.invite.swarm_id)
     if target.invite.ticket:
@@ -423,7 +423,7 @@ def check_reach(home: Home, addresses: tuple[str, ...]) -> str:
 
 async def check_learners(transport: Transport, peer: str, target: JoinTarget) -> None:
     """Raise ConfigError if all learners on the swarm's roster (the founder's signed list of them) have expired."""
-    from p2prl.node.swarm_news import METHOD, News
+    from p2prl.node.public.swarm_news import METHOD, News
 
     swarm = target.invite.swarm_id
     try:

@@ -18,8 +18,8 @@ from p2prl.cli.swarm.founder import DAY_S, days_option, find_public_recipe, key_
 from p2prl.cli.swarm.ipfs import TO_BE_FOUND, offer_ipfs
 from p2prl.errors import ConfigError, NoDaemon, PeerError
 from p2prl.network.addresses import check, is_public, needs_ip6
-from p2prl.node.public_page import WRITE_S, Nodes, Site, nodes_of, site_file, write_page
-from p2prl.operations.signing import founder_key
+from p2prl.node.public.public_page import WRITE_S, Nodes, Site, nodes_of, site_file, write_page
+from p2prl.operations.members.signing import founder_key
 from p2prl.peers.cards import MAX_ADDRESSES, Card, Cards, read_card, swarm_card
 from p2prl.peers.meeting import consent, why_never
 from p2prl.recipe import Recipe, title_of

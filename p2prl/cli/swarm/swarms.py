@@ -19,8 +19,8 @@ from p2prl.cli.swarm.ipfs import TO_SEARCH, ipfs_option, offer_ipfs, record_flag
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
 from p2prl.network.meeting import LISTING, Meeting
-from p2prl.node.swarm_news import SwarmReply, ask_swarms
-from p2prl.node.swarm_search import SEARCH_S, search_swarms
+from p2prl.node.public.swarm_news import SwarmReply, ask_swarms
+from p2prl.node.public.swarm_search import SEARCH_S, search_swarms
 from p2prl.peers.cards import HEAD, MAX_TEXT_BYTES, Cards, VerifiedCard, bundled_cards, cards_in
 from p2prl.peers.meeting import consent, meeting_for, why_never
 from p2prl.runtime.identity import Identity, unique_name

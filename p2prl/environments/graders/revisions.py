@@ -4,7 +4,7 @@ Peers recompute each other's rewards, so a grader never changes. A fix is a new 
 """
 
 from p2prl.errors import ConfigError
-from p2prl.models.thoughts import THINK_CLOSE, THINK_OPEN
+from p2prl.models.chat.thoughts import THINK_CLOSE, THINK_OPEN
 
 NEWEST_REVISION = 3
 UNFINISHED = "the completion ends inside its reasoning"

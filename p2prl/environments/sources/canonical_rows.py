@@ -15,7 +15,7 @@ from p2prl.data.prompt_template import Message, render, transcript
 from p2prl.environments.graders.revisions import UNFINISHED, after_reasoning
 from p2prl.environments.graders.text import Grader
 from p2prl.environments.protocol import package_version
-from p2prl.models.tool_messages import with_calls_as_text
+from p2prl.models.chat.tool_messages import with_calls_as_text
 
 
 def row_messages(row: dict[str, Any], where: str, template: str, revision: int) -> list[Message]:

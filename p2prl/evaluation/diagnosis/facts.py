@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from p2prl.evaluation.curve_table import CurveTable, spread_steps
-from p2prl.evaluation.curves import bounded
+from p2prl.evaluation.curves.curve_table import CurveTable, spread_steps
+from p2prl.evaluation.curves.curves import bounded
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.recipe import Recipe

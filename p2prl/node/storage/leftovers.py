@@ -17,7 +17,7 @@ from p2prl.core.lineage import Lineage
 from p2prl.errors import ConfigError, StoreError
 from p2prl.evaluation.best import find_unsaved
 from p2prl.node.storage.account import compile_caches, files_under, measure_home, weight_folders
-from p2prl.node.stored_versions import StoredVersions, read_versions
+from p2prl.node.storage.stored_versions import StoredVersions, read_versions
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
 

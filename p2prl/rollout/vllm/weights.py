@@ -28,10 +28,10 @@ from filelock import FileLock, Timeout
 
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.models import architecture
+from p2prl.models.export.peft_folder import write_peft
 from p2prl.models.load import WEIGHTS_NAME, ModelFiles
 from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
-from p2prl.models.peft_folder import write_peft
 from p2prl.models.state import open_state, state_hash
 from p2prl.models.tensors import map_state
 from p2prl.records import Version

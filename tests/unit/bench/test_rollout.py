@@ -6,7 +6,7 @@ import pytest
 from benchmarks.speed.rollout import MODELS, Agreement, Measured, Pair, figures
 from benchmarks.speed.rollout_run import Bench
 from benchmarks.speed.rollout_score import agreements
-from p2prl.models.char_tokenizer import END_ID, PAD_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID, CharTokenizer
 from p2prl.models.load import load_module, prepare
 from p2prl.recipe import find
 from p2prl.records import Sampling, Version

@@ -4,7 +4,7 @@ import torch
 from transformers import AutoTokenizer
 
 from benchmarks.learning.speed_up_trl import complete
-from p2prl.models.char_tokenizer import write_char_tokenizer
+from p2prl.models.chat.char_tokenizer import write_char_tokenizer
 from p2prl.models.load import load_module
 from p2prl.recipe import find
 

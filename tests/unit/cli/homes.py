@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2prl.evaluation.curve_writer import older_scores_file
+from p2prl.evaluation.curves.curve_writer import older_scores_file
 from p2prl.evaluation.history import History
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import Payload, open_state, state_hash, write_payloads

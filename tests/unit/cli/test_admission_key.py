@@ -11,7 +11,7 @@ from p2prl import recipe as recipes
 from p2prl.cli.main import group
 from p2prl.cli.swarm.join import set_up
 from p2prl.errors import ConfigError
-from p2prl.operations.trial import Proposal, write_into
+from p2prl.operations.checks.trial import Proposal, write_into
 from p2prl.runtime.paths import Home
 
 FILE = Path("sums.toml")

@@ -9,7 +9,7 @@ import pytest
 
 from p2prl import recipe
 from p2prl.cli.model.chat import _talk
-from p2prl.operations.tool_chat import ToolChat
+from p2prl.operations.runs.tool_chat import ToolChat
 from p2prl.records import Completion, Segment
 from p2prl.rollout.messages import Generated
 from tests import factories, families

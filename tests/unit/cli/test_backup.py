@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2prl.node.node import take_lock
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime import folders
 from p2prl.runtime.paths import Home
 from tests.unit.cli.homes import add_versions, make_home

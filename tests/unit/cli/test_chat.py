@@ -11,7 +11,7 @@ import pytest
 from p2prl import recipe as recipes
 from p2prl.cli.model.chat import _talk
 from p2prl.environments.display import readable_reply
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.records import Completion, Segment, Tokens, Version
 from p2prl.rollout.messages import Generated
 from tests import factories

@@ -296,7 +296,7 @@ def test_a_file_of_another_user_is_an_error_in_a_sentence(home: Path, monkeypatc
     def refuse(path: Path) -> None:
         raise PermissionError(13, "Permission denied", str(path.state / "lock"))  # pyright: ignore
 
-    monkeypatch.setattr("p2prl.node.disk.check_room", refuse)
+    monkeypatch.setattr("p2prl.node.storage.disk.check_room", refuse)
     result = p2prl(home, "run", "addition")
     assert result.exit_code == 5
     assert "lock: Permission denied" in result.output and "another user" in result.output

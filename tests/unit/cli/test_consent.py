@@ -13,7 +13,7 @@ from p2prl import recipe
 from p2prl.config import NodeConfig
 from p2prl.config.limits import Limits
 from p2prl.core.pause import read_limits
-from p2prl.node.overuse import recall
+from p2prl.node.notices.overuse import recall
 from p2prl.peers.meeting import consent
 from p2prl.runtime.paths import Home
 from tests.factories import identity

@@ -19,15 +19,15 @@ from p2prl.evaluation.results import Evaluation, Score
 from p2prl.founder_code import consent
 from p2prl.founder_code.source import source_hash, stored_name
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.card import ExportInfo, Training, card
+from p2prl.models.export.card import ExportInfo, Training, card
 from p2prl.models.state import state_hash
 from p2prl.node.achievement import Start, describe
-from p2prl.node.inheritance import inherit
 from p2prl.node.node import open_node
+from p2prl.node.startup.inheritance import inherit
 from p2prl.node.storage.leftovers import of_other_recipes
-from p2prl.node.stored_versions import read_versions
-from p2prl.operations import export
-from p2prl.operations.evaluate import EvaluationRequest, choose_models
+from p2prl.node.storage.stored_versions import read_versions
+from p2prl.operations.runs import export
+from p2prl.operations.runs.evaluate import EvaluationRequest, choose_models
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.trainer import protocol

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2prl.cli.main import group
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home

@@ -13,7 +13,7 @@ from p2prl.data.rows import data_hash
 from p2prl.environments.inspection import ListReply
 from p2prl.environments.registry import Entry
 from p2prl.errors import ConfigError
-from p2prl.operations.task import checked_params
+from p2prl.operations.inputs.task import checked_params
 from tests.plugins import install
 
 

@@ -15,13 +15,13 @@ from huggingface_hub import constants
 from p2prl.cli.main import group
 from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.evaluation.best import keep_if_best
-from p2prl.models import export as exporting
 from p2prl.models.builtin import WEIGHTS
+from p2prl.models.export import export as exporting
 from p2prl.models.state import state_hash
 from p2prl.models.tensors import read_state
-from p2prl.node.stored_versions import read_versions
-from p2prl.operations import export
-from p2prl.operations.export import push, run_child
+from p2prl.node.storage.stored_versions import read_versions
+from p2prl.operations.runs import export
+from p2prl.operations.runs.export import push, run_child
 from p2prl.runtime import codec
 from p2prl.runtime.database import open_database, swarm_key
 from p2prl.runtime.paths import Home
@@ -259,7 +259,7 @@ def test_an_error_of_the_child_process_is_reported(monkeypatch: pytest.MonkeyPat
 
 
 def test_the_command_loads_no_torch(home: Home) -> None:
-    script = "import sys, p2prl.cli.model.export, p2prl.operations.export\n"
+    script = "import sys, p2prl.cli.model.export, p2prl.operations.runs.export\n"
     script += "print([name for name in ('torch', 'transformers', 'hivemind') if name in sys.modules])"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "[]"

@@ -11,10 +11,10 @@ from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
 from p2prl.founder_code import consent
 from p2prl.models.shape import MODELS
-from p2prl.node.stored_versions import StoredVersions
-from p2prl.operations import given_values
-from p2prl.operations.model_checks import rule_warnings
-from p2prl.operations.stored_rows import common_preamble
+from p2prl.node.storage.stored_versions import StoredVersions
+from p2prl.operations.defaults import given_values
+from p2prl.operations.inputs.model_checks import rule_warnings
+from p2prl.operations.inputs.stored_rows import common_preamble
 from p2prl.recipe.sections import LINEAR_LAYERS
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home

@@ -9,7 +9,7 @@ from p2prl import recipe
 from p2prl.cli.swarm.join import JoinTarget, check_learners, introduce
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
-from p2prl.node.swarm_news import METHOD, News
+from p2prl.node.public.swarm_news import METHOD, News
 from p2prl.peers.invites import Invite
 from p2prl.records import Roster, RosterLearner
 from p2prl.runtime import codec

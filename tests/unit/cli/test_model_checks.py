@@ -7,11 +7,11 @@ import transformers
 from p2prl import recipe as recipes
 from p2prl.cli.recipe.env import parse_params
 from p2prl.errors import ConfigError
-from p2prl.models.chat_template import as_messages
+from p2prl.models.chat.chat_template import as_messages
+from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.load import prepare
-from p2prl.models.tokenizer import FolderTokenizer
 from p2prl.operations.document import set_needs
-from p2prl.operations.model_checks import read_chat_template, suit_model
+from p2prl.operations.inputs.model_checks import read_chat_template, suit_model
 from tests import families
 from tests.unit.cli.test_own_data import p2prl
 

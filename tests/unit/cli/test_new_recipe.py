@@ -12,7 +12,7 @@ from p2prl import recipe
 from p2prl.cli.recipe.plan import fit_text
 from p2prl.errors import ConfigError
 from p2prl.models.shape import MODELS
-from p2prl.operations.gpus import fit, parse_gpus
+from p2prl.operations.defaults.gpus import fit, parse_gpus
 
 
 def typed(folder: Path, *answers: str) -> tuple[int, str]:

@@ -17,7 +17,7 @@ from p2prl import recipe
 from p2prl.cli.main import group
 from p2prl.errors import ConfigError
 from p2prl.operations.document import set_values
-from p2prl.operations.reward_file import RewardFile
+from p2prl.operations.inputs.reward_file import RewardFile
 
 EXAMPLES = Path(__file__).parents[3] / "configs" / "examples"
 COMMIT = "c0ffee" + "0" * 34

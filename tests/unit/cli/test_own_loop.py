@@ -10,8 +10,8 @@ from p2prl import config, make_recipe, recipe
 from p2prl.cli.code_consent import question
 from p2prl.errors import ConfigError
 from p2prl.founder_code import consent
+from p2prl.operations.inputs.tool_files import CodeRequest, read_code
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.tool_files import CodeRequest, read_code
 from p2prl.runtime.paths import Home
 from tests import families
 from tests.unit.cli import test_own_data

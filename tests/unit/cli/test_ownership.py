@@ -10,7 +10,7 @@ from p2prl.core.lineage import Lineage, read_successor
 from p2prl.core.members import Members, Ticket
 from p2prl.errors import ConfigError
 from p2prl.node.succession import decide
-from p2prl.operations.removal import Removal, plan_removal
+from p2prl.operations.members.removal import Removal, plan_removal
 from p2prl.peers.invites import Invite, invite_text, parse_invite
 from p2prl.peers.ownership import settle_owner, take_ticket
 from p2prl.runtime.paths import Home, replace_file

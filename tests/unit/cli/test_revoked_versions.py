@@ -8,10 +8,10 @@ import pytest
 from p2prl.cli.swarm.join import remember_run, set_up
 from p2prl.core.lineage import Lineage
 from p2prl.evaluation.best import keep_if_best
-from p2prl.evaluation.cross_check import CONCLUSIVE_AFTER, OPINIONS, Opinion
-from p2prl.node.stored_versions import read_versions
-from p2prl.operations.evaluate import EvaluationRequest, choose_models
-from p2prl.operations.founding import open_rosters
+from p2prl.evaluation.loops.cross_check import CONCLUSIVE_AFTER, OPINIONS, Opinion
+from p2prl.node.storage.stored_versions import read_versions
+from p2prl.operations.members.founding import open_rosters
+from p2prl.operations.runs.evaluate import EvaluationRequest, choose_models
 from p2prl.runtime import codec
 from p2prl.runtime.database import open_database, swarm_key
 from p2prl.runtime.identity import Identity

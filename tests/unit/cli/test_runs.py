@@ -13,7 +13,7 @@ from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.node.node import take_lock
 from p2prl.node.storage.leftovers import of_other_recipes
-from p2prl.node.stored_versions import read_versions
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import TrainingStatus
 from p2prl.versions.transfer.partial import content_path

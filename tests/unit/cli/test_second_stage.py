@@ -22,7 +22,7 @@ RATE = "--set=learner.learning_rate="
 @pytest.fixture(autouse=True)
 def model(tmp_path, monkeypatch):
     write_model(tmp_path / "model")
-    monkeypatch.setattr("p2prl.operations.training_choice.SENDABLE", 0)  # So this tiny model gets an adapter.
+    monkeypatch.setattr("p2prl.operations.defaults.training_choice.SENDABLE", 0)  # So this tiny model gets an adapter.
     monkeypatch.setattr("p2prl.operations.new_recipe.first_look", lambda *_, **__: None)
     monkeypatch.setattr("p2prl.operations.successor._check_runs_here", lambda *_: None)
 

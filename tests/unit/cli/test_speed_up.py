@@ -15,7 +15,7 @@ from p2prl.cli.main import group
 from p2prl.cli.recipe.plan import _speed_up_text
 from p2prl.cli.render import status_text
 from p2prl.models.shape import MODELS
-from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.defaults.gpus import hypothetical_hardware
 from p2prl.operations.speed_up import predict
 from p2prl.planning.machine import make_plan
 from p2prl.telemetry.status import GivenStatus, Status, TrainingStatus

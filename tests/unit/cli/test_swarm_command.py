@@ -14,7 +14,7 @@ from p2prl import recipe
 from p2prl.cli.main import group
 from p2prl.cli.swarm import publish
 from p2prl.core.roster import Rosters
-from p2prl.node import public_page
+from p2prl.node.public import public_page
 from p2prl.peers.cards import Cards
 from p2prl.recipe import presets
 from p2prl.runtime.clock import SystemClock

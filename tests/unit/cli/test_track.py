@@ -19,8 +19,8 @@ from p2prl.core.runs import find_run
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.operations.reporter import Reporter
+from p2prl.operations.runs.tracking import Ledger
 from p2prl.operations.successor import ContinueRequest, continue_run
-from p2prl.operations.tracking import Ledger
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import SwarmStatus, TrainingStatus

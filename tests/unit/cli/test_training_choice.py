@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
-from p2prl.operations.gpus import hypothetical_hardware
+from p2prl.operations.defaults.gpus import hypothetical_hardware
+from p2prl.operations.defaults.training_choice import choose_training, prefer_adapter
 from p2prl.operations.standalone_rollouts import with_sampling
-from p2prl.operations.training_choice import choose_training, prefer_adapter
 from p2prl.recipe import rates
 from p2prl.trainer.step_size import BatchFacts, step_size
 from tests import families

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from p2prl.environments.display import DecodedCompletion, DecodedGroup
 from p2prl.evaluation.summary import score_of
-from p2prl.operations.trial import SIZES, Proposal, changes, propose, signal_share, verdict_on, write_into
+from p2prl.operations.checks.trial import SIZES, Proposal, changes, propose, signal_share, verdict_on, write_into
 from p2prl.recipe import Recipe, find, load
 from tests.successors import successor_of
 

@@ -10,7 +10,7 @@ from p2prl.config.hours import describe_hours, parse_hours
 from p2prl.config.limits import Limits, changed, check, paused
 from p2prl.config.units import parse_bytes
 from p2prl.errors import ConfigError
-from p2prl.operations.gpus import parse_gpus
+from p2prl.operations.defaults.gpus import parse_gpus
 
 NIGHT = "from 22:00 to 07:00 of the next day"
 WORKDAYS = "Mon, Tue, Wed, Thu, Fri"

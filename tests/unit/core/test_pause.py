@@ -5,7 +5,7 @@ import pytest
 from p2prl.config.limits import SensorReadings
 from p2prl.core.pause import Pause, read_limits
 from p2prl.errors import ConfigError
-from p2prl.node import disk
+from p2prl.node.storage import disk
 from p2prl.node.stores import Stores
 
 

@@ -16,8 +16,8 @@ from p2prl.founder_code.gather import gather
 from p2prl.founder_code.secret_check import refuse_secrets, secret_variables
 from p2prl.founder_code.source import outline
 from p2prl.operations.consent import settle_consent
+from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.reward_file import RewardFile
 from p2prl.recipe import find
 from p2prl.recipe.needs import oldest_release
 from p2prl.recipe.sections import RewardSection

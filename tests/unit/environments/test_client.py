@@ -14,7 +14,7 @@ import pytest_asyncio
 from p2prl import recipe
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.messages import ScoringItem, ScoringResult
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.models.load import load_tokenizer
 from p2prl.runtime.children import ChildDied
 from p2prl.runtime.paths import Home

@@ -13,7 +13,7 @@ from p2prl.environments.messages import Failed, Request, Result, ScoringItem
 from p2prl.environments.process import serve
 from p2prl.environments.scorer import Scorer
 from p2prl.errors import ConfigError
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.pipes import PipeClosed
 
 GUARD = LimitGuard(Limits(call_s=60.0, memory_bytes=2**27))

@@ -10,7 +10,7 @@ from p2prl import recipe
 from p2prl.cli.main import group
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.messages import scoring_item
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.records import Completion
 from p2prl.runtime.paths import Home
 from tests import factories, plugins

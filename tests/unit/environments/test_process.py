@@ -16,7 +16,7 @@ from p2prl.environments.isolation import confinement
 from p2prl.environments.messages import Failed, Ready, Reply, Request, Result, ScoringItem
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import ConfigError, P2prlError
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.pipes import BlockingPipe
 from p2prl.runtime.paths import Home
 from tests import plugins

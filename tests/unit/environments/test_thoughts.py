@@ -8,8 +8,8 @@ from p2prl.environments.graders.revisions import after_reasoning
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.registry import load_environment
 from p2prl.environments.scorer import PromptRules, Scorer
-from p2prl.models.thoughts import ThoughtMarks
-from p2prl.models.tokenizer import FolderTokenizer
+from p2prl.models.chat.thoughts import ThoughtMarks
+from p2prl.models.chat.tokenizer import FolderTokenizer
 from tests.families import write_tokenizer
 
 MARKS = [

@@ -16,9 +16,9 @@ from p2prl.errors import ConfigError
 from p2prl.founder_code.episodes import EpisodesLost, ProcessLost, SampledTurn, ToolsCrashed
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import editable_copy, recipe_of
-from p2prl.operations.renewal import renew_reward_code
+from p2prl.operations.inputs.renewal import renew_reward_code
+from p2prl.operations.inputs.tool_files import CodeRequest, read_code
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.tool_files import CodeRequest, read_code
 from p2prl.runtime.paths import Home
 from tests.tools import call, tool_client
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2prl.errors import BadRecord
-from p2prl.evaluation.cross_check import Opinion
+from p2prl.evaluation.loops.cross_check import Opinion
 from p2prl.evaluation.scores import Head, Measurement
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.stores import Stores

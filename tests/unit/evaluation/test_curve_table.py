@@ -6,16 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.core.lineage import Lineage
-from p2prl.evaluation import curve_table
 from p2prl.evaluation.best import beats, find_best, keep_if_best
-from p2prl.evaluation.curve_exchange import confirmed_record
-from p2prl.evaluation.curve_writer import CurveWriter
-from p2prl.evaluation.curves import StepRecord
+from p2prl.evaluation.curves import curve_table
+from p2prl.evaluation.curves.curve_writer import CurveWriter
+from p2prl.evaluation.curves.curves import StepRecord
+from p2prl.evaluation.curves.run_curves import RunCurves, Stage, _last_shared
 from p2prl.evaluation.history import History
+from p2prl.evaluation.loops.curve_exchange import confirmed_record
 from p2prl.evaluation.results import Score, score_metrics
-from p2prl.evaluation.run_curves import RunCurves, Stage, _last_shared
-from p2prl.node.stored_versions import read_versions
-from p2prl.operations.tracking import Ledger, NewRows
+from p2prl.node.storage.stored_versions import read_versions
+from p2prl.operations.runs.tracking import Ledger, NewRows
 from p2prl.runtime.database import MEMORY, Database
 from tests import factories
 from tests.unit.cli.homes import RECIPE, add_versions, make_home, write_history

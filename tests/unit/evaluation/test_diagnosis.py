@@ -8,9 +8,9 @@ import pytest
 from p2prl.environments.display import DecodedGroup
 from p2prl.evaluation import symptoms
 from p2prl.evaluation.answers import count_answers
-from p2prl.evaluation.curve_table import CurveRow, CurveTable, Source
-from p2prl.evaluation.curve_writer import CurveWriter
-from p2prl.evaluation.curves import StepRecord
+from p2prl.evaluation.curves.curve_table import CurveRow, CurveTable, Source
+from p2prl.evaluation.curves.curve_writer import CurveWriter
+from p2prl.evaluation.curves.curves import StepRecord
 from p2prl.evaluation.details import Column, Details, set_column
 from p2prl.evaluation.diagnosis import diagnose
 from p2prl.evaluation.diagnosis.facts import FactReader, Recovery, RunFacts, Step, sampled_steps

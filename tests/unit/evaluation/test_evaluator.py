@@ -8,7 +8,7 @@ import pytest
 
 from p2prl.errors import BadRecord
 from p2prl.evaluation.best import UNSCORED, find_best, keep_if_best
-from p2prl.evaluation.evaluator import Evaluator, ScoreReport
+from p2prl.evaluation.loops.evaluator import Evaluator, ScoreReport
 from p2prl.evaluation.results import scores_by_step
 from p2prl.node.stores import Stores
 from p2prl.recipe.sections import EvalSection, MixMember

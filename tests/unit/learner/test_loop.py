@@ -10,7 +10,7 @@ from p2prl.allocation.controller import Controller
 from p2prl.allocation.screening import Selection
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError
-from p2prl.evaluation.recovery import CollapseRecovery
+from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.groups.verdicts import Verdicts
 from p2prl.learner.batch import RHO_ON_GROUPS, BatchBuilder
 from p2prl.learner.load import LeaderLoad

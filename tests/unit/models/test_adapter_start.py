@@ -11,7 +11,7 @@ from p2prl.api.loaded_model import store_model
 from p2prl.errors import ConfigError
 from p2prl.models.adapter_start import merge_adapter
 from p2prl.models.load import load_module, load_tokenizer
-from p2prl.operations.adapter import find_adapter
+from p2prl.operations.inputs.adapter import find_adapter
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime.paths import Home

@@ -5,7 +5,7 @@ from benchmarks.learning.warm_start_steps import Task, sampled_reward
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.registry import load_environment
 from p2prl.models.builtin import WEIGHTS, make_builtin
-from p2prl.models.char_tokenizer import VOCAB_SIZE
+from p2prl.models.chat.char_tokenizer import VOCAB_SIZE
 from p2prl.models.state import state_hash
 from p2prl.models.tensors import load_into
 

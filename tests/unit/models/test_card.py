@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from p2prl.evaluation.results import scores_by_step
-from p2prl.models.card import ExportInfo, Training, card, training_summary
-from p2prl.models.export import licence_of
-from p2prl.operations.export import describe_prompts
+from p2prl.models.export.card import ExportInfo, Training, card, training_summary
+from p2prl.models.export.export import licence_of
+from p2prl.operations.runs.export import describe_prompts
 from p2prl.recipe import find
 from p2prl.records import Manifest
 from p2prl.runtime.identity import friendly_name

@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import ConfigError
-from p2prl.models.char_tokenizer import ALPHABET, END_ID, PAD_ID, VOCAB_SIZE, CharTokenizer
+from p2prl.models.chat.char_tokenizer import ALPHABET, END_ID, PAD_ID, VOCAB_SIZE, CharTokenizer
 
 
 @given(st.text(ALPHABET))

@@ -7,8 +7,8 @@ from transformers import AutoConfig
 from benchmarks.gpu.model_configs import FAMILIES, counted_shape
 from p2prl.cli.recipe.plan import plan_text
 from p2prl.models.shape import family_shapes, find_shape
-from p2prl.operations.gpus import hypothetical_hardware
-from p2prl.operations.typical_recipe import typical_recipe
+from p2prl.operations.defaults.gpus import hypothetical_hardware
+from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.planning.machine import make_plan
 from p2prl.trainer.model.counting import count
 from p2prl.trainer.model.layers import upcast_weight

@@ -17,14 +17,14 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenize
 
 from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.card import Training, training_summary
-from p2prl.models.char_tokenizer import ALPHABET, CharTokenizer
-from p2prl.models.export import Request, Written, _adapter_base, export, licence_of, main
-from p2prl.models.export_ollama import Usage, import_advice, write_older_forms
+from p2prl.models.chat.char_tokenizer import ALPHABET, CharTokenizer
+from p2prl.models.export.card import Training, training_summary
+from p2prl.models.export.export import Request, Written, _adapter_base, export, licence_of, main
+from p2prl.models.export.export_ollama import Usage, import_advice, write_older_forms
+from p2prl.models.export.modelfile import modelfile
 from p2prl.models.load import load_module, prepare
 from p2prl.models.lora import find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
-from p2prl.models.modelfile import modelfile
 from p2prl.models.state import state_hash
 from p2prl.models.tensors import write_state, write_tensors
 from p2prl.operations.exported_adapter import read_adapter

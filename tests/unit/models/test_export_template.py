@@ -3,9 +3,9 @@
 import pytest
 import transformers
 
-from p2prl.models.export_template import export_template
-from p2prl.models.tokenizer import FolderTokenizer
-from p2prl.models.tool_format import ToolFormat
+from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.chat.tool_format import ToolFormat
+from p2prl.models.export.export_template import export_template
 from p2prl.records import END_TOKENS
 from tests.families import CHAT, write_tokenizer
 from tests.tools import call

@@ -14,8 +14,8 @@ from safetensors.torch import load_file
 from transformers import Qwen3ForCausalLM
 
 from p2prl.errors import ConfigError, HubUnreachable, PreflightFailed
-from p2prl.models.card import Training
-from p2prl.models.export import Request, export, licence_of
+from p2prl.models.export.card import Training
+from p2prl.models.export.export import Request, export, licence_of
 from p2prl.models.hub import SMALL_FILES, parse_repository, pin
 from p2prl.models.load import load_module, load_tokenizer, prepare
 from p2prl.models.state import state_hash

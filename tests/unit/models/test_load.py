@@ -13,7 +13,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from p2prl.errors import ConfigError
 from p2prl.models import builtin
-from p2prl.models.char_tokenizer import VOCAB_SIZE
+from p2prl.models.chat.char_tokenizer import VOCAB_SIZE
 from p2prl.models.load import ModelFiles, load_module, load_tokenizer, prepare, require_hash, vocab_size
 from p2prl.models.state import state_hash
 from tests import tiny_model

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders
 from tokenizers.models import WordLevel
 
-from p2prl.models.char_tokenizer import END_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, CharTokenizer
 from p2prl.models.stop_strings import StopStrings, load_stop_strings
 
 END, EMPTY, BYTES = 300, 301, range(256)

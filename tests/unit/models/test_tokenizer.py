@@ -9,8 +9,8 @@ from tokenizers.pre_tokenizers import WhitespaceSplit
 from transformers import PreTrainedTokenizerFast
 
 from p2prl.errors import ConfigError
-from p2prl.models.char_tokenizer import END_ID, CharTokenizer
-from p2prl.models.tokenizer import FolderTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, CharTokenizer
+from p2prl.models.chat.tokenizer import FolderTokenizer
 
 WORDS = ["pad", "<|end|>", "user", "bot", "one", "two", "unk", "be", "brief", "<|eos|>"]
 CHATML = (

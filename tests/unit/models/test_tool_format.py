@@ -7,8 +7,8 @@ import pytest
 from benchmarks.learning.tool_model import TEMPLATE
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.scorer import Scorer
-from p2prl.models.tokenizer import FolderTokenizer
-from p2prl.models.tool_format import ToolFormat
+from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.chat.tool_format import ToolFormat
 from tests.families import CHAT, write_tokenizer
 from tests.tools import Rows, call
 

@@ -3,7 +3,7 @@
 import jinja2
 import pytest
 
-from p2prl.models.chat_template import ChatTemplate, as_text
+from p2prl.models.chat.chat_template import ChatTemplate, as_text
 
 TOOL = {"type": "function", "function": {"name": "offered"}}
 CHAT = [

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from p2prl.errors import ConfigError, HubUnreachable
-from p2prl.models.char_tokenizer import VOCAB_SIZE
-from p2prl.node import base_model, prepare_process
-from p2prl.node.base_model import prepare_base, prepare_model
+from p2prl.models.chat.char_tokenizer import VOCAB_SIZE
+from p2prl.node.startup import base_model, prepare_process
+from p2prl.node.startup.base_model import prepare_base, prepare_model
 from p2prl.recipe import find, parse
 from p2prl.recipe.sections import ModelSection, ObjectiveSection
 from p2prl.runtime.paths import Home

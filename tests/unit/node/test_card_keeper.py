@@ -3,7 +3,7 @@
 import pytest
 
 from p2prl import recipe
-from p2prl.node.card_keeper import NOTICE, current_addresses, renew_card
+from p2prl.node.public.card_keeper import NOTICE, current_addresses, renew_card
 from p2prl.peers.cards import Cards, read_card, swarm_card
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.meeting import save_consent

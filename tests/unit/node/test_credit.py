@@ -1,7 +1,7 @@
 """A node's credit grows with the chain, and is counted anew when another branch wins."""
 
-from p2prl.evaluation.curve_writer import CurveWriter
-from p2prl.node.credit import Credits
+from p2prl.evaluation.curves.curve_writer import CurveWriter
+from p2prl.node.status.credit import Credits
 from p2prl.recipe import find
 from p2prl.runtime.database import MEMORY, Database
 from p2prl.versions.chain.credit import Credit, short_peer_hash

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.node import curve, status
-from p2prl.node.credit import Shares
-from p2prl.node.peer_rows import peer_rows
+from p2prl.node import curve
+from p2prl.node.status import status
+from p2prl.node.status.credit import Shares
+from p2prl.node.status.peer_rows import peer_rows
 from p2prl.recipe.sections import EvalSection
 from p2prl.versions.chain.credit import step_row
 from p2prl.versions.chain.tree import first_last_rewards

@@ -6,8 +6,8 @@ import pytest
 
 from p2prl.data.rows import data_hash
 from p2prl.network.metered_transport import MeteredTransport
-from p2prl.node import peer_files
-from p2prl.node.peer_files import download_from_peers, missing_data_files, serve_data
+from p2prl.node.startup import peer_files
+from p2prl.node.startup.peer_files import download_from_peers, missing_data_files, serve_data
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.paths import Home

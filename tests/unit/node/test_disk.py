@@ -9,7 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.errors import PreflightFailed
-from p2prl.node.disk import RESUME_FACTOR, assess, check_room, free_bytes, require_disk_space, space_for_versions
+from p2prl.node.storage.disk import (
+    RESUME_FACTOR,
+    assess,
+    check_room,
+    free_bytes,
+    require_disk_space,
+    space_for_versions,
+)
 from p2prl.planning.resources import min_free_bytes
 from p2prl.runtime.paths import Home
 

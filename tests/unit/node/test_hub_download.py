@@ -13,7 +13,7 @@ from p2prl.config.limits import Limits
 from p2prl.errors import HubUnreachable
 from p2prl.models.load import prepare
 from p2prl.network.metered_transport import MeteredTransport
-from p2prl.node import hub_download, hub_process, peer_files
+from p2prl.node.startup import hub_download, hub_process, peer_files
 from p2prl.recipe.sections import ModelSection
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.paths import Home

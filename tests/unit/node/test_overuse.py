@@ -5,7 +5,7 @@ import time
 import pytest
 
 from p2prl.config import NodeConfig
-from p2prl.node.overuse import Told, Use, compare
+from p2prl.node.notices.overuse import Told, Use, compare
 
 GB = 10**9
 

@@ -7,8 +7,8 @@ import pytest
 from p2prl.errors import ConfigError
 from p2prl.models.load import prepare
 from p2prl.network.metered_transport import MeteredTransport
-from p2prl.node import peer_files
-from p2prl.node.peer_files import download_from_peers, lacks_model
+from p2prl.node.startup import peer_files
+from p2prl.node.startup.peer_files import download_from_peers, lacks_model
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ModelSection
 from p2prl.runtime.clock import SystemClock

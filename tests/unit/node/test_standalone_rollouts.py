@@ -9,7 +9,7 @@ import pytest
 from p2prl.config import NodeConfig
 from p2prl.errors import P2prlError
 from p2prl.models.builtin import WEIGHTS
-from p2prl.node.base_model import PreparedModel
+from p2prl.node.startup.base_model import PreparedModel
 from p2prl.operations.standalone_rollouts import StandaloneRollouts
 from p2prl.recipe import Recipe, find
 from p2prl.records import Prompt, Tokens

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from p2prl.api.client import decode
-from p2prl.node.status import MAX_VERSIONS, weights_report
+from p2prl.node.status.status import MAX_VERSIONS, weights_report
 from p2prl.node.stores import Stores
 from p2prl.records import PeerInfo, Version
 from p2prl.runtime import codec

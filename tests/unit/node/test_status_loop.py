@@ -8,7 +8,7 @@ import msgspec
 from p2prl.config import NodeConfig
 from p2prl.leadership.store import NONE_IS_ABLE
 from p2prl.models.shape import BUILTIN
-from p2prl.node.status_loop import DISCOVERY_S, StatusLoop
+from p2prl.node.status.status_loop import DISCOVERY_S, StatusLoop
 from p2prl.planning.engine import Machine
 from p2prl.planning.machine import Hardware, make_plan
 from p2prl.recipe import find

@@ -14,7 +14,7 @@ from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import state_hash
 from p2prl.node.storage.account import measure_home
 from p2prl.node.storage.keeper import OVER_LIMIT, WEAR, WEAR_ROUNDS, StorageKeeper, version_budget
-from p2prl.node.stored_versions import read_versions, versions_of
+from p2prl.node.storage.stored_versions import read_versions, versions_of
 from p2prl.runtime import children
 from p2prl.runtime.identity import Identity
 from p2prl.versions.transfer.partial import content_path

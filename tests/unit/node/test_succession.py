@@ -11,7 +11,7 @@ from p2prl.core.lineage import Lineage, read_successor
 from p2prl.errors import BadRecord, BadSignature
 from p2prl.founder_code import consent
 from p2prl.node import succession
-from p2prl.node.inheritance import delete_earlier_weights
+from p2prl.node.startup.inheritance import delete_earlier_weights
 from p2prl.node.succession import StartFailure, Succession
 from p2prl.peers.lineage_exchange import fetch_lineage
 from p2prl.planning.demands import extra_demands

@@ -8,9 +8,9 @@ import pytest
 from p2prl import recipe
 from p2prl.errors import PeerError
 from p2prl.network.meeting import Meeting, public_secret
-from p2prl.node import swarm_news
-from p2prl.node.swarm_news import News, SwarmReply, ask_swarms, assess
-from p2prl.node.swarm_search import SEARCH_S, search_swarms
+from p2prl.node.public import swarm_news
+from p2prl.node.public.swarm_news import News, SwarmReply, ask_swarms, assess
+from p2prl.node.public.swarm_search import SEARCH_S, search_swarms
 from p2prl.peers.cards import VerifiedCard, read_card
 from p2prl.peers.meeting_loop import LISTING_METHOD
 from p2prl.records import Lease, Roster, RosterLearner

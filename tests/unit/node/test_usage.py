@@ -6,8 +6,8 @@ import psutil
 
 from p2prl.environments.display import DecodedCompletion, DecodedGroup, Turn, readable
 from p2prl.node.sensors import measure_cpu
-from p2prl.node.status import best_on_disk
-from p2prl.node.usage import UsageMeter, parse_gpus
+from p2prl.node.status.status import best_on_disk
+from p2prl.node.status.usage import UsageMeter, parse_gpus
 from p2prl.recipe import find
 from p2prl.telemetry.status import GpuUsage, VersionRow, WayRow
 from tests.stores import status_of

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from p2prl.config import NodeConfig, NodeSection
-from p2prl.node.status import Rates, make_status, why_waiting
+from p2prl.node.status.status import Rates, make_status, why_waiting
 from p2prl.records import PartReceipt
 from tests.factories import manifest
 from tests.sim.scenarios import Learning, Pace, Scenario

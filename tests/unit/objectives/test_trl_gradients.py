@@ -5,9 +5,9 @@ import torch
 
 from p2prl.api.process import toml_value
 from p2prl.objectives.batch import Batch
+from p2prl.operations.defaults.trl_config import read_config
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.trl_config import read_config
 from p2prl.runtime.paths import Home
 from p2prl.trainer.objective_options import recipe_objective
 from p2prl.trainer.step import _summed_loss

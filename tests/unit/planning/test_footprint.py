@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from p2prl.models.shape import BUILTIN
-from p2prl.node.swarm_news import News
+from p2prl.node.public.swarm_news import News
 from p2prl.planning.footprint import Pace, daily_traffic, learner_footprint, measured_pace, usual_plan, worker_footprint
 from p2prl.runtime import codec
 from tests.unit.cli.homes import RECIPE, add_versions, make_home

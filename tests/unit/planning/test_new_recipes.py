@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
 from p2prl.models.shape import MODELS, family_shapes
-from p2prl.operations.gpus import fit, parse_gpus
-from p2prl.operations.training_choice import choose_training
-from p2prl.operations.typical_recipe import typical_recipe
+from p2prl.operations.defaults.gpus import fit, parse_gpus
+from p2prl.operations.defaults.training_choice import choose_training
+from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.planning import machine
 from p2prl.planning.engine import Machine, Wish
 from p2prl.planning.machine import GPU_OVERHEAD, Hardware, make_plan, plan_for_choice, plan_node

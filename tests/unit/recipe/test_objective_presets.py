@@ -2,8 +2,8 @@
 
 import pytest
 
+from p2prl.operations.defaults.presets import apply_presets, keys_selecting_objective, write_presets
 from p2prl.operations.document import editable_copy, recipe_of, set_needs
-from p2prl.operations.presets import apply_presets, keys_selecting_objective, write_presets
 from p2prl.recipe import find
 from p2prl.recipe.presets import HUB_OBJECTIVE, REVISION_1_OBJECTIVE, REVISION_3_OBJECTIVE, TINY_OBJECTIVE
 

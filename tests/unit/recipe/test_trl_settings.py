@@ -11,13 +11,13 @@ from p2prl import recipe as recipes
 from p2prl.api.process import toml_value
 from p2prl.cli.recipe.env import parse_params
 from p2prl.errors import ConfigError
+from p2prl.operations.defaults.epochs import extend_decay
+from p2prl.operations.defaults.trl_config import read_config, translate, weights_by_function
 from p2prl.operations.document import editable_copy, recipe_of, set_values
-from p2prl.operations.epochs import extend_decay
+from p2prl.operations.inputs.tool_files import read_code
 from p2prl.operations.new_recipe import RecipeRequest, _given_weights, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.script_recipe import script_recipe
-from p2prl.operations.tool_files import read_code
-from p2prl.operations.trl_config import read_config, translate, weights_by_function
 from p2prl.recipe.trl_settings import COUNTERPARTS
 from p2prl.runtime.paths import Home
 from p2prl.trainer.step_size import remaining_share

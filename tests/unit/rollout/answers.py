@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.models.lora import find_targets
 from p2prl.models.lora_rule import Lora
 from p2prl.records import Completion, Sampling

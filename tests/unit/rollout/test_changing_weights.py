@@ -10,7 +10,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.char_tokenizer import PAD_ID
+from p2prl.models.chat.char_tokenizer import PAD_ID
 from p2prl.models.inverse_cdf import interval, uniform
 from p2prl.models.load import load_module
 from p2prl.models.tensors import load_into, write_state, write_tensors

@@ -17,7 +17,7 @@ from p2prl.environments.messages import ScoringItem, TurnItem
 from p2prl.groups import admission
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.char_tokenizer import END_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, CharTokenizer
 from p2prl.pipes import BlockingPipe
 from p2prl.records import Completion, Group, Trajectory, Version
 from p2prl.rollout import messages

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.char_tokenizer import END_ID, PAD_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID, CharTokenizer
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.rollout.engine import Engine, nothing_between
 from p2prl.rollout.engine_process import HEARTBEAT_S, NICENESS, Server

@@ -8,7 +8,7 @@ import torch
 
 from p2prl.errors import EngineError
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.char_tokenizer import END_ID, PAD_ID
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID
 from p2prl.models.load import load_module
 from p2prl.models.stop_strings import StopStrings
 from p2prl.records import Sampling

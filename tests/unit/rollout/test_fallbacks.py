@@ -5,7 +5,7 @@ import pytest
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.load import prepare
-from p2prl.operations.model_probe import ModelProbe
+from p2prl.operations.checks.model_probe import ModelProbe
 from p2prl.planning.engine import Plan
 from p2prl.recipe import find
 from p2prl.records import Version

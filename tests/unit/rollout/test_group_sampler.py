@@ -14,7 +14,7 @@ from p2prl.environments.messages import ScoringItem, ScoringResult, TurnItem
 from p2prl.errors import EngineError
 from p2prl.groups import admission
 from p2prl.groups.prompt_assignment import Numbers
-from p2prl.models.char_tokenizer import END_ID
+from p2prl.models.chat.char_tokenizer import END_ID
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Prompt, Segment, Version
 from p2prl.rollout import messages

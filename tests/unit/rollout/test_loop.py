@@ -12,8 +12,8 @@ from p2prl.allocation.quota import Quota
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
 from p2prl.environments.spec import open_environment, spec_of
-from p2prl.evaluation.evaluator import Evaluator
-from p2prl.evaluation.recovery import CollapseRecovery
+from p2prl.evaluation.loops.evaluator import Evaluator
+from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.prompt_assignment import numbers_of, prompt_index
 from p2prl.leadership import election

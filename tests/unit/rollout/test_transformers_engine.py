@@ -7,7 +7,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from p2prl.errors import EngineError
 from p2prl.models.builtin import WEIGHTS
-from p2prl.models.char_tokenizer import END_ID, PAD_ID
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID
 from p2prl.models.load import load_module, prepare
 from p2prl.models.tensors import write_state, write_tensors
 from p2prl.planning.hardware import describe

@@ -9,8 +9,8 @@ import psutil
 import pytest
 
 from p2prl.environments.messages import Reply
-from p2prl.models.char_tokenizer import END_ID, PAD_ID
-from p2prl.node.base_model import prepare_model
+from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID
+from p2prl.node.startup.base_model import prepare_model
 from p2prl.rollout.engine_client import engine_child
 from p2prl.rollout.messages import Setup
 from p2prl.runtime import fork_server as room

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.evaluation.best import find_best, find_kept
-from p2prl.evaluation.evaluator import Evaluator
+from p2prl.evaluation.loops.evaluator import Evaluator
 from p2prl.step_records import RESTORED_STEP
 from tests.sim import scores
 from tests.sim.programs import scenario

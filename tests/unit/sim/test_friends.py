@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from p2prl.core.lineage import read_successor
 from p2prl.evaluation.best import find_best
-from p2prl.operations.removal import go_back, plan_removal, readmit, remove_members
+from p2prl.operations.members.removal import go_back, plan_removal, readmit, remove_members
 from p2prl.versions.dropped import DAY_S, read_dropped
 from tests.sim import swarm as simulator
 from tests.sim.programs import PACE, health, scenario

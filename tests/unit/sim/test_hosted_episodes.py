@@ -13,7 +13,7 @@ from p2prl.groups.episodes import host, remote
 from p2prl.groups.episodes.records import METHOD, RoundReply, RoundRequest, RoundTurns, receipt_of, wrong_receipt
 from p2prl.groups.episodes.remote import Hosts
 from p2prl.groups.eval_samples import shown_group
-from p2prl.models.char_tokenizer import END_ID, VOCAB_SIZE
+from p2prl.models.chat.char_tokenizer import END_ID, VOCAB_SIZE
 from p2prl.records import Completion, Segment
 from p2prl.rollout.messages import Generate, Generated
 from p2prl.runtime import codec

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2prl.evaluation import judge_check
+from p2prl.evaluation.loops import judge_check
 from p2prl.founder_code.totals import combine, unscored
 from p2prl.trust.store import Standing
 from tests.sim.scenarios import Learning, Pace, Scenario

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.node.status import Rates, make_status
+from p2prl.node.status.status import Rates, make_status
 from p2prl.trainer.protocol import checkpoint_paths
 from tests.sim.scenarios import LEADER, Kill, Learning, Scenario
 from tests.sim.swarm import run

@@ -7,11 +7,11 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from p2prl.evaluation import curve_exchange
 from p2prl.evaluation.best import find_best
+from p2prl.evaluation.loops import curve_exchange
 from p2prl.models.state import state_hash
-from p2prl.node import branch_notices
-from p2prl.node.stored_versions import versions_of
+from p2prl.node.notices import branch_notices
+from p2prl.node.storage.stored_versions import versions_of
 from tests.sim import scores
 from tests.sim.long_run_limits import MAX_AGE, NIGHT_VERSIONS
 from tests.sim.programs import health, scenario

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from p2prl.allocation.gradients import FORCE_SHARING
 from p2prl.core.lineage import UnreadableSuccessor
 from p2prl.errors import Unreachable
-from p2prl.node.peer_rows import peer_rows
+from p2prl.node.status.peer_rows import peer_rows
 from p2prl.peers import lineage_exchange
 from p2prl.peers.loop import SEARCH_S
 from p2prl.versions.sync import follower

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from p2prl.leadership.store import NONE_IS_ABLE
-from p2prl.node.peer_rows import peer_rows
-from p2prl.node.status_loop import StatusLoop
+from p2prl.node.status.peer_rows import peer_rows
+from p2prl.node.status.status_loop import StatusLoop
 from p2prl.trust.reputation import short_peer_hash
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import Swarm, play

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from p2prl.core.members import Members
-from p2prl.operations.removal import Removal, go_back, remove_members
+from p2prl.operations.members.removal import Removal, go_back, remove_members
 from p2prl.peers.ownership import settle_owner
 from p2prl.records import Roster
 from tests.sim import swarm as simulator

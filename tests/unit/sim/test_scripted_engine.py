@@ -4,7 +4,7 @@ import pytest
 
 from p2prl.environments.registry import load_environment
 from p2prl.errors import EngineError
-from p2prl.models.char_tokenizer import CharTokenizer
+from p2prl.models.chat.char_tokenizer import CharTokenizer
 from p2prl.records import Sampling
 from p2prl.rollout.engine import Engine
 from tests import factories

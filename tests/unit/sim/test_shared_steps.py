@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from benchmarks.swarms import sharing
 from p2prl.cli.render import status_text
 from p2prl.learner.committee import shared_step
-from p2prl.node.peer_rows import peer_rows
-from p2prl.node.status import Rates, make_status
-from p2prl.node.teamwork import Teamwork
+from p2prl.node.status.peer_rows import peer_rows
+from p2prl.node.status.status import Rates, make_status
+from p2prl.node.status.teamwork import Teamwork
 from p2prl.recipe import REVISION
 from p2prl.runtime import codec
 from p2prl.trainer import protocol

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2prl.environments.registry import load_environment
-from p2prl.models.char_tokenizer import END_ID, CharTokenizer
+from p2prl.models.chat.char_tokenizer import END_ID, CharTokenizer
 from p2prl.recipe import Recipe, find
 from p2prl.records import Completion, Group, Sampling, Segment, Trajectory, Version
 from p2prl.step_records import StepInput

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 import torch
 
-from p2prl.models.char_tokenizer import END_ID
+from p2prl.models.chat.char_tokenizer import END_ID
 from p2prl.objectives.registry import BUILT_IN
 from p2prl.recipe import Recipe
 from p2prl.records import Completion, Segment, Trajectory

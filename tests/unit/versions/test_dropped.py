@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl.node.branch_notices import num_left_behind
+from p2prl.node.notices.branch_notices import num_left_behind
 from p2prl.records import Version
 from p2prl.versions.chain.forks import Fork
 from p2prl.versions.chain.tree import TreeNode

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2prl.errors import BadRecord, Unreachable
-from p2prl.node.credit import Credits
+from p2prl.node.status.credit import Credits
 from p2prl.runtime.clock import LoopClock
 from p2prl.versions.chain import table
 from p2prl.versions.chain.credit import Credit

@@ -9,7 +9,7 @@ import pytest
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord
 from p2prl.models.state import state_hash
-from p2prl.node.stored_versions import versions_of
+from p2prl.node.storage.stored_versions import versions_of
 from p2prl.planning.resources import COPY_EVERY_S, MAX_DELTAS
 from p2prl.records import Content
 from p2prl.runtime.memory_files import MemoryFiles

@@ -1,0 +1,1 @@
+"""A node's loops that score versions, exchange the results with peers, and act on them."""

@@ -1,0 +1,174 @@
+"""Render chat messages so that the text is the same on every machine and day.
+
+transformers gives templates the local clock, and some (Llama 3.2, SmolLM3, gpt-oss) print the date. Peers compare the
+tokens of prompts, so here the clock always shows `TEMPLATE_DATE`.
+"""
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from functools import cached_property
+from typing import Any
+
+from p2prl.errors import ConfigError
+from p2prl.models.chat.thoughts import ThoughtMarks
+from p2prl.models.chat.tool_messages import as_plain_chat, split_tools, uses_tools
+from p2prl.records import NO_TEMPLATE_OPTIONS
+
+Message = Mapping[str, str]  # {"role": ..., "content": ...}
+Prompt = str | Sequence[Message]  # a text is one user message
+TemplateOptions = Mapping[str, Any]  # variables of the template, such as enable_thinking
+
+TEMPLATE_DATE = datetime(2026, 1, 1)  # changing it changes the prompts of running swarms
+_DATE_WORDS = {"%a": "Thu", "%A": "Thursday", "%b": "Jan", "%B": "January", "%p": "AM"}  # whatever the locale
+_SYSTEM_MARK = "p2prl-system"  # a test message, looked for in the rendered text
+_SWITCHES = ("enable_thinking", "thinking")
+_OPEN_THOUGHT = re.compile(r"(<think>|\[THINK\])(?!\s*(</think>|\[/THINK\]))")  # an empty thought turns thinking off
+
+
+class ChatTemplate:
+    """The template of a transformers tokenizer that has one, with a recipe's options."""
+
+    def __init__(self, tokenizer: Any, options: TemplateOptions) -> None:
+        self._tokenizer = tokenizer
+        self.options = dict(options)
+
+    @property
+    def source(self) -> str:
+        return self._tokenizer.get_chat_template()
+
+    def render(self, messages: Sequence[Message]) -> str:
+        """Return the conversation and the generation prompt. Raises ConfigError with the template's complaint.
+
+        A last message of the assistant is a begun answer, which is left open for the model to continue.
+        """
+        if not uses_tools(messages):
+            return self.render_native(messages)
+        bare, tools = split_tools(messages)
+        with contextlib.suppress(TemplateRefused):
+            text = self.render_native(bare, tools)
+            if not self._ignores_tools(text, bare, tools):
+                return text
+        return self.render_native(as_plain_chat(messages))
+
+    def _ignores_tools(self, text: str, messages: Sequence[Message], tools: Sequence[Any]) -> bool:
+        """Whether the template gives the same text without the offered tools, or without the calls."""
+        without_calls = [{key: message[key] for key in message if key != "tool_calls"} for message in messages]
+        with contextlib.suppress(TemplateRefused):
+            if tools and self.render_native(messages) == text:
+                return True
+            return without_calls != messages and self.render_native(without_calls, tools) == text
+        return False
+
+    def render_native(self, messages: Sequence[Message], tools: Sequence[Any] = ()) -> str:
+        """Like `render`, but with no fallback for a template that knows no tools."""
+        if any(message["role"] == "system" for message in messages) and not self.has_system_role:
+            messages = fold_system(messages)
+        return self._apply(messages, tools)
+
+    @cached_property
+    def has_system_role(self) -> bool:
+        """False where the template refuses a system message (Gemma 2) or silently leaves it out."""
+        try:
+            text = self._apply([{"role": "system", "content": _SYSTEM_MARK}, {"role": "user", "content": "?"}])
+        except ConfigError:
+            return False
+        return _SYSTEM_MARK in text
+
+    @cached_property
+    def variables(self) -> frozenset[str]:
+        """The names that the template reads and a recipe can set."""
+        from jinja2 import Environment, meta
+
+        # `generation` is a tag of transformers, which plain Jinja can't parse.
+        source = re.sub(r"{%-?\s*(end)?generation\s*-?%}", "", self.source)
+        environment = Environment(extensions=["jinja2.ext.loopcontrols"])
+        read = meta.find_undeclared_variables(environment.parse(source))
+        return frozenset(read - {*NO_TEMPLATE_OPTIONS, "raise_exception", *self._tokenizer.SPECIAL_TOKENS_ATTRIBUTES})
+
+    @cached_property
+    def thinking_switch(self) -> str:
+        """The variable that turns thinking on and off, or "" if there is none."""
+        return next(
+            (name for name in _SWITCHES if self._render_probe({name: True}) != self._render_probe({name: False})), ""
+        )
+
+    @property
+    def thinks(self) -> bool:
+        """Whether the model reasons before it replies, with these options, as far as its template shows."""
+        if self.thinking_switch:
+            return self._render_probe({}) != self._render_probe({self.thinking_switch: False})
+        return "reasoning_effort" in self.variables or _OPEN_THOUGHT.search(self._render_probe({})) is not None
+
+    def asks_for_thought(self, marks: ThoughtMarks) -> bool:
+        """Whether a template without a switch opens or describes a thought in the model's own marks."""
+        return not self.thinking_switch and _OPEN_THOUGHT.search(marks.translate(self._render_probe({}))) is not None
+
+    def is_applied_to(self, text: str) -> bool:
+        """Whether a string has been through this template: it has what the template writes after a user's message."""
+        return any(mark in text for mark in self._turn_marks)
+
+    @cached_property
+    def _turn_marks(self) -> list[str]:
+        """The text between a user's message and the reply, without a thought; and its special tokens, which prose lacks."""
+        between = self.render(as_messages(_SYSTEM_MARK)).rpartition(_SYSTEM_MARK)[2]
+        between = re.split(r"<think>|\[THINK\]", between)[0].strip()
+        special = [str(token) for token in self._tokenizer.added_tokens_decoder.values() if token.special]
+        return [mark for mark in (between, *special) if mark in between and len(mark) > len("</s>")]  # that is HTML too
+
+    def _render_probe(self, options: TemplateOptions) -> str:
+        return ChatTemplate(self._tokenizer, self.options | dict(options)).render(as_messages("?"))
+
+    def _apply(self, messages: Sequence[Message], tools: Sequence[Any] = ()) -> str:
+        from jinja2 import TemplateError
+
+        is_begun = messages[-1]["role"] == "assistant"
+        try:
+            return self._tokenizer.apply_chat_template(
+                [dict(message) for message in messages],
+                add_generation_prompt=not is_begun,
+                continue_final_message=is_begun,
+                tokenize=False,
+                strftime_now=_fixed_strftime,
+                **self.options | ({"tools": list(tools)} if tools else {}),
+            )
+        except (TemplateError, TypeError, ValueError) as error:
+            raise TemplateRefused(str(error)[:300]) from None
+
+
+class TemplateRefused(ConfigError):
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"the model's chat template refuses the prompt: {reason}; change the prompt's messages or "
+            "model.template_options, or use another model"
+        )
+        self.reason = reason
+
+
+def as_messages(prompt: Prompt) -> Sequence[Message]:
+    return [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+
+
+def as_text(prompt: Prompt) -> str:
+    """Return the prompt for a model without a chat template: the contents, joined by blank lines."""
+    messages = as_messages(prompt)
+    return "\n\n".join(
+        message["content"] for message in (as_plain_chat(messages) if uses_tools(messages) else messages)
+    )
+
+
+def fold_system(messages: Sequence[Message]) -> list[Message]:
+    """Move the text of all system messages to the start of the first user message."""
+    system = [message for message in messages if message["role"] == "system"]
+    others = [message for message in messages if message["role"] != "system"]
+    for index, message in enumerate(others):
+        if message["role"] == "user":
+            others[index] = {"role": "user", "content": as_text([*system, message])}
+            return others
+    return [{"role": "user", "content": as_text(system)}, *others]
+
+
+def _fixed_strftime(pattern: str) -> str:
+    in_english = re.sub("%.", lambda match: _DATE_WORDS.get(match[0], match[0]), pattern)
+    return TEMPLATE_DATE.strftime(in_english)

@@ -1,0 +1,1 @@
+"""Write a version as a folder that transformers, peft or Ollama loads."""

@@ -1,0 +1,1 @@
+"""Tell a node's owner about work that is lost or not used, and what helps."""

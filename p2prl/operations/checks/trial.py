@@ -1,0 +1,269 @@
+"""Measure how many groups have nonzero advantages under a recipe's base model, and propose settings."""
+
+import asyncio
+import math
+import os
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+
+import tomlkit
+
+from p2prl import config as configs
+from p2prl import recipe as recipes
+from p2prl.environments.display import DecodedCompletion, DecodedGroup
+from p2prl.errors import ConfigError
+from p2prl.evaluation.conditions import whole_groups
+from p2prl.evaluation.ranking import is_penalty
+from p2prl.evaluation.results import Score
+from p2prl.evaluation.summary import flat_function_warnings, join_by_prompt, score_of
+from p2prl.evaluation.symptoms import are_solved, is_cut_harmless
+from p2prl.models.shape import find_shape
+from p2prl.operations.checks.reward_baselines import reward_exploits
+from p2prl.operations.consent import require_consent
+from p2prl.operations.defaults.presets import LORA_RATE, SMALL_RATE
+from p2prl.operations.defaults.training_choice import FOLLOWS_BATCH, changes_rate, follow_batch
+from p2prl.operations.document import set_values
+from p2prl.operations.reporter import Reporter
+from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
+from p2prl.recipe import Recipe
+from p2prl.recipe.rates import SMALL, learning_rate
+from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
+from p2prl.runtime.children import open_log
+from p2prl.runtime.paths import Home
+from p2prl.runtime.toml_model import decode_toml
+
+SIZES = (8, 16)  # of a group; the trial samples the larger one
+GOOD = 0.5  # a good share of groups with signal, that is, with rewards that vary
+WEAK = 0.1  # below this share, the model can't learn
+SOLVED = 0.5  # of the highest reward; above it, tasks without signal are too easy rather than too hard
+MANY_CUT = 0.05  # share of truncated completions above which the length limit is doubled
+PROPOSED_KEYS = frozenset(
+    {"sampling.group_size", "sampling.max_new_tokens", "learner.learning_rate", "learner.max_step_kl"}
+)
+NUM_TASKS = 64
+MIN_TASKS = 4
+LOWEST_SHARE = 1 / 30  # in revision 1, larger models scale the rate down, but not below this fraction
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrialRequest:
+    """`recipe` is a name or a file. With `writes`, the proposals are written into that file."""
+
+    recipe: str
+    num_prompts: int = NUM_TASKS
+    writes: bool = False
+    trust_code: bool | None = None
+
+
+class Proposal(NamedTuple):
+    key: str  # section.key
+    value: object
+    why: str
+
+
+class Trial(NamedTuple):
+    """`shares`: of groups with signal, by group size. `cut`: the share of truncated completions."""
+
+    recipe: Recipe  # as it was tried
+    num_tasks: int
+    shares: dict[int, float]
+    verdict: str
+    cut: float
+    proposals: list[Proposal]
+    score: Score
+    warnings: list[str]
+
+    @property
+    def can_learn(self) -> bool:
+        return max(self.shares.values()) >= WEAK
+
+
+def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
+    """Sample a group for each of some prompts, and summarise their rewards."""
+    recipe, _ = recipes.find(request.recipe, (home.recipes,))
+    if request.writes and not Path(request.recipe).is_file():
+        raise ConfigError(
+            f"{request.recipe} is not a file, so nothing can be written into it: make one with p2prl recipe new"
+        )
+    require_consent(home, recipe, request.recipe, request.trust_code, reporter)
+    sampled = join_by_prompt(_sample(home, recipe, request.num_prompts, reporter))
+    require_rewards(sampled)
+    # An unscored completion has the mean reward of its group, as in training.
+    groups = [group.answers for group in sampled if group.rewards]
+    if len(groups) < len(sampled):
+        reporter.warn(
+            f"{len(sampled) - len(groups)} prompts got no reward. See why: {home.command} generate {request.recipe}"
+        )
+    score = score_of(sampled, recipe.reward.functions)
+    shares = {size: signal_share(groups, size) for size in SIZES}
+    proposals = propose(recipe, groups, shares, find_shape(recipe.model.source, home.models).size)
+    if request.writes:
+        write_into(Path(request.recipe), changes(recipe, proposals))
+    exploits = reward_exploits(home, recipe)
+    caveat = " But its reward also pays for completions that ignore the task." if exploits else ""
+    return Trial(
+        recipe=recipe,
+        num_tasks=len(groups),
+        shares=shares,
+        verdict=verdict_on(recipe, score, groups, shares) + caveat,
+        cut=cut_share(recipe, groups),
+        proposals=proposals,
+        score=score,
+        warnings=exploits + flat_function_warnings(sampled, recipe.reward.functions),
+    )
+
+
+def _sample(home: Home, recipe: Recipe, count: int, reporter: Reporter) -> list[DecodedGroup]:
+    """Return groups that give each prompt as many completions as the largest size; after Ctrl-C, for those that are done."""
+    settings, _ = configs.load(home.config_file, os.environ)
+    home.create()
+    groups: list[DecodedGroup] = []
+    num_groups, size = whole_groups(recipe, SIZES[-1])
+
+    def keep(group: DecodedGroup, number: int) -> None:
+        groups.append(group)
+        if number % (GROUPS_PER_BATCH * num_groups) == 0 or number == count * num_groups:
+            reporter.count_prompts(number // num_groups, count)
+
+    with open_log(home) as log:
+        rollouts = standalone_rollouts(with_sampling(recipe, group_size=size), home, settings, reporter.note, log)
+        rollouts.fix_reward_step()
+        try:
+            asyncio.run(sample_groups(rollouts, count, 0, None, keep, num_groups))
+        except KeyboardInterrupt:
+            if len(groups) < MIN_TASKS * num_groups:
+                raise
+    return groups
+
+
+def signal_share(groups: Sequence[Sequence[DecodedCompletion]], size: int) -> float:
+    """Return the expected share of groups of this size whose rewards vary, over all subsets of the sampled groups."""
+
+    def probability_all_equal(completions: Sequence[DecodedCompletion]) -> float:
+        counts = Counter(completion.reward for completion in completions).values()
+        return sum(math.comb(count, size) for count in counts) / math.comb(len(completions), size)
+
+    large_enough = [completions for completions in groups if len(completions) >= size]
+    return (
+        sum(1.0 - probability_all_equal(completions) for completions in large_enough) / len(large_enough)
+        if large_enough
+        else 0.0
+    )
+
+
+def verdict_on(
+    recipe: Recipe, score: Score, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float]
+) -> str:
+    best = max(shares.values())
+    parts = ", ".join(
+        f"{name} {mean:.2f} +- {score.function_errors[name]:.2g}" for name, mean in score.functions.items()
+    )
+    summary = f"The model's mean reward is {score.reward:.2f} +- {score.error:.2g}" + (f" ({parts})" if parts else "")
+    summary += f". In groups of {SIZES[-1]} completions, rewards differed for {best:.0%} of {len(groups)} prompts."
+    goals = [recipe.eval.best_by] if recipe.eval.best_by else recipe.reward.functions
+    goals = [name for name in goals if not is_penalty(recipe, name)]
+    values = {name: {each.rewards.get(name) or 0.0 for group in groups for each in group} for name in goals}
+    if unearned := [name for name, seen in values.items() if len(seen) == 1 and max(seen) <= 0]:
+        summary += f" No completion earned anything from {', '.join(unearned)}."
+        if best >= WEAK:
+            return f"{summary} At first it can learn only what the other functions pay for."
+    if best >= GOOD:
+        return f"{summary} It can learn from them."
+    if best >= WEAK:
+        return f"{summary} It can learn, but slowly: most groups would have zero advantage. Other tasks may suit it better."
+    if not recipe.has_reward_code and score.reward > SOLVED:
+        return f"{summary} There is nothing left to learn: take harder tasks."
+    if goals and all(score.functions.get(name, 0.0) > SOLVED * max(0.0, *values[name]) for name in goals):
+        remedy = "If no completion can earn more, take harder tasks; if one can, take easier ones."
+        return f"{summary} It can't learn from them. {remedy}"
+    return f"{summary} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
+
+
+def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> float:
+    """Return the share of truncated completions, or 0 if they earn the full reward as well as any."""
+    completions = [completion for group in groups for completion in group]
+    cut = [completion.finish_reason == "length" for completion in completions]
+    solved = are_solved([(completion.reward, completion.rewards) for completion in completions])
+    both = fmean(map(min, cut, solved))
+    return (
+        0.0
+        if both and recipe.revision >= 4 and is_cut_harmless(recipe, fmean(cut), both, fmean(solved))
+        else fmean(cut)
+    )
+
+
+def propose(
+    recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]], shares: dict[int, float], num_parameters: int
+) -> list[Proposal]:
+    """Return the settings that the trial supports, including those that the recipe has already."""
+    size, why = _group_size(recipe, shares)
+    proposals = [Proposal("sampling.group_size", size, why)]
+    longest = recipe.sampling.max_new_tokens
+    truncated_share = cut_share(recipe, groups)
+    lengths = sorted(completion.num_tokens for group in groups for completion in group)
+    p99_length = lengths[int(0.99 * (len(lengths) - 1))]
+    length = longest
+    if recipe.environment.max_turns == 1:
+        why = f"99 % of the completions have at most {p99_length} tokens"
+        if truncated_share > MANY_CUT:
+            length = 2 * longest
+            why = f"{truncated_share:.0%} of the completions were truncated at {longest} tokens"
+        elif 4 * p99_length <= longest:
+            length = 2 * p99_length
+            why = f"{why}, and room for more costs memory"
+        proposals.append(Proposal("sampling.max_new_tokens", length, why))
+    proposed = with_sampling(recipe, group_size=size, max_new_tokens=length)
+    is_resized = recipe.revision >= 3 and changes_rate(proposed, recipe)
+    if is_resized and (values := follow_batch(proposed, recipe, num_parameters)):
+        return proposals + [Proposal(f"learner.{key}", value, FOLLOWS_BATCH) for key, value in values.items()]
+    return [*proposals, rate_for(recipe, num_parameters)]
+
+
+def _group_size(recipe: Recipe, shares: dict[int, float]) -> tuple[int, str]:
+    """Return the size to propose, and the reason."""
+    if not any(shares.values()):
+        return recipe.sampling.group_size, f"no rewards differed even in groups of {SIZES[-1]}"
+    size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
+    why = f"only groups whose rewards differ give a gradient. With {size} completions, {shares[size]:.0%} of them do"
+    return size, why + (f"; with 8, {shares[8]:.0%}" if size > 8 else "")
+
+
+def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
+    """Propose a learning rate by model size. The recipe's own is kept if it is within a factor of 4 of that.
+
+    From revision 3 on it is always kept, since any other rate than the usual one is the founder's choice.
+    """
+    key = "learner.learning_rate"
+    rate = recipe.learner.learning_rate
+    if recipe.model.source.startswith("builtin:"):
+        return Proposal(key, rate, "measured with this model")
+    is_lora = recipe.learner.training == "lora"
+    suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
+    if recipe.revision > 1:
+        suggested = learning_rate(recipe, num_parameters)
+    if recipe.revision >= 3 and rate != suggested:
+        return Proposal(key, rate, f"this recipe's own choice; a new recipe with its batch would get {suggested:g}")
+    with_lora = " with LoRA" if is_lora else ""
+    why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
+    return Proposal(key, rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why)
+
+
+def changes(recipe: Recipe, proposals: Sequence[Proposal]) -> list[Proposal]:
+    """Return the proposals that differ from the recipe's current values."""
+    current = recipe.model_dump()
+    return [
+        proposal
+        for proposal in proposals
+        if current[proposal.key.partition(".")[0]][proposal.key.partition(".")[2]] != proposal.value
+    ]
+
+
+def write_into(file: Path, proposals: Sequence[Proposal]) -> None:
+    """Change these settings of a recipe's file, and keep its comments."""
+    document = tomlkit.parse(decode_toml(file.read_bytes()))
+    set_values(document, {key: value for key, value, _ in proposals})
+    file.write_text(tomlkit.dumps(document), "utf-8")

@@ -1,0 +1,143 @@
+"""Bring a founder's changes into a copy of a recipe: functions added to its reward file, and changed data."""
+
+import json
+import os
+from pathlib import Path
+
+from tomlkit import TOMLDocument
+
+from p2prl.data import canonical
+from p2prl.errors import ConfigError
+from p2prl.founder_code import consent
+from p2prl.founder_code.gather import gather
+from p2prl.founder_code.source import outline
+from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.operations.document import Settings, recipe_of, set_values
+from p2prl.operations.inputs.data_source import DataSource, recall
+from p2prl.operations.inputs.model_checks import cached_model
+from p2prl.operations.inputs.prompt_format import set_format, strings_of
+from p2prl.operations.inputs.reward_file import RewardFile, renew_reward
+from p2prl.operations.inputs.task import kept_keys, make_task, names_data
+from p2prl.operations.reporter import Reporter
+from p2prl.recipe import Recipe
+from p2prl.runtime.paths import Home, replace_file
+
+LABEL = "the edited recipe"
+
+
+def renew_reward_code(
+    home: Home, document: TOMLDocument, before: Recipe, folder: Path, reporter: Reporter, *, is_dry: bool = False
+) -> None:
+    """Update [reward] from the reward file in `folder`, as it is now.
+
+    Functions that were added or removed since the recipe `before` come and go, unless the user has edited their list.
+    """
+    reward = recipe_of(document, LABEL).reward
+    path = folder / reward.file
+    if not path.is_file():
+        return
+    gathered = gather(path, [])
+    now = outline(gathered.bundle.files[gathered.bundle.entry], path.name, gathered.modules)
+    stored = consent.stored_bundle(before, home) if before.has_reward_code else None
+    known = outline(stored.files[stored.entry], path.name).names if stored else frozenset[str]()
+    added = [name for name in now.functions if name not in known and name not in reward.functions]
+    weights = dict(zip(reward.functions, reward.all_weights, strict=True))
+    present = now.names | {before.tools.environment_name}
+    renewed = {name: weight for name, weight in weights.items() if name in present} | dict.fromkeys(added, 1.0)
+    is_as_before = (reward.hash, reward.functions) == (before.reward.hash, before.reward.functions)
+    if stored and is_as_before and renewed and renewed != weights:
+        set_values(document, {"reward.functions": list(renewed), "reward.weights": list(renewed.values())})
+        for name in added:
+            reporter.note(f"{name} is new in {path.name}, and counts with the weight 1. To change that, edit [reward].")
+        for name in sorted(weights.keys() - renewed.keys()):
+            reporter.warn(f"{name} is no longer in {path.name}, and no longer counts.")
+    elif added:
+        reporter.warn(f"Not taken as rewards, since reward.functions does not list them: {', '.join(added)}")
+    renew_reward(home, recipe_of(document, LABEL), folder, document, reporter, is_dry=is_dry)
+
+
+def reward_file_of(home: Home, recipe: Recipe, folder: Path | None) -> RewardFile:
+    """Read a recipe's reward code from the file in `folder`, or else from this node's copy."""
+    reward = recipe.reward
+    if folder is not None and (folder / reward.file).is_file():
+        path = folder / reward.file
+    elif unpacked := consent.unpack(recipe, home):
+        path = unpacked[1] / unpacked[0].entry
+    else:
+        raise ConfigError(f"the reward file {reward.file} of {recipe.name} is not here. Put it beside that recipe")
+    return RewardFile(
+        f"{path}:{','.join(reward.functions)}",
+        files=[path.parent / name for name in reward.files],
+        tool_names=[recipe.tools.environment_name],
+        agent=recipe.tools.agent,
+    )
+
+
+def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: DataSource, reporter: Reporter) -> None:
+    """Convert the data that the user has `given`, or else the recipe's own if its files have changed.
+
+    `folder` is that of the edited recipe. Without such a file, the user asked for no change that they didn't name.
+    """
+    recipe = recipe_of(document, LABEL)
+    known = recall(home, recipe.environment.name)
+    if not (given.train or given.test or given.params):
+        if known is None or not known.was_edited:
+            return
+        if folder is None:
+            reporter.warn(f"The data has changed, and is not read again. To train on it, add --data {known.train}")
+            return
+        reporter.note(
+            f"The data has changed, so {' and '.join(filter(None, (known.train, known.test)))} is read again."
+        )
+    source = known or DataSource(train="")
+    name = given.train or source.train
+    if not name:
+        raise ConfigError("this machine does not know where the recipe's data came from. Name it with --data DATA")
+    params: Settings = {}
+    if not (names_data(name) and names_data(recipe.environment.name)):
+        source = DataSource(train=name)
+    else:
+        params = source.chosen_params(recipe.environment)
+        if known is None and not given.test:
+            reporter.warn("If the run has a test set of its own, name it again with --test.")
+    reward = reward_file_of(home, recipe, folder) if recipe.has_reward_code else None
+    params = {key: value for key, value in params.items() if key != "grader" or reward is None} | given.params
+    task = make_task(
+        home,
+        name,
+        params,
+        reporter,
+        test=given.test or _earlier_test(home, recipe, source.test),
+        reward=reward,
+        num_shots=source.num_shots,
+        has_reset=recipe.tools.rows_are_tasks,
+        revision=recipe.revision,
+        earlier=_data_file(home, recipe),
+    )
+    kept = {key: value for key, value in document.unwrap()["environment"].items() if key in kept_keys(recipe)}
+    document["environment"] = {key: value for key, value in task.environment.items() if key != "examples"} | kept
+    strings = strings_of(home, document, task)
+    model = cached_model(home, recipe.model.source) if strings else None
+    if model and (template := FolderTokenizer(model, recipe.model.tokenizer_options).template):
+        for note in set_format(document, recipe, template, strings):
+            reporter.note(note)
+
+
+def _earlier_test(home: Home, recipe: Recipe, name: str) -> str:
+    """Return the run's test set. If its file is gone, as that of a script's rows is, the converted data still has them."""
+    data = _data_file(home, recipe)
+    if not os.path.isabs(name) or os.path.exists(name) or data is None or not canonical.is_canonical(data):
+        return name
+    added = (*canonical.OWN_COLUMNS, canonical.CHAT, canonical.TOOLS)
+    with data.open("rb") as lines:
+        rows = (row for row in map(json.loads, lines) if row[canonical.SPLIT] == "test")
+        text = "\n".join(json.dumps({key: value for key, value in row.items() if key not in added}) for row in rows)
+    copy = home.cache / "test-rows" / data.name
+    replace_file(copy, text.encode())
+    return str(copy)
+
+
+def _data_file(home: Home, recipe: Recipe) -> Path | None:
+    """Return where the recipe's converted data lies if it is on this machine; None if it trains on no data set."""
+    names = [member.name for member in recipe.environment.members if member.name.startswith("dataset:")]
+    return home.datasets / Path(names[0].removeprefix("dataset:")).name if names else None

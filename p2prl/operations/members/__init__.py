@@ -1,0 +1,1 @@
+"""Decide who belongs to a swarm: its keys, its roster and removals."""

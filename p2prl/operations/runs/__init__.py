@@ -1,0 +1,1 @@
+"""Use what a run has stored: read, evaluate, export, track or delete it."""
