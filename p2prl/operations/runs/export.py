@@ -208,7 +208,7 @@ def build_export_request(
     versions: StoredVersions, version: Version, state: str, target: Path, adapter: bool,
     earlier: tuple[tuple[str, str], ...] = (),
 ) -> bytes:  # fmt: skip
-    """Return a `models.export.export.Request` as JSON. `earlier`: paths and hashes of the versions to average with this one."""
+    """Return the exporter's `Request` as JSON. `earlier`: paths and hashes of the versions to average with this one."""
     recipe = versions.recipe
     training = training_summary(
         version,
