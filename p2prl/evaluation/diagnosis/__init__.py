@@ -4,7 +4,7 @@
 keeps what they showed: see `evaluation/answers.py` and `evaluation/symptoms.py`.
 """
 
-from p2prl.evaluation.diagnosis import completions, rewards, signal
+from p2prl.evaluation.diagnosis import completions, episodes, rewards, signal
 from p2prl.evaluation.diagnosis.facts import RunFacts
 from p2prl.telemetry.report import Finding
 
@@ -29,6 +29,7 @@ _EXPLAINS = {
 def diagnose(run: RunFacts) -> list[Finding]:
     """Return what is wrong with the run at its last step, with causes first."""
     run = run.without_undone()
-    found = [finding for check in (*rewards.CHECKS, *completions.CHECKS, *signal.CHECKS) for finding in check(run)]
+    checks = (*rewards.CHECKS, *completions.CHECKS, *episodes.CHECKS, *signal.CHECKS)
+    found = [finding for check in checks for finding in check(run)]
     explained = {code for finding in found for code in _EXPLAINS.get(finding.code, ())}
     return [finding for finding in found if finding.code not in explained]

@@ -9,7 +9,6 @@ from p2prl.evaluation.diagnosis.advice import before, finding, go_on, lower_rate
 from p2prl.evaluation.diagnosis.facts import RunFacts, Step
 from p2prl.evaluation.diagnosis.trends import first_above, mean, streak
 from p2prl.evaluation.results import Score
-from p2prl.founder_code import endings
 from p2prl.runtime.text import quote
 from p2prl.telemetry.report import Finding
 
@@ -24,7 +23,6 @@ NEAR_LIMIT = 0.6
 MIN_PROMPTS = 3  # So many must need another answer before its absence means anything.
 NEVER = 0.05
 LASTING_SCORES = 3
-EPISODE_STEPS = 3
 
 
 def _recent(run: RunFacts) -> Sequence[Step]:
@@ -158,12 +156,4 @@ def _growth(run: RunFacts) -> Iterator[Finding]:
         )
 
 
-def _episodes(run: RunFacts) -> Iterator[Finding]:
-    steps = [step for step in run.steps if "episode_turns" in step.metrics]
-    means = {name: mean(steps[-EPISODE_STEPS:], name) for name in steps[-1].metrics} if steps else {}
-    for code, (message, fix) in endings.find_problems(means, run.failed_call).items():
-        first = first_above(steps, lambda step, code=code: code in endings.find_problems(step.metrics), 0.5)
-        yield Finding(code=code, message=message, first_step=first, fix=fix, command="p2prl answers")
-
-
-CHECKS = (_loops, _one_answer, _lost_labels, _truncated, _growth, _episodes)
+CHECKS = (_loops, _one_answer, _lost_labels, _truncated, _growth)
