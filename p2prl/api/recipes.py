@@ -24,6 +24,7 @@ from p2prl.operations.inputs.tool_files import CodeRequest
 from p2prl.operations.new_recipe import RecipeRequest, check_name
 from p2prl.operations.script_recipe import script_recipe
 from p2prl.operations.settings import without_none
+from p2prl.recipe.revisions import defaults_of
 from p2prl.runtime.paths import Home
 
 PathLike = str | os.PathLike[str]
@@ -112,7 +113,7 @@ def make_recipe(
                 model,
                 tokenizer,
                 Path(folder).expanduser(),
-                is_dithered=own_settings.get("revision") not in (1, 2, 3),
+                is_dithered=defaults_of(own_settings.get("revision")).dithers_merges,
                 older=_older_folders(Home.locate(home), path),
             )
         elif tokenizer is not None:
@@ -149,12 +150,13 @@ def make_recipe(
 
 
 def _older_folders(home: Home, path: Path) -> list[str]:
-    """Return the local models of the known recipes before revision 4."""
+    """Return the local models of the known recipes whose adapters were merged without dithering."""
     known = []
     for file in (path, home.last_recipe, *home.recipe_files()):
         with contextlib.suppress(ConfigError):
             known.append(recipes.load(file))
-    return [each.model.source for each in known if each.revision < 4 and each.model.source.startswith("folder:")]
+    sources = (each.model.source for each in known if not each.defaults.dithers_merges)
+    return [source for source in sources if source.startswith("folder:")]
 
 
 def _model_source(model: PathLike) -> str:
@@ -172,13 +174,13 @@ def _reward_module(home: Home, path: Path, revision: object, *code: Any) -> Rewa
     for file in (path, home.last_recipe, *home.recipe_files()) if revision is None else ():
         with contextlib.suppress(ConfigError, OSError):
             known = recipes.load(file)
-            if known.name == path.stem and known.revision <= 2 and known.has_reward_code:
+            if known.name == path.stem and not known.defaults.keeps_statement_order and known.has_reward_code:
                 module = reward_module(*code, is_legacy=True)
                 bundle = consent.stored_bundle(known, home)
                 texts = bundle.files.values() if bundle else [(path.parent / known.reward.file).read_bytes()]
                 if module.source.encode() in texts:
                     return module
-    return reward_module(*code, is_legacy=revision in (1, 2))
+    return reward_module(*code, is_legacy=not defaults_of(revision).keeps_statement_order)
 
 
 def _code_options(

@@ -73,7 +73,7 @@ class ConvertOptions:
     decimal_comma: bool | None = None
     has_reset: bool = False  # an environment's `reset` gets each row, and may write the prompt
     images: str = ""  # one of `images.MODES`
-    recipe_revision: int = 2
+    is_revised: bool = True  # False for recipes of revision 1, whose split, images and columns follow older rules
     earlier: Path | None = None  # the canonical file of the run that is continued, which may be missing
 
 
@@ -133,7 +133,7 @@ def _write(
     """From revision 2 on, a new run's test set is filled up, and a continued run's tasks stay on their sides."""
     with target.open("wb") as output:
         conversion = _Conversion(files, output, options, guesses, progress)
-        if options.recipe_revision == 1:
+        if not options.is_revised:
             return conversion.run({})
         if options.earlier is not None:
             reader = _Conversion(files, output, options, Guesses(), progress)  # its notes are not about the new data
@@ -167,7 +167,7 @@ class _Conversion:
             options.encoding,
             options.sheet,
             guesses,
-            images=options.images or ("" if options.recipe_revision > 1 else "text"),
+            images=options.images or ("" if options.is_revised else "text"),
         )
         self._num_words = Counter[str]()  # by column, of the text that no prompt already has
         self._files = files
@@ -274,7 +274,7 @@ class _Conversion:
                 f"{self._first.where} has the columns {', '.join(self._first.columns)}, and none is known as the answer. "
                 "Name it with --param answer=COLUMN, or score completions yourself with --reward FILE"
             )
-        if self._options.has_reward and self._options.recipe_revision > 1 and not self._options.has_reset:
+        if self._options.has_reward and self._options.is_revised and not self._options.has_reset:
             self._find_shared_columns()
         test_split = next((split for split in (TEST, VALIDATION) if split in self._splits), "")
         test_files = [
@@ -362,7 +362,7 @@ class _Conversion:
         """Return what rows of the same task have in common, however their file was saved."""
         if self._options.has_reset:
             return _as_task(row)
-        if self._options.recipe_revision == 1:
+        if not self._options.is_revised:
             return text
         return unicodedata.normalize("NFC", text).strip()
 

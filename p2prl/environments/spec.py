@@ -54,7 +54,7 @@ class Spec(msgspec.Struct, frozen=True):
     has_reward_code: bool = False
     has_tools: bool = False
     tools_revision: int = 1
-    revision: int = 1  # the recipe's
+    knows_thought_marks: bool = False  # a rule of the recipe's revision
 
     @property
     def may_need_torch(self) -> bool:
@@ -96,7 +96,7 @@ def recipe_spec(recipe: "Recipe", folders: Sequence[Path]) -> Spec:
         has_reward_code=recipe.has_reward_code,
         has_tools=recipe.has_tools,
         tools_revision=recipe.tools.revision,
-        revision=recipe.revision,
+        knows_thought_marks=recipe.rules.knows_thought_marks,
     )
 
 

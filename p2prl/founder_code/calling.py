@@ -83,7 +83,7 @@ class RewardFunctions:
         arguments = self._arguments(group, chats or json.loads(group.chats_json))
         arguments |= {"environments": list(environments)} if environments else {}
         count = len(group.completions)
-        size = self._setup.group_size if self._setup.revision > 1 and group.is_padded else max(1, count)
+        size = self._setup.group_size if self._setup.calls_rewards_like_trl and group.is_padded else max(1, count)
         state = self._state(group)
         parts = [_select(arguments, positions) for positions in padded_groups(range(count), size)]
         calls = [(name, part) for part in parts for name in self._functions]
@@ -92,7 +92,7 @@ class RewardFunctions:
             cells = self._cells(name, outcome, size)
             if size > 1 and not isinstance(outcome, list | BadResult) and not self.ran_out_of_memory:
                 # More calls would add to the load and the cost of a judge that is failing.
-                if self._setup.revision == 1 and (group.is_retry or not self._setup.network):
+                if not self._setup.calls_rewards_like_trl and (group.is_retry or not self._setup.network):
                     cells = self._score_alone(name, part, state, cells)
                 elif not self._setup.network:
                     cells = self._score_without_failing(name, part, state, cells)
@@ -103,7 +103,7 @@ class RewardFunctions:
 
     def _state(self, group: RewardInput) -> TrainerState:
         setup = self._setup
-        if setup.revision == 1:
+        if not setup.calls_rewards_like_trl:
             return TrainerState(global_step=group.step, max_steps=setup.max_steps)
         epoch = group.step * setup.groups_per_step / group.num_rows if group.num_rows else None
         num_epochs = 0

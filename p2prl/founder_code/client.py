@@ -154,7 +154,7 @@ class RewardClient:
             rules=messages.ToolRules(tools.revision, tools.observation, takes_last_reward=tools.step_rewards == "last"),
             tool_timeout_s=self._settings.tool_timeout_s,
             max_result_characters=CHARACTERS_A_TOKEN * self._recipe.environment.max_given_tokens,
-            revision=self._recipe.revision,
+            calls_rewards_like_trl=self._recipe.rules.calls_rewards_like_trl,
             group_size=self._recipe.sampling.group_size,
             groups_per_step=self._recipe.learner.groups_per_step,
             agent=tools.agent,
@@ -178,7 +178,7 @@ class RewardClient:
         shape = len(group.completions), len(reward.functions)
         # A larger group has the time of as many plain groups as it holds.
         sampling = self._recipe.sampling
-        size = sampling.group_size if self._recipe.revision > 1 else sampling.max_group_size
+        size = sampling.group_size if self._recipe.rules.calls_rewards_like_trl else sampling.max_group_size
         timeout_s = self._settings.timeout_s * max(1.0, len(group.completions) / size)
         now = asyncio.get_running_loop().time
         asked_at = now()

@@ -38,7 +38,7 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     rules: ToolRules = ToolRules()
     tool_timeout_s: float = 10.0
     max_result_characters: int = 0
-    revision: int = 1  # this and the next two are the recipe's
+    calls_rewards_like_trl: bool = False  # this and the next two are the recipe's
     group_size: int = 1
     groups_per_step: int = 1
     agent: str = ""  # this and the next as in the recipe's [tools]

@@ -38,7 +38,7 @@ from p2prl.operations.defaults.presets import (
     FOR_BUILTIN,
     FOR_HUB,
     apply_presets,
-    hub_objective,
+    asked_defaults,
     is_starter,
     keys_selecting_objective,
     shape_of,
@@ -81,6 +81,7 @@ from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
 from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
+from p2prl.recipe.revisions import defaults_of
 from p2prl.recipe.sections import SURPLUS_SCREENING, ToolsSection
 from p2prl.runtime.paths import Home
 
@@ -162,7 +163,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         reporter.note(note)
     _set_training(home, document, origin, request, reporter)
     _keep_model_path(home, document, request)
-    if document.get("revision", 1) >= 3:  # earlier revisions keep the swarm ids that their releases wrote
+    if recipe_of(document, label).defaults.keeps_given_values:
         keep_as_given(home, document, request.settings, label, reporter)
     if request.epochs is not None:
         set_epochs(home, document, request.epochs, reporter)
@@ -214,7 +215,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
 def _own_settings(request: RecipeRequest, reporter: Reporter) -> Settings:
     settings = dotted(request.settings)
     tables = sorted(request.settings.keys() - settings.keys() - {"objective.options"})
-    if tables and settings.get("revision") in (1, 2):  # the swarms of earlier releases were founded this way
+    if tables and not asked_defaults(settings).flattens_tables:  # the swarms of earlier releases were founded this way
         reporter.warn(
             f"In this revision, a table replaces all of {', '.join(tables)}, and may be overruled. Use dotted keys."
         )
@@ -236,8 +237,8 @@ def _trl_settings(request: RecipeRequest, translation: Translation) -> Settings:
 
 
 def _translate(request: RecipeRequest, last_version: int = 0) -> Translation:
-    revision = 3 if request.settings.get("revision") in (1, 2, 3) else recipes.REVISION
-    return translate(request.trl_config, last_version, request.settings.get("objective.name"), revision)
+    is_exact = asked_defaults(request.settings).translates_trl_exactly
+    return translate(request.trl_config, last_version, request.settings.get("objective.name"), is_exact=is_exact)
 
 
 def _given_weights(
@@ -252,7 +253,8 @@ def _given_weights(
     own = {tools.get(key, "").rpartition(":")[2] for key in ("environment", "agent")}
     listed = [name for name in weights if name not in own]
     config = request.trl_config
-    if not (is_open and listed and names_functions(config)) or request.settings.get("revision") in (1, 2, 3):
+    defaults = asked_defaults(request.settings)
+    if not (is_open and listed and names_functions(config) and defaults.translates_trl_exactly):
         return weights
     try:
         chosen = weights_by_function(config, listed)
@@ -398,7 +400,7 @@ def _set_revision(document: TOMLDocument, origin: Recipe, request: RecipeRequest
     """Settle the revision first, since the data's conversion and the defaults depend on it."""
     default = recipes.REVISION if is_starter(origin) else origin.revision
     document["revision"] = request.settings.get("revision", default)
-    if document["revision"] == 1:
+    if not defaults_of(document["revision"]).is_invite_only:
         document.pop("invite_only", None)
     elif not request.settings.get("learner.founder", origin.learner.founder):
         document.setdefault("invite_only", True)
@@ -483,7 +485,7 @@ def _set_presets(document: TOMLDocument, origin: Recipe, request: RecipeRequest,
         if keys := keys_selecting_objective(request.model or origin.model.source, request.settings):
             reporter.warn(
                 f"Because of {' and '.join(keys)}, the objective is {values['objective']['name']} and not the default, "
-                f"{hub_objective(request.settings.get('revision'))['name']}. To choose it yourself, set objective.name"
+                f"{asked_defaults(request.settings).hub_objective['name']}. To choose it yourself, set objective.name"
             )
         replace_objective(document, values.pop("objective"))
     elif request.settings.get("objective.name", origin.objective.name) != origin.objective.name:
@@ -507,12 +509,13 @@ def _set_task(
         set_values(document, {"environment.system": origin.environment.system})
         reporter.note(f"The system prompt is that of {origin.name}. To remove it, add --system ''")
     source = request.model or origin.model.source
+    is_local = not source.startswith(("builtin:", "hf:"))
     if task.is_data and (request.origin is None or task is request.environment) and not source.startswith("builtin:"):
         context = find_shape(source, home.models).max_positions
         length = max(origin.sampling.max_new_tokens, min(OWN_DATA_TOKENS, context // 4))
         document.setdefault("sampling", {})["max_new_tokens"] = length
         document.setdefault("eval", {}).update(OWN_DATA_EVAL)
-    elif document["revision"] != 1 and request.origin is None and not source.startswith(("builtin:", "hf:")):
+    elif is_local and request.origin is None and defaults_of(document["revision"]).treats_folders_like_hub:
         set_values(document, {"sampling.max_new_tokens": recipes.find(FOR_HUB)[0].sampling.max_new_tokens})
     if "tools" in document:
         _set_turns(home, document, origin, request)
@@ -554,7 +557,7 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest, reporter: Repo
             del learner[key]  # older releases refuse a key that they don't know
     if isinstance(tools := document.get("tools"), dict) and tools.get("revision") == 1:
         del tools["revision"]  # likewise
-    if document["revision"] == 1:
+    if not defaults_of(document["revision"]).states_revision:
         del document["revision"]
     recipe_of(document, str(request.path))  # a wrong key is refused before the model is downloaded
 
@@ -569,7 +572,7 @@ def _prefer_adapter(
     has_model = request.model is not None or source.startswith("hf:")  # one starter only has a placeholder
     is_new_model = has_model and (is_starter(origin) or not is_same_model)
     is_changed = is_new_model or recipe.learner.training != origin.learner.training
-    if recipe.revision >= 3 and is_changed and not source.startswith("builtin:"):
+    if recipe.defaults.prefers_adapter and is_changed and not source.startswith("builtin:"):
         values = prefer_adapter(recipe, shape_of(source, home), request.settings)
         set_values(document, {f"learner.{key}": value for key, value in values.items()})
 
@@ -580,10 +583,10 @@ def _set_training(
     """Choose the kind of training and the rate, unless the origin's own were made for this model and this kind."""
     recipe = recipe_of(document, str(request.path))
     is_new_model = request.model is not None and (is_starter(origin) or recipe.model.hash != origin.model.hash)
-    if request.epochs is not None and recipe.revision < 3:  # the run gets an end, which keeps its batch from growing
+    if request.epochs is not None and not recipe.defaults.counts_rows:  # the run's end keeps its batch from growing
         recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"last_version": 1})})
     is_changed = is_new_model or recipe.learner.training != origin.learner.training
-    if recipe.revision > 1 and is_changed and not recipe.model.source.startswith("builtin:"):
+    if recipe.defaults.chooses_training and is_changed and not recipe.model.source.startswith("builtin:"):
         hardware = idle_machine() if is_new_model and request.gpus is None else None
         choice = choose_training(recipe, shape_of(recipe.model.source, home), hardware, request.settings)
         set_values(document, {f"learner.{key}": value for key, value in choice.values.items()})
@@ -612,7 +615,7 @@ def _fit(home: Home, document: TOMLDocument, request: RecipeRequest, gpus: str, 
         trial.Proposal(f"learner.{key}", value, "so that these computers can learn")
         for key, value in fitting.changes.items()
     ]
-    if recipe.revision == 1 and "learner.learning_rate" not in request.settings:
+    if not recipe.defaults.chooses_training and "learner.learning_rate" not in request.settings:
         proposals.append(trial.rate_for(fitted, shape.size))
     for key, value, why in trial.changes(recipe, proposals):
         set_values(document, {key: value})

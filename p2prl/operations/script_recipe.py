@@ -11,6 +11,7 @@ from p2prl.operations.defaults.trl_config import names_functions, names_weights,
 from p2prl.operations.new_recipe import NewRecipe, RecipeRequest, check_free, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import REVISION, Recipe
+from p2prl.recipe.revisions import DEFAULTS
 from p2prl.runtime.paths import Home
 
 
@@ -18,13 +19,16 @@ def script_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> New
     """Like `new_recipe`, but keep an earlier revision where the same request has founded a swarm with it."""
     check_free(request.path)
     runs = _known_runs(home, request) if "revision" not in request.settings else []
-    if all(run.revision == REVISION and not run.is_successor for run in runs):
+    # A successor may have another revision than the recipe that began its run.
+    possible = {each for run in runs for each in (DEFAULTS if run.is_successor else [run.revision])}
+    earlier = sorted(possible - {REVISION}, reverse=True)
+    if not earlier:
         return new_recipe(home, request, reporter)
     current = _draft(home, request)
     is_current = current is not None and any(_has_founded(request, current, run) for run in runs)
-    for revision in () if is_current else reversed(range(1, REVISION)):
+    for revision in () if is_current else earlier:
         older = replace(request, settings={**request.settings, "revision": revision})
-        draft = _draft(home, older) if any(run.revision == revision or run.is_successor for run in runs) else None
+        draft = _draft(home, older)
         if draft is not None and any(_has_founded(request, draft, run) for run in runs):
             made = new_recipe(home, older, reporter)
             reporter.warn(_advice(home, request, draft, current))

@@ -65,7 +65,7 @@ class MeetingLoop:
         """
         invite = self.invite()  # first, since it loads a list that has ended the file's key
         members = self._context.members
-        is_shown = bool(members.file_secret) if members else self._context.recipe.revision == 1
+        is_shown = bool(members.file_secret) if members else not self._context.recipe.rules.hides_open_invite
         return invite if is_shown else ""
 
     async def run(self) -> None:

@@ -362,10 +362,10 @@ def plan_for_choice(recipe: Recipe, shape: Shape, hardware: Hardware) -> Machine
 
     A script must find its swarm again, so each released revision chooses by the estimates of its time.
     """
-    if recipe.revision > 3:
+    if recipe.defaults.has_exact_estimates:
         return make_plan(recipe, shape, hardware)
     replace = msgspec.structs.replace
-    if recipe.revision < 3 and recipe.learner.compute == "auto":
+    if not recipe.defaults.plans_auto_compute and recipe.learner.compute == "auto":
         recipe = _with_learner(recipe, compute="float32")
     shape = replace(shape, counts=None)
     plan = make_plan(recipe, shape, hardware)
@@ -376,7 +376,7 @@ def plan_for_choice(recipe: Recipe, shape: Shape, hardware: Hardware) -> Machine
     extra_bytes = num_engines * ((5 if shape.is_tied else 7) * shape.num_embedded - PROBE_BYTES)
     extra_bytes += (plan.training == "lora") * (5 * shape.num_embedded - PROBE_BYTES)
     plan = make_plan(recipe, shape, replace(hardware, ram_bytes=hardware.ram_bytes - extra_bytes))
-    if recipe.revision < 3 and plan.adds_checkpointing:
+    if not recipe.defaults.plans_added_checkpointing and plan.adds_checkpointing:
         return replace(plan, no_learner="it needs gradient checkpointing")
     # Neither an old card nor a base in 4 bits counted as slow.
     as_run = _with_learner(recipe, gradient_checkpointing=True) if plan.adds_checkpointing else recipe

@@ -22,7 +22,8 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 from p2prl import __version__
 from p2prl.errors import ConfigError
 from p2prl.recipe import admission_key
-from p2prl.recipe.presets import MAX_BATCH_SCALE, MAX_BATCH_SCALE_OF_REVISION_2, TUNED_BATCH
+from p2prl.recipe.presets import TUNED_BATCH
+from p2prl.recipe.revisions import DEFAULTS, REVISION, RULES, Defaults, Rules
 from p2prl.recipe.sections import (
     MIXTURE,
     EnvironmentSection,
@@ -77,7 +78,6 @@ __all__ = [
 ]
 
 UNSAID = 4  # the schema of a recipe that names none; raising it would move such recipes to another swarm
-REVISION = 4  # the newest value of `Recipe.revision`
 MAX_RECIPE_BYTES = 32 * 2**10
 NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
 MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
@@ -91,7 +91,7 @@ class Recipe(Section):
     needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
     """The oldest release of p2prl that can run the recipe, like 0.2.0; empty: any that knows its keys."""
     revision: Annotated[int, Field(ge=1, le=REVISION, strict=True)] = 1
-    """The rules for prompts, rewards, evaluation and merging, on which all members agree. `p2prl recipe new` writes 4."""
+    """The rules for prompts, rewards, evaluation and merging, on which all members agree. `p2prl recipe new` writes 5."""
     invite_only: bool = False
     """Every connection needs the invite's secret, and the node that began the run can remove members. `p2prl recipe new`
     writes true, and an `admission_key` by which the file admits too, unless you set this yourself."""
@@ -194,6 +194,16 @@ class Recipe(Section):
         return self
 
     @property
+    def rules(self) -> Rules:
+        """What the members of this recipe's swarm agree on."""
+        return RULES[self.revision]
+
+    @property
+    def defaults(self) -> Defaults:
+        """How recipes of this revision are written."""
+        return DEFAULTS[self.revision]
+
+    @property
     def is_successor(self) -> bool:
         return bool(self.parent.swarm)
 
@@ -215,12 +225,13 @@ class Recipe(Section):
     @property
     def undoes_collapses(self) -> bool:
         """Whether the leader goes back to the best weights after a collapse. A public swarm has cross-checks instead."""
-        return self.revision >= 4 and bool(self.learner.max_step_kl and self.eval.prompts) and not self.learner.founder
+        can_recover = bool(self.learner.max_step_kl and self.eval.prompts)
+        return self.rules.undoes_collapses and can_recover and not self.learner.founder
 
     @property
     def merges_with_residuals(self) -> bool:
         """Whether adapters are merged with random residuals, which is part of what a stored version means."""
-        return self.learner.training == "lora" and self.revision >= 3
+        return self.learner.training == "lora" and self.rules.merges_with_residuals
 
     @property
     def has_tools(self) -> bool:
@@ -257,7 +268,7 @@ class Recipe(Section):
     @property
     def has_sharing_formats(self) -> bool:
         """Whether deltas may have small pieces, and whole gradients a dense encoding. Nodes before 0.6 read neither."""
-        return self.plans_sharing and self.revision > 1
+        return self.plans_sharing and self.rules.has_sharing_formats
 
     @property
     def replays_steps(self) -> bool:
@@ -267,7 +278,7 @@ class Recipe(Section):
     @property
     def weighs_pools(self) -> bool:
         """Whether a leader of 0.6 trains on a weighted sample of each pool, which is a group of such a size."""
-        return self.learner.committee == 1 or self.revision > 1
+        return self.learner.committee == 1 or self.rules.has_sharing_formats
 
     @property
     def max_pool_multiple(self) -> int:
@@ -288,8 +299,7 @@ class Recipe(Section):
     def batch_scale(self) -> float:
         """A step's completions, in multiples of the batch on which new recipes' rates were chosen, within bounds."""
         num_completions = self.learner.groups_per_step * self.sampling.group_size
-        highest = MAX_BATCH_SCALE if self.revision >= 3 else MAX_BATCH_SCALE_OF_REVISION_2
-        return min(max(1.0, num_completions / TUNED_BATCH), highest)
+        return min(max(1.0, num_completions / TUNED_BATCH), self.rules.max_batch_scale)
 
     @property
     def needs_base(self) -> bool:

@@ -36,23 +36,27 @@ LAST_REVISION_OF_0_5 = 3
 
 def oldest_release(recipe: Recipe) -> str:
     """Return what `needs` should say; "" if 0.2.0, which introduced that key, is enough. It is never lowered."""
+    return later_of(recipe.needs, recipe.rules.needs, _release_of_settings(recipe))
+
+
+def _release_of_settings(recipe: Recipe) -> str:
     keys = set(_written_keys(recipe))
     if keys - RELEASED_KEYS:
-        return later_of(recipe.needs, "0.9.0")
-    if keys & KEYS_OF_0_8 or recipe.revision >= 4 or _has_objective_of_0_8(recipe):
-        return later_of(recipe.needs, "0.8.0")
-    if keys & KEYS_OF_0_7 or recipe.revision >= 3:
-        return later_of(recipe.needs, "0.7.0")
+        return "0.9.0"
+    if keys & KEYS_OF_0_8 or _has_objective_of_0_8(recipe):
+        return "0.8.0"
+    if keys & KEYS_OF_0_7:
+        return "0.7.0"
     has_new_revision = any(revision > LAST_REVISION_OF_0_5 for revision in _revisions(recipe))
     if keys & KEYS_OF_0_6 or has_new_revision or recipe.objective.name in OBJECTIVES_OF_0_6:
-        return later_of(recipe.needs, "0.6.0")
+        return "0.6.0"
     if keys & KEYS_OF_0_5 or not recipe.learner.checkpoint_every:
-        return later_of(recipe.needs, "0.5.0")
+        return "0.5.0"
     if keys & KEYS_OF_0_4 or _has_values_of_0_4(recipe):
-        return later_of(recipe.needs, "0.4.0")
+        return "0.4.0"
     if keys & KEYS_OF_0_3 or _has_values_of_0_3(recipe):
-        return later_of(recipe.needs, "0.3.0")
-    return recipe.needs
+        return "0.3.0"
+    return ""
 
 
 def _has_objective_of_0_8(recipe: Recipe) -> bool:

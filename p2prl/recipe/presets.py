@@ -52,5 +52,3 @@ TOOL_TURNS = 5  # of an episode: four rounds of calls, and the answer
 TOOL_RESULT_TOKENS = 2048
 USUAL_RATES = {"full": 1e-6, "lora": 1e-5}  # cautious learning rates, from published runs of large models
 TUNED_BATCH = 16  # completions, on which the rates of small models were chosen (benchmarks/learning/README.md)
-MAX_BATCH_SCALE = 16.0  # the largest multiple of that batch which raises a new recipe's rate
-MAX_BATCH_SCALE_OF_REVISION_2 = 4.0

@@ -28,7 +28,7 @@ LARGE = 400e6  # A larger model is trained on GPUs.
 
 def learning_rate(recipe: Recipe, num_parameters: int) -> float:
     """Return the rate, which grows with the square root of the batch, as is usual for Adam."""
-    if recipe.revision >= 3:
+    if recipe.defaults.rate_follows_curve:
         curve = RATES[recipe.learner.training]
         highest = _interpolate(curve, min(SMALL, num_parameters))
         rate = min(highest, length_factor(recipe) * _interpolate(curve, num_parameters)) * math.sqrt(recipe.batch_scale)
@@ -44,17 +44,17 @@ def length_factor(recipe: Recipe) -> float:
 
     A completion's KL divergence grows with its length and with the square of the rate, so this keeps it the same.
     """
-    if recipe.revision < 4 or recipe.learner.training != "lora":
+    if not recipe.defaults.rate_follows_length or recipe.learner.training != "lora":
         return 1.0
     return math.sqrt(max(1.0, LONG_TOKENS / recipe.max_sampled_tokens))
 
 
 def max_step_kl(recipe: Recipe, num_parameters: int) -> float:
     """Return the limit of the brake. A step's KL divergence grows with the square of its rate, and so with the batch."""
-    if recipe.revision >= 4:
+    if not recipe.defaults.has_brake:
         return NO_BRAKE
-    if recipe.revision < 3 and num_parameters > LARGE:
-        return 0.001
+    if recipe.defaults.large_models_step_kl and num_parameters > LARGE:
+        return recipe.defaults.large_models_step_kl
     return round(MAX_STEP_KL * recipe.batch_scale, 3)
 
 
@@ -85,7 +85,7 @@ def high_rate_warning(recipe: Recipe, num_parameters: int) -> str:
 def length_warning(recipe: Recipe, num_parameters: int) -> str:
     """Return a warning if an automatic rate looks as if it was chosen for shorter completions, and otherwise ""."""
     learner = recipe.learner
-    follows_length = recipe.revision >= 4 and learner.training == "lora" and num_parameters > SMALL
+    follows_length = recipe.defaults.rate_follows_length and learner.training == "lora" and num_parameters > SMALL
     usual = learning_rate(recipe, num_parameters)
     if not (follows_length and learner.max_step_kl) or learner.learning_rate < 2 * usual:
         return ""

@@ -81,7 +81,7 @@ class HeldOutScorer:
     ) -> None:
         self._context = context
         self._recipe = context.recipe
-        self._is_revised = context.recipe.revision >= 2
+        self._is_revised = context.recipe.rules.has_fixed_evaluations
         self._sampler = sampler.at_step(conditions.reward_step(context.recipe)) if self._is_revised else sampler
         # The key is the number of an evaluation set, or None for the recipe's own test set.
         self._samples: dict[int | None, list[int]] = {}

@@ -571,7 +571,7 @@ class Versions:
             screened_out=screened_out,
             alone_ms=alone_ms,
             eval_details=self._details(),
-            revision=context.recipe.revision,
+            has_many_metrics=context.recipe.rules.has_many_metrics,
         )
         finite = {name[:128] for name, value in report.metrics.items() if math.isfinite(value)}
         if cut := finite - manifest.metrics.keys() - self._cut_metrics:

@@ -34,7 +34,8 @@ p2prl.make_recipe("mine", model="./model", train=rows, rewards=brief, trust_code
     [
         pytest.param("0.5.0", "learner.longest_wait_s: 5.0 → 120.0", marks=pytest.mark.long),
         pytest.param("0.6.0", "learner.learning_rate: 0.0002 → ", marks=pytest.mark.long),
-        ("0.7.0", "revision: 3 → 4"),
+        pytest.param("0.7.0", "revision: 3 → 5", marks=pytest.mark.long),
+        ("0.8.0", "revision: 4 → 5"),
     ],
 )
 def test_a_script_of_an_earlier_release_goes_on_with_its_swarm(tmp_path, release, better):

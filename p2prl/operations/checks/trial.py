@@ -191,7 +191,7 @@ def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> 
     both = fmean(map(min, cut, solved))
     return (
         0.0
-        if both and recipe.revision >= 4 and is_cut_harmless(recipe, fmean(cut), both, fmean(solved))
+        if both and recipe.defaults.allows_harmless_cuts and is_cut_harmless(recipe, fmean(cut), both, fmean(solved))
         else fmean(cut)
     )
 
@@ -217,7 +217,7 @@ def propose(
             why = f"{why}, and room for more costs memory"
         proposals.append(Proposal("sampling.max_new_tokens", length, why))
     proposed = with_sampling(recipe, group_size=size, max_new_tokens=length)
-    is_resized = recipe.revision >= 3 and changes_rate(proposed, recipe)
+    is_resized = recipe.defaults.rate_follows_curve and changes_rate(proposed, recipe)
     if is_resized and (values := follow_batch(proposed, recipe, num_parameters)):
         return proposals + [Proposal(f"learner.{key}", value, FOLLOWS_BATCH) for key, value in values.items()]
     return [*proposals, rate_for(recipe, num_parameters)]
@@ -243,9 +243,9 @@ def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
         return Proposal(key, rate, "measured with this model")
     is_lora = recipe.learner.training == "lora"
     suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
-    if recipe.revision > 1:
+    if recipe.defaults.chooses_training:
         suggested = learning_rate(recipe, num_parameters)
-    if recipe.revision >= 3 and rate != suggested:
+    if recipe.defaults.keeps_given_values and rate != suggested:
         return Proposal(key, rate, f"this recipe's own choice; a new recipe with its batch would get {suggested:g}")
     with_lora = " with LoRA" if is_lora else ""
     why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"

@@ -45,7 +45,7 @@ def set_epochs(home: Home, document: TOMLDocument, epochs: float, reporter: Repo
         f"{KEY} = {last_version}: {epochs:g} times {num_rows:,} training rows, with {batch_size} in each step{after}"
     )
     count_steps(document)
-    if recipe.revision >= 3 and recipe.learner.batch_growth > 1 and not has_schedule(home, recipe):
+    if recipe.defaults.counts_rows and recipe.learner.batch_growth > 1 and not has_schedule(home, recipe):
         set_values(document, {"learner.counts_rows": True})
         reporter.note("Where friends make the batches larger, the run ends after the same rows, in fewer versions.")
     if num_rows > 1 and not has_row_order(recipe, num_rows):
@@ -71,7 +71,7 @@ def extend_decay(document: TOMLDocument, before: Recipe, given: Settings, label:
     if not learner.versions or 0 < learner.last_version <= learner.versions:
         return
     followed_the_end = learner.versions == before.learner.versions == before.learner.last_version
-    if followed_the_end and before.revision >= 4 and "learner.versions" not in given:
+    if followed_the_end and before.defaults.extends_decay and "learner.versions" not in given:
         set_values(document, {"learner.versions": learner.last_version})
         ending = (
             "decays until the run's new end" if learner.last_version else "no longer decays, since the run has no end"

@@ -29,7 +29,9 @@ MIN_PROMPTS = OWN_DATA_EVAL["prompts"]
 
 def spread_evaluations(home: Home, document: TOMLDocument, given: Collection[str]) -> None:
     recipe = recipe_of(document, "the recipe")
-    if recipe.revision < 4 or SIZE_KEYS.intersection(given) or not _allows_single_completions(home, recipe):
+    if not recipe.defaults.spreads_evaluations or SIZE_KEYS.intersection(given):
+        return
+    if not _allows_single_completions(home, recipe):
         return
     if recipe.model.source.startswith("builtin:") and recipe.environment.name == "addition":
         return  # The demo's task keeps the demo's evaluations.

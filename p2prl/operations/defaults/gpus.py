@@ -116,7 +116,7 @@ def fit(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit:
 
 def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit | None:
     for changes, is_quantised in TRAINING_MODES:
-        if "compute" in changes and recipe.revision >= 4:  # A card without bfloat16 then keeps float32.
+        if "compute" in changes and recipe.defaults.fits_auto_compute:  # A card without bfloat16 then keeps float32.
             changes = {**changes, "compute": "auto"}
         candidate = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
@@ -124,7 +124,7 @@ def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> 
             quantises = is_quantised and gpu.hardware.machine.device == "cuda"
             quantised = msgspec.structs.replace(shape, is_quantised=shape.is_quantised or quantises)
             hardware = gpu.hardware
-            if recipe.revision >= 3 and WITHOUT_BFLOAT16.search(gpu.name):
+            if recipe.defaults.knows_old_cards and WITHOUT_BFLOAT16.search(gpu.name):
                 hardware = _without_bfloat16(hardware)
             plans.append((gpu, plan_for_choice(candidate, quantised, hardware)))
         fitted = Fit(changes, is_quantised, plans)

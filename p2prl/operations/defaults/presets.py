@@ -11,7 +11,7 @@ from p2prl.models.load import model_folder
 from p2prl.models.shape import SMOLLM2, Shape, find_shape
 from p2prl.operations.document import Settings, editable_copy, replace_objective, set_needs, set_values
 from p2prl.recipe import Recipe, presets
-from p2prl.recipe.sections import SURPLUS_SCREENING
+from p2prl.recipe.revisions import Defaults, defaults_of
 from p2prl.runtime.paths import Home
 
 # The starter recipes. They keep older settings, so that their swarm ids don't change.
@@ -69,16 +69,15 @@ def keys_selecting_objective(source: str, settings: Settings) -> list[str]:
     return [key for key in keys if key.removeprefix(OPTIONS) not in (*presets.HUB_OBJECTIVE["options"], "explore")]
 
 
-def hub_objective(revision: object) -> dict[str, Any]:
-    if revision == 1:
-        return presets.REVISION_1_OBJECTIVE
-    return presets.REVISION_3_OBJECTIVE if revision in (2, 3) else presets.HUB_OBJECTIVE
+def asked_defaults(settings: Settings) -> Defaults:
+    """Return the defaults of the revision that the settings name, or else the newest."""
+    return defaults_of(settings.get("revision"))
 
 
 def _objective_preset(source: str, settings: Settings) -> dict[str, Any] | None:
     """Return the preset of the objective that the settings ask for, if it has one."""
     is_clipped = source.startswith("builtin:") or keys_selecting_objective(source, settings)
-    default = presets.TINY_OBJECTIVE if is_clipped else hub_objective(settings.get("revision"))
+    default = presets.TINY_OBJECTIVE if is_clipped else asked_defaults(settings).hub_objective
     return presets.OBJECTIVES.get(str(settings.get("objective.name", default["name"])))
 
 
@@ -89,8 +88,8 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
     """
     values: dict[str, Any] = {}
     is_tiny = source.startswith("builtin:")
-    # Revision 1 gives a local model the batches and the precision of the built-in one.
-    is_like_hub = from_starter and not is_tiny and settings.get("revision") != 1
+    defaults = asked_defaults(settings)
+    is_like_hub = from_starter and not is_tiny and defaults.treats_folders_like_hub
     if origin.model.source.startswith("builtin:") and not is_tiny:
         is_lora = settings.get("learner.training", origin.learner.training) == "lora"
         values["learner.optimiser"] = "adamw"
@@ -104,7 +103,7 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
         values["learner.max_in_flight"] = groups_per_step  # or a worker could not keep up with the learner
     if groups_per_step is not None and origin.learner.batch_growth > 1:
         values["learner.batch_growth"] = 1
-    if settings.get("revision") == 1 and origin.revision > 1 and origin.plans_sharing:  # older leaders share every step
+    if not defaults.shares_steps and origin.has_sharing_formats:  # older leaders share every step
         values |= {"learner.committee": 1, "learner.batch_growth": 1}
     if not from_starter:
         return values
@@ -115,16 +114,16 @@ def apply_presets(origin: Recipe, source: str, settings: Settings, *, from_start
     if not is_tiny:
         values["learner.checkpoint_every"] = presets.CHECKPOINT_EVERY
         if settings.keys().isdisjoint(OWN_SURPLUS_RULES):
-            values["learner.surplus"] = presets.HUB_SURPLUS if settings.get("revision") == 1 else SURPLUS_SCREENING
+            values["learner.surplus"] = defaults.hub_surplus
     if objective := _objective_preset(source, settings):
         values["objective"] = objective
         if is_tiny and objective is presets.TINY_OBJECTIVE and settings.get("learner.optimiser") != "adamw":
             values |= {f"learner.{key}": value for key, value in presets.TINY_LEARNER.items()}
-    elif settings.get("revision") not in (1, 2, 3):
+    elif defaults.clears_step_unsolved:
         # The unsolved share would give a solved batch a rate of 0, although this objective may learn from it.
         values["objective.step_unsolved"] = False
     has_one_learner = settings.get("learner.committee", origin.learner.committee) == 1
-    may_round = has_one_learner or settings.get("revision") != 1  # revision 1 keeps a committee in float32
+    may_round = has_one_learner or defaults.shares_steps
     if (is_like_hub or source.startswith("hf:")) and may_round and origin.learner.compute == "float32":
         values["learner.compute"] = presets.COMPUTE
     return values

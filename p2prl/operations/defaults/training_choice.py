@@ -97,14 +97,14 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     )
     if values.get("max_step_kl"):
         notes[-1] += " The leader adapts that rate to each batch, and lowers it where needed."
-    if recipe.revision > 1 and "learner.committee" not in settings:
+    if recipe.defaults.shares_steps and "learner.committee" not in settings:
         notes[-1] += f" {_sharing_note(learner, shape)}"
     if shape.is_unsure:
         notes.append("This model's memory can't be counted exactly, so it may need more than is planned.")
     if learner.training == "lora" and shape.num_idle:
         notes.append("LoRA leaves this model's experts as they are. To train them too, set learner.training=full.")
     misses_adapter = learner.training == "full" and shape.size > SENDABLE and "learner.training" not in settings
-    if recipe.revision >= 3 and misses_adapter and (keys := _keys_for_full_training(settings)):
+    if recipe.defaults.prefers_adapter and misses_adapter and (keys := _keys_for_full_training(settings)):
         notes.append(
             f"All weights are trained because you set {' and '.join(keys)}. Without that, the recipe gets LoRA: it needs "
             "less memory, writes far less to the disk, and has far smaller gradients for friends to send."

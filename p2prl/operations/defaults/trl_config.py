@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel, NonNegativeFloat, PositiveInt, ValidationError
 
 from p2prl.errors import ConfigError
-from p2prl.recipe import REVISION
 from p2prl.recipe.sections import ALL_LINEAR
 from p2prl.recipe.trl_settings import COUNTERPARTS
 from p2prl.runtime.toml_model import decode_toml, explain
@@ -123,11 +122,12 @@ def _read_object(config: Any) -> dict[str, Any]:
 
 
 def translate(
-    config: Mapping[str, Any], last_version: int = 0, objective: object = None, revision: int = REVISION
+    config: Mapping[str, Any], last_version: int = 0, objective: object = None, *, is_exact: bool = True
 ) -> Translation:
     """`last_version`: the end of the run, of which warm-up and decay are shares; 0 while it is unknown. Pure.
 
     If the founder names another `objective` than the config's, the settings of the loss are left out.
+    `is_exact` is `Defaults.translates_trl_exactly`.
     """
     try:
         given = _Inputs.model_validate(config)
@@ -173,11 +173,11 @@ def translate(
     elif given.eval_strategy == "steps":
         used.add("eval_strategy")
 
-    if revision >= 4 and names_weights(config):  # `weights_by_function` applies them.
+    if is_exact and names_weights(config):  # `weights_by_function` applies them.
         del settings["reward.weights"]
-    if revision >= 4 and names_functions(config):
+    if is_exact and names_functions(config):
         used.add("reward_funcs")
-    for names, key, value in _objective(config, given, objective) if revision >= 4 else _loss_of_0_7(given, objective):
+    for names, key, value in _objective(config, given, objective) if is_exact else _loss_of_0_7(given, objective):
         put(names, value, f"objective.{key}")
     if "objective.options.clip_high" not in settings:
         used.discard("epsilon_high")

@@ -17,6 +17,7 @@ from p2prl.node.startup.base_model import ask_child
 from p2prl.operations.inputs.model_checks import cached_model
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import REVISION
+from p2prl.recipe.revisions import defaults_of
 from p2prl.runtime.paths import Home
 
 _QUANTISED_COPY = re.compile(r"(unsloth/.+?)(-unsloth)?-bnb-4bit", re.IGNORECASE)
@@ -64,7 +65,7 @@ def find_adapter(
 def _adapter_within(model: Path, revision: int, reporter: Reporter) -> Path | None:
     """Return the adapter that verl writes beside the unchanged base weights. Any other may be merged already."""
     found = sorted(config.parent for config in model.glob(f"*/{hub.ADAPTER_CONFIG}"))
-    if model / "lora_adapter" in found and revision not in (1, 2):
+    if model / "lora_adapter" in found and defaults_of(revision).finds_inner_adapter:
         return model / "lora_adapter"
     if found:
         reporter.warn(f"The adapter {found[-1]} is not used. To start from it, name its folder as the model.")
@@ -104,7 +105,7 @@ def merged_source(home: Home, adapter: Adapter, reporter: Reporter, revision: in
             digest.update_mmap(adapter.folder / name)
     # A later stage of a run from an earlier release needs that run's model.
     has_run = any(digest.hexdigest()[:16] in recipe.model.source for recipe, _ in stored_recipes(home))
-    rounding = "" if revision in (1, 2, 3) or has_run else adapter_start.DITHERED
+    rounding = adapter_start.DITHERED if defaults_of(revision).dithers_merges and not has_run else ""
     digest.update(rounding.encode())
     target = home.cache / "merged" / digest.hexdigest()[:16] / adapter.name
     reporter.note(f"{adapter.name} is a PEFT adapter. It is merged into {base}, and training starts from the result.")

@@ -14,6 +14,7 @@ from p2prl.environments.sources.dataset import new_params
 from p2prl.errors import ConfigError
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import REVISION
+from p2prl.recipe.revisions import defaults_of
 from p2prl.runtime.paths import Home
 
 
@@ -50,7 +51,7 @@ def store_data(
             convert_options(params, has_reward, num_shots),
             is_test_only=not source,
             has_reset=has_reset,
-            recipe_revision=revision,
+            is_revised=defaults_of(revision).revises_data,
             earlier=earlier,
         )
         converted = convert(files, staged, options, lambda count: reporter.note(f"{count:,} rows converted"))

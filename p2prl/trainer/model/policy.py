@@ -175,7 +175,7 @@ class Policy:
             ranks=ranks,
             quantises=quantises,
             fixed=fixed,
-            random_residuals=recipe.revision >= 2,
+            random_residuals=recipe.rules.starts_with_residuals,
         )
         policy.notes += notes
         return policy

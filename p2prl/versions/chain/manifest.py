@@ -114,12 +114,12 @@ def make_manifest(
     screened_out: Sequence[Hash] = (),  # surplus groups that were discarded in screening
     alone_ms: int = 0,
     eval_details: bytes = b"",
-    revision: int = 1,
+    has_many_metrics: bool = False,  # a rule of the recipe's revision
 ) -> Manifest:
     names = most_needed_first(name for name, value in report.metrics.items() if math.isfinite(value))
     # Swarms with a later revision, reward code or a steered rate have no members of the releases that read fewer metrics.
     max_metrics = (
-        2 * MAX_METRICS if revision > 1 or report.metrics.keys() & {REWARD_HIGH, STEERED_RATE} else MAX_METRICS
+        2 * MAX_METRICS if has_many_metrics or report.metrics.keys() & {REWARD_HIGH, STEERED_RATE} else MAX_METRICS
     )
     # Releases without founders need full ids, and so do standbys before 0.7, which replay shared steps.
     took_s = report.wall_s + report.metrics.get("wait_s", math.inf)

@@ -197,7 +197,7 @@ def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_pat
 
 
 def test_a_recipe_needs_only_the_release_that_brought_its_rules(tmp_path: Path) -> None:
-    assert recipe.load(made_from(tmp_path, "addition")).needs == "0.8.0"
+    assert recipe.load(made_from(tmp_path, "addition")).needs == "0.9.0"
     assert recipe.load(made_from(tmp_path, "addition", "revision=1", "learner.steady=false")).needs == "0.3.0"
     path = made_from(tmp_path, "addition", "revision=1", "learner.screening=1", "learner.steady=false")
     assert not recipe.load(path).needs and "screening" not in path.read_text() and "steady" not in path.read_text()

@@ -226,7 +226,7 @@ def test_a_node_keeps_the_page_up_to_date_and_says_when_it_cannot(tmp_path, monk
 
 @pytest.mark.parametrize(
     ("starter", "objective", "needs"),
-    [("addition", presets.TINY_OBJECTIVE, "0.8.0"), ("smollm2-chain-sum", presets.HUB_OBJECTIVE, "0.8.0")],
+    [("addition", presets.TINY_OBJECTIVE, "0.9.0"), ("smollm2-chain-sum", presets.HUB_OBJECTIVE, "0.9.0")],
 )
 def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter, objective, needs) -> None:
     said = p2prl(tmp_path, "create", starter, "--name", "sums").output

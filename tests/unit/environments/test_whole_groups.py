@@ -10,7 +10,20 @@ from p2prl.founder_code.calling import RewardFunctions
 from p2prl.founder_code.messages import Setup
 
 SETUP = Setup(
-    str(Path(__file__).parent), "", "", (), False, "/none", (), (), (), (), False, 0, revision=2, group_size=4
+    str(Path(__file__).parent),
+    "",
+    "",
+    (),
+    False,
+    "/none",
+    (),
+    (),
+    (),
+    (),
+    False,
+    0,
+    calls_rewards_like_trl=True,
+    group_size=4,
 )
 
 
@@ -47,7 +60,7 @@ def test_every_call_has_one_whole_group(texts, revision, calls):
         return environments
 
     numbers = list(map(int, texts))
-    assert score(caller(record, revision=revision), texts, numbers)[0] == numbers
+    assert score(caller(record, calls_rewards_like_trl=revision > 1), texts, numbers)[0] == numbers
     assert seen == calls
 
 
@@ -59,7 +72,7 @@ def test_a_ranking_that_raises_costs_its_own_group_alone(broken):
 
 
 def test_revision_1_keeps_its_rewards_and_warns():
-    functions = caller(rank, revision=1)
+    functions = caller(rank, calls_rewards_like_trl=False)
     assert score(functions, "1x23")[0] == [1] * 4
     assert "TypeError" in functions.warning and "revision=2" in functions.warning[:256]
     score(functions, "1234")
@@ -83,7 +96,7 @@ def test_a_schedule_gets_the_epoch_and_a_remedy_where_it_lacks_something():
         return [trainer_state.global_step / trainer_state.max_steps] * 4
 
     assert score(caller(by_epoch, groups_per_step=10), "1234", step=6, num_rows=40)[0] == [1.5] * 4
-    assert "revision=2" in score(caller(by_epoch, revision=1), "1234")[1][0]
+    assert "revision=2" in score(caller(by_epoch, calls_rewards_like_trl=False), "1234")[1][0]
     assert "learner.last_version" in score(caller(by_share), "1234")[1][0]
 
 

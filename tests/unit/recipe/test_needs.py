@@ -57,6 +57,8 @@ def test_a_new_key_counts_only_where_it_is_used(schema, key):
         ("learner.steady = true", "0.5.0"),
         ("revision = 2", "0.6.0"),
         ("revision = 3", "0.7.0"),
+        ("revision = 4", "0.8.0"),
+        ("revision = 5", "0.9.0"),
         ("attempt = 2", "0.7.0"),
         ("eval.completions = 1", "0.8.0"),
         ('needs = "0.4.0"\nlearner.screening = 2', "0.4.0"),
