@@ -485,7 +485,8 @@ class StepInput(msgspec.Struct, frozen=True):
     pools: dict[Hash, PoolSample] = {}
     steered_rate: float = 0.0  # the parent's STEERED_RATE; 0.0: it has none
     rate_share: float = 1.0  # Recoveries from collapses have left this share of the learning rate.
-    mean_reward: float | None = None  # This is of the whole step before screening, from 0 to 1. None means of `groups`.
+    # This is of the whole step before screening, from 0 to 1. None means of `groups`. 0 prevents exploring.
+    mean_reward: float | None = None
 
 
 class StepReport(msgspec.Struct, frozen=True):

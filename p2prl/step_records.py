@@ -22,6 +22,9 @@ FUNCTION_REWARD = "reward/"
 FUNCTION_EVAL = "eval_reward/"  # likewise, on held-out prompts
 SYMPTOM = "sampled_"  # This prefix marks the metrics of `evaluation/symptoms.py`.
 VARYING_FUNCTIONS = "varying_functions"  # bit N is set if the recipe's reward function N varied within some group
+# These two have the same bits, and state a `RewardLevels`.
+ABSOLUTE_FUNCTIONS = "absolute_functions"
+COMPARING_FUNCTIONS = "comparing_functions"
 STEERED_RATE = "steered_lr"  # a metric in swarms with `max_step_kl`: the learning rate before all factors
 # A reward that lies more than this many widths outside the range is an outlier, and is clipped there.
 REWARD_REACH = 2.0
@@ -29,6 +32,34 @@ REWARD_REACH = 2.0
 RESTORED_STEP = "restored_step"
 MAX_FUTILE_RECOVERIES = 3
 MAX_HALVINGS = 10
+
+
+def functions_in(bits: float, functions: Sequence[str]) -> frozenset[str]:
+    """Return the reward functions that a metric names by its bits. Any peer may have made it."""
+    mask = int(bits) if 0 <= bits < 2 ** len(functions) else 0
+    return frozenset(name for number, name in enumerate(functions) if mask >> number & 1)
+
+
+class RewardLevels(msgspec.Struct, frozen=True):
+    """The reward functions that are known to score each completion by itself, and those known to compare completions.
+
+    Each version repeats this in its metrics, so that later leaders and every node's diagnosis know it.
+    """
+
+    absolute: frozenset[str] = frozenset()
+    comparing: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, metrics: Mapping[str, float], functions: Sequence[str], assumed: Iterable[str] = ()) -> "RewardLevels":
+        """Leaders before 0.9.0 state nothing, and the `assumed` functions then count as absolute."""
+        if ABSOLUTE_FUNCTIONS not in metrics:
+            return cls(absolute=frozenset(assumed))
+        comparing = functions_in(metrics.get(COMPARING_FUNCTIONS, 0.0), functions)
+        return cls(functions_in(metrics[ABSOLUTE_FUNCTIONS], functions) - comparing, comparing)
+
+    def in_metrics(self, functions: Sequence[str]) -> dict[str, float]:
+        named = {ABSOLUTE_FUNCTIONS: self.absolute, COMPARING_FUNCTIONS: self.comparing}
+        return {metric: float(sum(1 << functions.index(name) for name in names)) for metric, names in named.items()}
 
 
 class Recoveries(msgspec.Struct, frozen=True):
@@ -71,7 +102,7 @@ _CONTROL_METRICS = frozenset(
     {
         *("wall_s", "wait_s", "queue_s", "tokens", "skipped", "bottleneck", "allowance", "new_allowance"),
         *(REWARD_LOW, REWARD_HIGH, "reward_range_provisional", "reward_min_width"),
-        *(STEERED_RATE, RESTORED_STEP, *RECOVERY_METRICS),
+        *(STEERED_RATE, RESTORED_STEP, *RECOVERY_METRICS, ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS),
     }
 )
 _CONTROL_PREFIXES = ("ration_", "eval_")

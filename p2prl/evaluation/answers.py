@@ -14,6 +14,7 @@ from p2prl.runtime.text import truncate
 MIN_PROMPTS = 8
 PROMPTS_PER_LABEL = 3
 END_CHARACTERS = 400
+CLEARLY_LESS = 0.25
 _NUMBER = re.compile(r"-?\d+(?:[.,]\d+)*")
 # A label is no part of a longer word. That says nothing in Thai, Lao, Japanese, Chinese and Korean, where words touch.
 _LETTER = r"[^\W\u0e00-\u0eff\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af]"
@@ -34,10 +35,12 @@ def count_answers(recipe: Recipe, groups: Sequence[DecodedGroup], references: Ma
     given, right = _best_reading(readings, wanted, columns or [[float(each.reward > 0.5) for each in completions]])
     # Rewards that never vary may not judge the label at all, unless the texts bear them out.
     is_judged = len(set(right)) > 1 or right == [each == other for each, other in zip(wanted, given, strict=True)]
-    fair_share = max(counts.values(), default=1) / len(groups)
+    fair_share = max(counts.values(), default=0) / len(groups)
     # One answer can't be right for more than its share, so the rewards must read the completions in another way.
     is_misread = fmean(right) > (1 + fair_share) / 2
     ((commonest, times),) = Counter(texts if is_misread else given).most_common(1)
+    if not counts:
+        fair_share = _rewarded_share(groups, texts, commonest)
     labels = tuple(
         LabelScore(
             label=truncate(label, MAX_ANSWER_CHARACTERS),
@@ -48,6 +51,18 @@ def count_answers(recipe: Recipe, groups: Sequence[DecodedGroup], references: Ma
         for label, count in (counts.most_common() if are_labels and is_judged else ())
     )
     return Answers(len(groups), truncate(commonest, MAX_ANSWER_CHARACTERS), times / len(given), fair_share, labels)
+
+
+def _rewarded_share(groups: Sequence[DecodedGroup], texts: Sequence[str], answer: str) -> float:
+    """Return the share of prompts for which an answer earns about its highest reward. `texts` are of all scored completions.
+
+    If every prompt gets it and none pays less, it may as well exploit the reward. Nothing is known then, and the share is 0.
+    """
+    scored = [(group.index, reward) for group in groups for reward in group.rewards]
+    earned = [(index, reward) for (index, reward), text in zip(scored, texts, strict=True) if text == answer]
+    highest = max(reward for _, reward in earned)
+    share = len({index for index, reward in earned if reward >= highest - CLEARLY_LESS * abs(highest)}) / len(groups)
+    return share if share < 1 else 0.0
 
 
 def _reader(references: Sequence[str], are_labels: bool, *, is_last: bool) -> Callable[[str], str]:

@@ -41,7 +41,10 @@ class LabelScore(Wire, frozen=True):
 
 
 class Answers(Wire, frozen=True):
-    """`commonest` is the answer in `share` of the completions. One answer can be right for `fair_share` of the prompts."""
+    """`commonest` is the answer in `share` of the completions.
+
+    One answer can be right for `fair_share` of the prompts, by their references or else by the rewards. 0 means not known.
+    """
 
     num_prompts: Count = 0
     commonest: Answer = ""

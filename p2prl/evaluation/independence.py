@@ -13,6 +13,16 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def scores_one_by_one(source: bytes, names: Sequence[str]) -> bool:
+    """The ids of recipes depend on this answer, so it must stay the same for the same code."""
+    return _are_elementwise(source, names, _Flow)
+
+
+def independent_functions(source: bytes, names: Sequence[str]) -> set[str]:
+    """Return those of the functions that score each completion by itself. This also knows episodes and concurrent calls."""
+    return {name for name in names if _are_elementwise(source, [name], _ConcurrentFlow)}
+
+
+def _are_elementwise(source: bytes, names: Sequence[str], flow: type["_Flow"]) -> bool:
     try:
         module = ast.parse(source)
     except (SyntaxError, ValueError, RecursionError):
@@ -22,7 +32,7 @@ def scores_one_by_one(source: bytes, names: Sequence[str]) -> bool:
     helpers = (node for node in ast.walk(module) if isinstance(node, Function) and node.name not in names)
     if any(map(_may_remember, helpers)):
         return False
-    return all(name in functions.keys() - rebound and _Flow(functions[name]).is_elementwise() for name in names)
+    return all(name in functions.keys() - rebound and flow(functions[name]).is_elementwise() for name in names)
 
 
 def _assigned(tree: ast.AST) -> Iterator[str]:
@@ -101,3 +111,26 @@ class _Flow:
         while not isinstance(node, ast.stmt):
             node = self._parents[node]
         return ast.unparse(node).startswith("print(")
+
+
+class _ConcurrentFlow(_Flow):
+    """Also follows batches through `asyncio.gather` and a pool's `map`, with which judges are usually called."""
+
+    def __init__(self, function: Function) -> None:
+        super().__init__(function)
+        self._batches.add("environments")
+
+    def _follow(self, batch: ast.AST) -> bool:
+        match parent := self._parents[batch]:
+            case ast.Call(func=ast.Name(id="len")):  # Every call has a whole group.
+                return True
+            case ast.Await() | ast.Starred() | ast.Call(func=ast.Attribute(attr="gather") | ast.Name(id="gather")):
+                return self._follow(parent)
+            case ast.Call(func=ast.Attribute(attr="map") | ast.Name(id="map")):
+                self._loops.add(parent.func)
+                return self._follow(parent)
+            case ast.comprehension() if isinstance(loop := self._parents[parent], ast.GeneratorExp):
+                self._loops.add(loop)
+                self._batches |= _lasting(loop)
+                return len(loop.generators) == 1 and not parent.ifs and self._follow(loop)
+        return super()._follow(batch)

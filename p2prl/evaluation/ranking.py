@@ -1,8 +1,8 @@
 """Compares the versions of a run by their held-out scores: the best one, and a plateau. Pure.
 
 Scores stay comparable across a successor unless it changes the data, prompts, rewards, tools, temperature, length limit,
-stop strings, `eval.prompts` or `revision`. A reward may also depend on `learner.last_version` or the group size. After a
-change of these, earlier scores count unless the successor's first version now scores clearly differently. That check needs
+stop strings, `eval.prompts` or `revision`. A reward may also depend on `learner.last_version` or the size of groups. After
+a change of these, earlier scores count unless the successor's first version now scores clearly differently. That check needs
 both scores of that version, so `export --best` also warns if the code reads `trainer_state`.
 """
 
@@ -87,8 +87,8 @@ def _measure(recipe: Recipe) -> dict[str, object]:
     )
 
 
-def _reward_context(recipe: Recipe) -> tuple[int, int]:
-    return reward_step(recipe), recipe.sampling.group_size
+def _reward_context(recipe: Recipe) -> tuple[int, int, int]:
+    return reward_step(recipe), recipe.sampling.group_size, recipe.eval.completions
 
 
 def highest(scores: Iterable[Measurement]) -> Measurement | None:

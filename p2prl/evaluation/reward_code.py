@@ -5,6 +5,7 @@ So when a score falls, the last evaluation's completions are scored again. If th
 nothing about the model.
 """
 
+import contextlib
 import math
 from collections.abc import Sequence
 from statistics import fmean
@@ -15,11 +16,31 @@ from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import run_all
 from p2prl.environments.messages import ScoringItem
 from p2prl.errors import P2prlError
+from p2prl.evaluation.independence import independent_functions
+from p2prl.founder_code.consent import stored_bundle
 from p2prl.founder_code.totals import GroupScores
+from p2prl.recipe import Recipe
+from p2prl.runtime.paths import Home
 from p2prl.telemetry.node_log import NodeLog
 
 NOTICE = "reward_changed"
 FALL_STANDARD_ERRORS = 2.0
+
+
+def assumed_absolute(recipe: Recipe, home: Home) -> frozenset[str]:
+    """Return the reward functions that count as absolute without a probe. This reads the code's text, so it blocks.
+
+    An agent or an environment gives its reward for one episode, and `eval.completions = 1` scores one completion among its
+    own copies.
+    """
+    functions = recipe.reward.functions
+    if not recipe.has_reward_code or recipe.eval.completions == 1:
+        return frozenset(functions)
+    found = {name.rpartition(":")[2] for name in (recipe.tools.environment, recipe.tools.agent)}
+    with contextlib.suppress(OSError, P2prlError):  # Whoever needs the code reports why it can't be read.
+        if (bundle := stored_bundle(recipe, home)) is not None:
+            found |= independent_functions(bundle.files[bundle.entry], functions)
+    return frozenset(found.intersection(functions))
 
 
 async def score_all(environment: EnvironmentPort, items: Sequence[ScoringItem]) -> list[GroupScores]:

@@ -63,6 +63,7 @@ class Scores:
         self.preferred: Version | None = None  # meanwhile, the newest one that such a validator has confirmed
         self.on_move: Callable[[Version], None] = lambda version: None
         self.has_other_judge: Callable[[str], bool] = lambda learner: False
+        self.trusts_level: Callable[[], bool] = lambda: True  # Under a ranking, a score falls as the model improves.
         self.agreed: Scored | None = None  # the newest version whose published score was confirmed here
         self.suspects: tuple[Scored, ...] = ()  # consecutive suspect versions
         self._measured = BoundedDict[int, tuple[Head, Measurement]](REMEMBERED)
@@ -193,7 +194,7 @@ class Scores:
         """Whether a score is below half of the best one, by more than chance."""
         scaled = self._scaled(evaluation)
         best = self._scaled(evaluation._replace(reward=best_reward))
-        return scaled.reward + MAX_STANDARD_ERRORS * scaled.error + SLACK < best.reward / 2
+        return self.trusts_level() and scaled.reward + MAX_STANDARD_ERRORS * scaled.error + SLACK < best.reward / 2
 
     def has_surely_collapsed(self, evaluation: Measurement, unscored: float, private: Measurement | None) -> bool:
         """Whether a version has collapsed, even if its share of unscored completions were as good as the best version's."""

@@ -13,7 +13,9 @@ from p2prl.evaluation.best import UNSCORED, Best, find_kept, find_unsaved
 from p2prl.evaluation.curves.curve_table import CurveRow, Source
 from p2prl.evaluation.curves.curve_writer import CurveWriter
 from p2prl.evaluation.curves.run_curves import RunCurves, Stage, earlier_stages
+from p2prl.evaluation.details import TOTAL
 from p2prl.evaluation.history import History
+from p2prl.evaluation.levels import Doubt, changing_in, doubt_about
 from p2prl.evaluation.ranking import comparable, deciding_scores, measurements
 from p2prl.evaluation.results import JUDGED_FROM, Evaluation, Evaluations, Score, score_in, score_metrics
 from p2prl.evaluation.scores import Head, Measurement, Scores
@@ -21,6 +23,7 @@ from p2prl.groups.eval_samples import forget_evaluated
 from p2prl.records import Hash, Manifest
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.database import Database
+from p2prl.step_records import RewardLevels
 from p2prl.versions.store import HeadMove, Pins, Versions
 
 
@@ -44,6 +47,7 @@ class EvaluationStore:
         end = self._last_step()
         self.scores = Scores(section.every if section.prompts else 0, section.prompts, section.average, start, end)
         self.scores.has_other_judge = self._judges.differs
+        self.scores.trusts_level = self._trusts_own_level
         self.scores.moved(Head(ZERO_HASH, versions.base, ""))
         self.results = Evaluations(len(section.sets), start=start, me=context.me)
         if (head := versions.manifest(versions.head_id)) is not None:
@@ -67,6 +71,19 @@ class EvaluationStore:
 
     def _last_step(self) -> int:
         return self._versions.head.step if self._versions.is_finished else self._context.recipe.learner.last_version
+
+    def doubt(self) -> Doubt:
+        """Return why the run's deciding score can't be trusted, by the head's manifest and this node's own evidence."""
+        recipe = self._context.recipe
+        evidence = self._context.trust.rewards
+        head = self._versions.manifest(self._versions.head_id)
+        levels = evidence.levels(RewardLevels.of(head.metrics if head else {}, recipe.reward.functions))
+        return doubt_about(recipe, recipe.eval.best_by, levels, changing_in(recipe, self.comparable.values()))
+
+    def _trusts_own_level(self) -> bool:
+        """Only this node's own evidence counts here, since a leader could escape the cross-checks by a claim."""
+        evidence = self._context.trust.rewards
+        return not doubt_about(self._context.recipe, TOTAL, evidence.levels(), evidence.changing)
 
     def take(self, peer: str, step: int, score: Score) -> None:
         """Count one node's score of the head's ancestor at a step."""

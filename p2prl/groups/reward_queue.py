@@ -26,6 +26,7 @@ from p2prl.environments.messages import ScoringItem, scoring_item_of
 from p2prl.errors import BadRecord, P2prlError, PeerError, StoreError
 from p2prl.founder_code.totals import GroupScores, unscored
 from p2prl.groups.episodes.records import receipt_of, scores_of
+from p2prl.groups.reward_probes import RewardProbes
 from p2prl.groups.scoring_schedule import Breaker, Shares, Turn
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
@@ -129,6 +130,7 @@ class ScoringLoop:
         self._step = step
         self._shares = Shares(lambda worker: context.trust.standing(worker).is_restricted)
         self._breaker = Breaker()
+        self._probes = RewardProbes(context, environment)
         self._retries: dict[Hash, _Retry] = {}
         self._running: dict[Hash, asyncio.Task] = {}
         self._known_good: ScoringItem | None = None  # the last group that was scored
@@ -212,12 +214,13 @@ class ScoringLoop:
             return None
         retry = self._retry(row)
         step = self._step()
+        item = replace(scoring_item_of(group), step=step, is_retry=row.id in self._retries)
         if group.receipt:  # its host has scored the live environments, which can't be repeated
             scores = scores_of(receipt_of(group))
         else:
-            item = replace(scoring_item_of(group), step=step, is_retry=row.id in self._retries)
             scores = await self._call(item, is_of_new_key=self._context.trust.standing(row.maker).is_new)
         self._report(scores)
+        await self._probes.examine(item, scores)
         if not self._leadership.leads or not self._groups.still_waiting([row.id]):
             return scores
         num_failures = retry.num_failures + (self._breaker.num_successes > retry.num_successes)

@@ -39,6 +39,7 @@ from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.committee.shared_step import Outcome, SharedSteps
 from p2prl.learner.engine_check import EngineCheck
+from p2prl.learner.exploring import Exploring
 from p2prl.learner.handover import Handover
 from p2prl.learner.load import LeaderLoad
 from p2prl.learner.oversized import OversizedGroups
@@ -54,7 +55,7 @@ from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
 from p2prl.runtime.text import quote
 from p2prl.runtime.waiting import wait_for
-from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase, StepInput, StepReport
+from p2prl.step_records import RESTORED_STEP, STEERED_RATE, DeltaBase, RewardLevels, StepInput, StepReport
 from p2prl.trainer import protocol
 from p2prl.versions.chain.manifest import TrainedGroup
 from p2prl.versions.store import Versions
@@ -103,6 +104,7 @@ class LearnerLoop:
         self._standby = standby
         self._gpu_lock = gpu_lock
         self._suspects = Suspects()
+        self._exploring = Exploring(context)
         self._last_failure: type[Failure] = P2prlError
         self._oversized = OversizedGroups(context, groups.prompts, verdicts, leadership.knows_larger_gpu)
         self._vetting = RewardVetting(context, groups, verdicts)
@@ -227,7 +229,8 @@ class LearnerLoop:
 
     async def _step_when_full(self) -> None:
         choice = await self._batches.choose()
-        selection = self._batches.screen(choice.batch, self.audit_queue.is_due, self._trainer.equal_rewards)
+        equal_rewards = self._exploring.narrow(self._trainer.equal_rewards)
+        selection = self._batches.screen(choice.batch, self.audit_queue.is_due, equal_rewards)
         chosen = self._audits.in_step = selection.batch
         rows = (await self._batches.waiting()).rows if chosen and self._suspects.is_searching else []
         waiting = [row.id for row in rows if row.id not in choice.dropped]
@@ -324,10 +327,15 @@ class LearnerLoop:
         if recipe.has_reward_code:
             is_new_judge = pending is None and self._context.trust.judges.differs(versions.head_learner)
             before = parent.metrics if parent and not is_new_judge else {}
+            levels = self._context.trust.rewards.levels(RewardLevels.of(before, recipe.reward.functions))
             scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
+            scale |= levels.in_metrics(recipe.reward.functions)
+            self._exploring.decide(levels, groups, rewards.nonzero_range(rewards.range_in(scale)))
         fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `rho_on`.
         reward_range = rewards.nonzero_range(rewards.range_in(scale))
         first_drawn = {each: passed.get(selection.displaced.get(each, each), passed[each]) for each in ids}
+        # No group lies below a mean of 0, so this also keeps members of earlier releases from exploring.
+        is_held_back = self._trainer.equal_rewards.short_failures and not self._exploring.is_allowed
         step = StepInput(
             groups=groups,
             group_ids=ids,
@@ -340,7 +348,7 @@ class LearnerLoop:
             # These are the prompts' relative sampling probabilities.
             chances=self._groups.prompts.chances(ids, groups),
             reward_range=reward_range,
-            mean_reward=rewards.mean_share(first_drawn.values(), reward_range),
+            mean_reward=0.0 if is_held_back else rewards.mean_share(first_drawn.values(), reward_range),
             steered_rate=parent.metrics.get(STEERED_RATE, 0.0) if parent else 0.0,
             rate_share=versions.recoveries_so_far.rate_share,
         )

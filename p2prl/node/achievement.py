@@ -5,13 +5,14 @@ scores can't be compared with it: after a change of the task or the judge, or a 
 """
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
 from p2prl.core.context import NodeContext
 from p2prl.environments.display import DecodedCompletion, TrainedSample
 from p2prl.errors import StoreError
+from p2prl.evaluation.levels import Doubt
 from p2prl.evaluation.ranking import is_penalty
 from p2prl.evaluation.results import Evaluation, Evaluations
 from p2prl.leadership.store import Leadership
@@ -32,11 +33,14 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class Achievement:
-    def __init__(self, context: NodeContext, leadership: Leadership, results: Evaluations) -> None:
+    def __init__(
+        self, context: NodeContext, leadership: Leadership, results: Evaluations, doubt: Callable[[], Doubt] = Doubt
+    ) -> None:
         recipe = context.recipe
         self._context = context
         self._leadership = leadership
         self._results = results
+        self._doubt = doubt
         self._file = context.home.state / f"joined-{recipe.root_id.hex()[:16]}.json"
         task = recipe.model_dump_json(include={"revision", "environment", "reward", "tools"}, exclude_defaults=True)
         self._task = codec.content_hash(task.encode()).hex()[:16]
@@ -64,12 +68,12 @@ class Achievement:
                 replace_file(self._file, msgspec.json.encode(self.start))
 
     def text(self) -> str:
-        """Return one sentence without its full stop; "" until a later version has been scored."""
+        """Return one sentence without its full stop; "" until a later version has a score whose level can be trusted."""
         start = self.start
         newest = self._results.newest
         if start is None or newest is None or start.measure != self._measure or newest.step <= start.evaluation.step:
             return ""
-        if not newest.score.is_reliable():
+        if not newest.score.is_reliable() or self._doubt():
             return ""
         recipe = self._context.recipe
         best_by = "" if is_penalty(recipe, recipe.eval.best_by) else recipe.eval.best_by

@@ -14,6 +14,7 @@ from p2prl.evaluation.details import TOTAL, set_column
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL, diagnose, trends
 from p2prl.evaluation.diagnosis.facts import FactReader, RunFacts
 from p2prl.evaluation.paired import Difference, difference, mean_of
+from p2prl.evaluation.reward_code import assumed_absolute
 from p2prl.groups.eval_samples import Evaluated, paired_groups, read_evaluated
 from p2prl.node.storage.stored_versions import StoredVersions
 from p2prl.runtime.program import with_program_name
@@ -43,7 +44,7 @@ def _findings(run: RunFacts) -> tuple[Finding, ...]:
 def _facts(versions: StoredVersions, last: int) -> RunFacts:
     stages = [stage._replace(last=min(last, stage.last)) for stage in versions.run_curves.stages]
     run = [(stage.recipe, stage.history()) for stage in stages]
-    reader = FactReader(versions.recipe, versions.curve_table)
+    reader = FactReader(versions.recipe, versions.curve_table, assumed_absolute(versions.recipe, versions.home))
     is_finished = versions.is_finished and last == versions.head.step
     return reader.read(last, run[0][1], ranking.comparable(run), is_finished=is_finished)
 
@@ -74,18 +75,26 @@ def _with_verdict(report: Report, run: RunFacts) -> Report:
     if len(run.scores) > 1:
         changes = _held_out_changes(run)
         sign = ranking.sign_of(run.recipe, run.recipe.eval.best_by)
+        doubt = run.doubt(run.recipe.eval.best_by)
         span = f"from version {min(run.scores)} to version {max(run.scores)}, on sampled completions"
     elif len(steps) >= trends.STEP_WINDOWS[0]:
         first, last = (trends.mean(end, "reward") for end in trends.ends(steps))
         changes = [_change("training reward", first, last, trends.training_change(steps))]
+        doubt = run.training_doubt(TOTAL)
         span = "on training prompts, and no two versions have held-out scores"
     else:
         return replace(report, summary="It is too early to say whether the run improves.")
+    if doubt:
+        return replace(
+            report, summary=f"The scores can't say whether the run improves: {doubt}.", changes=tuple(changes)
+        )
     main = changes[0]
     gain = sign * (main.after - main.before)
     is_clear = main.standard_error is not None and abs(gain) > ranking.CLEAR_ERRORS * main.standard_error
     verdict = "unclear" if not is_clear else "improved" if gain > 0 else "worse"
     summary = f"{_VERDICTS[verdict]} {span}."
+    if len(run.scores) > 1 and max(run.scores) < report.step:
+        summary += f" Version {report.step}, the newest, has no held-out score."
     if main.detectable:
         summary += f" A change of about {main.detectable:.2g} can be detected."
     if verdict != "worse" and any(each.code in ABOUT_THE_MODEL for each in report.findings):
@@ -121,6 +130,8 @@ def _change(measure: str, before: float, after: float, found: Difference) -> Sco
 
 
 def _labels(run: RunFacts) -> tuple[LabelRow, ...]:
+    if run.only_compares:
+        return ()
     scored = [score.details.answers.labels for score in run.scores.values()] or [()]
     before = {each.label: each.right for each in scored[0]} if len(scored) > 1 else {}
     return tuple(

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from p2prl.core.context import NodeContext
 from p2prl.evaluation.loops.cross_check import CrossCheck
+from p2prl.evaluation.reward_code import assumed_absolute
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
@@ -42,6 +43,7 @@ def open_stores(
 
     `base_path` has the weights that training starts from. Without `memory`, every version is written to the disk.
     """
+    context.trust.rewards.read(assumed_absolute(context.recipe, context.home))
     peers = Peers(context, database, boot_id or secrets.token_bytes(8))
     versions = Versions(context, database, base_path, memory)
     restore(context, versions)
@@ -66,5 +68,5 @@ def open_stores(
         evaluation=evaluation,
         cross_check=CrossCheck(context, database, versions, evaluation),
         contributors=Contributors(context, peers, versions),
-        achievement=Achievement(context, leadership, evaluation.results),
+        achievement=Achievement(context, leadership, evaluation.results, evaluation.doubt),
     )

@@ -52,6 +52,8 @@ class Batch:
     sample_weight: Tensor | None = None  # float [B], how many completions each one stands for in sums over its group
     signal_share: Tensor | float = 1.0  # float [B], a factor on the regression's pull towards the sampler
     mean_reward: float = _PREPARED  # This is of the whole step, before any screening.
+    # Exploring holds groups against this. It is `mean_reward`, but 0 if none was given and a reward is neither 0 nor 1.
+    pass_rate: float = _PREPARED
 
     @property
     def live(self) -> Tensor:
@@ -82,12 +84,15 @@ class Batch:
         advantage = torch.where(live & ~equal[index], reward - mean[index], 0.0)
         mean_q = torch.where(mask, self.behavior_logp, 0.0).sum(1) / batch.length
         expectation = group_logsumexp(2 * mean_q, live, index, number) - group_logsumexp(mean_q, live, index, number)
+        mean_reward = float(reward[live].mean()) if self.mean_reward is None and live.any() else self.mean_reward or 0.0
+        is_graded = self.mean_reward is None and bool(((reward != 0) & (reward != 1))[live].any())
         computed = {
             "log_expectation": torch.where(live, expectation[index], 0.0),
             "advantage": advantage,
             "num_answers": float(live.sum()),
             "num_tokens": float(mask.sum()),
-            "mean_reward": float(reward[live].mean()) if self.mean_reward is None and live.any() else 0.0,
+            "mean_reward": mean_reward,
+            "pass_rate": 0.0 if is_graded else mean_reward,
             "group_size": size[index],
             "group_spread": group_sd(advantage, live, index, number)[index],
         }

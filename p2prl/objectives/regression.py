@@ -74,7 +74,8 @@ def gepo_explore(
     unlikelihood loss (arXiv 1908.04319) on the completion's probability P, moves probability to the next likeliest answers.
     It fades as P falls, so it needs no importance ratio and no target for the entropy. f is the share of the batch's mean
     reward that the group's best completion lacks. It is 0 for all but the group's worst completions, since a likely answer
-    would otherwise be pushed down harder than a rarer and worse one. `learning_signal.py` says which groups have failed.
+    would otherwise be pushed down harder than a rarer and worse one. `learning_signal.py` says which groups have failed,
+    and `learner/exploring.py` which steps explore at all.
 
     Short groups also get equal weights v, since GEPO's would let a likely answer gain on a better one. From twice their
     length on, this is exactly `gepo_token`.
@@ -96,8 +97,8 @@ def _shortfall(batch: Batch, mean_length: Tensor) -> Tensor:
     number, index = group_index(batch.group)
     best = group_max(batch.reward, index, number).clamp(min=0)[index]
     worst = -group_max(torch.where(batch.live, -batch.reward, -torch.inf), index, number)[index]
-    has_failed = is_short_failure(best, mean_length, batch.mean_reward) & (batch.reward <= worst)
-    return torch.where(has_failed, 1 - best / batch.mean_reward, 0.0)
+    has_failed = is_short_failure(best, mean_length, batch.pass_rate) & (batch.reward <= worst)
+    return torch.where(has_failed, 1 - best / batch.pass_rate, 0.0)
 
 
 def _token_loss(batch: Batch, logp: Tensor, coefficient: Tensor) -> Tensor:

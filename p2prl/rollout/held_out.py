@@ -25,6 +25,8 @@ from p2prl.evaluation.results import MANY_LOST, Score
 from p2prl.evaluation.reward_code import RewardControl
 from p2prl.evaluation.statistics import mean_and_error
 from p2prl.evaluation.summary import score_of, share_unscored
+from p2prl.founder_code.totals import GroupScores
+from p2prl.groups.reward_probes import RewardProbes
 from p2prl.records import Prompt, Version
 from p2prl.rollout import group_sampler
 from p2prl.rollout.group_sampler import PromptChoice, SampledBatch, Sampler
@@ -92,12 +94,14 @@ class HeldOutScorer:
         self._evaluator = evaluator
         self._private_control = RewardControl(environment, context.log)
         self._reward_control = RewardControl(environment, context.log)
+        self._probes = RewardProbes(context, environment)
 
     async def score(self, is_cross_check: bool) -> Scored:
         """Raises P2prlError if no completion gets a reward."""
         num_completions = CROSS_CHECK_COMPLETIONS if is_cross_check else self._size
         num_sets = 0 if is_cross_check else len(self._recipe.eval.sets)
         held_out = await self._complete(await self._sample(None), self._group_size(num_completions))
+        await self._examine_rewards(held_out)
         sets = [await self._score_set(set_index) for set_index in range(num_sets)]
         score = score_of(held_out.groups, self._recipe.reward.functions)
         columns = {set_column(index): each.details.columns[TOTAL] for index, each in enumerate(sets) if each}
@@ -105,6 +109,12 @@ class HeldOutScorer:
         details = Details(score.details.columns | columns, answers)
         score = replace(score, sets=tuple(each.reward if each else None for each in sets), details=details)
         return Scored(held_out, score, await self._score_private())
+
+    async def _examine_rewards(self, completed: Completed) -> None:
+        """A learner that checks the leader has no other groups from which to learn whether the rewards are absolute."""
+        for batch in completed.batches:
+            for place, item in self._sampler.reward_items(batch).items():
+                await self._probes.examine(item, _group_scores(batch.groups[place][1]))
 
     async def _count_answers(self, completed: Completed) -> Answers:
         groups = []
@@ -229,6 +239,11 @@ class HeldOutScorer:
             if not (result.refused and self._is_revised):
                 groups[group.choice.counter] = _rewards_only(group.prompt, result)
         return Completed(batches, groups)
+
+
+def _group_scores(result: ScoringResult) -> GroupScores:
+    errors = tuple("not scored" if number in result.unscored else "" for number in range(len(result.rewards)))
+    return GroupScores(result.rewards, tuple(tuple(each.values()) for each in result.by_function), errors)
 
 
 def _rewards_only(prompt: Prompt, result: ScoringResult) -> DecodedGroup:

@@ -189,7 +189,7 @@ def _measure_equal(
     batch = rows.batch
     number, index = group_index(batch.group)
     mean_length = group_sum(batch.length * batch.live, index, number)[index] / batch.group_size.clamp(min=1)
-    has_gradient = equal_rewards_of(recipe).give_gradient(batch.reward, mean_length, batch.mean_reward)
+    has_gradient = equal_rewards_of(recipe).give_gradient(batch.reward, mean_length, batch.pass_rate)
     equal = (batch.group_spread == 0) & ~has_gradient
     objective = recipe_objective(recipe)
     micro_batches = own_micro_batches(policy, rows.only(equal), recipe.learner.micro_batch_tokens)

@@ -15,6 +15,7 @@ from p2prl.trust.counter_check import CounterCheck
 from p2prl.trust.judges import Judges
 from p2prl.trust.logprob_check import LogprobCheck
 from p2prl.trust.reputation import Reputation, Reputations, TrainedKeys, VerdictCounts
+from p2prl.trust.reward_evidence import RewardEvidence
 
 NEW_GROUPS = 10  # good rollout groups after which a key counts as proven instead of new
 
@@ -48,6 +49,7 @@ class Trust:
         self.audits = Audits(identity.sign(b"p2prl audits 1\0" + recipe.swarm_id))
         self.logprobs = LogprobCheck()
         self.judges = Judges()
+        self.rewards = RewardEvidence(recipe)
         self.counters = CounterCheck()
 
     def standing(self, peer: str) -> "Standing":

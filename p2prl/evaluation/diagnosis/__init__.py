@@ -4,7 +4,7 @@
 keeps what they showed: see `evaluation/answers.py` and `evaluation/symptoms.py`.
 """
 
-from p2prl.evaluation.diagnosis import completions, episodes, rewards, signal
+from p2prl.evaluation.diagnosis import completions, episodes, levels, rewards, signal
 from p2prl.evaluation.diagnosis.facts import RunFacts
 from p2prl.telemetry.report import Finding
 
@@ -12,7 +12,7 @@ from p2prl.telemetry.report import Finding
 ABOUT_THE_MODEL = frozenset(
     {"score_collapsed", "reward_collapsed", "function_fell", "set_fell", "one_answer", "label_never_right", "loops"}
 )
-_SIGNS_OF_AN_END = ("score_plateau", "entropy_collapsed", "little_signal")
+_SIGNS_OF_AN_END = ("score_plateau", "entropy_collapsed", "little_signal", "exploring_costs")
 _SIGNS_OF_DAMAGE = ("label_never_right", "many_truncated", "lengths_grow", "standstill")
 # A cause hides the findings that follow from it, whose advice would mislead.
 _EXPLAINS = {
@@ -29,7 +29,7 @@ _EXPLAINS = {
 def diagnose(run: RunFacts) -> list[Finding]:
     """Return what is wrong with the run at its last step, with causes first."""
     run = run.without_undone()
-    checks = (*rewards.CHECKS, *completions.CHECKS, *episodes.CHECKS, *signal.CHECKS)
+    checks = (*rewards.CHECKS, *completions.CHECKS, *episodes.CHECKS, *signal.CHECKS, *levels.CHECKS)
     found = [finding for check in checks for finding in check(run)]
     explained = {code for finding in found for code in _EXPLAINS.get(finding.code, ())}
     return [finding for finding in found if finding.code not in explained]

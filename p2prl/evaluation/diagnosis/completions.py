@@ -5,11 +5,13 @@ from functools import partial
 from statistics import fmean
 
 from p2prl.evaluation import symptoms
+from p2prl.evaluation.details import TOTAL
 from p2prl.evaluation.diagnosis.advice import before, finding, go_on, lower_rate, more_entropy, more_room
 from p2prl.evaluation.diagnosis.facts import RunFacts, Step
 from p2prl.evaluation.diagnosis.trends import first_above, mean, streak
 from p2prl.evaluation.results import Score
 from p2prl.runtime.text import quote
+from p2prl.step_records import REWARD_HIGH
 from p2prl.telemetry.report import Finding
 
 CUT = "truncated_fraction"
@@ -44,6 +46,12 @@ def _has_one_answer(score: Score) -> bool:
     return round(others * answers.num_prompts) >= MIN_PROMPTS and 1 - answers.share <= min(0.2, 0.4 * others)
 
 
+def _may_be_solved(run: RunFacts, steps: Sequence[Step]) -> bool:
+    """Rewards that are at most 0 never count as full, so those are judged by their range."""
+    is_at_top = mean(steps, REWARD_HIGH) <= 0 and mean(steps, "solved_groups") >= 0.9 * mean(steps, "groups") > 0
+    return mean(steps, symptoms.SOLVED) >= 0.9 or is_at_top or bool(run.training_doubt(TOTAL).comparing)
+
+
 def _one_answer(run: RunFacts) -> Iterator[Finding]:
     steps = streak(run.scores, _has_one_answer)
     recent = _recent(run)
@@ -52,11 +60,14 @@ def _one_answer(run: RunFacts) -> Iterator[Finding]:
     if steps and (len(steps) < len(run.scores) or _has_lasted(run, steps)):
         answers = run.scores[steps[-1]].details.answers
         first = steps[0]
-        evidence = (
-            f"{answers.share:.0%} of the held-out completions give {quote(answers.commonest)}, although at most "
-            f"{answers.fair_share:.0%} of the prompts share a reference answer"
-        )
-    elif not is_evaluated and mean(recent, symptoms.SAME) > 0.95 and mean(recent, symptoms.SOLVED) < 0.9:
+        if not answers.labels and run.doubt(TOTAL).comparing:
+            return  # A right answer ties with its copies, so the rewards can't vouch for it.
+        evidence = f"{answers.share:.0%} of the held-out completions give {quote(answers.commonest)}"
+        if (
+            round(answers.fair_share * answers.num_prompts) > 1
+        ):  # Older leaders state one prompt where they know nothing.
+            evidence += f", although no answer seems right for more than {answers.fair_share:.0%} of the prompts"
+    elif not is_evaluated and mean(recent, symptoms.SAME) > 0.95 and not _may_be_solved(run, recent):
         first = first_above(run.steps, lambda step: step.get(symptoms.SAME), 0.9)
         evidence = f"{mean(recent, symptoms.SAME):.0%} of the completions are the same, whatever the prompt"
     else:
@@ -84,7 +95,7 @@ def _is_lost(label: str, score: Score) -> bool:
 
 
 def _lost_labels(run: RunFacts) -> Iterator[Finding]:
-    labels = run.scores[max(run.scores)].details.answers.labels if run.scores else ()
+    labels = run.scores[max(run.scores)].details.answers.labels if run.scores and not run.only_compares else ()
     streaks = {each: streak(run.scores, partial(_is_lost, each.label)) for each in labels}
     lost = {each: steps[0] for each, steps in streaks.items() if _has_lasted(run, steps)}
     if lost:

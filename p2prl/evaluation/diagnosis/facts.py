@@ -8,9 +8,10 @@ from typing import NamedTuple
 from p2prl.evaluation.curves.curve_table import CurveTable, spread_steps
 from p2prl.evaluation.curves.curves import bounded
 from p2prl.evaluation.history import History
+from p2prl.evaluation.levels import Doubt, changing_in, doubt_about
 from p2prl.evaluation.results import Score
 from p2prl.recipe import Recipe
-from p2prl.step_records import RECOVERY_METRICS, RESTORED_STEP, REWARD_HIGH, REWARD_LOW
+from p2prl.step_records import FUNCTION_REWARD, RECOVERY_METRICS, RESTORED_STEP, REWARD_HIGH, REWARD_LOW, RewardLevels
 
 RECOVERIES = RECOVERY_METRICS[0]
 FIRST_STEPS = 16
@@ -47,6 +48,27 @@ class RunFacts:
     recoveries: Sequence[Recovery] = ()
     failed_call: str = ""
     is_finished: bool = False
+    assumed_absolute: frozenset[str] = frozenset()  # These reward functions count as absolute under an older leader.
+
+    @property
+    def levels(self) -> RewardLevels:
+        metrics = self.steps[-1].metrics if self.steps else {}
+        return RewardLevels.of(metrics, self.recipe.reward.functions, self.assumed_absolute)
+
+    @property
+    def only_compares(self) -> bool:
+        """Whether no reward function can tell which answers are right, since all of them compare completions."""
+        return self.recipe.has_reward_code and self.levels.comparing == set(self.recipe.reward.functions)
+
+    def doubt(self, column: str) -> Doubt:
+        """Return why the held-out scores of a reward function, or of their sum, may not tell how good the model is."""
+        return doubt_about(self.recipe, column, self.levels, changing_in(self.recipe, self.scores.values()))
+
+    def training_doubt(self, column: str) -> Doubt:
+        """Return the same for the training reward."""
+        functions = self.recipe.reward.functions
+        means = {name: {step.metrics.get(FUNCTION_REWARD + name) for step in self.steps} for name in functions}
+        return doubt_about(self.recipe, column, self.levels, [name for name in functions if len(means[name]) > 1])
 
     @property
     def last_step(self) -> int:
@@ -79,7 +101,8 @@ def sampled_steps(first: int, last: int) -> list[int]:
 class FactReader:
     """Reads only those rows of a recipe's table that are new or have changed since its last call."""
 
-    def __init__(self, recipe: Recipe, table: CurveTable) -> None:
+    def __init__(self, recipe: Recipe, table: CurveTable, assumed_absolute: frozenset[str] = frozenset()) -> None:
+        self._assumed_absolute = assumed_absolute
         self._recipe = recipe
         self._table = table
         self._steps: dict[int, Step] = {}
@@ -102,6 +125,7 @@ class FactReader:
             history=history.up_to(last),
             recoveries=self._recoveries(steps),
             is_finished=is_finished,
+            assumed_absolute=self._assumed_absolute,
         )
 
     def _recoveries(self, steps: Sequence[Step]) -> list[Recovery]:

@@ -5,10 +5,11 @@ from collections.abc import Iterator
 from statistics import fmean, stdev
 
 from p2prl.evaluation import ranking
-from p2prl.evaluation.details import set_column
+from p2prl.evaluation.details import TOTAL, set_column
 from p2prl.evaluation.diagnosis.advice import before, finding, go_on, lower_rate
 from p2prl.evaluation.diagnosis.facts import RunFacts
 from p2prl.evaluation.diagnosis.trends import Fall, score_fall, training_change, training_fall
+from p2prl.evaluation.levels import Doubt
 from p2prl.evaluation.paired import difference, pooled_difference
 from p2prl.evaluation.ranking import CLEAR_ERRORS, sign_of
 from p2prl.runtime.text import quote
@@ -40,14 +41,23 @@ def _best(run: RunFacts) -> tuple[str, str]:
     return text, "--best"
 
 
+def _checked_first(doubt: Doubt, fix: str) -> str:
+    if not doubt:
+        return fix
+    return f"a ranking also falls as the model improves, so read `p2prl answers` first. If they are bad, {fix}"
+
+
 def _held_out_fall(run: RunFacts) -> Iterator[Finding]:
     name = run.recipe.eval.best_by
     sign = sign_of(run.recipe, name)
-    if (fall := score_fall(run.scores, name, sign)) is None:
+    doubt = run.doubt(name)
+    if doubt.comparing or (fall := score_fall(run.scores, name, sign)) is None:
         return
     best, option = _best(run)
     signed = fall._replace(before=sign * fall.before, after=sign * fall.after)
-    message = f"the model has become worse: the {ranking.score_name(run.recipe)} fell {signed}"
+    message = (
+        f"the model {'may have' if doubt else 'has'} become worse: the {ranking.score_name(run.recipe)} fell {signed}"
+    )
     training = training_change(run.steps, fall.peak_step)
     if training.change > CLEAR_ERRORS * training.error:
         message += f", while the training reward rose by {training.change:.2g}"
@@ -59,7 +69,7 @@ def _held_out_fall(run: RunFacts) -> Iterator[Finding]:
     else:
         fix = f"save that with `p2prl export DIR {option}`. The founder can go back to it at a lower rate with {{}}"
         command = go_on(run, lower_rate(run, fall.first_step), start=option)
-    yield finding("score_collapsed", fall.first_step, f"{message}. {best}", fix, command)
+    yield finding("score_collapsed", fall.first_step, f"{message}. {best}", _checked_first(doubt, fix), command)
 
 
 def _training_collapse(run: RunFacts) -> Iterator[Finding]:
@@ -70,18 +80,22 @@ def _training_collapse(run: RunFacts) -> Iterator[Finding]:
         return has_lost_most or fall.size > LARGE_SHARE * (high - low)
 
     steps = [step for step in run.steps if step.number >= run.history.judged_from]
-    if (fall := training_fall(steps, "reward", is_large)) is None:
+    doubt = run.training_doubt(TOTAL)
+    if doubt.comparing or (fall := training_fall(steps, "reward", is_large)) is None:
         return
     earlier = [score for step, score in run.scores.items() if step < fall.first_step]
     later = [score for step, score in run.scores.items() if step >= fall.first_step]
     if earlier and later and pooled_difference(later[-1:], earlier[-4:]).change > -fall.size / 4:
         return  # The model is as good as it was, so the prompts or the rewards have become harder.
     settings = [lower_rate(run, fall.first_step), *([] if run.recipe.eval.prompts else ["eval.prompts=32"])]
+    fix = (
+        "unless the reward code fails or the tasks have become harder, the founder can go back at a lower rate with {}"
+    )
     yield finding(
         "reward_collapsed",
         fall.first_step,
         f"the training reward has collapsed since step {fall.first_step}: it fell {fall}",
-        "unless the reward code fails or the tasks have become harder, the founder can go back at a lower rate with {}",
+        _checked_first(doubt, fix),
         go_on(run, *settings, start="--best" if len(earlier) > 1 else before(run, fall.first_step)),
     )
 
@@ -112,7 +126,8 @@ def _traded_functions(run: RunFacts) -> Iterator[Finding]:
     # A founder who gives the deciding function more weight than another has chosen between them.
     least = abs(weights.get(run.recipe.eval.best_by, 0.0))
     for name, weight in list(weights.items()) if len(weights) > 1 else ():
-        if abs(weight) < least or (fall := _function_fall(run, name, weight)) is None:
+        doubt = run.doubt(name) if is_held_out else run.training_doubt(name)
+        if abs(weight) < least or doubt.comparing or (fall := _function_fall(run, name, weight)) is None:
             continue
         if is_held_out:
             total = difference(run.scores[max(run.scores)], run.scores[fall.peak_step])
@@ -175,7 +190,11 @@ def _may_have_gained(run: RunFacts, since: int) -> bool:
 
 def _plateau(run: RunFacts) -> Iterator[Finding]:
     since = ranking.plateau_since(list(ranking.measurements(run.recipe, run.scores).values()))
-    if since is None or _may_have_gained(run, (min(run.scores) + since) // 2):
+    if (
+        since is None
+        or run.doubt(run.recipe.eval.best_by).comparing
+        or _may_have_gained(run, (min(run.scores) + since) // 2)
+    ):
         return
     best, option = _best(run)
     yield finding(

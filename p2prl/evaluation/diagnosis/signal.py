@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from itertools import takewhile
 from statistics import fmean
 
+from p2prl.evaluation.details import TOTAL
 from p2prl.evaluation.diagnosis.advice import finding, go_on, more_entropy, more_room
 from p2prl.evaluation.diagnosis.completions import CUT, MIN_GROUPS
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts, Step
@@ -13,14 +14,16 @@ from p2prl.telemetry.report import Finding
 
 CLIPPED_STEPS = 4
 OUTLIER_STEPS = 20
-# Rewards that are all equal are a standstill after this time, sooner at a run's start, or after this many groups.
+# Rewards that are all equal are a standstill after this time or this many groups, and sooner at a run's start.
 STANDSTILL_S = 3600.0
 START_S = 600.0
 STANDSTILL_GROUPS = 512
+START_GROUPS = 64
 CLEARLY_SOLVED = 0.9
 COLLAPSED_SHARE = 0.2
 LOW_ENTROPY = 0.2  # A model with more nats a token still explores, however many it began with.
 MOST = 0.75
+TIES_FIX = "under a ranking, they may be all right or all wrong. Read some with {}, and take harder or easier tasks"
 
 
 def _equal_share(step: Step) -> float:
@@ -49,20 +52,32 @@ def _standstill(run: RunFacts) -> Iterator[Finding]:
     last = equal[0]
     first = equal[-1]
     num_groups = (last.number - first.number + 1) * mean(equal, "groups")
-    patience_s = START_S if len(equal) == len(run.steps) else STANDSTILL_S
+    is_from_start = len(equal) == len(run.steps)
+    patience_s, max_groups = (START_S, START_GROUPS) if is_from_start else (STANDSTILL_S, STANDSTILL_GROUPS)
     has_lasted = last.get("at") - first.get("at") >= patience_s and num_groups >= MIN_GROUPS
-    if not has_lasted and num_groups < STANDSTILL_GROUPS:
+    if not (has_lasted or num_groups >= max_groups or (is_from_start and run.is_finished)):
         return
+    message = "nothing is learned: all completions of a prompt get the same reward"
     fix = "take easier tasks with {}, or larger groups, or a model that sometimes solves them"
     command = "p2prl recipe continue --data FILE"
     if _is_mostly_cut(run):
         fix = "most of them are cut off: the founder can give them more room with {}, or set sampling.stop"
         command = more_room(run)
+    elif run.training_doubt(TOTAL).comparing:
+        fix = TIES_FIX
+        command = "p2prl answers"
+    elif is_from_start and not any(step.get("reward") for step in equal):
+        message = f"nothing is learned: in {num_groups:.0f} groups, every completion has had a reward of 0"
+        fix = (
+            "read some with {}, to check that the reward would recognise a right answer. A new recipe can show the model "
+            "solved examples with --shots, or start from a fine-tuned adapter with --model. Easier tasks, a stronger model "
+            "or a reward for partial success help too"
+        )
+        command = "p2prl answers"
     elif last.get("solved_groups") > last.num_groups / 2:
         fix = "the tasks are solved: take harder ones with {}, or stop here"
         if (reward := last.get("reward")) < CLEARLY_SOLVED or run.recipe.has_reward_code:
             fix = f"the reward is {reward:.2f}. If no completion can earn more, {fix}; if one can, take easier tasks"
-    message = "nothing is learned: all completions of a prompt get the same reward"
     yield finding("standstill", first.number, message, fix, command)
 
 
@@ -73,7 +88,8 @@ def _entropy(run: RunFacts) -> Iterator[Finding]:
     highest = max(
         mean(steps[:4], "entropy"), *(mean(steps[first : first + 16], "entropy") for first in range(0, len(steps), 16))
     )
-    if entropy < COLLAPSED_SHARE * highest and not _is_solved(run) and not _still_learns(run):
+    may_be_solved = _is_solved(run) or run.training_doubt(TOTAL).comparing
+    if entropy < COLLAPSED_SHARE * highest and not may_be_solved and not _still_learns(run):
         yield finding(
             "entropy_collapsed",
             first_above(steps, lambda step: -step.get("entropy"), -COLLAPSED_SHARE * highest),
@@ -89,7 +105,10 @@ def _little_signal(run: RunFacts) -> Iterator[Finding]:
         return
     if _is_mostly_cut(run) or _still_learns(run):
         return
-    if _is_solved(run):
+    if run.training_doubt(TOTAL).comparing:
+        fix = TIES_FIX
+        command = "p2prl answers"
+    elif _is_solved(run):
         fix = "most tasks are solved, so the founder can stop here, or take harder ones with {}"
         command = "p2prl recipe continue --data FILE"
     else:

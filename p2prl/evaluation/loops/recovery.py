@@ -3,7 +3,8 @@
 The published scores only raise a suspicion. The leader's own engine then scores the best version and the head, one right
 after the other. So neither a member's false scores nor a change in the judge can cause a recovery.
 
-The restored version is an ancestor of a valid head, and thus never one that the owner has revoked.
+The score must be absolute (`evaluation/levels.py`), since a ranking's level falls as the model improves. The restored version
+is a verified ancestor of a valid head, and thus never one that the owner has revoked.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import P2prlError, StoreError
 from p2prl.evaluation import collapse
 from p2prl.evaluation.best import find_best, find_kept
+from p2prl.evaluation.curves.curve_table import Source
 from p2prl.evaluation.results import Score
 from p2prl.evaluation.store import EvaluationStore
 from p2prl.records import Hash, Version
@@ -76,7 +78,7 @@ class CollapseRecovery:
         values = {step: collapse.deciding_value(recipe, score) for step, score in scores.items()}
         peak = max(values, key=values.__getitem__, default=None)
         self.lacks_best = False
-        if peak is None:
+        if peak is None or self._store.doubt():
             return None
         first, *_ = self._store.comparable.values()
         latest = self._latest_scores(after=max(peak, versions.recoveries_so_far.last_step))
@@ -89,7 +91,8 @@ class CollapseRecovery:
             self._next_check_step = 0
             return None
         kept = find_best(self._context.home.states)
-        here = [version for version in (kept and kept.version, versions.base) if version and version.step in values]
+        candidates = filter(None, (kept and kept.version, versions.base))
+        here = [version for version in candidates if version.step in values and self._is_ancestor(version)]
         best = max(here, key=lambda version: values[version.step], default=None)
         gain = values[peak] - collapse.deciding_value(recipe, first)
         self.lacks_best = best is None or values[peak] - values[best.step] > NEAR_SHARE * abs(gain)
@@ -118,7 +121,8 @@ class CollapseRecovery:
             best = await score(target.version)
             newest = await score(head)
         are_reliable = all(each.is_reliable(self._store.history.usually_unscored) for each in (best, newest))
-        is_confirmed = are_reliable and collapse.has_collapsed(recipe, first, best, [newest])
+        has_collapsed = are_reliable and collapse.has_collapsed(recipe, first, best, [newest])
+        is_confirmed = has_collapsed and not self._store.doubt()  # Scoring these two may have shown a ranking.
         self._confirmed = target if is_confirmed else None
         self._context.log.info(
             "the score has collapsed" if is_confirmed else "scoring again shows no collapse",
@@ -163,10 +167,15 @@ class CollapseRecovery:
             return False
         return versions.recoveries_so_far.last_step <= versions.tree.link(target.head_id).version.step
 
+    def _is_ancestor(self, version: Version) -> bool:
+        """A row from before an absence proves nothing, since the owner may have gone back behind it meanwhile."""
+        row = self._store.table.get(version.step)
+        return version == self._versions.base or (row.source == Source.VERIFIED and row.record.version == version)
+
     async def _provide(self, version: Version) -> None:
         """Make a kept version's weights available at their usual path. Raises P2prlError or OSError."""
         versions = self._versions
-        if version != versions.base and not self._store.table.has(version):
+        if not self._is_ancestor(version):
             raise StoreError(f"version {version} is not an ancestor of the head")
         if versions.has_state(version):
             return

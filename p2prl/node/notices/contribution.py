@@ -115,7 +115,9 @@ class Contribution:
 
     def __init__(self, stores: Stores) -> None:
         self._stores = stores
-        self._reader = FactReader(stores.context.recipe, stores.evaluation.table)
+        self._reader = FactReader(
+            stores.context.recipe, stores.evaluation.table, stores.context.trust.rewards.independent
+        )
         self._diagnosed: object = None
         self._findings: dict[str, Problem] = {}
         self._head_id: Hash = stores.versions.head_id

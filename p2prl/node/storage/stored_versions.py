@@ -23,7 +23,7 @@ from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
 from p2prl.core.runs import find_run
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
-from p2prl.evaluation import ranking
+from p2prl.evaluation import levels, ranking
 from p2prl.evaluation.best import Best, find_best
 from p2prl.evaluation.conditions import reward_step
 from p2prl.evaluation.curves.curve_table import CurveTable, Query, Source
@@ -32,6 +32,8 @@ from p2prl.evaluation.curves.curves import Rows
 from p2prl.evaluation.curves.run_curves import RunCurves, Stage, earlier_stages
 from p2prl.evaluation.history import History
 from p2prl.evaluation.loops.cross_check import OPINIONS, Opinion, stop_of
+from p2prl.evaluation.results import Score
+from p2prl.evaluation.reward_code import assumed_absolute
 from p2prl.evaluation.scores import Measurement
 from p2prl.founder_code.consent import reads_trainer_state
 from p2prl.recipe import Recipe
@@ -41,6 +43,8 @@ from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.database import MEMORY, Database, swarm_key
 from p2prl.runtime.memory_files import memory_files_of
 from p2prl.runtime.paths import Home
+from p2prl.runtime.program import with_program_name
+from p2prl.step_records import Recoveries, RewardLevels
 from p2prl.versions.chain.credit import Credit, credit_of, read_pruned_manifests
 from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sources_of
 from p2prl.versions.chain.publish_plan import changes_nothing
@@ -344,8 +348,18 @@ class StoredVersions:
             steps = each.steps_here()[1:] + ([each.base.step] if each.home.start.exists() else [])
             steps += [kept.version.step] if (kept := each.kept_best()) else []
             here.update(step for step in steps if step <= stage.last)
-        scores = ranking.comparable([(stage.recipe, stage.history(here)) for stage in stages])
-        return list(ranking.measurements(self.recipe, scores, best_by).values()), here
+        return list(ranking.measurements(self.recipe, self._comparable(here), best_by).values()), here
+
+    def _comparable(self, here: set[int]) -> dict[int, Score]:
+        return ranking.comparable([(stage.recipe, stage.history(here)) for stage in self.run_curves.stages])
+
+    def _reward_levels(self) -> RewardLevels:
+        metrics = self.curve_table.get(self.head.step).record.metrics
+        return RewardLevels.of(metrics, self.recipe.reward.functions, assumed_absolute(self.recipe, self.home))
+
+    def _doubt(self, here: set[int]) -> levels.Doubt:
+        changing = levels.changing_in(self.recipe, self._comparable(here).values())
+        return levels.doubt_about(self.recipe, self.recipe.eval.best_by, self._reward_levels(), changing)
 
     def best(self, best_by: str | None = None) -> tuple[int, float]:
         """Return the step and the deciding score of the best trained version whose weights are here. Raises StoreError.
@@ -366,6 +380,12 @@ class StoredVersions:
         best_step, best = self.best()
         scores, here = self.ranked()
         first = scores[0]
+        if doubt := self._doubt(here):
+            fix, command = levels.remedy(self.recipe, self._reward_levels(), doubt)
+            advice = with_program_name(fix.replace("{}", f"`{command}`"))
+            return [
+                f"version {best_step} has the highest score, but may not be the best: {doubt}. To find that, {advice}"
+            ]
         warnings = []
         if first.step in {0, self.base.step} and first.reward >= best and not 0 < first.step == best_step:
             name = f"version {first.step}, where this recipe starts" if first.step else "the base model"
@@ -414,8 +434,10 @@ class StoredVersions:
         last = next((score for score in reversed(scores) if score.step <= step), None)
         better = [score for score in scores if last and score.step in here and ranking.is_clearly_worse(last, score)]
         best = ranking.best_trained(better) or ranking.highest(better)
-        if last is None or best is None:
+        if last is None or best is None or self._doubt(here):
             return ""
+        if Recoveries.of(self.curve_table.get(step).record.metrics, step).last_step > last.step:
+            return ""  # That score belongs to weights which a recovery has replaced since.
         which = "" if last.step == step else f", the last one evaluated before {step},"
         remedy = "the best with --best" if best.step else "the base model with --version 0"
         return (

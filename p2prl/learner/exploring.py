@@ -1,0 +1,52 @@
+"""Decides whether a step with a founder's reward code explores its failed groups. No I/O.
+
+Exploring lowers the answers of a group whose rewards are low for its batch. That is right only where a low reward means
+a wrong answer. It may also mean a tie under a ranking, a task with a smaller scale, or a judge that was down.
+"""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from p2prl.core.context import NodeContext
+from p2prl.environments.display import ScoredTrajectory
+from p2prl.evaluation.details import TOTAL
+from p2prl.evaluation.levels import doubt_about
+from p2prl.groups.rewards import Range
+from p2prl.learning_signal import EqualRewards
+from p2prl.recipe import Recipe
+from p2prl.records import Group
+from p2prl.step_records import RewardLevels
+
+
+def low_means_wrong(recipe: Recipe, levels: RewardLevels, groups: Sequence[Group], reward_range: Range) -> bool:
+    """Whether the groups only pass or fail, by absolute functions that all gave a value.
+
+    The range remembers earlier steps, so rewards of two tasks' scales don't count merely because a batch has two values.
+    """
+    trajectories = [each for group in groups for each in group.trajectories]
+    rows = [each.by_function for each in trajectories if isinstance(each, ScoredTrajectory)]
+    weights = zip(recipe.reward.functions, recipe.reward.all_weights, strict=True)
+    values = {name: {row.get(name) for row in rows} for name, weight in weights if weight}
+    changing = [name for name, given in values.items() if len(given) > 1]
+    is_complete = all(None not in values[name] for name in changing)
+    passes_or_fails = all(each.reward in reward_range for each in trajectories)
+    return passes_or_fails and is_complete and not doubt_about(recipe, TOTAL, levels, changing)
+
+
+class Exploring:
+    """Holds the leader's latest decision. Built-in graders are absolute and share one scale, so they always explore."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self.is_allowed = not context.recipe.has_reward_code
+
+    def decide(self, levels: RewardLevels, groups: Sequence[Group], reward_range: Range) -> None:
+        """Code that calls a judge may pay 0 while that is down, which looks like a failed group."""
+        context = self._context
+        may_fail = context.config.reward.network or context.trust.rewards.is_erratic
+        self.is_allowed = not may_fail and low_means_wrong(context.recipe, levels, groups, reward_range)
+
+    def narrow(self, declared: EqualRewards) -> EqualRewards:
+        """Return which groups with equal rewards the next step is likely to learn from."""
+        return declared if self.is_allowed else replace(declared, short_failures=False)
