@@ -57,10 +57,8 @@ def remedy(recipe: Recipe, levels: RewardLevels, doubt: Doubt) -> tuple[str, str
     others = [name for name in recipe.reward.functions if name in levels.absolute]
     if not doubt.comparing:
         fix = "if that code scores each completion by itself, the founder can let evaluations do the same with {}"
-        return (
-            f"{fix}. If not, name a function that does in eval.best_by",
-            "p2prl recipe continue --set eval.completions=1",
-        )
+        fix += ". If not, name a function that does in eval.best_by" + (f" ({', '.join(others)})" if others else "")
+        return fix, "p2prl recipe continue --set eval.completions=1"
     if others:
         fix = f"the founder can judge versions by an absolute function ({', '.join(others)}), as with {{}}"
         return fix, f"p2prl recipe continue --set eval.best_by={others[0]}"

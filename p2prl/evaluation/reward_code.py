@@ -5,7 +5,6 @@ So when a score falls, the last evaluation's completions are scored again. If th
 nothing about the model.
 """
 
-import contextlib
 import math
 from collections.abc import Sequence
 from statistics import fmean
@@ -17,7 +16,9 @@ from p2prl.core.supervisor import run_all
 from p2prl.environments.messages import ScoringItem
 from p2prl.errors import P2prlError
 from p2prl.evaluation.independence import independent_functions
+from p2prl.founder_code.bundle import Bundle
 from p2prl.founder_code.consent import stored_bundle
+from p2prl.founder_code.offline import is_offline
 from p2prl.founder_code.totals import GroupScores
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home
@@ -37,10 +38,22 @@ def assumed_absolute(recipe: Recipe, home: Home) -> frozenset[str]:
     if not recipe.has_reward_code or recipe.eval.completions == 1:
         return frozenset(functions)
     found = {name.rpartition(":")[2] for name in (recipe.tools.environment, recipe.tools.agent)}
-    with contextlib.suppress(OSError, P2prlError):  # Whoever needs the code reports why it can't be read.
-        if (bundle := stored_bundle(recipe, home)) is not None:
-            found |= independent_functions(bundle.files[bundle.entry], functions)
+    if (bundle := _readable_bundle(recipe, home)) is not None:
+        found |= independent_functions(bundle.files[bundle.entry], functions)
     return frozenset(found.intersection(functions))
+
+
+def has_offline_code(recipe: Recipe, home: Home) -> bool:
+    """Whether the reward code's text shows that it calls no judge. This blocks."""
+    bundle = _readable_bundle(recipe, home) if recipe.has_reward_code else None
+    return bundle is not None and is_offline(bundle.files)
+
+
+def _readable_bundle(recipe: Recipe, home: Home) -> Bundle | None:
+    try:
+        return stored_bundle(recipe, home)
+    except (OSError, P2prlError):  # Whoever needs the code reports why it can't be read.
+        return None
 
 
 async def score_all(environment: EnvironmentPort, items: Sequence[ScoringItem]) -> list[GroupScores]:

@@ -1,7 +1,7 @@
 """Call the reward code a few more times, to gather the evidence that `trust/reward_evidence.py` weighs.
 
-Code with network access may call a judge that costs money, and episodes with tools would have to be played again. Both are
-only watched.
+Code that can use the network may call a judge that costs money, and episodes with tools would have to be played again. Both
+are only watched.
 """
 
 import contextlib
@@ -23,13 +23,13 @@ class RewardProbes:
     def __init__(self, context: NodeContext, environment: EnvironmentPort) -> None:
         self._evidence = context.trust.rewards
         self._environment = environment
-        self._may_call = not (context.config.reward.network or context.recipe.has_tools)
+        self._has_tools = context.recipe.has_tools
 
     async def examine(self, item: ScoringItem, scores: GroupScores) -> None:
         """Learn what a scored group shows. A failure of the code here only leaves the question open."""
         scored = [place for place, error in enumerate(scores.errors) if not error]
         self._evidence.observe([scores.values[place] for place in scored], [scores.totals[place] for place in scored])
-        if not self._may_call or any(scores.errors):
+        if self._evidence.may_call_judge or self._has_tools or any(scores.errors):
             return
         is_short = sum(map(len, item.completions)) <= SHORT_TOKENS * len(item.completions)
         with contextlib.suppress(P2prlError):

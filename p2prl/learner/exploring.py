@@ -43,9 +43,9 @@ class Exploring:
 
     def decide(self, levels: RewardLevels, groups: Sequence[Group], reward_range: Range) -> None:
         """Code that calls a judge may pay 0 while that is down, which looks like a failed group."""
-        context = self._context
-        may_fail = context.config.reward.network or context.trust.rewards.is_erratic
-        self.is_allowed = not may_fail and low_means_wrong(context.recipe, levels, groups, reward_range)
+        evidence = self._context.trust.rewards
+        may_fail = evidence.may_call_judge or evidence.is_erratic
+        self.is_allowed = not may_fail and low_means_wrong(self._context.recipe, levels, groups, reward_range)
 
     def narrow(self, declared: EqualRewards) -> EqualRewards:
         """Return which groups with equal rewards the next step is likely to learn from."""

@@ -54,6 +54,7 @@ class RewardEvidence:
     def __init__(self, recipe: Recipe) -> None:
         self._recipe = recipe
         self.independent = frozenset[str]()  # These functions are absolute, as far as their text shows.
+        self.may_call_judge = True
         self.changing = set[str]()  # These have given more than one value.
         self.is_erratic = False  # Whether a failed group has got other rewards when it was scored again.
         self._first_values: dict[str, float | None] = {}
@@ -62,8 +63,9 @@ class RewardEvidence:
         self._totals = set[float]()  # These are the first three different rewards, at most.
         self._num_failed = 0
 
-    def read(self, independent: Iterable[str]) -> None:
-        """Note the functions whose text shows that they score each completion by itself."""
+    def read(self, independent: Iterable[str], *, may_call_judge: bool) -> None:
+        """Note what the code's text shows: the functions that score each completion by itself, and whether it goes online."""
+        self.may_call_judge = may_call_judge
         self.independent = frozenset(independent)
 
     def observe(self, values: Sequence[Values], totals: Sequence[float]) -> None:

@@ -4,6 +4,7 @@ import shlex
 
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts
 from p2prl.evaluation.diagnosis.trends import mean
+from p2prl.evaluation.levels import Doubt
 from p2prl.step_records import MAX_HALVINGS
 from p2prl.telemetry.report import Finding
 
@@ -16,6 +17,13 @@ def finding(code: str, first_step: int, message: str, fix: str, command: str) ->
     return Finding(
         code=code, message=message, first_step=first_step, fix=fix.replace("{}", f"`{command}`"), command=command
     )
+
+
+def checked_first(doubt: Doubt, fix: str) -> str:
+    """Return advice to go back, after a caution if the reward may be a ranking."""
+    if not doubt:
+        return fix
+    return f"a ranking also pays little when all completions are right, so read `p2prl answers` first. If they are bad: {fix}"
 
 
 def go_on(run: RunFacts, *settings: str, start: str = "") -> str:

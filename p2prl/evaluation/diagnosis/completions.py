@@ -6,7 +6,7 @@ from statistics import fmean
 
 from p2prl.evaluation import symptoms
 from p2prl.evaluation.details import TOTAL
-from p2prl.evaluation.diagnosis.advice import before, finding, go_on, lower_rate, more_entropy, more_room
+from p2prl.evaluation.diagnosis.advice import before, checked_first, finding, go_on, lower_rate, more_entropy, more_room
 from p2prl.evaluation.diagnosis.facts import RunFacts, Step
 from p2prl.evaluation.diagnosis.trends import first_above, mean, streak
 from p2prl.evaluation.results import Score
@@ -72,12 +72,15 @@ def _one_answer(run: RunFacts) -> Iterator[Finding]:
         evidence = f"{mean(recent, symptoms.SAME):.0%} of the completions are the same, whatever the prompt"
     else:
         return
+    fix = (
+        "early in a run, this can pass by itself. If it lasts, the founder can go back and keep the model exploring "
+        "with {}. It also helps if each answer is right for equally many training rows"
+    )
     yield finding(
         "one_answer",
         first,
         f"one answer has taken over since version {first}: {evidence}",
-        "early in a run, this can pass by itself. If it lasts, the founder can go back and keep the model exploring "
-        "with {}. It also helps if each answer is right for equally many training rows",
+        checked_first(run.training_doubt(TOTAL), fix),
         go_on(run, *more_entropy(run), start=before(run, first)),
     )
 

@@ -6,10 +6,9 @@ from statistics import fmean, stdev
 
 from p2prl.evaluation import ranking
 from p2prl.evaluation.details import TOTAL, set_column
-from p2prl.evaluation.diagnosis.advice import before, finding, go_on, lower_rate
+from p2prl.evaluation.diagnosis.advice import before, checked_first, finding, go_on, lower_rate
 from p2prl.evaluation.diagnosis.facts import RunFacts
 from p2prl.evaluation.diagnosis.trends import Fall, score_fall, training_change, training_fall
-from p2prl.evaluation.levels import Doubt
 from p2prl.evaluation.paired import difference, pooled_difference
 from p2prl.evaluation.ranking import CLEAR_ERRORS, sign_of
 from p2prl.runtime.text import quote
@@ -41,12 +40,6 @@ def _best(run: RunFacts) -> tuple[str, str]:
     return text, "--best"
 
 
-def _checked_first(doubt: Doubt, fix: str) -> str:
-    if not doubt:
-        return fix
-    return f"a ranking also falls as the model improves, so read `p2prl answers` first. If they are bad, {fix}"
-
-
 def _held_out_fall(run: RunFacts) -> Iterator[Finding]:
     name = run.recipe.eval.best_by
     sign = sign_of(run.recipe, name)
@@ -69,7 +62,7 @@ def _held_out_fall(run: RunFacts) -> Iterator[Finding]:
     else:
         fix = f"save that with `p2prl export DIR {option}`. The founder can go back to it at a lower rate with {{}}"
         command = go_on(run, lower_rate(run, fall.first_step), start=option)
-    yield finding("score_collapsed", fall.first_step, f"{message}. {best}", _checked_first(doubt, fix), command)
+    yield finding("score_collapsed", fall.first_step, f"{message}. {best}", checked_first(doubt, fix), command)
 
 
 def _training_collapse(run: RunFacts) -> Iterator[Finding]:
@@ -95,7 +88,7 @@ def _training_collapse(run: RunFacts) -> Iterator[Finding]:
         "reward_collapsed",
         fall.first_step,
         f"the training reward has collapsed since step {fall.first_step}: it fell {fall}",
-        _checked_first(doubt, fix),
+        checked_first(doubt, fix),
         go_on(run, *settings, start="--best" if len(earlier) > 1 else before(run, fall.first_step)),
     )
 

@@ -19,22 +19,34 @@ def batch_of(rewards, logp):
 
 def test_only_a_group_far_below_the_batch_gets_the_unlikelihood_loss():
     logp = torch.full((8, 3), -0.1, dtype=torch.float64, requires_grad=True)
-    batch = batch_of([[0.02, 0.02], [0.1, 0.1], [0.88, 0.88], [1, 1]], logp)
+    batch = replace(batch_of([[0.02, 0.02], [0.1, 0.1], [0.88, 0.88], [1, 1]], logp), mean_reward=0.5)
     loss = -3.0 * (1 - 0.02 / 0.5) * (1 - logp[:2].sum(1).exp()).log().sum() / logp.numel()
     torch.testing.assert_close(
         solve("gepo_explore", {"explore": 3.0}, batch, logp)[1], torch.autograd.grad(loss, logp)[0]
     )
 
 
+@pytest.mark.parametrize(
+    ("rewards", "mean_reward", "explores"),
+    [([[0, 0], [1, 0]], None, True), ([[0, 0], [1, 0]], 0.0, False), ([[0.01, 0.01], [0.8, 0.6]], None, False)],
+    ids=["pass or fail", "the leader forbids it", "two scales"],
+)
+def test_without_a_leaders_word_only_rewards_that_pass_or_fail_are_explored(rewards, mean_reward, explores):
+    logp = torch.full((4, 1), -0.1)
+    batch = replace(batch_of(rewards, logp), mean_reward=mean_reward)
+    assert bool(solve("gepo_explore", {}, batch, logp)[1][0] > 0) == explores
+
+
 @pytest.mark.parametrize("rewards", [[0.5, 0.5], [0.2, 0.2], [0.5, 0.4], [0.03, 0]])
 def test_the_best_answer_to_a_prompt_that_pays_little_is_not_pushed_down(rewards):
     logp = torch.full((4, 1), -0.1)
-    assert solve("gepo_explore", {}, batch_of([rewards, [1, 1]], logp), logp)[1][0] <= 0
+    assert solve("gepo_explore", {}, replace(batch_of([rewards, [1, 1]], logp), mean_reward=0.5), logp)[1][0] <= 0
 
 
 def test_a_likely_answer_in_a_failed_group_is_not_pushed_down_harder_than_a_worse_one():
     logp = torch.tensor([0.01, 0.9, 0.01, 0.5, 0.5, 0.5]).log()[:, None]
-    best, likely, worst = solve("gepo_explore", {}, batch_of([[0.04, 0.01, 0], [1, 1, 1]], logp), logp)[1][:3, 0]
+    batch = replace(batch_of([[0.04, 0.01, 0], [1, 1, 1]], logp), mean_reward=0.5)
+    best, likely, worst = solve("gepo_explore", {}, batch, logp)[1][:3, 0]
     assert best < likely < worst
 
 

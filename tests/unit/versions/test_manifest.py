@@ -7,7 +7,7 @@ import pytest
 from p2prl.allocation import bottleneck, quota
 from p2prl.groups import outcomes, rewards
 from p2prl.records import MAX_METRICS, PartReceipt, Version
-from p2prl.step_records import RECOVERY_METRICS, StepReport
+from p2prl.step_records import ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS, RECOVERY_METRICS, StepReport
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, is_quick, make_manifest
 from tests import factories
 
@@ -40,6 +40,7 @@ def test_ids_are_short_only_in_quick_versions_of_a_founders_swarm(roster: int, w
 def test_too_many_metrics_never_displace_those_on_which_nodes_act() -> None:
     needed = {"wall_s", "wait_s", "tokens", "eval_reward", bottleneck.METRIC, outcomes.QUEUE_S}
     needed |= {*quota.METRICS, *RECOVERY_METRICS, rewards.PROVISIONAL, rewards.MIN_WIDTH}
+    needed |= {ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS}
     metrics = dict.fromkeys([*needed, *(f"a_{number}" for number in range(200))], 1.0)
     report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, metrics, 1, 1, 1.0, ())
     made = make_manifest(report, Parent(Version(0, 0, bytes(32)), bytes(32), 3), "me", [], (), factories.NOW)
