@@ -19,7 +19,9 @@ _OFFLINE = (sys.stdlib_module_names - _REACH_OUT) | _ONLY_COMPUTE
 def is_offline(files: Mapping[str, bytes]) -> bool:
     """Whether a bundle's modules import only each other and libraries that are known to open no connections."""
     modules = {PurePosixPath(name): source for name, source in files.items() if name.endswith(".py")}
-    own = {path.with_suffix("").parts[0] for path in modules}
+    own = {
+        path.with_suffix("").parts[0] for path in modules if len(modules) > 1
+    }  # A lone file runs under another name.
     try:
         imported = {name for source in modules.values() for name in _imports(ast.parse(source))}
     except (SyntaxError, ValueError, RecursionError):

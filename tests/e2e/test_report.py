@@ -53,11 +53,11 @@ def rows(*answers, count=120, first=10):
     return [{"prompt": f"w{first + row} w{START}", "answer": answers[row % len(answers)]} for row in range(count)]
 
 
-def command(line, code=0):
+def command(line, code=0, with_errors=False):
     words = [sys.executable, "-m", "p2prl", "--home", "home", *shlex.split(line.replace("RECIPE", "case.toml"))[1:]]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout
+    return done.stdout + done.stderr * with_errors
 
 
 def make(settings, **options):
@@ -171,3 +171,39 @@ def test_a_reward_that_pays_for_nothing_fails_the_check_until_it_is_strict():
         recipe = recipes.load(make({}, model="builtin:addition", train=SUMS[:100], test=SUMS[100:], rewards="paid.py"))
         assert (recipe.eval.prompts, recipe.eval.completions) == (300, 1)
         assert ("an empty completion earns 1.00" in command("p2prl env check RECIPE --trust-code", code)) == code
+
+
+def wins(completions, answer, **columns):
+    scores = [float(text.strip() == right) for text, right in zip(completions, answer, strict=True)]
+    return [sum(own > other for other in scores) / len(scores) for own in scores]
+
+
+def train_to(last, recipe=None):
+    with p2prl.start(recipe, home="home", config=LOCAL, trust_code=True) as node:
+        node.wait_for_version(last)
+    return node
+
+
+def test_a_ranking_is_left_to_learn_and_the_advised_measure_gives_a_verdict():
+    task = {"train": rows("w4"), "test": rows("w4", count=24, first=130), "rewards": [wins, accuracy]}
+    settings = QUICK | {"learner.max_step_kl": 10, "learner.last_version": 16, "reward.weights": [1, 0]}
+    node = train_to(16, make(settings, model=markov_model({START: {4: 1, 5: 1}}), **task))
+    report = node.report()
+    finding = next(each for each in report.findings if each.code == "reward_relative")
+    assert report.verdict == "unknown" and not any(row.get("recoveries") for row in node.metrics())
+    assert node.metrics()[-1]["eval_reward/accuracy"] > 0.95
+    assert "may not be the best" in command("p2prl export kept --best", with_errors=True)
+    command(f"{finding.command} --set learner.last_version=20")
+    report = train_to(20).report()
+    assert report.verdict == "improved" and "reward_relative" not in [each.code for each in report.findings]
+
+
+@pytest.mark.long
+def test_exploring_is_turned_off_where_wrong_labels_make_it_cost_accuracy():
+    task = {"train": rows(*["w4"] * 4, "w5"), "rewards": accuracy, "model": markov_model({START: {4: 4, 5: 1}})}
+    settings = QUICK | {"learner.learning_rate": 0.02, "learner.groups_per_step": 8, "eval.prompts": 0}
+    node = train_to(60, make(settings | {"learner.last_version": 60}, **task))
+    finding = next(each for each in node.report().findings if each.code == "exploring_costs")
+    command(finding.command)
+    rewards = [row["reward"] for row in train_to(120).metrics() if "reward" in row]
+    assert fmean(rewards[90:120]) > fmean(rewards[30:60]) + 0.04

@@ -17,6 +17,7 @@ from p2prl.evaluation.diagnosis.facts import FactReader, Recovery, RunFacts, Ste
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.runtime.database import MEMORY, Database
+from p2prl.step_records import RewardLevels
 from tests.drawn_runs import CODED, completion, drawn_run, drawn_score, false_alarms
 from tests.successors import successor_of
 from tests.unit.cli.homes import RECIPE
@@ -186,3 +187,59 @@ def test_a_long_run_costs_few_rows_and_its_recoveries_are_found():
 @pytest.mark.long
 def test_at_most_one_of_twenty_healthy_runs_gets_a_finding():
     assert sum(bool(false_alarms(seed)) for seed in range(1000, 1020)) <= 1
+
+
+def without_references(policy, pays=float):
+    """Every eighth message is spam, which only the reward function knows."""
+    labels = ["spam" if number % 8 == 0 else "fine" for number in range(64)]
+    groups = [
+        DecodedGroup(index, str(index), (completion(policy(label), right=pays(policy(label) == label)),) * 2)
+        for index, label in enumerate(labels)
+    ]
+    score = Score(0.5, 0.1, details=Details(answers=count_answers(CODED, groups, dict.fromkeys(range(64), ""))))
+    return found(RunFacts(CODED, scores=dict.fromkeys((0, 20, 40), score)))
+
+
+@pytest.mark.parametrize("pays", [float, lambda right: right - 1.0, lambda right: 100.0 * right])
+def test_without_references_the_rewards_say_whether_a_common_answer_is_right(pays):
+    assert not without_references(lambda label: label, pays)
+    assert "88% of the prompts" in without_references(lambda label: "fine", pays)["one_answer"].message
+
+
+def test_one_answer_that_always_earns_the_same_is_named_without_made_up_evidence():
+    assert without_references(lambda label: "fine", lambda right: 1.0)["one_answer"].message.endswith("give 'fine'")
+
+
+@pytest.mark.parametrize(
+    ("num_steps", "is_finished", "is_named"), [(2, True, True), (2, False, False), (8, False, True)]
+)
+def test_a_run_that_never_earns_a_reward_is_told_how_to_start(num_steps, is_finished, is_named):
+    run = RunFacts(RECIPE, steps((num_steps, {"equal_reward_groups": 8, "reward": 0.0})), is_finished=is_finished)
+    assert ["--shots" in each.fix for each in diagnose(run)] == [True] * is_named
+
+
+@pytest.mark.parametrize(
+    ("levels", "codes"),
+    [
+        (RewardLevels(absolute=frozenset({"right", "tidy"})), ["reward_collapsed"]),
+        (RewardLevels(comparing=frozenset({"right"})), ["reward_relative"]),
+        (RewardLevels(), ["reward_collapsed", "reward_may_be_relative"]),
+    ],
+)
+def test_a_falling_reward_is_a_collapse_only_if_it_may_be_absolute(levels, codes):
+    stated = levels.in_metrics(CODED.reward.functions) | {"varying_functions": 3}
+    phases = [(30, {"reward": value, "reward/right": value, **stated}) for value in (0.3, 0.0)]
+    findings = found(RunFacts(CODED, steps(*phases)))
+    assert list(findings) == codes
+    assert ("p2prl answers` first" in findings[codes[0]].fix) == (levels == RewardLevels())
+
+
+@pytest.mark.parametrize(
+    ("gain", "equal_groups", "is_named"),
+    [(0.0, 4, True), (0.002, 4, False), (0.0, 6, False)],
+    ids=["noisy", "learns", "sure"],
+)
+def test_exploring_is_blamed_only_if_it_keeps_a_model_unsure_without_a_gain(gain, equal_groups, is_named):
+    metrics = {"explored_fraction": 0.06, "equal_reward_groups": equal_groups}
+    phases = [(1, {"reward": 0.6 + gain * step + 0.05 * (-1) ** step, **metrics}) for step in range(120)]
+    assert ("exploring_costs" in found(RunFacts(RECIPE, steps(*phases)))) == is_named
