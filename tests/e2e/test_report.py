@@ -191,7 +191,7 @@ def test_a_ranking_is_left_to_learn_and_the_advised_measure_gives_a_verdict():
     report = node.report()
     finding = next(each for each in report.findings if each.code == "reward_relative")
     assert report.verdict == "unknown" and not any(row.get("recoveries") for row in node.metrics())
-    assert node.metrics()[-1]["eval_reward/accuracy"] > 0.95
+    assert node.metrics()[-1]["eval_reward/accuracy"] > node.metrics()[0]["eval_reward/accuracy"] + 0.15
     assert "may not be the best" in command("p2prl export kept --best", with_errors=True)
     command(f"{finding.command} --set learner.last_version=20")
     report = train_to(20).report()

@@ -1,17 +1,20 @@
 """The leader undoes a collapse of the held-out score, and nothing that only looks like one."""
 
 import asyncio
+import shutil
 from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
+from p2prl.config import NodeSection
 from p2prl.evaluation.best import find_best, find_kept
 from p2prl.evaluation.loops.evaluator import Evaluator
 from p2prl.step_records import RESTORED_STEP
 from tests.sim import scores
+from tests.sim.long_run_limits import MAX_AGE
 from tests.sim.programs import scenario
-from tests.sim.scenarios import Pace
+from tests.sim.scenarios import Join, Pace, Remove
 from tests.sim.swarm import play
 
 pytestmark = pytest.mark.slow
@@ -140,3 +143,51 @@ def test_weights_that_the_owner_took_back_are_not_restored():
 
     scoring = scores.Collapsing()
     run(program, 1, scoring)
+
+
+class Exploited(scores.Collapsing):
+    """The first versions 25 to 28 exploit the reward, which gives them 0.95. The others stay near 0.5."""
+
+    def __call__(self, version):
+        published = [each.manifest.version for each in self.swarm.recorder.published.values()]
+        first = {each.step: each.hash for each in reversed(published)}
+        return 0.95 if version.hash in map(first.get, range(25, 29)) else round(0.5 + version.hash[0] / 256 / 25, 4)
+
+
+def test_a_friend_who_missed_a_rollback_does_not_restore_the_revoked_weights(monkeypatch):
+    """Only a relay (2), which joined after the rollback and so can't refute the friend's (1) rows, is there at its return."""
+    owner, friend, relay, removed = range(4)
+    roles = {f"node {relay}": "relay"}
+    monkeypatch.setattr("tests.sim.life.NodeSection", lambda name: NodeSection(name=name, role=roles.get(name, "full")))
+
+    async def reach_at(swarm, number, step):
+        assert await swarm.until(lambda: swarm.lives[number].stores.versions.head.step >= step, 900, 0.5)
+
+    async def program(swarm):
+        await reach_at(swarm, friend, 30)
+        await swarm.stop(friend)
+        folders = swarm.places[friend].home.of(swarm.swarm_id)
+        revoked = find_best(folders.states).version
+        assert scoring(revoked) == 0.95
+        shutil.rmtree(folders.blobs)  # A full cache no longer has the way back.
+        good = [*swarm.recorder.ancestry(swarm.lives[owner].stores.versions.head_id)][-24]
+        await swarm.happen(Remove(0, removed, 1e4))
+        await asyncio.sleep(1)
+        context = swarm.lives[owner].context
+        context.rosters.go_on_from(good, context.identity)
+        await asyncio.sleep(6)
+        await reach_at(swarm, owner, 62)
+        swarm.invite(relay)
+        swarm.start(relay)
+        await asyncio.sleep(30)
+        await reach_at(swarm, relay, 62)
+        await swarm.stop(owner)
+        await swarm.kill(removed)
+        swarm.start(friend)
+        await asyncio.sleep(5)
+        await reach_at(swarm, friend, swarm.lives[relay].stores.versions.head.step + 18)
+        assert revoked.hash not in {each.manifest.version.hash for each in swarm.chain()}
+
+    scoring = Exploited()
+    paces = {friend: replace(PACE, memory_states=0)}
+    run(program, 4, scoring, events=(Join(9e4, relay),), paces=paces, max_age=MAX_AGE, shrinks_limits=True)
