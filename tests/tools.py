@@ -14,6 +14,7 @@ from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.operations.inputs.tool_files import CodeRequest, read_code
 from p2prl.operations.reporter import Reporter
+from p2prl.recipe.revisions import DEFAULTS
 from p2prl.runtime.paths import Home
 from tests.families import write_tokenizer
 
@@ -62,7 +63,7 @@ async def tool_client(folder, settings=None, rows=({},), recipe=None, revision=1
     home.create()
     if not (folder / "tokenizer.json").exists():
         write_tokenizer(folder)
-    file, tools = read_code(CodeRequest(**options), "test", Reporter())
+    file, tools = read_code(CodeRequest(**options), "test", Reporter(), DEFAULTS[revision])
     values = recipes.find("addition")[0].model_dump(by_alias=True)
     values["environment"]["max_turns"] = 4
     values |= {"reward": file.section(home, folder, True, Reporter()), "tools": tools, "revision": revision}

@@ -161,6 +161,7 @@ class RewardClient:
             failure_reward=tools.failure_reward,
             stop=self._recipe.sampling.stop,
             timeout_s=self._settings.timeout_s,
+            is_like_servers=self._recipe.rules.answers_like_servers or tools.thoughts == "in_text",
         )
 
     async def score(self, group: RewardInput) -> GroupScores:

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from functools import partial
 from typing import IO
 
 import msgspec
@@ -10,7 +11,10 @@ from p2prl.config import RewardSection
 from p2prl.environments.client import EnvironmentClient
 from p2prl.environments.conversation import split_turns
 from p2prl.environments.messages import ScoringItem
+from p2prl.errors import ConfigError
+from p2prl.founder_code import consent
 from p2prl.founder_code.agents.episodes import AgentEpisodes
+from p2prl.founder_code.bundle import Bundle
 from p2prl.founder_code.client import RewardClient
 from p2prl.founder_code.episodes import Episodes, LocalEpisodes, replay
 from p2prl.founder_code.tool_session import ToolSession
@@ -34,7 +38,8 @@ class EnvironmentWithCode(EnvironmentClient):
         """`limits` are the owner's settings for reward code, which runs in a second process."""
         super().__init__(recipe, home, stderr)
         self._rewards = RewardClient(recipe, home, limits or RewardSection(), stderr, has_consent=has_consent)
-        self._episodes = AgentEpisodes if recipe.tools.agent else LocalEpisodes
+        self.recipe = recipe
+        self._code_home = home
         self._session_keys = itertools.count()
 
     async def stop(self) -> None:
@@ -65,7 +70,17 @@ class EnvironmentWithCode(EnvironmentClient):
     async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Episodes:
         """Begin a group's episodes with the recipe's tools. Raises EpisodesLost, or as `run_reward_code` does."""
         tools = self.tool_session()
-        return await self._episodes.open(self, tools, self._spec.rules, index=index, size=size, seed=seed, step=step)
+        section = self.recipe.tools
+        begin = partial(AgentEpisodes.open, section=section) if section.agent else LocalEpisodes.open
+        return await begin(self, tools, self._spec.rules, index=index, size=size, seed=seed, step=step)
+
+    def bundle(self) -> Bundle:
+        """Return the founder's code. Raises ConfigError if it is not on this machine."""
+        if (bundle := consent.stored_bundle(self.recipe, self._code_home)) is None:
+            raise ConfigError(
+                f"the file {self.recipe.reward.file} is not here; put it beside the recipe, or join the swarm"
+            )
+        return bundle
 
     def tool_session(self) -> ToolSession:
         return ToolSession(self._rewards, next(self._session_keys))

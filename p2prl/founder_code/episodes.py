@@ -145,8 +145,9 @@ class LocalEpisodes:
 
     @classmethod
     async def open(
-        cls, chat: Chat, tools: Tools, rules: TurnRules, *, index: int, size: int, seed: int, step: int
+        cls, chat: Chat, tools: Tools, rules: TurnRules, *, index: int, size: int, seed: int, step: int, **options: Any
     ) -> "LocalEpisodes":
+        """`options` are for a subclass."""
         try:
             opened = await tools.reset(await chat.reward_input(ScoringItem(index, (), ())), size, seed)
             opening = Opening(
@@ -156,7 +157,7 @@ class LocalEpisodes:
                 messages_json=opened.messages_json,
             )
             transcript = Transcript(await chat.opening_prompt(opening), size, rules)
-            return cls(chat, tools, opening, transcript, step, opened.has_user)
+            return cls(chat, tools, opening, transcript, step, opened.has_user, **options)
         except BaseException:
             tools.close()
             raise

@@ -45,6 +45,7 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     failure_reward: float = 0.0
     stop: tuple[str, ...] = ()
     timeout_s: float = 60.0
+    is_like_servers: bool = False  # see `chat_api`
 
     @property
     def agent_name(self) -> str:
@@ -129,6 +130,7 @@ class Opened(msgspec.Struct, frozen=True, tag=True):
     messages_json: str = ""  # of an agent's first request
     ignored: tuple[str, ...] = ()  # the options of that request that have no effect
     is_refused: bool = False  # the error is that this request can't be trained on
+    template_options_json: str = "{}"  # what that request asks of the chat template
 
 
 class AgentFailure(msgspec.Struct, frozen=True):

@@ -432,7 +432,7 @@ def _task(
         return name
     tools = {}
     if request.has_code:
-        reward, tools = read_code(request, request.name, reporter)
+        reward, tools = read_code(request, request.name, reporter, defaults_of(document["revision"]))
         if reward is not None:
             reward.weights = _given_weights(request, reward.weights, tools, Reporter())  # The later call warns.
     source = recall(home, origin.environment.name) if is_data else None

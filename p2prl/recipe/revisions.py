@@ -30,6 +30,7 @@ class Rules:
     merges_with_residuals: bool = False  # see `models/lora.py`
     max_batch_scale: float = 4.0  # the largest multiple of `TUNED_BATCH` which raises the rate
     undoes_collapses: bool = False
+    answers_like_servers: bool = False  # see `founder_code/agents/chat_api.py`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +44,7 @@ class Defaults:
     keeps_statement_order: bool = False  # of reward code that is written from a script's objects
     flattens_tables: bool = False  # a table among the settings changes only its own keys
     translates_trl_exactly: bool = False  # TRL's loss gets its effective values, and reward weights go by name
+    suits_agent: bool = False  # an agent's source decides on `tools.thoughts` and `tools.at_limit`
     # The model.
     treats_folders_like_hub: bool = False  # a local model gets the batch, length and precision of one from the Hub
     checks_lora_targets: bool = False
@@ -89,7 +91,7 @@ RULES[2] = replace(
 )
 RULES[3] = replace(RULES[2], needs="0.7.0", merges_with_residuals=True, max_batch_scale=16.0)
 RULES[4] = replace(RULES[3], needs="0.8.0", undoes_collapses=True)
-RULES[5] = replace(RULES[4], needs="0.9.0")
+RULES[5] = replace(RULES[4], needs="0.9.0", answers_like_servers=True)
 
 DEFAULTS = {1: Defaults()}
 DEFAULTS[2] = replace(
@@ -133,7 +135,7 @@ DEFAULTS[4] = replace(
     fits_auto_compute=True,
     has_exact_estimates=True,
 )
-DEFAULTS[5] = replace(DEFAULTS[4])
+DEFAULTS[5] = replace(DEFAULTS[4], suits_agent=True)
 
 REVISION = max(RULES)  # the revision of new recipes
 

@@ -28,6 +28,7 @@ CONSOLATION = 0.25  # rewards up to this count as partial credit for a wrong com
 LINEAR_LAYERS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 ALL_LINEAR = "all-linear"  # as in peft
 MAX_GENERATIONS = 1000
+MAX_TURNS = 64
 Name = Annotated[str, Field(max_length=64)]
 HexHash = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
 Identifier = Annotated[str, Field(max_length=64, pattern=r"^[^\W\d]\w*$")]
@@ -121,7 +122,7 @@ class EnvironmentSection(Section):
     """Few-shot turns before each prompt, like [{ user = "2+2?", assistant = "4" }]."""
     same_python: Annotated[str, Field(pattern=r"^(3\.[0-9]{1,2})?$")] = ""
     """The Python that every node must run, like 3.11: for environments whose prompts depend on it."""
-    max_turns: Annotated[int, Field(ge=1, le=64)] = 1
+    max_turns: Annotated[int, Field(ge=1, le=MAX_TURNS)] = 1
     """The most turns of a completion, with tools or an environment that replies. Each has up to `sampling.max_new_tokens`."""
     max_given_tokens: Annotated[int, Field(ge=1, le=65536)] = 1024
     """The most tokens of the environment's replies in one conversation."""
@@ -196,6 +197,10 @@ class ToolsSection(Section):
     """A function that calls the model in its own loop, in place of `functions` and `environment`, and is named likewise."""
     failure_reward: Annotated[float, Field(ge=-1e6, le=1e6)] = 0.0
     """The most that an episode gets whose agent crashes. Lower it if the agent's own rewards can be negative."""
+    thoughts: Literal["apart", "in_text"] = "apart"
+    """Where an agent finds a thought: only in `reasoning_content`, or also in `content`, between its tags."""
+    at_limit: Literal["error", "empty_turn"] = "error"
+    """What an agent gets when there is no room for a further turn. After an empty turn, it can score the episode itself."""
 
     @model_validator(mode="after")
     def _agent_stands_alone(self) -> "ToolsSection":

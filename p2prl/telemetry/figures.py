@@ -52,6 +52,7 @@ FIGURES: tuple[Figure, ...] = (
     Figure("episode_turns", "Episodes", "turns", "Mean number of the model's turns in an episode with tools."),
     Figure("tool_calls", "Episodes", "tool calls", "Mean number of tool calls in an episode."),
     Figure("tool_failures", "Failed tool calls", "share", "Calls that were malformed, raised or passed a limit.", "%"),
+    Figure("agent_failures", "Failures of the agent", "share", "Episodes whose agent crashed, hung or was refused.", "%"),
     Figure("ended_max_turns", "Episodes at a limit", "turns", "Episodes that ended at environment.max_turns.", "%"),
     Figure("ended_max_new_tokens", "Episodes at a limit", "a turn's length", "Those at sampling.max_new_tokens.", "%"),
     Figure("ended_max_given_tokens", "Episodes at a limit", "results", "Those at environment.max_given_tokens.", "%"),

@@ -82,6 +82,11 @@ async def obey(model, options=None):
                     await ask(turn, user(reply), client=hasty)
                 except openai.APITimeoutError:
                     timed_out.set()
+            case "own timeout":
+                try:
+                    await asyncio.wait_for(ask(turn, user(reply)), 0.5)
+                finally:
+                    timed_out.set()
             case "after a timeout":
                 await timed_out.wait()
             case "address":

@@ -22,6 +22,8 @@ _EXPLAINS = {
     "one_answer": ("label_never_right", "standstill", *_SIGNS_OF_AN_END),
     "label_never_right": _SIGNS_OF_AN_END,
     "loops": ("many_truncated", "lengths_grow", "standstill", *_SIGNS_OF_AN_END),
+    "limit_pays_defeat": ("episodes_at_limit", "tools_given_up"),
+    "tools_given_up": ("no_calls",),
     "standstill": ("little_signal",),
 }
 

@@ -60,7 +60,9 @@ class AgentBox:
             if run.failure:
                 return Opened(request.id, error=run.failure.text, is_refused=run.failure.is_refusal)
             if run.is_over:
-                return Opened(request.id, error=f"{setup.agent_name} returned without calling the model")
+                return Opened(
+                    request.id, error=f"{setup.agent_name} returned without calling the model. {chat_api.CACHE_ADVICE}"
+                )
         first = group.runs[0].request
         assert first is not None
         return Opened(
@@ -68,6 +70,7 @@ class AgentBox:
             messages_json=self._for_strangers(first.messages),
             tools_json=self._for_strangers(first.tools),
             ignored=first.ignored,
+            template_options_json=self._for_strangers(first.template_options),
         )
 
     def deliver(self, request: Deliver) -> Called:

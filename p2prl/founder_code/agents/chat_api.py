@@ -1,6 +1,9 @@
 """Read an agent's requests, check that they form one growing conversation, and write the responses. Pure.
 
 Messages come out as chat templates take them: with one text, with parsed arguments, and with a result's tool named.
+
+`is_like_servers` follows vLLM and OpenAI more closely: a thought is also named `reasoning`, a stream's usage has a chunk of
+its own, and a history may lack a thought or the text after a stop string. That changes rewards, so the recipe decides.
 """
 
 import json
@@ -8,9 +11,9 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
+from p2prl.founder_code.agents.echo import Message, as_line, describe_trim, is_fair_trim, is_same
 from p2prl.founder_code.messages import AgentTurn
 
-Message = dict[str, Any]
 MODEL_NAME = "p2prl"
 # Options that constrain sampling, with the values that don't.
 _CONSTRAINTS: dict[str, tuple[object, ...]] = {
@@ -21,6 +24,25 @@ _CONSTRAINTS: dict[str, tuple[object, ...]] = {
     **dict.fromkeys(("guided_json", "guided_regex", "guided_choice", "guided_grammar"), ()),
 }
 _UNDERSTOOD = {"model", "messages", "tools", "stop", "stream", "stream_options", "user", "metadata", "store"}
+_FOR_TEMPLATE = {"chat_template_kwargs", "reasoning_effort", "enable_thinking"}
+# Frameworks send these options by themselves, so their users need the framework's own words.
+_REMEDIES = {
+    "tool_choice": (
+        'Use "auto". Pydantic AI forces a call for output_type: give OpenAIChatModel '
+        'profile={"supports_forced_tool_choice": False}. See docs/tools.md'
+    ),
+    "response_format": (
+        'Ask in the prompt. Pydantic AI: PromptedOutput, profile={"supports_json_object_output": False}. '
+        "DSPy: ChatAdapter(use_json_adapter_fallback=False)"
+    ),
+}
+CACHE_ADVICE = "If it has a cache of responses, turn that off, as with cache=False in dspy.LM"
+_ROLE_ADVICE = {
+    "system": 'In Pydantic AI, add "supports_inline_system_prompts": False to the model\'s profile',
+    "assistant": CACHE_ADVICE,
+}
+_DSPY_FIELD = "[[ ## "
+_DSPY_ADVICE = "In DSPy, call one predictor once, with the adapter ChatAdapter(use_json_adapter_fallback=False)"
 
 
 class Refused(Exception):
@@ -33,6 +55,8 @@ class ChatRequest(NamedTuple):
     stop: list[str]
     is_stream: bool
     ignored: tuple[str, ...]  # the names of options that have no effect
+    template_options: dict[str, Any]  # these have none either
+    wants_usage: bool
 
 
 class Response(NamedTuple):
@@ -46,23 +70,38 @@ def read_request(body: bytes, recipe_stop: Sequence[str]) -> ChatRequest:
     try:
         options = {key: value for key, value in json.loads(body).items() if value is not None}
         stop = options.get("stop", [])
+        if options.get("parallel_tool_calls"):
+            del options["parallel_tool_calls"]  # That is how the model samples anyway.
         request = ChatRequest(
             messages=_read_messages(options["messages"]),
             tools=list(map(_read_tool, options.get("tools", ()))),
             stop=[stop] if isinstance(stop, str) else list(stop),
             is_stream=bool(options.get("stream")),
-            ignored=tuple(sorted(options.keys() - _UNDERSTOOD - _CONSTRAINTS.keys())),
+            ignored=tuple(sorted(options.keys() - _UNDERSTOOD - _CONSTRAINTS.keys() - _FOR_TEMPLATE)),
+            template_options=_read_template_options(options),
+            wants_usage=bool(_as_table(options.get("stream_options")).get("include_usage")),
         )
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         raise Refused(f"sends a request that is no chat of texts and function calls: {error!r:.120}") from None
     for key, harmless in _CONSTRAINTS.items():
         if options.get(key) and options[key] not in harmless:
-            raise Refused(f"asks for {key}={options[key]!r:.60}, which audits can't repeat. Leave that option out")
+            remedy = _REMEDIES.get(key, "Leave that option out")
+            kind = _as_table(options[key]).get("type", options[key])
+            raise Refused(f"asks for {key}={kind!r:.30}, which audits can't repeat. {remedy}")
     if any(text not in recipe_stop for text in request.stop):
         raise Refused(f"asks for stop strings that the recipe lacks. Set sampling.stop={json.dumps(request.stop)}")
     if not request.messages or request.messages[-1]["role"] == "assistant":
         raise Refused("sends nothing for the model to answer. End each request with a user's message or a result")
     return request
+
+
+def _read_template_options(options: Message) -> dict[str, Any]:
+    named = {key: options[key] for key in sorted(options.keys() & _FOR_TEMPLATE)}
+    return _as_table(named.pop("chat_template_kwargs", None)) | named
+
+
+def _as_table(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
 
 
 def _read_tool(tool: Message) -> Message:
@@ -105,15 +144,8 @@ def difference(first: ChatRequest, second: ChatRequest) -> str:
         return f"the list of tools {_contrast(json.dumps(first.tools), json.dumps(second.tools))}"
     for number, (ours, theirs) in enumerate(zip_longest(first.messages, second.messages), 1):
         if ours != theirs:
-            return f"message {number} {_contrast(_as_line(ours), _as_line(theirs))}"
+            return f"message {number} {_contrast(as_line(ours), as_line(theirs))}"
     return ""
-
-
-def _as_line(message: Message | None) -> str:
-    if message is None:
-        return ""
-    calls = (json.dumps(call["function"], sort_keys=True) for call in message.get("tool_calls", ()))
-    return " ".join((f"{message['role']}:", message["content"], *calls))
 
 
 def _contrast(before: str, after: str) -> str:
@@ -122,7 +154,9 @@ def _contrast(before: str, after: str) -> str:
     return f"had {before[start : start + 50]!r}, and then {after[start : start + 50]!r}"
 
 
-def appended(previous: ChatRequest, turn: Message, request: ChatRequest) -> list[Message]:
+def appended(
+    previous: ChatRequest, turn: Message, request: ChatRequest, stop: Sequence[str], *, is_like_servers: bool
+) -> list[Message]:
     """Return the messages that a request adds after the model's `turn`. Raises Refused if it changes anything else.
 
     Training keeps the sampled tokens, so a client may respace the turn, drop its reasoning, or leave out an empty one.
@@ -131,15 +165,22 @@ def appended(previous: ChatRequest, turn: Message, request: ChatRequest) -> list
     for echo in request.messages[len(expected) : len(expected) + 1]:
         is_empty = not (turn["content"].strip() or turn.get("tool_calls"))
         if echo["role"] == "assistant" or not is_empty:
-            is_faithful = "".join(_as_line(echo).split()) == "".join(_as_line(turn).split())
+            is_faithful = is_same(echo, turn) or (is_like_servers and is_fair_trim(echo, turn, stop))
+            if not is_faithful and (trim := describe_trim(echo, turn, stop)):
+                raise Refused(trim)
             expected.append(echo if is_faithful else turn)
     history = request._replace(messages=request.messages[: len(expected)])
     if change := difference(previous._replace(messages=expected), history):
-        raise Refused(f"rewrites its history: {change}. Let it only append messages")
+        if _DSPY_FIELD in previous.messages[0]["content"]:
+            raise Refused(f"begins a second conversation, which can't be trained on. {_DSPY_ADVICE}")
+        raise Refused(f"rewrites its history: {change}. Let it only append messages, and the model's whole turn")
     added = request.messages[len(expected) :]
     roles = [message["role"] for message in added]
     if roles != ["tool"] * roles.count("tool") + ["user"] * roles.count("user"):
-        raise Refused(f"appends the roles {', '.join(roles[:8])}. Append only results, and then a user's messages")
+        hint = "".join(f". {advice}" for role, advice in _ROLE_ADVICE.items() if role in roles)
+        raise Refused(
+            f"appends the roles {', '.join(roles[:8])}. Append only results, and then a user's messages{hint}"
+        )
     return added
 
 
@@ -152,9 +193,11 @@ def as_delivered(turn: AgentTurn, request: ChatRequest) -> Message:
     return message
 
 
-def completion(turn: AgentTurn, request: ChatRequest, created_at: int) -> Response:
+def completion(turn: AgentTurn, request: ChatRequest, created_at: int, *, is_like_servers: bool) -> Response:
     """A stream has the whole turn in its first chunk."""
     message = as_delivered(turn, request)
+    if is_like_servers and (thought := message.get("reasoning_content") or message.get("thinking")):
+        message |= {"reasoning": thought, "reasoning_content": thought}
     number = len(request.messages)
     for index, call in enumerate(message.get("tool_calls", ())):
         call["id"] = f"call_{number}_{index}"
@@ -174,9 +217,18 @@ def completion(turn: AgentTurn, request: ChatRequest, created_at: int) -> Respon
         return Response(200, json.dumps(whole).encode())
     head["object"] = "chat.completion.chunk"
     first = head | {"choices": [{"index": 0, "delta": message, "finish_reason": None}]}
-    last = head | {"choices": [{"index": 0, "delta": {}, "finish_reason": reason}], "usage": usage}
-    events = "".join(f"data: {data}\n\n" for data in (json.dumps(first), json.dumps(last), "[DONE]"))
+    last = head | {"choices": [{"index": 0, "delta": {}, "finish_reason": reason}]}
+    if is_like_servers and request.wants_usage:
+        chunks = [first, last, head | {"choices": [], "usage": usage}]
+    else:
+        chunks = [first, last | {"usage": usage}]
+    events = "".join(f"data: {data}\n\n" for data in (*map(json.dumps, chunks), "[DONE]"))
     return Response(200, events.encode(), "text/event-stream")
+
+
+def models(*, is_list: bool) -> Response:
+    model = {"id": MODEL_NAME, "object": "model", "created": 0, "owned_by": MODEL_NAME}
+    return Response(200, json.dumps({"object": "list", "data": [model]} if is_list else model).encode())
 
 
 def error_response(status: int, code: str, message: str) -> Response:

@@ -1,10 +1,12 @@
 """A group's episodes with an agent, as the daemon plays them.
 
 Unlike tools, an agent gets every turn, since any may decide its reward. If it asks for one that the recipe's limits don't
-allow, it gets an error, and may still return a reward.
+allow, it gets an empty turn or an error, and may still return a reward.
 """
 
 import json
+import re
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -14,11 +16,19 @@ from p2prl.founder_code.calling import MAX_ERROR_CHARACTERS
 from p2prl.founder_code.episodes import LocalEpisodes
 from p2prl.founder_code.messages import AgentFailure, AgentTurn
 from p2prl.founder_code.totals import GroupScores
+from p2prl.recipe.sections import ToolsSection
 from p2prl.records import Tokens
+
+MAX_EMPTY_TURNS = 8  # An agent that asks for more gets the error after all.
+_EMPTY_TURN = AgentTurn(json.dumps({"role": "assistant", "content": ""}), is_cut=True)
+_THOUGHT = re.compile(r".*?</think>\s*", re.DOTALL)
 
 
 class AgentEpisodes(LocalEpisodes):
-    _warning = ""
+    def __init__(self, *arguments: Any, section: ToolsSection) -> None:
+        super().__init__(*arguments)
+        self._section = section
+        self._warning = ""
 
     async def _play_round(self) -> dict[int, Tokens]:
         transcript = self.transcript
@@ -37,10 +47,21 @@ class AgentEpisodes(LocalEpisodes):
         return given
 
     async def _end_at_limit(self, numbers: list[int]) -> None:
-        """A crash is no news here, since few agents catch the limit's error."""
-        for results in (await self._tools.deliver(dict.fromkeys(numbers))).values():
-            if (failure := results.agent_failure) and (failure.is_refusal or failure.is_outage):
+        """Empty turns earn what giving up here would, so a model gains nothing by losing before the limit."""
+        waiting = set(numbers)
+        for _ in range(MAX_EMPTY_TURNS if self._section.at_limit == "empty_turn" else 0):
+            if uncut := [number for number in sorted(waiting) if not self.transcript.are_cut[number]]:
+                waiting -= await self._deliver_after_limit(uncut, _EMPTY_TURN)
+        if waiting:
+            await self._deliver_after_limit(sorted(waiting), None)
+
+    async def _deliver_after_limit(self, numbers: list[int], turn: AgentTurn | None) -> set[int]:
+        """Return the episodes that are over. A crash is no news here, since few agents expect the limit."""
+        results = await self._tools.deliver(dict.fromkeys(numbers, turn))
+        for each in results.values():
+            if (failure := each.agent_failure) and (failure.is_refusal or failure.is_outage):
                 self._warning = failure.text[:MAX_ERROR_CHARACTERS]
+        return {number for number, each in results.items() if each.is_done}
 
     @property
     def _offers_tools(self) -> bool:
@@ -51,14 +72,19 @@ class AgentEpisodes(LocalEpisodes):
         *earlier, turn = self.transcript.parts[number]
         messages = self._messages[number]
         if messages[-1].get("tool_calls") and not self._offers_tools:  # such an agent reads calls from the text itself
-            (text,) = (await self._chat.reward_input(ScoringItem(prompt.index, prompt.token_ids, (turn,)))).completions
-            messages[-1] = {"role": "assistant", "content": text}
+            messages[-1] = {"role": "assistant", "content": await self._text_of(turn)}
+        elif self._section.thoughts == "in_text":
+            messages[-1] = _with_thought(messages[-1], await self._text_of(turn))
         return AgentTurn(
             message_json=json.dumps(messages[-1]),
             is_cut=self.transcript.are_cut[number],
             num_prompt_tokens=len(prompt.token_ids) + sum(map(len, earlier)),
             num_tokens=len(turn),
         )
+
+    async def _text_of(self, turn: Tokens) -> str:
+        prompt = self.transcript.prompt
+        return (await self._chat.reward_input(ScoringItem(prompt.index, prompt.token_ids, (turn,)))).completions[0]
 
     def _ending(self, number: int, *, is_waiting: bool) -> str:
         if self.transcript.are_cut[number]:
@@ -79,3 +105,13 @@ class AgentEpisodes(LocalEpisodes):
     async def _score(self) -> GroupScores:
         scores = await super()._score()
         return replace(scores, warning=self._warning or scores.warning)
+
+
+def _with_thought(message: dict[str, Any], text: str) -> dict[str, Any]:
+    """Put the thought back into the content of a parsed turn, whose whole `text` is given."""
+    if not message.get("tool_calls"):
+        return message | {"content": text} if "think>" in text or "reasoning_content" in message else message
+    if "reasoning_content" not in message and "thinking" not in message:
+        return message
+    thought = _THOUGHT.match(text)
+    return message | {"content": thought[0] + message["content"]} if thought else message

@@ -19,9 +19,13 @@ from p2prl.founder_code.tool_calls import as_text
 from p2prl.founder_code.toolbox import is_exhausted
 
 PATH = "/v1/chat/completions"
+MODELS_PATH = "/v1/models"
 MAX_REPEATS = 16  # of requests that get no new turn
 NO_ROOM = chat_api.error_response(
     400, "context_length_exceeded", "This episode has reached its maximum context length."
+)
+IMPATIENT = (
+    "did not wait for the model's turn, which can take minutes. Raise its client's timeout, or that of asyncio.wait_for"
 )
 # These classes of openai, anthropic, httpx, requests and aiohttp mean that a service gave no answer.
 _NO_ANSWER = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ClientConnectionError"}
@@ -95,20 +99,27 @@ class AgentRun:
             self.fail(f"can't run here: {error}", is_outage=True)
         except BaseException as error:  # noqa: BLE001  # foreign code
             self.is_exhausted = is_exhausted(error)
-            self.fail(f"raised {describe(error, self._setup)}", is_outage=self.is_waiting or is_outage(error))
+            if self.is_waiting and "Timeout" in type(error).__name__:
+                self.fail(IMPATIENT, is_outage=True)
+            elif self.request is None and type(error).__name__ == "AdapterParseError":  # DSPy's cache is on disk.
+                self.fail(f"could not parse a response, although it has not called the model. {chat_api.CACHE_ADVICE}")
+            else:
+                self.fail(f"raised {describe(error, self._setup)}", is_outage=self.is_waiting or is_outage(error))
         else:
             if self.is_waiting:
-                self.fail("did not wait for the model's turn. Raise its client's timeout", is_outage=True)
+                self.fail(IMPATIENT, is_outage=True)
             elif not self.is_over:
                 self.reward = reward
                 self.end()
 
     async def _respond(self, path: str, body: bytes) -> Response:
+        if path.startswith(MODELS_PATH):
+            return chat_api.models(is_list=path.rstrip("/") == MODELS_PATH)
         try:
             if path != PATH:
                 raise Refused(
-                    f"calls {path[:40]}, but only {PATH} is served. Use OpenAIChatCompletionsModel in OpenAI Agents, and "
-                    "OpenAIChatModel in Pydantic AI"
+                    f"calls {path[:40]}, but only {PATH} is served. Use OpenAIChatCompletionsModel in OpenAI Agents, "
+                    'OpenAIChatModel in Pydantic AI, and model_type="chat" in dspy.LM'
                 )
             if len(body) > MAX_REQUEST_BYTES:
                 raise Refused(f"sends a request of over {MAX_REQUEST_BYTES:,} bytes. Shorten its messages")
@@ -118,7 +129,9 @@ class AgentRun:
             self.fail(str(error), is_refusal=True)
             return chat_api.error_response(400, "unsupported", f"The agent {error}.")
         turn = await asyncio.shield(self._turn)
-        return NO_ROOM if turn is None else chat_api.completion(turn, request, int(time.time()))
+        if turn is None:
+            return NO_ROOM
+        return chat_api.completion(turn, request, int(time.time()), is_like_servers=self._setup.is_like_servers)
 
     def _accept(self, request: ChatRequest) -> None:
         """Make it the newest request, unless it is a retry. Raises Refused."""
@@ -132,7 +145,11 @@ class AgentRun:
             if self._num_repeats > MAX_REPEATS:
                 self.fail("keeps repeating a request, which gets the same response each time")
         else:
-            self.added = chat_api.appended(self.request, chat_api.as_delivered(turn, self.request), request)
+            delivered = chat_api.as_delivered(turn, self.request)
+            setup = self._setup
+            self.added = chat_api.appended(
+                self.request, delivered, request, setup.stop, is_like_servers=setup.is_like_servers
+            )
             self.request = request
             self._turn = self._server.loop.create_future()
             self._num_repeats = 0

@@ -8,7 +8,7 @@ from msgspec import Meta
 from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import ScoringItem, scoring_item_of
 from p2prl.errors import PeerError
-from p2prl.founder_code.endings import summarise
+from p2prl.founder_code.endings import Episode, reward_order, summarise
 from p2prl.founder_code.episodes import SampledTurn
 from p2prl.founder_code.totals import GroupScores
 from p2prl.groups import rewards
@@ -79,12 +79,16 @@ def scores_of(receipt: HostedRound) -> GroupScores:
 
 def episode_metrics(groups: Sequence[Group]) -> dict[str, float]:
     """Return a step's figures about its episodes; nothing in a swarm without tools."""
-    receipts = [receipt_of(group) for group in groups if group.receipt]
-    if not receipts:
+    hosted = [group for group in groups if group.receipt]
+    if not hosted:
         return {}
-    turns = [len(turn_lengths(each.completion.segments)[::2]) for group in groups for each in group.trajectories]
-    return summarise(
-        turns,
+    receipts = list(map(receipt_of, hosted))
+    turns = [[len(turn_lengths(each.completion.segments)[::2]) for each in group.trajectories] for group in hosted]
+    episodes = (
+        map(Episode, own, each.endings, scores_of(each).totals) for own, each in zip(turns, receipts, strict=True)
+    )
+    return reward_order(map(list, episodes)) | summarise(
+        [count for own in turns for count in own],
         endings=[ending for receipt in receipts for ending in receipt.endings],
         num_calls=sum(receipt.num_calls for receipt in receipts),
         num_failed_calls=sum(receipt.num_failed_calls for receipt in receipts),

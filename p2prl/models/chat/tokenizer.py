@@ -29,6 +29,7 @@ _RULE = "p2prl chat prompt 1: one user message, then the generation prompt"
 _TURN_RULE = "p2prl chat turn 1: the answer as it was drawn, its end, one user message, the generation prompt"
 _COMPLETION = "p2prl-answer"  # placeholder for a completion in the chat template
 _USER_MESSAGE = "p2prl-said"  # placeholder for the user's next message
+SERVED_MARK = "(?#p2prl)"  # This comment marks the response template that an export has for servers alone.
 _ROLES = ("user", "assistant", "user")
 _PROBE = "State 12 + 7 = ?\n\tna\u00efve \u4f60\u597d  x"
 
@@ -82,6 +83,8 @@ class FolderTokenizer:
         self._tokenizer.chat_template = variables.pop("chat_template", self._tokenizer.chat_template)
         self.template = ChatTemplate(self._tokenizer, variables) if self._tokenizer.chat_template else None
         self.response_template: dict[str, Any] | None = getattr(self._tokenizer, "response_template", None)
+        if SERVED_MARK in str(self.response_template):
+            self.response_template = None
         self._size = len(self._tokenizer)
         self.stop_ids: tuple[int, ...] = tuple(sorted({*_stop_ids(folder, self._tokenizer), *more_ends}))
         self._ends: list[str] = self._tokenizer.convert_ids_to_tokens(list(self.stop_ids))

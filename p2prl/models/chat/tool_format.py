@@ -45,8 +45,8 @@ _SPACED_HERMES["fields"] |= {
     "content": {"content": "text", "content_args": {"strip": False}},
     "reasoning_content": {"open": _THINK, "close_pattern": r"</think>\s*", "content": "text"},
 }
-_BARE_JSON = _response_template(r'\{\s*"name": ?"(?P<name>[\w.-]+)",\s*"parameters":', r"\}\s*\Z")  # Llama 3
-_XML = _response_template(  # Qwen3.5, Qwen3-Coder and Nemotron
+BARE_JSON = _response_template(r'\{\s*"name": ?"(?P<name>[\w.-]+)",\s*"parameters":', r"\}\s*\Z")  # Llama 3
+XML = _response_template(  # Qwen3.5, Qwen3-Coder and Nemotron
     r"<tool_call>\s*<function=(?P<name>[\w.-]+)>",
     r"</tool_call>\s*",
     content="xml-inline",
@@ -73,6 +73,11 @@ class ToolFormat:
         """Whether the model's own chat template shows the tools."""
         return self._native is not None
 
+    @property
+    def response_template(self) -> dict[str, Any]:
+        """The template by which calls are read."""
+        return self._native or HERMES
+
     def encode_prompt(self, messages: Sequence[Message], tools: Sequence[Message]) -> list[int]:
         """Encode a prompt that offers these tools, in place of any that its messages name."""
         chat, _ = split_tools(messages)
@@ -82,7 +87,7 @@ class ToolFormat:
     def parse(self, token_ids: Sequence[int], before: Sequence[int], tools: Sequence[Any] = ()) -> ParsedTurn:
         """Read a turn of the model. `before` is the prompt or reply that it follows, which may have opened a thought."""
         tokenizer = self._tokenizer
-        template = self._native or HERMES
+        template = self.response_template
         if template is HERMES and self._revision > 1:
             template = _SPACED_HERMES
         plain = tokenizer.decode_with_tags(token_ids)
@@ -140,7 +145,7 @@ class ToolFormat:
         if self._tokenizer.response_template:
             return self._tokenizer.response_template
         turn = exchange[: end.start()].rpartition(_QUESTION)[2]
-        for template in (HERMES, _XML, _BARE_JSON):
+        for template in (HERMES, XML, BARE_JSON):
             if (_parse(turn, template, "", [_TOOL]) or {}).get("tool_calls") == [_call(_NAME)]:
                 return template
         is_content = _NAME not in turn and "<tool_call>" in prompt  # SmolLM3 leaves calls in a message's content

@@ -11,6 +11,7 @@ Invariants: the folder appears whole or not at all, and never replaces one that 
 the version's, laid out as the base model is published; at most one layer is in memory at once.
 """
 
+import json
 import os
 import re
 import shutil
@@ -31,6 +32,7 @@ from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.export.card import ExportInfo, Training, card
 from p2prl.models.export.export_ollama import Usage, write_modelfile, write_older_forms
 from p2prl.models.export.export_template import export_template
+from p2prl.models.export.served_calls import served_template, vllm_advice
 from p2prl.models.hub import CARD, PROCESSOR_FILES, Repository, parse_repository
 from p2prl.models.load import (
     LIST_NAME,
@@ -82,6 +84,7 @@ class Request(msgspec.Struct, frozen=True):
     stop: tuple[str, ...] = ()
     has_tools: bool = False
     usage: Usage = Usage()
+    in_text: tuple[str, ...] = ()  # what the recipe's agent reads from a turn's text: "thinking", "tool_calls"
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -124,6 +127,7 @@ def export(request: Request, progress: Callable[[str], None]) -> Written:
             tokenizer = FolderTokenizer(files.folder, request.tokenizer_options)
             _write_template(request, tokenizer, staged)
             if not request.adapter:
+                _write_for_servers(request, tokenizer, staged, progress)
                 _write_for_ollama(request, tokenizer, staged, progress)
         _write_card(request, staged, kind, weights_hash)
         for path in (*staged.iterdir(), staged):
@@ -306,6 +310,19 @@ def _write_template(request: Request, tokenizer: FolderTokenizer, staged: Path) 
         (staged / "chat_template.json").unlink(missing_ok=True)
 
 
+def _write_for_servers(
+    request: Request, tokenizer: FolderTokenizer, staged: Path, progress: Callable[[str], None]
+) -> None:
+    if not request.has_tools or tokenizer.template is None:
+        return
+    trained = ToolFormat(tokenizer).response_template
+    ends = [tokenizer.decode_verbatim([token]) for token in tokenizer.stop_ids]
+    path = staged / "tokenizer_config.json"
+    config = json.loads(path.read_bytes()) | {"response_template": served_template(trained, ends, request.in_text)}
+    path.write_text(json.dumps(config, indent=2, ensure_ascii=False) + "\n", "utf-8")
+    progress(vllm_advice(trained, request.in_text))
+
+
 def _write_for_ollama(
     request: Request, tokenizer: FolderTokenizer, staged: Path, progress: Callable[[str], None]
 ) -> None:
@@ -313,7 +330,9 @@ def _write_for_ollama(
     for note in write_modelfile(staged, tokenizer, request.usage, request.stop):
         progress(note)
     if request.has_tools:
-        progress("the Modelfile offers no tools, since Ollama writes them in another form; for tools, use vLLM")
+        progress(
+            "the Modelfile offers no tools, since Ollama writes them in another form; use transformers serve or vLLM"
+        )
 
 
 def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) -> None:

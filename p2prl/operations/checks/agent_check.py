@@ -1,21 +1,31 @@
 """Play made-up turns to a recipe's agent, to find out before a swarm starts whether its requests can be trained on.
 
-A small model may never get to a second turn, so its own completions would show less.
+A small model may never get to a second turn, so its own completions would show less. An agent that can't take the plainest
+turns is refused. Rarer turns, which a model may never write, lead only to warnings.
 """
 
 import contextlib
 import json
+import shlex
+from collections.abc import Iterator, Sequence
 from typing import Any
 
-from p2prl.environments.messages import ScoringItem
+from p2prl.environments.messages import RewardInput, ScoringItem
 from p2prl.errors import ConfigError
+from p2prl.founder_code.agents import echo
+from p2prl.founder_code.agents.chat_api import CACHE_ADVICE
+from p2prl.founder_code.agents.habits import Habits
 from p2prl.founder_code.environment import EnvironmentWithCode
-from p2prl.founder_code.episodes import RequestRefused
-from p2prl.founder_code.messages import AgentTurn
+from p2prl.founder_code.episodes import EpisodesLost, RequestRefused
+from p2prl.founder_code.messages import AgentFailure, Opened
+from p2prl.founder_code.tool_session import ToolSession
+from p2prl.operations.checks.made_up_turns import Script, plain_scripts, rare_scripts
 from p2prl.operations.reporter import Reporter
+from p2prl.recipe import Recipe
+from p2prl.recipe.sections import MAX_TURNS
 
 MAX_ROUNDS = 6
-_VALUES = {"integer": 1, "number": 1, "boolean": True, "array": [], "object": {}}
+MORE_ROUNDS = 27  # beyond the limit; an agent's tools may be slow or cost money
 
 
 class AgentRefused(ConfigError):
@@ -23,44 +33,97 @@ class AgentRefused(ConfigError):
 
 
 async def check_agent(environment: EnvironmentWithCode, max_turns: int, reporter: Reporter) -> None:
-    """One episode gets texts, and the other calls of the first tool, or the row's reference answer.
-
-    Raises AgentRefused, or another P2prlError if the agent can't start here.
-    """
+    """Raises AgentRefused, or another P2prlError if the agent can't start here."""
+    recipe = environment.recipe
+    habits = Habits(environment.bundle())
     row = await environment.reward_input(ScoringItem(0, (), ()))
     with contextlib.closing(environment.tool_session()) as session:
         try:
             opened = await session.reset(row, size=2, seed=0)
         except RequestRefused as error:
             raise AgentRefused(str(error)) from None
-        if opened.ignored:
-            reporter.warn(
-                f"The recipe decides how to sample, so these options have no effect: {', '.join(opened.ignored)}"
-            )
-        tools = json.loads(opened.tools_json)
-        reference = str(json.loads(row.columns_json).get("reference", 1))
-        messages = [{"content": "Let me see."}, _call_of(tools[0]["function"]) if tools else {"content": reference}]
-        turns = {number: AgentTurn(json.dumps({"role": "assistant", **each})) for number, each in enumerate(messages)}
-        failures = []
-        for _ in range(min(MAX_ROUNDS, max_turns)):
-            for number, results in (await session.deliver(turns)).items():
-                if results.agent_failure and results.agent_failure.is_refusal:
-                    raise AgentRefused(results.agent_failure.text)
-                if results.agent_failure:
-                    failures.append(results.agent_failure.text)
-                if results.is_done:
-                    del turns[number]
-        if len(failures) == len(messages):
-            reporter.warn(
-                f"The agent failed on both made-up episodes, so its later requests are unchecked: {failures[-1]}"
-            )
+        for warning in _about_first_request(opened, recipe, habits):
+            reporter.warn(warning)
+        plain = dict(enumerate(plain_scripts(opened, row)))
+        failures = await _play(session, plain, range(min(MAX_ROUNDS, max_turns)))
+    if refusal := next((each for each in failures if each.is_refusal), None):
+        raise AgentRefused(refusal.text)
+    if len(failures) == 2:
+        reporter.warn(
+            f"The agent failed on both made-up episodes, so its later requests are unchecked: {failures[-1].text}"
+        )
+    scripts = rare_scripts(opened, row, habits.cut_marks, recipe.sampling.stop)
+    with contextlib.closing(environment.tool_session()) as session:
+        try:
+            warnings = await _second_visit(session, row, opened, scripts, max_turns, recipe)
+        except EpisodesLost as error:
+            hint = "" if CACHE_ADVICE in str(error) else f". {CACHE_ADVICE}"
+            warnings = [f"At a row's second visit, {error}{hint}"]
+    for warning in dict.fromkeys(warnings):
+        reporter.warn(warning)
 
 
-def _call_of(tool: dict[str, Any]) -> dict[str, Any]:
-    schema = tool.get("parameters", {})
-    properties = schema.get("properties", {})
-    arguments = {
-        name: _VALUES.get(str(properties.get(name, {}).get("type")), "1") for name in schema.get("required", ())
-    }
-    call = {"type": "function", "function": {"name": tool["name"], "arguments": arguments}}
-    return {"content": "", "tool_calls": [call]}
+def _about_first_request(opened: Opened, recipe: Recipe, habits: Habits) -> Iterator[str]:
+    if sampling := [name for name in opened.ignored if name != "parallel_tool_calls"]:
+        yield f"The recipe decides how to sample, so these options have no effect: {', '.join(sampling)}"
+    if "parallel_tool_calls" in opened.ignored and echo.CALL_END not in recipe.sampling.stop:
+        yield f"parallel_tool_calls=False has no effect. {echo.ONE_CALL}"
+    wanted: dict[str, Any] = json.loads(opened.template_options_json)
+    if unset := {name: value for name, value in wanted.items() if recipe.model.template_options.get(name) != value}:
+        values = (f"{name}={value if isinstance(value, str) else json.dumps(value)}" for name, value in unset.items())
+        options = " ".join(f"--template-option {shlex.quote(each)}" for each in values)
+        yield f"A request can't set the chat template's options. If the model has them, add {options}"
+    is_asked_for = "<think>" in opened.messages_json and not habits.reads_thought_field
+    if recipe.tools.thoughts == "apart" and (is_asked_for or habits.looks_for_thought):
+        yield (
+            "The agent gets a thought in the field reasoning_content, and `content` has no <think>. To leave the "
+            "thought there, add --set tools.thoughts=in_text"
+        )
+
+
+async def _second_visit(
+    session: ToolSession, row: RewardInput, first: Opened, scripts: Sequence[Script], max_turns: int, recipe: Recipe
+) -> list[str]:
+    """Return the warnings. An agent with a cache skips the turns that it has seen at the first visit."""
+    opened = await session.reset(row, size=len(scripts), seed=0)
+    if len(json.loads(opened.messages_json)) > len(json.loads(first.messages_json)):
+        return [f"At a row's second visit, the agent begins with turns of the first. {CACHE_ADVICE}"]
+    waiting = dict(enumerate(scripts))
+    failures = await _play(session, waiting, range(max_turns))
+    warnings = [f"Some turns would get the lowest reward, since {each.text}" for each in failures if each.is_refusal]
+    with_texts = {number: each for number, each in waiting.items() if not each.has_calls}
+    needed = await _longest(session, with_texts or waiting, range(max_turns, min(MAX_TURNS, max_turns + MORE_ROUNDS)))
+    if needed or with_texts:  # A loop that answers calls for as long as they come shows nothing about the task.
+        effect = "empty turns" if recipe.tools.at_limit == "empty_turn" else "an error, so losing early may pay"
+        length = f"takes {needed} turns" if needed else "goes on and on"
+        remedy = f"add --set environment.max_turns={needed}" if needed else "raise that key with --set"
+        warnings.append(
+            f"A made-up episode {length}, but environment.max_turns is {max_turns}. After that the agent gets {effect}. "
+            f"If good episodes can be that long, {remedy}"
+        )
+    return warnings
+
+
+async def _longest(session: ToolSession, waiting: dict[int, Script], rounds: Sequence[int]) -> int:
+    """Play on, and return the most turns after which the agent returned; or 0."""
+    longest = 0
+    for turn in rounds:
+        num_waiting = len(waiting)
+        failures = await _play(session, waiting, [turn])
+        if len(waiting) + len(failures) < num_waiting:
+            longest = turn + 1
+    return longest
+
+
+async def _play(session: ToolSession, waiting: dict[int, Script], rounds: Sequence[int]) -> list[AgentFailure]:
+    """Remove the episodes that end from `waiting`, and return the failures."""
+    failures = []
+    for turn in rounds:
+        if not waiting:
+            break
+        for number, results in (await session.deliver({key: each.turn(turn) for key, each in waiting.items()})).items():
+            if results.agent_failure:
+                failures.append(results.agent_failure)
+            if results.is_done:
+                del waiting[number]
+    return failures

@@ -12,11 +12,13 @@ from typing import Any, NamedTuple
 
 from p2prl.errors import ConfigError
 from p2prl.founder_code import openenv_session
+from p2prl.founder_code.agents.habits import Habits
 from p2prl.founder_code.gather import gather
 from p2prl.founder_code.source import outline, parse, read_source
 from p2prl.operations.inputs.reward_file import RewardFile, split_choice
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe.presets import TOOL_REVISION
+from p2prl.recipe.revisions import DEFAULTS, REVISION, Defaults
 
 _LISTS = ("tools", "TOOLS")
 _EXAMPLES = {
@@ -63,10 +65,13 @@ def is_url(environment: str) -> bool:
     return re.match(r"https?://", environment) is not None
 
 
-def read_code(request: CodeRequest, name: str, reporter: Reporter) -> tuple[RewardFile, dict[str, Any]]:
+def read_code(
+    request: CodeRequest, name: str, reporter: Reporter, defaults: Defaults = DEFAULTS[REVISION]
+) -> tuple[RewardFile, dict[str, Any]]:
     """Return the bundle with its rewards, and the section [tools] of the recipe `name`. Raises ConfigError."""
     if request.agent:
-        return _read_agent(request, request.agent)
+        file, section = _read_agent(request, request.agent)
+        return file, section | (_suited_to(Habits(file.bundle)) if defaults.suits_agent else {})
     factory = request.environment_factory
     source = request.reward_source
     if factory and is_url(factory):
@@ -124,6 +129,12 @@ def _read_agent(request: CodeRequest, choice: str) -> tuple[RewardFile, dict[str
     )
     file.weights.setdefault(name, 1.0)
     return file, {"agent": agent.references(file.path)[0], "revision": TOOL_REVISION}
+
+
+def _suited_to(habits: Habits) -> dict[str, str]:
+    """Return the keys of [tools] that help this agent. One that relies on their defaults keeps its rewards."""
+    thoughts = {"thoughts": "in_text"} if habits.looks_for_thought else {}
+    return thoughts | ({} if habits.may_catch_limit else {"at_limit": "empty_turn"})
 
 
 def _agent(chosen: _Chosen) -> _Chosen:

@@ -20,6 +20,8 @@ from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.evaluation.curves.curves import recipe_changes
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL
 from p2prl.evaluation.ranking import score_name
+from p2prl.founder_code import consent
+from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.export.card import training_summary, without_local_paths
 from p2prl.models.export.export_ollama import Usage
 from p2prl.models.lora_rule import lora_of
@@ -243,6 +245,7 @@ def build_export_request(
         "tokenizer_options": recipe.model.tokenizer_options,
         "stop": recipe.sampling.stop,
         "has_tools": recipe.has_tools,
+        "in_text": _read_from_text(recipe, versions.home),
         "usage": Usage(
             preamble=common_preamble(versions.home, recipe),
             temperature=recipe.sampling.temperature,
@@ -250,6 +253,13 @@ def build_export_request(
         ),
     }
     return msgspec.json.encode(request)
+
+
+def _read_from_text(recipe: Recipe, home: Home) -> list[str]:
+    """Return the parts of a turn that a server must leave in its text, since the recipe's agent looks for them there."""
+    bundle = consent.stored_bundle(recipe, home) if recipe.tools.agent else None
+    parts = {"thinking": recipe.tools.thoughts == "in_text", "tool_calls": bundle and Habits(bundle).parses_calls}
+    return [name for name, is_in_text in parts.items() if is_in_text]
 
 
 def _comparable_scores(versions: StoredVersions) -> tuple[dict[int, float], int]:

@@ -6,15 +6,20 @@ from pathlib import Path
 
 import pytest
 
+from p2prl.founder_code.episodes import EpisodesLost
+from p2prl.operations.checks.agent_check import AgentRefused
 from tests.tools import call, tool_client
 from tests.trl_episodes import write_family
+from tests.unit.environments import test_agent_habits
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("trl"), pytest.mark.needs("verifiers")]  # the latter brings openai
 CLIENTS = Path(__file__).parents[2] / "agents" / "clients.py"
+TYPED = CLIENTS.with_name("typed.py")
 FRAMEWORKS = (
     "openai-agents==0.30.0",
     "pydantic-ai-slim[openai]==2.85.0",
     "langgraph==1.3.6",
+    "dspy==3.5.1",
     "langchain-openai==1.8.11",
 )
 THOUGHT = "<think>\nHm.\n</think>\n\n"
@@ -58,7 +63,7 @@ async def test_the_openai_client_equals_an_environment(tmp_path, agent, family):
 def frameworks(monkeypatch):
     """They get a folder of their own, since they need other releases of `mcp` and `openai` than verifiers does."""
     folder = Path(sys.prefix) / "agent-frameworks"
-    if not (folder / "langgraph").is_dir():
+    if not (folder / "dspy").is_dir():
         subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", folder, *FRAMEWORKS], check=True)
     monkeypatch.setenv("PYTHONPATH", str(folder))
 
@@ -68,3 +73,44 @@ def frameworks(monkeypatch):
 @pytest.mark.parametrize("agent", ["openai_agents", "pydantic_agent", "langgraph_by_url"])
 async def test_a_framework_equals_an_environment(tmp_path, frameworks, agent):
     await compare(tmp_path, agent, "qwen3")
+
+
+async def play_typed(folder, agent, *scripts, **row):
+    return await test_agent_habits.play(folder, agent, *scripts, row=row, file=TYPED)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("is_prompted", "key", "turn"),
+    [
+        (False, "supports_forced_tool_choice", call("final_result", city="Lima")),
+        (True, "supports_json_object_output", '{"city": "Lima"}'),
+    ],
+)
+async def test_typed_output_of_pydantic_ai_works_as_advised(tmp_path, frameworks, is_prompted, key, turn):
+    with pytest.raises(AgentRefused, match=key):
+        await play_typed(tmp_path, "pydantic_agent", is_prompted=is_prompted, profile={})
+    profile = {key: False}
+    with pytest.raises(AgentRefused, match="supports_inline_system_prompts"):
+        await play_typed(tmp_path, "pydantic_agent", is_prompted=is_prompted, profile=profile)
+    profile["supports_inline_system_prompts"] = False
+    scripts = [turn], [turn.replace("Lima", "Cusco")], ["Hm.", turn]
+    _, rewards = await play_typed(tmp_path, "pydantic_agent", *scripts, is_prompted=is_prompted, profile=profile)
+    assert rewards == (1, 0, 1)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_dspy_works_as_advised(tmp_path, frameworks):
+    with pytest.raises(AgentRefused, match='model_type="chat"'):
+        await play_typed(tmp_path, "dspy_agent", lm={}, adapter={})
+    lm = {"model_type": "chat"}
+    with pytest.raises(AgentRefused, match="use_json_adapter_fallback=False"):
+        await play_typed(tmp_path, "dspy_agent", lm=lm, adapter={})
+    adapter = {"use_json_adapter_fallback": False}
+    with pytest.raises(EpisodesLost, match="cache=False"):  # The last try has left its turns on the disk.
+        await play_typed(tmp_path, "dspy_agent", lm=lm, adapter=adapter)
+    scripts = ([f"[[ ## answer ## ]]\n{city}"] for city in ("Lima", "Cusco"))
+    _, rewards = await play_typed(tmp_path, "dspy_agent", *scripts, lm=lm | {"cache": False}, adapter=adapter)
+    assert rewards == (1, 0)

@@ -132,6 +132,15 @@ async def test_a_retry_gets_the_same_turn_and_a_key_ends_with_its_episode(tmp_pa
         assert repeated == "repeat" and episodes.outcome.scores.totals == (1, 2, 3, 4)
 
 
+async def test_an_agents_own_timeout_is_named(tmp_path):
+    async with tool_client(tmp_path, agent=AGENT) as client:
+        episodes = await client.open_episodes(0, 2, 0, 0)
+        await client.say(episodes, "own timeout", "after a timeout")
+        await client.say(episodes, *["1"] * len(episodes.transcript.active))
+        warning = episodes.outcome.scores.warning
+        assert "asyncio.wait_for" in warning and "reward.network" not in warning
+
+
 async def test_what_can_not_be_trained_on_is_named(tmp_path):
     first = {
         "n=2": {"n": 2},
