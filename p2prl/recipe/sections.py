@@ -21,7 +21,7 @@ from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
 MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
-NO_BRAKE = 10.0  # No step reaches this `max_step_kl`, so none is measured.
+NO_BRAKE = 10.0  # No step reaches this `max_step_kl`.
 SURPLUS_SCREENING = 4  # groups for each batch slot, in a recipe with a `surplus`
 IN_FLIGHT = 3  # steps' worth of groups that are usually in flight: in the step, ready for the next one, being sampled
 CONSOLATION = 0.25  # rewards up to this count as partial credit for a wrong completion

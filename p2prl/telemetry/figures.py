@@ -76,7 +76,7 @@ FIGURES: tuple[Figure, ...] = (
            line="exact"),
     Figure("steered_lr", "Learning rate", "before factors", "The recipe's rate, or less while steps exceed max_step_kl.",
            line="exact"),
-    Figure("step_kl", "KL divergence of a step", "at the full rate", "Per token; measured every fourth step.",
+    Figure("step_kl", "KL divergence of a step", "at the full rate", "Per token; seldom measured without a brake.",
            line="points"),
     Figure("lr_multiplier", "Step size factors", "sample size", "On the learning rate; falls with the effective sample size.",
            metric="train_lr_multiplier"),

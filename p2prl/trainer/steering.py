@@ -15,6 +15,7 @@ MAX_FALL = 4.0
 MAX_RISE = 1.5
 MIN_SHARE = 0.01  # The brake keeps at least this share of the recipe's rate.
 MIN_FULL_STEPS = 1.0  # If a window's rates add up to fewer full steps, a small divergence is mostly rounding.
+SAMPLE_EVERY = 64  # steps. Without a brake, the divergence is only plotted, so it is seldom measured.
 
 
 class Movement(NamedTuple):
@@ -27,6 +28,12 @@ class Movement(NamedTuple):
 class RateChoice(NamedTuple):
     rate: float
     metrics: dict[str, float]
+
+
+def is_measured(recipe: Recipe, step: int) -> bool:
+    """Whether the step from this version belongs to a measurement. Two windows leave room for one to begin and end."""
+    is_sampled = bool(recipe.learner.max_step_kl) and step % SAMPLE_EVERY < 2 * WINDOW
+    return recipe.learner.has_brake or is_sampled
 
 
 def allowed_rate(recipe: Recipe, stated: float) -> float:

@@ -322,7 +322,7 @@ class Trainer(RequestServer):
         return replace(discarded, metrics=discarded.metrics | {"lr": 0.0, "skipped": 0.0}, skipped="")
 
     def _measure_movement(self, rows: Rows) -> tuple[divergence.Window, steering.Movement | None]:
-        if not self._recipe.learner.has_brake:
+        if not steering.is_measured(self._recipe, self._policy.version.step):
             return divergence.Window(), None
         window = self._window
         # With this reset, a probe that no longer fits into memory fails only one step.

@@ -8,10 +8,11 @@ import torch
 from msgspec.structs import replace
 
 from p2prl.recipe import Recipe, find
+from p2prl.recipe.sections import NO_BRAKE
 from p2prl.trainer import divergence, protocol
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
-from p2prl.trainer.steering import MIN_SHARE, WINDOW, Movement, allowed_rate, choose_rate
+from p2prl.trainer.steering import MIN_SHARE, SAMPLE_EVERY, WINDOW, Movement, allowed_rate, choose_rate, is_measured
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.step_size import BatchFacts, step_size
 from tests.snapshots import train_request
@@ -147,6 +148,19 @@ def test_a_trainer_brakes_and_the_next_leader_goes_on_from_its_rate(tmp_path, tr
     assert measured[0] > 4 * measured[-1] > 0
     assert last.metrics["lr"] <= last.metrics["steered_lr"] < rate / 2
     assert next(train("second", last, 1)).metrics["steered_lr"] == last.metrics["steered_lr"]
+
+
+@pytest.mark.slow
+def test_without_a_brake_the_divergence_is_measured_early_and_then_seldom(tmp_path):
+    recipe = braked(max_step_kl=NO_BRAKE)
+    policy = Policy.load(recipe, tmp_path / "models")
+    trainer = trainer_of(recipe, policy, tmp_path)
+    rows = [
+        trainer.handle(train_request(seed, make_step(policy, 4, seed), tmp_path)).report.metrics for seed in range(14)
+    ]
+    assert [step for step, row in enumerate(rows) if row.get("step_kl", 0) > 0] == [WINDOW + 1]
+    assert {row["steered_lr"] for row in rows} == {RATE}
+    assert is_measured(recipe, SAMPLE_EVERY) and not is_measured(braked(max_step_kl=0.0), 0)
 
 
 @pytest.mark.slow
