@@ -55,10 +55,9 @@ from p2prl.operations.defaults.training_choice import (
 from p2prl.operations.defaults.trl_config import (
     Translation,
     names_functions,
-    names_weights,
     translate,
-    weights_by_function,
 )
+from p2prl.operations.defaults.trl_rewards import choose_rewards
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
 from p2prl.operations.inputs.adapter import find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
@@ -72,7 +71,7 @@ from p2prl.operations.inputs.model_checks import (
 )
 from p2prl.operations.inputs.prompt_format import strings_of
 from p2prl.operations.inputs.renewal import renew_reward_code, reward_file_of
-from p2prl.operations.inputs.reward_file import RewardFile
+from p2prl.operations.inputs.reward_file import RewardFile, split_choice
 from p2prl.operations.inputs.task import Task, make_task, names_data
 from p2prl.operations.inputs.tool_files import CodeRequest, is_url, read_code
 from p2prl.operations.members.admission import key_for
@@ -256,15 +255,11 @@ def _given_weights(
     defaults = asked_defaults(request.settings)
     if not (is_open and listed and names_functions(config) and defaults.translates_trl_exactly):
         return weights
-    try:
-        chosen = weights_by_function(config, listed)
-    except ConfigError as error:
-        if names_weights(config):
-            raise
-        reporter.warn(f"All reward functions are used. {error}")  # Earlier releases accepted such a config.
-        return weights
-    kept = {name: weight for name, weight in weights.items() if name in chosen or name in own}
-    return kept | chosen if names_weights(config) else kept
+    choice = split_choice(request.reward or "")
+    rewards = choose_rewards(config, weights, listed, defaults, are_named=bool(choice and choice[1]))
+    if rewards.warning:
+        reporter.warn(rewards.warning)
+    return rewards.weights
 
 
 def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
@@ -280,7 +275,8 @@ def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter:
     translation = _translate(request, recipe.learner.last_version)
     settings = _trl_settings(request, translation)
     weights = dict(zip(recipe.reward.functions, recipe.reward.all_weights, strict=True))
-    given = _given_weights(request, weights, recipe.tools.model_dump(), reporter)
+    untold = Reporter() if request.has_code else reporter  # New code has had its warning when it was read.
+    given = _given_weights(request, weights, recipe.tools.model_dump(), untold)
     if given != weights:  # The functions are those of the recipe that was copied.
         settings = {**settings, "reward.functions": [*given], "reward.weights": [*given.values()]}
     early = _translate(request).settings
@@ -434,7 +430,7 @@ def _task(
     if request.has_code:
         reward, tools = read_code(request, request.name, reporter, defaults_of(document["revision"]))
         if reward is not None:
-            reward.weights = _given_weights(request, reward.weights, tools, Reporter())  # The later call warns.
+            reward.weights = _given_weights(request, reward.weights, tools, reporter)
     source = recall(home, origin.environment.name) if is_data else None
     kept = source.chosen_params(origin.environment) if source and not request.has_code else {}
     if names := sorted(kept.keys() - request.params.keys()):

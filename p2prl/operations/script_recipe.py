@@ -55,10 +55,10 @@ def _mistranslated(request: RecipeRequest, kept: Recipe, current: Recipe | None)
     """Name the settings in which the kept recipe does not do what TRL's config says."""
     config = request.trl_config
     found = []
-    if names_weights(config) and (current is None or current.reward.all_weights != kept.reward.all_weights):
-        found.append("the order of the reward weights")
-    elif names_functions(config) and current and current.reward.functions != kept.reward.functions:
+    if names_functions(config) and current and current.reward.functions != kept.reward.functions:
         found.append("the choice of reward functions")
+    elif names_weights(config) and (current is None or current.reward.all_weights != kept.reward.all_weights):
+        found.append("the order of the reward weights")
     if "objective.name" in translate(config, objective=request.settings.get("objective.name")).settings and current:
         loss = kept.objective
         high = 0.28 if loss.name == "cispo" else loss.clip

@@ -45,6 +45,7 @@ class Defaults:
     flattens_tables: bool = False  # a table among the settings changes only its own keys
     translates_trl_exactly: bool = False  # TRL's loss gets its effective values, and reward weights go by name
     suits_agent: bool = False  # an agent's source decides on `tools.thoughts` and `tools.at_limit`
+    keeps_given_rewards: bool = False  # TRL's config neither drops a function that was named, nor refuses unclear names
     # The model.
     treats_folders_like_hub: bool = False  # a local model gets the batch, length and precision of one from the Hub
     checks_lora_targets: bool = False
@@ -135,7 +136,7 @@ DEFAULTS[4] = replace(
     fits_auto_compute=True,
     has_exact_estimates=True,
 )
-DEFAULTS[5] = replace(DEFAULTS[4], suits_agent=True)
+DEFAULTS[5] = replace(DEFAULTS[4], suits_agent=True, keeps_given_rewards=True)
 
 REVISION = max(RULES)  # the revision of new recipes
 

@@ -19,7 +19,7 @@ COUNTERPARTS = (
     Counterpart(
         "model_name_or_path dataset_name reward_funcs",
         "",
-        "Give the model, the data and the rewards as arguments. A config's `reward_funcs` chooses among those.",
+        "Give the model, the data and the rewards as arguments. `reward_funcs` chooses among a whole file's functions.",
     ),
     Counterpart(
         "learning_rate",
@@ -122,7 +122,11 @@ COUNTERPARTS = (
         "sync_ref_model", "", "The reference model stays version 0, since that is the one that every learner keeps."
     ),
     Counterpart("mask_truncated_completions", "objective.mask_truncated=true"),
-    Counterpart("reward_weights", "reward.weights=[1,0.5]", "In a config, they belong to the names in `reward_funcs`."),
+    Counterpart(
+        "reward_weights",
+        "reward.weights=[1,0.5]",
+        "In a config, they belong to the names in `reward_funcs`, or go by position if those are unclear.",
+    ),
     Counterpart("eval_steps eval_strategy", "eval.every=50", "`eval.prompts=0` turns evaluation off."),
     Counterpart(
         "metric_for_best_model load_best_model_at_end",
