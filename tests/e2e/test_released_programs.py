@@ -30,6 +30,7 @@ from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 from tests import hub_server, plugins
 from tests.architecture.test_readme import check, check_settings
+from tests.e2e.test_older_script import trained_on
 from tests.e2e.test_releases import launcher_of
 from tests.releases.programs import FOLDER, frozen
 from tests.releases.shell import FILES, OTHER_REWARD, SETTINGS, VERSION, Shell, write_inputs, write_model
@@ -129,6 +130,14 @@ def current_recipe(sh):
     return find_run(Home.locate(sh.home), "")[0]
 
 
+def whole_script(sh, name):
+    script = sh.filled(FILES[name])
+    if "train=dataset" in script:  # it continues a script for TRL
+        dataset = "import datasets\ndataset = datasets.Dataset.from_json('train.jsonl')\n"
+        script = dataset + Path("rewards.py").read_text() + OTHER_REWARD.replace("length", "tidy") + script
+    return script
+
+
 def test_every_program_is_run_or_has_a_reason():
     releases = {wheel.name.split("-")[1] for wheel in FOLDER.glob("*.whl")}
     assert releases == {path.stem.split("-")[1] for path in FOLDER.glob("programs-*.toml")}
@@ -183,10 +192,7 @@ def test_the_tutorial_with_a_friend(sh):
 @pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_trains_and_exports(sh, name):
-    script = sh.filled(FILES[name])
-    if "train=dataset" in script:  # it continues a script for TRL
-        dataset = "import datasets\ndataset = datasets.Dataset.from_json('train.jsonl')\n"
-        script = dataset + Path("rewards.py").read_text() + OTHER_REWARD.replace("length", "tidy") + script
+    script = whole_script(sh, name)
     Path("script.py").write_text(script)
     printed = sh.bash(".venv/bin/python script.py")
     assert ("p2prl://" in printed) == ("node.invite()" in script)
@@ -197,12 +203,29 @@ def test_a_script_trains_and_exports(sh, name):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+@pytest.mark.parametrize("name", [name for name in SCRIPTS if "make_recipe(" in FILES[name]])
+def test_a_script_keeps_its_swarm_and_trains_on_the_same_in_a_new_home(sh, tmp_path, name, release):
+    def recipe_of(shell, *launcher):
+        return recipes.load(Path(shell.bash(shlex.join([*launcher, ".venv/bin/python", "script.py"])).splitlines()[-1]))
+
+    ends_at_start = "import sys, p2prl\np2prl.start = lambda recipe, **options: sys.exit(print(recipe))\n"
+    Path("script.py").write_text(ends_at_start + whole_script(sh, name))
+    founded = recipe_of(sh, *launcher_of(release, tmp_path)[:-3])
+    assert recipe_of(sh).swarm_id == founded.swarm_id
+    Path(f"{founded.name}.toml").unlink()
+    anew = recipe_of(sh.other("new"))
+    assert (anew.revision, trained_on(anew)) == (recipes.REVISION, trained_on(founded))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("release", "first", "second", "training"),
     [
         ("0.6.0", {}, {}, "full"),
         ("0.6.0", {"learner.training": "lora"}, {}, "lora"),
         ("0.7.0", {}, {"learner.learning_rate": 1e-5}, "lora"),
+        ("0.8.0", {}, {"learner.learning_rate": 1e-5}, "lora"),
         ("", {}, {"learner.learning_rate": 1e-5}, "lora"),
     ],
 )
@@ -266,7 +289,7 @@ def test_a_new_recipe_has_what_was_asked_for(sh, command):
     recipe = recipes.load(Path(f"{words[2]}.toml"))
     assert recipe.name == words[2]
     assert (hub_server.NAME in recipe.model.source) == (" hf:" in command or "'hf:" in command)
-    assert recipe.has_tools == bool(re.search("--tools|--environment", command))
+    assert recipe.has_tools == bool(re.search("--tools|--environment|--agent", command))
     assert recipe.has_reward_code == (recipe.has_tools or "--reward" in words)
     for option, value in options:
         key, _, wanted = value.partition("=")
@@ -367,6 +390,7 @@ def test_looking_after_a_node(sh):
     sh("pause 2h")
     node.wait(lambda: node.now() == "paused", "the pause")
     assert "100" in sh("credit")
+    assert "addition" in sh("report")
     assert "addition" in sh("weights")
     assert re.search(r"host.*127\.0\.0\.1.*P2PRL_", sh("config show --origin"))
     assert "torch" in sh("doctor", exit_codes=(0, 1))  # 1 reports a problem of this machine
@@ -536,6 +560,12 @@ def test_a_game_is_played(sh, name, said):
     Path("game.py").write_text(FILES[name])
     sh(f"recipe new game --model hf:{hub_server.NAME} --environment game.py --no-try")
     assert said in sh("generate game.toml --count 1 --trust-code --json")
+
+
+@pytest.mark.long
+def test_an_agent_is_run(sh):
+    sh(matching(r"^recipe new quiz")[0])
+    assert "Check that" in sh("generate quiz.toml --count 1 --trust-code --json")
 
 
 @pytest.mark.long

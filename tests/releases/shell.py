@@ -67,6 +67,8 @@ def write_inputs():
         "rewards.py": FILES["0.3.0/own-task-3.py"],
         "tools.py": FILES["0.4.0/tools-1.py"],
         "game.py": FILES["0.4.0/tools-4.py"],
+        "agent.py": FILES["0.8.0/tools-8.py"],
+        "receipts.csv": "text,category\n" + "".join(f"Tea {number},drink\nBun {number},food\n" for number in range(30)),
         "other.py": OTHER_REWARD,
         "reviews.jsonl": Path("train.jsonl").read_text(),
         "schemas/shop.sql": "CREATE TABLE products (name);",
