@@ -214,6 +214,7 @@ class Node:
             origin=self._run,
             trust_code=trust_code,
             epochs=None if epochs is None else toml_value(epochs),
+            members_steps=steps_of_members(self.home),
         )
         is_running = self._is_running()
         successor = call(continue_run, self.home, request)
@@ -373,6 +374,15 @@ def _announce(home: Home, name: str) -> None:
         warnings.warn(warning.replace("\n ", ""), stacklevel=3)
     if notice := repeat_notice(home, recipe):
         print(f"! {notice}", file=sys.stderr, flush=True)
+
+
+def steps_of_members(home: Home) -> dict[str, int]:
+    """Return the newest step that the peers of a home's node report, by the id of its swarm. It is empty without a node."""
+    try:
+        node = attach(home)
+        return {node.status().swarm.id: max((peer.step for peer in node.peers()), default=0)}
+    except P2prlError:  # A node that is still starting, or stuck, must not keep a recipe from being repaired.
+        return {}
 
 
 def _has_started(status: Status) -> bool:

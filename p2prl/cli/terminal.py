@@ -4,6 +4,8 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
+import click
+
 from p2prl.cli.code_consent import ask_consent
 from p2prl.cli.render import echo, format_duration
 from p2prl.operations.reporter import Reporter
@@ -34,6 +36,11 @@ class Terminal(Reporter):
             print(f"\r{done} of {total} prompts{estimate:<28}", end=end, file=sys.stderr, flush=True)
         else:
             super().count_prompts(done, total)
+
+    def confirm(self, question: str) -> bool:
+        from p2prl.cli.swarm.consent import is_interactive
+
+        return not is_interactive() or click.confirm(question, default=False, err=True)
 
     def ask_consent(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
         is_attended = sys.stdin.isatty() and sys.stderr.isatty()

@@ -9,6 +9,7 @@ import os
 import shlex
 import shutil
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,6 +42,7 @@ from p2prl.operations.inputs.model_checks import require_room
 from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
 from p2prl.operations.inputs.stored_rows import num_trained_test_rows
 from p2prl.operations.inspector import check_prompts
+from p2prl.operations.lost_training import why_behind, why_not_best
 from p2prl.operations.members.removal import Removal
 from p2prl.operations.members.signing import find_signer, sign_successor, stopped_learners
 from p2prl.operations.reporter import Reporter
@@ -74,6 +76,8 @@ class ContinueRequest:
     trust_code: bool | None = None
     is_dry: bool = False
     epochs: float | None = None
+    members_steps: Mapping[str, int] = field(default_factory=dict)  # the newest that a node's peers report, by swarm id
+    is_confirmed: bool = False  # nobody is asked before training may be discarded
     removal: Removal | None = None  # makes this node the owner of a swarm among friends
 
     def __post_init__(self) -> None:
@@ -114,6 +118,8 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
             "without them, or give new rows to `recipe continue --data`, which keeps every row on its side."
         )
     signer = find_signer(home, parent, request.key)
+    if request.step is None and not signed:
+        _confirm_start(versions_of(home, parent, parent_text), document, request, reporter)
     if not request.is_dry:
         _check_runs_here(home, parent, draft, request.trust_code, reporter)
 
@@ -134,12 +140,6 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
             f"The other learners have stopped {friendly_name(peer)}, so it is not a learner of the successor."
         )
     members = Members(home, parent.root_id)
-    takes_newest = request.step is None and not request.best and not parent.learner.is_finished(versions.progress(step))
-    if takes_newest and members.owner == signer.peer_id and members.known() and not home.node_file.exists():
-        reporter.warn(
-            f"Your node is stopped at version {step}, and members may have trained on. They follow this recipe by "
-            "themselves, so later versions stay only on their disks. A node that runs and has caught up avoids that."
-        )
     planned = Successor(
         swarm="",
         step=step,
@@ -262,6 +262,20 @@ def _first_step(versions: StoredVersions, document: TOMLDocument, request: Conti
             f"wrong, run `recipe continue --version {versions.head.step}` before the successor reaches that number."
         )
     return step
+
+
+def _confirm_start(
+    versions: StoredVersions, document: TOMLDocument, request: ContinueRequest, reporter: Reporter
+) -> None:
+    """Warn where a version that the founder has not named may discard training, and ask a person. Raises ConfigError."""
+    step = _first_step(versions, document, request, Reporter())
+    behind = why_behind(versions, request.members_steps.get(versions.recipe.swarm_id.hex(), 0))
+    reasons = [*filter(None, [behind]), *why_not_best(versions, step, asks_for_best=request.best)]
+    for reason in reasons:
+        reporter.warn(reason)
+    may_ask = not (request.is_dry or request.is_confirmed or request.removal)
+    if reasons and may_ask and not reporter.confirm(f"Continue from version {step} all the same?"):
+        raise ConfigError("nothing was changed. To choose the start yourself, add --version N")
 
 
 def _signed_before(home: Home, lineage: Lineage, draft: Recipe, request: ContinueRequest) -> VerifiedSuccessor | None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from p2prl.api.node import attach
+from p2prl.api.node import attach, steps_of_members
 from p2prl.cli.code_consent import consent_option
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.recipe.env import parse_params
@@ -42,11 +42,12 @@ from p2prl.runtime.releases import is_older
 )
 @consent_option
 @click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("-y", "--yes", is_flag=True, help="Don't ask where the start may discard training.")
 @json_command
 def continue_(
     ctx: click.Context, edited: str | None, step: int | None, best: bool, overrides: tuple[str, ...], origin: str,
     key: Path | None, trust_code: bool | None, dry_run: bool, as_json: bool, environment: str, test: str,
-    params: tuple[str, ...], epochs: float | None,
+    params: tuple[str, ...], epochs: float | None, yes: bool,
 ) -> None:  # fmt: skip
     """Go on training with an edited recipe, from the trained weights and with the same members.
 
@@ -76,6 +77,8 @@ def continue_(
         trust_code=trust_code,
         is_dry=dry_run,
         epochs=epochs,
+        members_steps=steps_of_members(home),
+        is_confirmed=yes,
     )
     releases = None if dry_run else _releases_of_peers(home)  # now, since the node restarts for the successor
     made = continue_run(home, request, Terminal())

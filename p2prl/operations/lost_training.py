@@ -1,0 +1,38 @@
+"""Find the training that a successor may discard. Members follow it by themselves, and leave their later versions behind."""
+
+from p2prl.core.members import Members
+from p2prl.node.storage.stored_versions import StoredVersions
+from p2prl.runtime.identity import Identity
+from p2prl.versions.chain.forks import MIN_REPORTED
+
+
+def why_behind(versions: StoredVersions, members_step: int) -> str:
+    """Return why members may have later versions than this home, or "". `members_step` is the newest that they report."""
+    step = versions.head.step
+    if versions.is_finished:
+        return ""
+    if members_step - step >= MIN_REPORTED:
+        return f"A member has version {members_step}, and your node only {step}. Let it catch up first."
+    if versions.home.node_file.exists() or not _has_followers_that_train(versions):
+        return ""
+    return (
+        f"Your node is stopped at version {step}, and members may have trained on. They follow this recipe by "
+        "themselves, so later versions stay only on their disks. A node that runs and has caught up avoids that."
+    )
+
+
+def why_not_best(versions: StoredVersions, step: int, *, asks_for_best: bool) -> list[str]:
+    """Return the reasons why another version may be a better start than this one."""
+    reasons = versions.best_warnings() if asks_for_best else filter(None, [versions.worse_than_best(step)])
+    # These sentences are written for `export`, whose options have the same names.
+    reasons = (each.replace("export that", "take that").replace("Export the", "Take the") for each in reasons)
+    return [f"{each[0].upper()}{each[1:]}" for each in reasons]
+
+
+def _has_followers_that_train(versions: StoredVersions) -> bool:
+    home = versions.home
+    own_id = Identity.load(home.identity).peer_id if home.identity.exists() else ""
+    if versions.recipe.learner.founder:
+        return any(learner.peer_id != own_id for learner in (versions.roster.learners if versions.roster else ()))
+    members = Members(home, versions.recipe.root_id)
+    return members.owner == own_id and bool(members.known())
