@@ -1,7 +1,10 @@
 """Every request of a grid still gives the swarm id that 0.8.0 wrote for it, in each of that release's revisions."""
 
+from unittest import mock
+
 import pytest
 
+from p2prl.node.startup import base_model
 from tests.releases.swarm_ids import REQUESTS, stored_ids, swarm_id, workplace
 
 pytestmark = pytest.mark.slow
@@ -9,11 +12,20 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def _workplace(tmp_path_factory):
-    with workplace(tmp_path_factory.mktemp("swarm-ids")):
+    """Each model is prepared by only one child process, which takes a second to start."""
+    outputs = {}
+    run_module = base_model._run_module
+
+    async def run_once(module, arguments, stderr):
+        if (module, *arguments) not in outputs:
+            outputs[module, *arguments] = await run_module(module, arguments, stderr)
+        return outputs[module, *arguments]
+
+    with workplace(tmp_path_factory.mktemp("swarm-ids")), mock.patch.object(base_model, "_run_module", run_once):
         yield
 
 
-@pytest.mark.usefixtures("_workplace", "prepare_in_process")
+@pytest.mark.usefixtures("_workplace")
 @pytest.mark.parametrize("name", REQUESTS)
 def test_a_request_gives_the_ids_of_0_8(name):
     stored = stored_ids("0.8.0")[name]

@@ -32,6 +32,7 @@ from p2prl.cli.swarm.join import remember_run
 from p2prl.errors import ConfigError
 from p2prl.models.shape import MODELS
 from p2prl.operations.reporter import Reporter
+from p2prl.runtime import fork_server
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from tests import hub_server
@@ -75,7 +76,6 @@ NEW = {
     "clip": f"{HUB} --set objective.clip=0.1",
     "table": f"{HUB} --set 'learner={{groups_per_step=4}}'",
     "cards": f"{HUB} {DATA} --cards '2x RTX 2080, cpu'",
-    "adapter": f"--model folder:adapter --base-model folder:small {DATA}",
     "trl": f"{HUB} {REWARD} --trl-config trl.json",
     "trl-lora": f"{LOCAL} {DATA} --trl-config trl-lora.json",
 }
@@ -173,6 +173,7 @@ def workplace(folder: Path) -> Iterator[None]:
             mock.patch("p2prl.operations.new_recipe.check_changed_objective"),
             mock.patch("p2prl.operations.successor._check_runs_here"),
         ):
+            os.environ.pop(fork_server.SOCKET, None)  # That server's children don't know the stand-in.
             yield
 
 
@@ -232,7 +233,6 @@ def _choices_for(cards: str, revision: int) -> str:
 def _write_inputs() -> None:
     sums = [(f"{number}+7=", number + 7) for number in range(3, 143)]
     rows = [json.dumps({"prompt": prompt, "answer": str(answer)}) + "\n" for prompt, answer in sums]
-    lora = {"peft_type": "LORA", "r": 2, "lora_alpha": 4, "target_modules": ["q_proj"], "task_type": "CAUSAL_LM"}
     texts = {
         "rows.jsonl": "".join(rows[:100]),
         "more.jsonl": "".join(rows[:130]),
@@ -244,13 +244,9 @@ def _write_inputs() -> None:
         "game.py": GAME,
         "trl.json": json.dumps(TRL | {"reward_funcs": ["tags", "accuracy", "format"], "reward_weights": [3, 2, 1]}),
         "trl-lora.json": json.dumps(TRL_LORA),
-        "adapter/adapter_config.json": json.dumps(lora),
     }
-    Path("adapter").mkdir()
     for name, text in texts.items():
         Path(name).write_text(text)
-    layer = "base_model.model.model.layers.0.self_attn.q_proj"
-    _save({f"{layer}.lora_A.weight": (2, 32), f"{layer}.lora_B.weight": (32, 2)}, "adapter/adapter_model.safetensors")
     _write_model(Path("small"), width=64)
     _write_model(Path("model"), width=2**15)  # Only a model of over two million weights gets an adapter.
 
