@@ -104,8 +104,8 @@ class Ollama:
         options = {"temperature": 0, "num_predict": NUM_TOKENS, "num_thread": 1}
         return post(self.port, "/api/chat", model=name, messages=messages, stream=False, options=options, **more)
 
-    def prompt(self, name, messages):
-        return self.chat(name, messages, _debug_render_only=True)["_debug_info"]["rendered_template"]
+    def prompt(self, name, messages, **more):
+        return self.chat(name, messages, _debug_render_only=True, **more)["_debug_info"]["rendered_template"]
 
 
 @pytest.fixture(scope="module")
@@ -145,6 +145,30 @@ def test_ollama_renders_other_templates_and_keeps_awkward_text(ollama, exported,
     assert ollama.prompt(family, [SYSTEM, *CHAT]) == render([SYSTEM, *shots, *CHAT])
     shown = [line.split(None, 1) for line in post(ollama.port, "/api/show", model=family)["parameters"].splitlines()]
     assert [json.loads(value) for name, value in shown if name in ("stop", "seed")] == stop
+
+
+@pytest.mark.needs("ollama", "trl")
+@pytest.mark.parametrize("family", ["qwen2_5", "phi3", "gemma"])
+def test_ollama_shows_tools_calls_and_results_as_the_training_did(ollama, exported, tmp_path, family):
+    write_family(tmp_path, family, "<end>")
+    render = FolderTokenizer(tmp_path).prompt_text
+    text, _ = modelfile(render, (), (), {}, has_tools=True)
+    (tmp_path / "Modelfile").write_text(text.replace("FROM .", f"FROM {exported}", 1))
+    ollama.create(family, tmp_path)
+    assert "tools" in post(ollama.port, "/api/show", model=family)["capabilities"]
+    schema = {"type": "object", "required": ["word"], "properties": {"word": {"type": "string"}}}
+    tools = [
+        {"type": "function", "function": {"name": name, "description": "Look.", "parameters": schema}} for name in "ab"
+    ]
+    calls = [{"type": "function", "function": {"name": name, "arguments": {"word": "bay"}}} for name in "ab"]
+    results = [{"role": "tool", "name": name, "content": f"From {name}."} for name in "ab"]
+    played = [CHAT[0], {"role": "assistant", "content": "Both.", "tool_calls": calls}, *results]
+    for messages in (CHAT, [SYSTEM, *played], [*played, *CHAT[1:]], [*played, CHAT[2]]):
+        trained = render([*messages[:-1], messages[-1] | {"tools": tools}])
+        for value in (schema, {"word": "bay"}):
+            trained = trained.replace(json.dumps(value), json.dumps(value, separators=(",", ":")))
+        assert ollama.prompt(family, messages, tools=tools) == trained
+    assert ollama.prompt(family, CHAT) == render(CHAT)
 
 
 @pytest.mark.needs("vllm")

@@ -327,12 +327,8 @@ def _write_for_ollama(
     request: Request, tokenizer: FolderTokenizer, staged: Path, progress: Callable[[str], None]
 ) -> None:
     write_older_forms(staged, original_files(request.source))
-    for note in write_modelfile(staged, tokenizer, request.usage, request.stop):
+    for note in write_modelfile(staged, tokenizer, request.usage, request.stop, request.has_tools):
         progress(note)
-    if request.has_tools:
-        progress(
-            "the Modelfile offers no tools, since Ollama writes them in another form; use transformers serve or vLLM"
-        )
 
 
 def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) -> None:

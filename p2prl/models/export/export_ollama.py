@@ -32,7 +32,9 @@ class Usage(msgspec.Struct, frozen=True):
     max_completion_tokens: int = 0
 
 
-def write_modelfile(folder: Path, tokenizer: FolderTokenizer, usage: Usage, stop: Sequence[str]) -> list[str]:
+def write_modelfile(
+    folder: Path, tokenizer: FolderTokenizer, usage: Usage, stop: Sequence[str], has_tools: bool = False
+) -> list[str]:
     """Write the Modelfile beside the tokenizer's files, and return what to tell the user."""
     added = _added_start(folder)
 
@@ -45,7 +47,7 @@ def write_modelfile(folder: Path, tokenizer: FolderTokenizer, usage: Usage, stop
         parameters["num_ctx"] = SMALLEST_CONTEXT + usage.max_completion_tokens
     ends = [tokenizer.decode_verbatim([token]) for token in tokenizer.stop_ids]
     try:
-        text, notes = modelfile(render, usage.preamble, [*ends, *stop], parameters)
+        text, notes = modelfile(render, usage.preamble, [*ends, *stop], parameters, has_tools)
     except ConfigError as error:
         return [f"there is no Modelfile, since {error}. For Ollama, write a TEMPLATE yourself"]
     (folder / "Modelfile").write_text(text, "utf-8")

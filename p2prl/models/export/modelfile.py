@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from p2prl.errors import ConfigError
 from p2prl.models.chat.chat_template import Message
+from p2prl.models.export import modelfile_tools
 
 Render = Callable[[Sequence[Message]], str]
 _SYSTEM = "p2prl-system"
@@ -51,18 +52,33 @@ class Frame(NamedTuple):
 
 
 def modelfile(
-    render: Render, preamble: Sequence[Message], stop: Sequence[str], parameters: Mapping[str, float]
+    render: Render,
+    preamble: Sequence[Message],
+    stop: Sequence[str],
+    parameters: Mapping[str, float],
+    has_tools: bool = False,
 ) -> tuple[str, list[str]]:
     """Return the file, and where it departs from the training. Raises ConfigError if even one question would."""
     frame = _frame_of(render, preamble)
-    template = _TEMPLATE % {name: _go_string(text) for name, text in frame._asdict().items()}
+    notes = []
+    template = _filled(_TEMPLATE, frame._asdict())
+    if has_tools:
+        try:
+            template = _filled(
+                modelfile_tools.TEMPLATE, frame._asdict() | modelfile_tools.tool_constants(render, preamble)
+            )
+            notes.append(
+                "Ollama writes the parameters of tools in its own JSON, which differs from that of the training"
+            )
+        except ConfigError as error:
+            notes.append(f"it offers no tools, since {error}. For tools, use transformers serve or vLLM")
     lines = ["FROM .", f'TEMPLATE """{template}"""']
     system = "".join(message["content"] for message in preamble if message["role"] == "system")
     if system and _is_quotable(system) and frame.before_system + system + frame.after_system == frame.start:
         lines.append(f'SYSTEM """{system}"""')  # otherwise the template alone has it
     lines += [f"PARAMETER stop {_quoted(text)}" for text in dict.fromkeys(stop) if text and _is_quotable(text)]
     lines += [f"PARAMETER {name} {value}" for name, value in parameters.items()]
-    notes = [
+    notes += [
         f"it can't hold the stop string {text!r}, so send that with each request"
         for text in stop
         if not _is_quotable(text)
@@ -70,6 +86,10 @@ def modelfile(
     if not _is_exact(frame, render, preamble, _TURNS):
         notes.append("its prompt is the trained one only for the first question of a chat")
     return "\n".join(lines) + "\n", notes
+
+
+def _filled(template: str, constants: Mapping[str, str]) -> str:
+    return template % {name: _go_string(text) for name, text in constants.items()}
 
 
 def _frame_of(render: Render, preamble: Sequence[Message]) -> Frame:

@@ -64,6 +64,8 @@ def test_a_served_export_calls_its_tools(tmp_path, family, end, turn, expected, 
     assert served.read(turn) == (content, thought, [("define", {"word": "fjord"})] * num_calls)
     assert served.read(("Hm.</think>" if thought and "5" in family else "") + "An {inlet}.")[::2] == ("An {inlet}.", [])
     assert f"--tool-call-parser {parser}" in " ".join(served.said)
+    has_tools = ".ToolCalls" in (tmp_path / "out/Modelfile").read_text()
+    assert has_tools == (parser == "hermes") and has_tools != ("offers no tools" in " ".join(served.said))
     again, before = (ToolFormat(FolderTokenizer(tmp_path / name)) for name in ("out", "model"))
     assert again.response_template is before.response_template, (
         "a run that starts from the export reads turns as before"
