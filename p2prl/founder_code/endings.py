@@ -16,7 +16,7 @@ MAX_NEW_TOKENS = "sampling.max_new_tokens"
 MAX_GIVEN_TOKENS = "environment.max_given_tokens"
 
 LIMITS = {  # the metric of each, and what it does to an episode
-    MAX_TURNS: ("ended_max_turns", "so the calls of their last turn are not run"),
+    MAX_TURNS: ("ended_max_turns", "so their last turn gets no reply"),
     MAX_NEW_TOKENS: ("ended_max_new_tokens", "which cuts off a turn"),
     MAX_GIVEN_TOKENS: ("ended_max_given_tokens", "so a result that does not fit is dropped"),
 }
