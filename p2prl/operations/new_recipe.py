@@ -43,6 +43,7 @@ from p2prl.operations.defaults.presets import (
     keys_selecting_objective,
     shape_of,
 )
+from p2prl.operations.defaults.protections import default_rate_note, lost_recovery
 from p2prl.operations.defaults.stages import defaults_comment
 from p2prl.operations.defaults.training_choice import (
     FOLLOWS_BATCH,
@@ -76,6 +77,7 @@ from p2prl.operations.inputs.task import Task, make_task, names_data
 from p2prl.operations.inputs.tool_files import CodeRequest, is_url, read_code
 from p2prl.operations.members.admission import key_for
 from p2prl.operations.reporter import Reporter
+from p2prl.operations.request_hash import hash_request, remember, written_before
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
@@ -107,6 +109,7 @@ class RecipeRequest(CodeRequest):
     trl_config: Settings = field(default_factory=dict)  # by the names of TRL; all other options override it
     epochs: float | None = None
     is_draft: bool = False  # only return the recipe
+    options_hash: str = ""  # of a script's options as it gave them, by which it finds the recipe that it wrote before
     replaces: Path | None = None  # the file that `make_recipe` overwrites with the new one
 
 
@@ -177,9 +180,25 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _warn_of_replaced(document, own, reporter)
     set_needs(document, label)
     recipe = recipe_of(document, label)
+    text = tomlkit.dumps(document)
+    if is_starter(origin):  # A copy of a founder's recipe keeps that one's comment.
+        text = f"{text.rstrip()}\n\n{defaults_comment(document, dotted(request.settings))}\n"
+    if model not in (None, origin.model.source) or task is not None:
+        text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
+        text = f"# {_title(recipe)}\n{text}"
+    request_hash = hash_request(request.options_hash, origin, recipe) if request.options_hash else ""
+    earlier = written_before(home, request_hash, request.replaces) if request_hash else None
+    if earlier and earlier[0].swarm_id != recipe.swarm_id:
+        reporter.warn(
+            "This recipe keeps the settings that the same request gave before, so that its swarm goes on. A new recipe "
+            f"would change {'; '.join(changes(earlier[0], recipe))}. To begin a new run with that, set attempt="
+            f"{recipe.attempt + 1}."
+        )
+        recipe, text = earlier
     if request.is_draft:
         return NewRecipe(recipe=recipe, fit=fitting, look=None)
     require_room(home, recipe)
+    _tell_of_protections(home, recipe, request.settings, reporter)
     if request.has_tools:
         _note_differences(home, recipe, reporter)
     if recipe.learner.training != "lora" and any(key.startswith("learner.lora") for key in request.settings):
@@ -188,13 +207,9 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         )
     if recipe.objective != origin.objective and request.settings:
         check_changed_objective(recipe, request.settings, reporter)
-    text = tomlkit.dumps(document)
-    if is_starter(origin):  # A copy of a founder's recipe keeps that one's comment.
-        text = f"{text.rstrip()}\n\n{defaults_comment(document, dotted(request.settings))}\n"
-    if model not in (None, origin.model.source) or task is not None:
-        text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
-        text = f"# {_title(recipe)}\n{text}"
     _write(request.path, with_key(text, _admission_key(home, recipe, origin, request, reporter)))
+    if request_hash:
+        remember(home, request_hash, recipe)
     if recipe.swarm_id == origin.swarm_id:
         reporter.note(f"It has the settings of the recipe {origin.name}: nodes that know that one show its name.")
     shows_data = task is not None and task.is_data and bool(model or cached_model(home, recipe.model.source))
@@ -296,6 +311,17 @@ def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter:
         reporter.warn("These settings of TRL are not applied:")
     for line in translation.report:
         reporter.note(line)
+
+
+def _tell_of_protections(home: Home, recipe: Recipe, settings: Settings, reporter: Reporter) -> None:
+    if recipe.model.source.startswith("builtin:"):  # Its rate is fixed by default.
+        return
+    is_fixed = "learner.learning_rate" in settings and not recipe.learner.max_step_kl
+    if is_fixed and recipe.learner.optimiser == "adamw" and recipe.defaults.chooses_training:
+        with suppress(ConfigError):  # The model may not be here yet.
+            reporter.note(default_rate_note(recipe, shape_of(recipe.model.source, home).size))
+    if warning := lost_recovery(recipe, settings):
+        reporter.warn(warning)
 
 
 def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Reporter) -> None:
@@ -540,7 +566,8 @@ def _set_settings(document: TOMLDocument, request: RecipeRequest, reporter: Repo
     if request.system is not None:
         set_values(document, {"environment.system": request.system})
     can_brake = request.settings.get("learner.optimiser", "adamw") == "adamw"
-    if "learner.learning_rate" in request.settings or not can_brake:
+    fixes_rate = "learner.learning_rate" in request.settings and not defaults_of(document["revision"]).copies_adapt_rate
+    if fixes_rate or not can_brake:
         limit = document.get("learner", {}).pop("max_step_kl", None)
         if limit and can_brake and "learner.max_step_kl" not in request.settings:
             reporter.note(

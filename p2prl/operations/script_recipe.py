@@ -1,4 +1,7 @@
-"""Write the recipe of a script, which must go on with its swarm when it runs again under a later release."""
+"""Write the recipe of a script, which must go on with its swarm when it runs again under a later release.
+
+The request is tried with each revision that a run of its name has. Within a revision, `request_hash.py` finds its recipe.
+"""
 
 import contextlib
 from dataclasses import replace
@@ -10,6 +13,7 @@ from p2prl.operations.checks.trial import PROPOSED_KEYS
 from p2prl.operations.defaults.trl_config import names_functions, names_weights, translate
 from p2prl.operations.new_recipe import NewRecipe, RecipeRequest, check_free, new_recipe
 from p2prl.operations.reporter import Reporter
+from p2prl.operations.request_hash import hash_options
 from p2prl.recipe import REVISION, Recipe
 from p2prl.recipe.revisions import DEFAULTS
 from p2prl.runtime.paths import Home
@@ -18,6 +22,7 @@ from p2prl.runtime.paths import Home
 def script_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRecipe:
     """Like `new_recipe`, but keep an earlier revision where the same request has founded a swarm with it."""
     check_free(request.path)
+    request = replace(request, options_hash=hash_options(request))
     runs = _known_runs(home, request) if "revision" not in request.settings else []
     # A successor may have another revision than the recipe that began its run.
     possible = {each for run in runs for each in (DEFAULTS if run.is_successor else [run.revision])}

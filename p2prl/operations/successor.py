@@ -35,6 +35,7 @@ from p2prl.operations.consent import settle_consent
 from p2prl.operations.defaults.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
 from p2prl.operations.defaults.eval_size import recheck_reward_code
 from p2prl.operations.defaults.given_values import follow_length, keep_as_given
+from p2prl.operations.defaults.protections import lost_recovery
 from p2prl.operations.defaults.stages import inherit_brake, inherit_evaluations, inherit_training
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inputs.data_source import DataSource
@@ -110,6 +111,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         warn_if_epochs_change(parent, draft, reporter)
     signed = _signed_before(home, lineage, draft, request)
     differences = tuple(changes(parent, draft))
+    changed_keys = [change.partition(":")[0] for change in differences]
     is_unchanged = not differences and step is None and not request.best and not request.removal
     _check_edit(home, parent, draft, is_unchanged=is_unchanged)
     if num_trained := num_trained_test_rows(home, parent, draft):
@@ -117,6 +119,8 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
             f"{num_trained:,} test prompts were training rows of this run, which flatters the score. Name a test set "
             "without them, or give new rows to `recipe continue --data`, which keeps every row on its side."
         )
+    if parent.undoes_collapses and (warning := lost_recovery(draft, changed_keys)):
+        reporter.warn(warning)
     signer = find_signer(home, parent, request.key)
     if request.step is None and not signed:
         _confirm_start(versions_of(home, parent, parent_text), document, request, reporter)

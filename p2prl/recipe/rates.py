@@ -19,6 +19,7 @@ RATES: dict[str, Curve] = {
 }
 LONG_TOKENS = 128
 MAX_STEP_KL = 0.01
+FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; benchmarks/learning/README.md has the runs
 SCHEDULE_FREE_FACTOR = 4
 LOW_SHARE = 0.2  # of an adapter's usual rate. Rates for full training are a tenth of it or less.
 HIGH_MULTIPLE = 8.0  # A given rate of this many times the usual one gets a warning.
@@ -56,6 +57,16 @@ def max_step_kl(recipe: Recipe, num_parameters: int) -> float:
     if recipe.defaults.large_models_step_kl and num_parameters > LARGE:
         return recipe.defaults.large_models_step_kl
     return round(MAX_STEP_KL * recipe.batch_scale, 3)
+
+
+def entropy_limit(entropy: float, recipe: Recipe) -> float:
+    """Return the highest multiple of the recipe's rate that a batch with this summed entropy bears.
+
+    With little entropy, the gradient rests on a few uncertain tokens, and full steps undo what the model knows. That alone
+    never takes the rate below the cautious one of large models.
+    """
+    lowest = USUAL_RATES[recipe.learner.training] / recipe.learner.learning_rate
+    return math.sqrt(max(lowest**2, entropy / (FULL_BATCH_ENTROPY * recipe.batch_scale)))
 
 
 def low_rate_warning(recipe: Recipe, num_parameters: int) -> str:

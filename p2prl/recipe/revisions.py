@@ -66,6 +66,7 @@ class Defaults:
     has_brake: bool = True
     large_models_step_kl: float = 0.001  # a fixed limit of their brake; 0.0 if they have the usual one
     keeps_given_values: bool = False  # neither a trial nor a growing batch changes a founder's rate or last version
+    copies_adapt_rate: bool = False  # a copy keeps `max_step_kl` when it is given another rate
     counts_rows: bool = False  # the batch of a run with epochs may grow
     extends_decay: bool = False  # a successor's rate decays until its new end
     allows_harmless_cuts: bool = False  # a trial keeps a length at which truncated completions earn the full reward
@@ -136,7 +137,7 @@ DEFAULTS[4] = replace(
     fits_auto_compute=True,
     has_exact_estimates=True,
 )
-DEFAULTS[5] = replace(DEFAULTS[4], suits_agent=True, keeps_given_rewards=True)
+DEFAULTS[5] = replace(DEFAULTS[4], suits_agent=True, keeps_given_rewards=True, copies_adapt_rate=True)
 
 REVISION = max(RULES)  # the revision of new recipes
 

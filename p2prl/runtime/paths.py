@@ -193,6 +193,11 @@ class Home:
         return self.state / "members" / self.swarm
 
     @property
+    def requests(self) -> Path:
+        """The swarm that each request for a new recipe gave, by the request's hash."""
+        return self.state / "requests"
+
+    @property
     def admission_seed(self) -> Path:
         """The secret from which the admission keys of new recipe files derive."""
         return self.state / "admission.seed"

@@ -10,9 +10,8 @@ from typing import NamedTuple
 
 from p2prl.objectives.ess import lr_multiplier
 from p2prl.recipe import Recipe
-from p2prl.recipe.presets import USUAL_RATES
+from p2prl.recipe.rates import entropy_limit
 
-FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; benchmarks/learning/README.md has the runs
 MAX_RATE_GROWTH = 1.5  # A grown batch multiplies the rate by at most this, since its rollouts are also staler.
 
 
@@ -57,7 +56,7 @@ def step_size(
         unsolved=facts.unsolved if objective.step_unsolved else 1.0,
         schedule=optimiser_warmup * warmup_share(step, learner.warmup_steps) * remaining_share(step, learner.versions),
         batch=batch,
-        entropy=min(1.0, _entropy_limit(facts.entropy, recipe) / batch) if learner.max_step_kl and batch else 1.0,
+        entropy=min(1.0, entropy_limit(facts.entropy, recipe) / batch) if learner.max_step_kl and batch else 1.0,
         recoveries=rate_share,
     )
 
@@ -79,16 +78,6 @@ def remaining_share(step: int, versions: int) -> float:
 def warmup_share(step: int, warmup_steps: int) -> float:
     """Return the share of the learning rate for the step after version `step`."""
     return min(1.0, (step + 1) / warmup_steps) if warmup_steps else 1.0
-
-
-def _entropy_limit(entropy: float, recipe: Recipe) -> float:
-    """Return the highest multiple of the recipe's rate that a batch with this summed entropy bears.
-
-    With little entropy, the gradient rests on a few uncertain tokens, and full steps undo what the model knows. That alone
-    never takes the rate below the cautious one of large models.
-    """
-    lowest = USUAL_RATES[recipe.learner.training] / recipe.learner.learning_rate
-    return math.sqrt(max(lowest**2, entropy / (FULL_BATCH_ENTROPY * recipe.batch_scale)))
 
 
 def gradient_factor(norm: float, max_norm: float, usual_norm: float, times: float) -> float:

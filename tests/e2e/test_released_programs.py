@@ -130,6 +130,11 @@ def current_recipe(sh):
     return find_run(Home.locate(sh.home), "")[0]
 
 
+def write_questions():
+    """Give the training rows the column that the manual's agent takes."""
+    Path("train.jsonl").write_text(Path("train.jsonl").read_text().replace('"prompt"', '"question"'))
+
+
 def whole_script(sh, name):
     script = sh.filled(FILES[name])
     if "train=dataset" in script:  # it continues a script for TRL
@@ -280,6 +285,8 @@ def test_a_new_recipe_has_what_was_asked_for(sh, command):
             sh.bash(writer)
     if "--tools" in words:
         Path("rewards.py").write_text(FILES["0.4.0/tools-2.py"])
+    if "--agent" in words:
+        write_questions()
     if "folder:sft-adapter" in words:
         base = transformers.AutoModelForCausalLM.from_pretrained(Path("origin").absolute())
         peft.get_peft_model(base, peft.LoraConfig(init_lora_weights=False)).save_pretrained("sft-adapter")
@@ -295,6 +302,9 @@ def test_a_new_recipe_has_what_was_asked_for(sh, command):
         key, _, wanted = value.partition("=")
         if option == "--set":
             assert json.dumps(operator.attrgetter(key)(recipe)).strip('"') == wanted
+        elif option == "--param" and key in ("template", "answer"):  # The conversion of the data applies these.
+            shown = sh(f"env show {words[2]}.toml")
+            assert wanted.partition("{")[0] in shown if key == "template" else "drink" in shown
         elif option == "--param":
             assert recipe.environment.params[key] == wanted
         elif option in ("--env", "--data"):
@@ -564,6 +574,7 @@ def test_a_game_is_played(sh, name, said):
 
 @pytest.mark.long
 def test_an_agent_is_run(sh):
+    write_questions()
     sh(matching(r"^recipe new quiz")[0])
     assert "Check that" in sh("generate quiz.toml --count 1 --trust-code --json")
 

@@ -59,6 +59,12 @@ def continued(*words):
     return recipes.load(Path("mine.toml")), output
 
 
+def test_a_successor_that_fixes_the_rate_is_told_that_no_collapse_is_undone():
+    found("--set", "learner.optimiser=adamw", "--set", "learner.max_step_kl=10")
+    assert "collapse" not in continued("--set", "learner.learning_rate=1e-4", "--dry-run")[1]
+    assert "does not undo a collapse" in continued("--set", "learner.max_step_kl=0", "--dry-run")[1]
+
+
 def test_added_and_removed_functions_follow_the_file():
     found(*REWARD)
     write_functions("short", "unwanted", "tidy")

@@ -156,13 +156,38 @@ def test_a_founder_who_gives_a_rate_is_told_what_lora_would_gain():
 
 
 @pytest.mark.parametrize(("rate", "is_warned"), [(3e-5, True), (6e-4, False)])
-def test_a_later_rate_is_used_as_given_and_one_for_full_training_gets_a_warning(tmp_path, rate, is_warned):
+def test_a_copy_adapts_its_new_rate_and_one_for_full_training_gets_a_warning(tmp_path, rate, is_warned):
     origin = made_from(tmp_path, "smollm2-chain-sum").rename(tmp_path / "origin.toml")
     result = new(tmp_path, "--from", origin, "--set", f"learner.learning_rate={rate}")
     learner = recipes.load(tmp_path / "mine.toml").learner
-    assert (learner.learning_rate, learner.max_step_kl) == (rate, 0.0)
+    assert (learner.learning_rate, learner.max_step_kl) == (rate, 10)
     assert ("meant for full training" in result.output) == is_warned
-    assert f"learner.max_step_kl = {recipes.load(origin).learner.max_step_kl}" in result.output
+    assert "collapse" not in result.output
+
+
+def test_a_copy_of_revision_4_loses_the_automatic_rate_and_says_so(tmp_path):
+    origin = made_from(tmp_path, "smollm2-chain-sum", "revision=4").rename(tmp_path / "origin.toml")
+    result = new(tmp_path, "--from", origin, "--set", "learner.learning_rate=6e-4")
+    assert not recipes.load(tmp_path / "mine.toml").undoes_collapses and "does not undo a collapse" in result.output
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        (
+            ["learner.learning_rate=6e-4", "learner.training=lora"],
+            ["at most 0.0012", "about 0.0003", "not undo a collapse"],
+        ),
+        (["learner.optimiser=schedule_free"], ["use the optimiser adamw"]),
+        (["eval.prompts=0"], ["nor undo a collapse"]),
+        (["learner.learning_rate=3e-5", "learner.max_step_kl=10"], []),
+        ([], []),
+    ],
+)
+def test_no_recovery_is_switched_off_in_silence(tmp_path, settings, said):
+    result = new(tmp_path, "--from", "smollm2-chain-sum", *(f"--set={each}" for each in settings))
+    assert recipes.load(tmp_path / "mine.toml").undoes_collapses == (not said) == ("collapse" not in result.output)
+    assert [each for each in said if each not in result.output] == []
 
 
 def new(tmp_path, *words):
