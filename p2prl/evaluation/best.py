@@ -42,10 +42,17 @@ def find_unsaved(states: Path) -> list[Best]:
     return [best for best in find_kept(states) if not best.is_saved]
 
 
-def keep_if_best(states: Path, version: Version, weights: Path | None, reward: float, is_final: bool = True) -> None:
-    """Set a version's reward. Keep the best one, and the newest one until its reward is final. Raises OSError.
+def keep_if_best(
+    states: Path,
+    version: Version,
+    weights: Path | None,
+    reward: float,
+    is_final: bool = True,
+    spared: Version | None = None,
+) -> None:
+    """Set a version's reward. Keep the best one, the newest one until its reward is final, and the `spared` one.
 
-    `weights` is None for a version that is not on the disk in full.
+    `weights` is None for a version that is not on the disk in full. Raises OSError.
     """
     name = f"best-{_as_text(reward)}-{version.term}.{version.step}.{version.hash.hex()}"
     if before := [best for best in find_kept(states) if best.version == version]:
@@ -59,7 +66,8 @@ def keep_if_best(states: Path, version: Version, weights: Path | None, reward: f
     if not is_final or settled[-1].version != version:
         settled.pop()
     for best in sorted(settled)[:-1]:
-        best.path.unlink(missing_ok=True)
+        if best.version != spared:
+            best.path.unlink(missing_ok=True)
 
 
 def beats(reward: float, kept: Best | None) -> bool:

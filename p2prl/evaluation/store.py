@@ -20,11 +20,13 @@ from p2prl.evaluation.ranking import comparable, deciding_scores, measurements
 from p2prl.evaluation.results import JUDGED_FROM, Evaluation, Evaluations, Score, score_in, score_metrics
 from p2prl.evaluation.scores import Head, Measurement, Scores
 from p2prl.groups.eval_samples import forget_evaluated
-from p2prl.records import Hash, Manifest
+from p2prl.records import Hash, Manifest, Version
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.database import Database
 from p2prl.step_records import RewardLevels
 from p2prl.versions.store import HeadMove, Pins, Versions
+
+DAMAGED = "curves_damaged"
 
 
 class EvaluationStore:
@@ -42,6 +44,7 @@ class EvaluationStore:
         self._states = context.home.states
         self._evaluated = context.home.evaluated
         self.unsaved_best: list[Best] = find_unsaved(self._states)
+        self._spared: Version | None = None
         section = context.recipe.eval
         start = versions.base.step
         end = self._last_step()
@@ -63,6 +66,7 @@ class EvaluationStore:
         self.comparable: dict[int, Score] = {}
         self.ranked: list[Measurement] = []
         self._record({})
+        self._spared = self.spared()
         last = max(self.history.scores, default=-1)
         if last > (self.results.newest.step if self.results.newest else start):
             self.results.newest = Evaluation(last, self.history.scores[last])
@@ -171,10 +175,30 @@ class EvaluationStore:
             row for row in self.table.highest(first, self._recorded_to, Source.REPORTED) if (row.rank or 0.0) > best
         ]
 
+    def spared(self) -> Version | None:
+        """Return the kept version that would be the best if a peer confirmed it. Its weights stay until one answers."""
+        kept = find_kept(self._states)
+        waiting = self.table.unconfirmed(kept)
+        if waiting is None:
+            return None
+        scores = (self.deciding_score(best.version.step) for best in kept)
+        return None if any(score is not None and score >= waiting.reward for score in scores) else waiting.version
+
+    def mend(self) -> None:
+        """Let peers replace the rows that the disk has damaged, and tell the owner. Raises StoreError."""
+        if self.table.mend(find_kept(self._states)):
+            self._read_history()
+            self._context.log.notice(
+                DAMAGED,
+                "some stored metrics were damaged on the disk; the best weights stay, and peers replace what they can",
+                "check the disk, and then restart the node to clear this notice",
+            )
+
     def read_kept(self) -> None:
         """Look again at the versions that are kept for their reward."""
         kept = find_kept(self._states)
         self.unsaved_best = [best for best in kept if not best.is_saved]
+        self._spared = self.spared()
         if any(best.reward != UNSCORED and best.version.step not in self.history.scores for best in kept):
             self._read_history()
 
@@ -204,7 +228,9 @@ class EvaluationStore:
             preferred=scores.preferred,
             manifest_id=agreed_id,
             recoverable=tuple(filter(None, (*(best.version for best in self.unsaved_best), scores.preferred))),
-            lasting=tuple(best.version for best in self.unsaved_best if best.reward != UNSCORED),
+            lasting=tuple(
+                best.version for best in self.unsaved_best if best.reward != UNSCORED or best.version == self._spared
+            ),
         )
 
     def _head_moved(self, move: HeadMove) -> None:

@@ -9,18 +9,21 @@ import asyncio
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sized
+from functools import partial
 from typing import NamedTuple
+from unittest import mock
 
 import msgspec
 from msgspec.structs import replace
 
+from p2prl.evaluation.loops.curve_exchange import CurveExchange
 from p2prl.groups.outcomes import SCREENED_OUT, UNDONE
 from p2prl.leadership import heirs
 from p2prl.learner.batch import SHORT_NOTICE, SHORT_STEPS
 from p2prl.node import removal_pin
 from p2prl.node.notices import branch_notices, contribution
 from p2prl.trust.reputation import INNOCENT
-from tests.sim import long_run_limits, lost_versions, scores
+from tests.sim import best_versions, long_run_limits, lost_versions, scores
 from tests.sim.life import Life
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.reasons import false_reasons
@@ -41,6 +44,7 @@ from tests.sim.scenarios import (
     Pace,
     Remove,
     Rest,
+    Rollback,
     Scenario,
     Skew,
     Sleep,
@@ -69,6 +73,7 @@ SMALL_CACHE_BYTES = 300_000  # for 8 states, so that audits rebuild old ones
 SLOW_UPLINK = 100_000  # bytes a second
 GRADIENT_NOTICES = ("false_gradients", "own_gradients_differ")
 LOOK_S = 5.0
+UNANSWERED_S = 30.0
 MAX_ROWS = 256  # of a table that does not record history
 GROWTH_VERSIONS = 6  # between two measurements of the tables
 GROWTH_ROUNDS = 8  # a table leaks if it grows in each of them
@@ -114,13 +119,26 @@ def scenario_of(seed: int) -> Scenario:
     is_long = seed % LONG_EVERY == LONG_EVERY - 1
     if source.random() >= NIGHTS_SHARE or is_long:
         return scenario
-    return _with_collapses(random.Random(f"collapses {seed}"), _with_nights(source, scenario))
+    scenario = _with_collapses(random.Random(f"collapses {seed}"), _with_nights(source, scenario))
+    return _with_rollback(random.Random(f"rollback {seed}"), scenario)
+
+
+def _with_rollback(source: random.Random, scenario: Scenario) -> Scenario:
+    """Let half of the owners take versions back while some friends are away."""
+    if not scenario.is_invite_only or source.random() < 0.5:
+        return scenario
+    side = source.sample(range(1, scenario.num_nodes), source.randint(1, scenario.num_nodes - 1))
+    has_successor = any(isinstance(event, Continue) for event in scenario.events)
+    continues = not has_successor and source.random() < 0.4
+    rollback = Rollback(
+        tuple(sorted(side)), long_run_limits.NIGHT_VERSIONS, continues, loses_deltas=source.random() < 0.6
+    )
+    return replace(scenario, last_rollback=rollback)
 
 
 def _with_collapses(source: random.Random, scenario: Scenario) -> Scenario:
-    """Break the model of most friends' swarms. A successor that begins with broken weights has none to go back to."""
-    has_successor = any(isinstance(event, Continue) for event in scenario.events)
-    if not scenario.is_invite_only or has_successor or source.random() < 0.25:
+    """Break the model of most friends' swarms."""
+    if not scenario.is_invite_only or source.random() < 0.25:
         return scenario
     collapses = (source.randint(5, 14), source.randint(25, 45))[: source.randint(1, 2)]
     return replace(scenario, collapses=collapses)
@@ -310,10 +328,11 @@ def check(scenario: Scenario, log: list[str] | None = None) -> Result:
     calm = replace(scenario, events=(), conditions=replace(scenario.conditions, tail=0.0, loss=0.0))
     calm_pace = play(calm, _measure_pace) if scenario.events else 0.0
     collapsing = scores.Collapsing()
-    scoring = collapsing if scenario.collapses else scores.score_of
+    scoring = collapsing if scenario.collapses or scenario.last_rollback else scores.score_of
 
     async def program(swarm: Swarm) -> Result:
         collapsing.swarm = swarm
+        swarm.is_broken = lambda version: scoring(version) == scores.BROKEN
         result = await _Search(swarm, calm_pace, scoring).run()
         if log is not None:
             log.extend(
@@ -363,6 +382,8 @@ def _simpler(scenario: Scenario) -> Iterator[Scenario]:
     events = scenario.events
     if scenario.last_night:
         yield replace(scenario, last_night=None)
+    if scenario.last_rollback:
+        yield replace(scenario, last_rollback=None)
     for place in reversed(range(len(events))):
         yield replace(scenario, events=(*events[:place], *events[place + 1 :]))
     if (calm := replace(scenario, conditions=Conditions(), links={})) != scenario:
@@ -387,6 +408,10 @@ class _Search:
         self._able_since = 0.0
 
     async def run(self) -> Result:
+        with best_versions.watched(self._swarm, partial(self._broke, best_versions.ANCESTOR)):
+            return await self._run()
+
+    async def _run(self) -> Result:
         swarm = self._swarm
         last_at = max((event.at for event in self._scenario.events), default=0.0)
         await self._watch(lambda: swarm.now > last_at + 1 and swarm.is_calm, LIMIT_S)
@@ -398,6 +423,9 @@ class _Search:
         if not self._found and self._scenario.last_night:
             await self._check_return(self._scenario.last_night)
             healed_at = swarm.now
+        if not self._found and self._scenario.last_rollback:
+            await self._check_rollback(self._scenario.last_rollback)
+            healed_at = swarm.now
         if not self._found and self._scenario.collapses:
             await self._check_recovery()
         if not self._found:
@@ -406,6 +434,8 @@ class _Search:
             await self._check_pace(healed_at)
         if not self._found:
             await self._check_scores()
+        for detail in best_versions.false_restorations(swarm):
+            self._broke(best_versions.ANCESTOR, detail)
         self._check_groups()
         self._check_restarts()
         self._check_lost_versions()
@@ -497,6 +527,19 @@ class _Search:
                 self._broke(RETURNING, f"node {number} lacks {len(lacking)} versions from before {returned_at:.0f} s")
         if not is_united and not self._found:
             self._broke("one head", f"not since the return at {returned_at:.0f} s")
+
+    async def _check_rollback(self, rollback: Rollback) -> None:
+        """At first nobody refutes what the friends remember, as when they meet only a relay that joined later."""
+        swarm = self._swarm
+        await swarm.roll_back(rollback)
+        self._healthy.clear()
+        returned_at = swarm.now
+        with mock.patch.object(CurveExchange, "learners", return_value=[]):
+            await self._watch(lambda: swarm.now > returned_at + UNANSWERED_S, LIMIT_S)
+        if not await self._watch(lambda: self._have_one_head(returned_at), HEAL_S + HEAL_VERSIONS * self._version_s):
+            self._broke("one head", f"not since the return at {returned_at:.0f} s")
+        if any(self._scoring(each.manifest.version) == scores.EXPLOIT for each in swarm.chain()):
+            self._broke("revoked versions stay revoked", f"they are on the chain at {swarm.now:.0f} s")
 
     async def _check_recovery(self) -> None:
         swarm = self._swarm

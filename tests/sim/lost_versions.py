@@ -37,7 +37,9 @@ def unreported(swarm: Swarm) -> Iterator[str]:
             is_logged = any(
                 line.values.get("last") == str(last) and line.values["num_versions"] >= len(loss.lost) for line in lines
             )
-            is_kept = last in kept or (kept and swarm.scenario.cache_bytes)
+            rollback = swarm.scenario.last_rollback
+            has_no_deltas = rollback and rollback.loses_deltas and number in rollback.side
+            is_kept = last in kept or (kept and swarm.scenario.cache_bytes) or has_no_deltas
             if not is_logged or not (is_settled or (is_kept and branch_notices.DROPPED in life.context.log.notices)):
                 yield f"{loss.at:.0f} s: node {number} lost {len(loss.lost)} versions, up to {last}"
         is_told = any(line.values.get("code") == branch_notices.LEFT_BEHIND for line in lines)

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from p2prl.core.fitness import Fitness
 from p2prl.core.members import Members
-from p2prl.evaluation.curves.curve_table import CurveTable
+from p2prl.evaluation.curves.curve_table import CurveTable, Source
+from p2prl.evaluation.curves.curve_writer import CurveWriter
 from p2prl.evaluation.loops.curve_exchange import CurveExchange
 from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.groups.admission_loop import AdmissionLoop
@@ -26,7 +27,7 @@ from p2prl.telemetry.node_log import NodeLog
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.attestation import ChainCheck
 from p2prl.versions.weight_files import WeightStore
-from tests.sim import long_run_limits, scores
+from tests.sim import best_versions, long_run_limits, scores
 from tests.sim.fault_search import LIMIT_S, RETURNING, Result, check, with_speeds
 from tests.sim.scenarios import (
     LEADER,
@@ -39,6 +40,7 @@ from tests.sim.scenarios import (
     Pace,
     Remove,
     Rest,
+    Rollback,
     Scenario,
     TakeTurns,
 )
@@ -81,6 +83,16 @@ _LONG = replace(
 )
 SCENARIOS |= {"night": replace(_LONG, num_learners=3, last_night=Night(0.0, (1, 2), long_run_limits.NIGHT_VERSIONS))}
 SCENARIOS |= {"scored fork": replace(_LONG, events=FORK.events)}
+_ROLLBACK = Rollback((1,), long_run_limits.NIGHT_VERSIONS, loses_deltas=True)
+SCENARIOS |= {
+    "rollback": replace(
+        _LONG,
+        num_nodes=2,
+        pace=replace(_LONG.pace, memory_states=0),
+        events=(Rest(40.0, 1, 1.0),),
+        last_rollback=_ROLLBACK,
+    )
+}
 _RECOVERING = replace(_LONG, collapses=(9,))
 SCENARIOS |= {"collapse": replace(_RECOVERING, events=(Crash(40.0, LEADER, 30.0), Crash(110.0, LEADER, 10.0)))}
 
@@ -145,6 +157,11 @@ def _forget_deltas(scan: Callable, files: WeightStore) -> None:
     files._content_bytes.clear()
 
 
+def _believe_unsure_scores(follow: Callable, table: CurveWriter, *chain: Any) -> None:
+    follow(table, *chain)
+    table._query("UPDATE curves SET score_source = ? WHERE score_source = ?", (Source.VERIFIED, Source.UNSURE))
+
+
 _FALSE = "no group is given up for a false reason"
 MUTANTS = {
     "a list grows with each version": Mutant("bounded tables", "calm", Groups, "_head_moved", _remember_each_move),
@@ -185,6 +202,9 @@ MUTANTS = {
     "learners that were away deny the chain": Mutant(RETURNING, "night", ChainCheck, "_is_behind", lambda *_: False),
     "versions are matched by their step": Mutant(
         scores.SCORED, "scored fork", CurveTable, "has", lambda _, table, version: bool(table.get(version.step).source)
+    ),
+    "scores from before an absence count": Mutant(
+        best_versions.ANCESTOR, "rollback", CurveWriter, "follow", _believe_unsure_scores
     ),
     "gaps in the curves stay": Mutant(scores.WHOLE, "night", CurveExchange, "_fill", lambda *_: asyncio.sleep(0)),
     "a collapse goes on": Mutant(scores.UNDONE, "collapse", CollapseRecovery, "_suspicion", lambda *_: None),

@@ -165,6 +165,18 @@ class Night(msgspec.Struct, frozen=True, tag=True):
     is_paused: bool = False
 
 
+class Rollback(msgspec.Struct, frozen=True):
+    """Some versions exploit the reward. Then `side` leaves, and the owner takes them back and trains `num_versions`.
+
+    If it `continues`, the owner also signs a successor before `side` returns.
+    """
+
+    side: tuple[int, ...]
+    num_versions: int
+    continues: bool = False
+    loses_deltas: bool = False  # The caches of `side` no longer have the way back.
+
+
 class BadJudge(msgspec.Struct, frozen=True, tag=True):
     """The reward code of all nodes takes `call_s` longer, and raises for one in `fails_one_in` prompts; 0: for none."""
 
@@ -315,6 +327,7 @@ class Scenario(msgspec.Struct, frozen=True):
     shrinks_limits: bool = False  # see `long_run_limits.py`
     collapses: tuple[int, ...] = ()  # These steps break the model; see `scores.Collapsing`.
     last_night: Night | None = None  # The fault search plays this once the swarm has healed.
+    last_rollback: Rollback | None = None  # It plays this after that.
 
     @property
     def is_invite_only(self) -> bool:

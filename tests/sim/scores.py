@@ -20,6 +20,7 @@ SCORED = "the best version has the weights that were scored"
 WHOLE = "an absence leaves no gap in curves and best version"
 UNDONE = "a collapse is undone, and stays so"
 BROKEN = 0.05
+EXPLOIT = 1.0
 Scoring = Callable[[Version], float]
 
 
@@ -28,7 +29,10 @@ def score_of(version: Version) -> float:
 
 
 class Collapsing:
-    """A scoring under which the scenario's `collapses` break the weights, and all that are trained from them."""
+    """A scoring under which the scenario's `collapses` break the weights, and all that are trained from them.
+
+    Versions that exploit the reward beat all others.
+    """
 
     swarm: Swarm
 
@@ -38,10 +42,13 @@ class Collapsing:
     def __call__(self, version: Version) -> float:
         scores = self._by_weights
         if version.hash not in scores:
-            for manifest in (each.manifest for each in self.swarm.recorder.published.values()):
+            since, until = self.swarm.exploited
+            for each in self.swarm.recorder.published.values():
+                manifest = each.manifest
+                sound = EXPLOIT if since < each.at < until else score_of(manifest.version)
                 is_broken = manifest.version.step in self.swarm.scenario.collapses
                 is_broken |= scores.setdefault(manifest.parent.hash, score_of(manifest.parent)) == BROKEN
-                scores.setdefault(manifest.version.hash, BROKEN if is_broken else score_of(manifest.version))
+                scores.setdefault(manifest.version.hash, BROKEN if is_broken else sound)
         return scores.get(version.hash, score_of(version))
 
 

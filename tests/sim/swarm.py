@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import functools
 import gc
+import math
 import shutil
 import tempfile
 from collections import Counter
@@ -33,7 +34,7 @@ from p2prl.recipe.sections import (
     ToolsSection,
 )
 from p2prl.recipe.values import SCHEMA
-from p2prl.records import Manifest
+from p2prl.records import Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.identity import Identity
@@ -200,6 +201,8 @@ class Swarm:
         if scenario.num_learners:
             self._name_learners(self.places[: scenario.num_learners])
         self.faulty_cards: set[int] = set()  # nodes that have had wrong gradients
+        self.exploited = (0.0, 0.0)  # The versions that are published between these times exploit the reward.
+        self.is_broken: Callable[[Version], bool] = lambda version: False
         self.removals: dict[int, tuple[float, float]] = {}  # from when to when a node was shut out
         self.swarm_id = self.world.recipe.swarm_id  # of the newest recipe
         self._newest = 0  # step of any head
@@ -434,6 +437,29 @@ class Swarm:
             else:
                 self.start(number)
 
+    async def roll_back(self, rollback: scenarios.Rollback) -> None:
+        owner = self.lives[0]
+        versions = owner.stores.versions
+        await versions.wait_for_weights()
+        good = versions.head_id
+        began = self.now
+        scored = versions.head.step + 2 * self.scenario.learning.eval_every + 2
+        version_s = self.scenario.pace.step_s + self.scenario.learning.longest_wait_s
+        with versions.reading(versions.head):
+            self.exploited = began, math.inf
+            await self.until(lambda: versions.head.step >= scored, rollback.num_versions * version_s, 1.0)
+            for number in rollback.side:
+                await self.kill(number)
+                if rollback.loses_deltas:
+                    shutil.rmtree(self.places[number].home.of(self.swarm_id).blobs)
+            self.exploited = began, self.now
+            owner.context.rosters.go_on_from(good, owner.context.identity)
+            await self._night(scenarios.Night(self.now, (), rollback.num_versions))
+        if rollback.continues:
+            await self._continue()
+        for number in rollback.side:
+            self.start(number)
+
     def _pause(self, place: Place, for_s: float) -> None:
         if place.life is not None:
             self._fell(place, place.life)
@@ -465,6 +491,7 @@ class Swarm:
                 for life in self.lives.values()
                 if life.context.can_learn and not (life.fatal or life.context.pause.current)
                 if not self.scenario.is_invite_only or life is self.places[0].life
+                if not self.is_broken(life.stores.versions.head)  # A successor would have nothing to go back to.
             ]
 
         while not await self.until(learners, 60.0, 1.0):

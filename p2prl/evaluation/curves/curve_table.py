@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from p2prl.evaluation.best import Best
 from p2prl.evaluation.curves.curves import StepRecord
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import judged_from, score_in
@@ -29,7 +30,7 @@ Query = Callable[[str, Sequence[Any]], list[tuple]]
 
 
 class Source(IntEnum):
-    """How this node knows a step or a score. What a peer has only reported is shown, and decides nothing."""
+    """How this node knows a step or a score. What is only reported or unsure is shown, and decides nothing."""
 
     NONE = 0
     REPORTED = 1
@@ -64,6 +65,7 @@ class CurveTable:
     def __init__(self, query: Query, swarm: bytes) -> None:
         self._query = query
         self.swarm = swarm
+        self.damaged: set[int] = set()  # The steps whose rows were read and could not be decoded.
 
     def of(self, swarm: bytes) -> "CurveTable":
         """Return the table of another recipe in the same database."""
@@ -71,7 +73,14 @@ class CurveTable:
 
     def _select(self, condition: str, *values: object) -> list[CurveRow]:
         rows = self._query(f"SELECT step, {COLUMNS} FROM curves WHERE swarm = ? AND {condition}", (self.swarm, *values))
-        return [_decoded(*row) for row in rows]
+        return [self._decoded(*row) for row in rows]
+
+    def _decoded(self, step: int, record: bytes, *others: Any) -> CurveRow:
+        try:
+            return CurveRow(msgspec.msgpack.decode(zlib.decompress(record), type=StepRecord), *others)
+        except (zlib.error, msgspec.DecodeError, TypeError):
+            self.damaged.add(step)
+            return CurveRow(StepRecord(step))
 
     def get(self, step: int) -> CurveRow:
         """Return a step's row, which is empty if nothing is known."""
@@ -91,9 +100,21 @@ class CurveTable:
             first = rows[-1].step + 1
 
     def has(self, version: Version) -> bool:
-        """Whether this version is on the chain, as far as this node has verified that."""
+        """Whether this version is on the chain, or was before an absence. Only a verified score makes it the best."""
         row = self.get(version.step)
         return row.source >= Source.UNSURE and row.record.version == version
+
+    def unconfirmed(self, kept: Iterable[Best]) -> Best | None:
+        """Return the highest kept version whose score does not count until a peer confirms it, with that score."""
+        found = []
+        for best in kept:
+            row = self.get(best.version.step)
+            is_waiting = row.source == Source.UNSURE and row.score_source != Source.VERIFIED
+            if is_waiting and row.record.version == best.version and row.rank is not None:
+                found.append(best._replace(reward=row.rank))
+            elif best.version.step in self.damaged:
+                found.append(best)
+        return max(found, default=None)
 
     def last_change(self) -> int:
         """Return a number that grows with each write."""
@@ -170,10 +191,3 @@ def spread_steps(first: int, last: int, most: int) -> range:
 def encoded(row: CurveRow) -> tuple[object, ...]:
     """Return the values of `COLUMNS`."""
     return zlib.compress(msgspec.msgpack.encode(row.record), 1), *msgspec.structs.astuple(row)[1:]
-
-
-def _decoded(step: int, record: bytes, *others: Any) -> CurveRow:
-    try:
-        return CurveRow(msgspec.msgpack.decode(zlib.decompress(record), type=StepRecord), *others)
-    except (zlib.error, msgspec.DecodeError, TypeError):  # The row was salvaged from a damaged database.
-        return CurveRow(StepRecord(step))

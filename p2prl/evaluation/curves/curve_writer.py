@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from p2prl.evaluation.best import find_best
+from p2prl.evaluation.best import UNSCORED, Best, find_best
 from p2prl.evaluation.curves.curve_table import COLUMNS, CurveRow, CurveTable, Query, Source, encoded
 from p2prl.evaluation.curves.curves import StepRecord, record_of, reported_score
 from p2prl.evaluation.history import History
@@ -31,6 +31,12 @@ def is_imported(query: Query, swarm: bytes) -> bool:
 def older_scores_file(home: Home) -> Path:
     """Return the file in which releases 0.6 and 0.7 kept a `History`."""
     return home.state / f"scores-{home.swarm}.json"
+
+
+def _on_chain(row: CurveRow) -> CurveRow:
+    """Return a row that has turned out to be on the chain. A score from before an absence then counts again."""
+    score_source = Source.VERIFIED if row.score_source == Source.UNSURE else row.score_source
+    return replace(row, source=Source.VERIFIED, score_source=score_source)
 
 
 class CurveWriter(CurveTable):
@@ -70,7 +76,8 @@ class CurveWriter(CurveTable):
             if has_later:
                 unfounded = "step >= ?3 OR source < ?4"
                 self._query(f"DELETE FROM curves WHERE {later} AND ({unfounded})", (*values, first, Source.UNSURE))
-                self._query(f"UPDATE curves SET source = ?3 WHERE {later}", (*values, Source.UNSURE))
+                doubted = "source = ?3, score_source = MIN(score_source, ?3)"
+                self._query(f"UPDATE curves SET {doubted} WHERE {later}", (*values, Source.UNSURE))
             for manifest_id, manifest in branch:
                 self._add(manifest_id, manifest)
         self.num_breaks += has_later or branch[-1][1].version.step > fork_step + len(branch)
@@ -134,7 +141,7 @@ class CurveWriter(CurveTable):
                 known = self.get(record.step)
                 if known.source and known.record.version != record.version:
                     continue
-                row = replace(known, source=Source.VERIFIED if known.source >= Source.UNSURE else Source.REPORTED)
+                row = _on_chain(known) if known.source >= Source.UNSURE else replace(known, source=Source.REPORTED)
                 if record.version is None:  # The peer knows only a score.
                     row = known
                 elif not row.record.metrics:
@@ -143,6 +150,7 @@ class CurveWriter(CurveTable):
                     row = self._scored(row, record.score, Source.REPORTED, record.details)
                 if row != known:
                     self.put(row)
+                    self.num_score_changes += known.score_source == Source.UNSURE
 
     def confirm(self, record: StepRecord) -> None:
         """Take a version and its score as the learners have confirmed them."""
@@ -152,7 +160,8 @@ class CurveWriter(CurveTable):
         if row.score_source == Source.REPORTED and row.record.version != record.version:
             row = self._scored(row, {}, Source.NONE)
         if row.source < Source.UNSURE:
-            row = replace(row, record=record.with_score_of(row.record), source=Source.VERIFIED)
+            row = replace(row, record=record.with_score_of(row.record))
+        row = _on_chain(row)
         if record.score and row.score_source != Source.VERIFIED:
             row = self._scored(row, record.score, Source.VERIFIED, record.details)
         self.put(row)
@@ -166,6 +175,31 @@ class CurveWriter(CurveTable):
                 self._query("DELETE FROM curves WHERE swarm = ? AND step = ?", (self.swarm, step))
                 step += 1
         self.num_breaks += 1
+
+    def mend(self, kept: Sequence[Best]) -> int:
+        """Turn the damaged rows that were found into gaps, which peers fill. Return their number.
+
+        The name of a kept version's file restores what its row needs, so that its weights stay.
+        """
+        by_step = {best.version.step: best for best in kept}
+        self.at(by_step)
+        steps = sorted(self.damaged)
+        for step in steps:
+            self.damaged.discard(step)
+            found = self._query(f"SELECT {COLUMNS} FROM curves WHERE swarm = ? AND step = ?", (self.swarm, step))
+            for _, *others in found:
+                self.put(self._mended(CurveRow(StepRecord(step), *others), by_step.get(step)))
+            self.num_breaks += 1
+        return len(steps)
+
+    def _mended(self, row: CurveRow, kept: Best | None) -> CurveRow:
+        blank = replace(row, source=Source.NONE, score_source=Source.NONE, rank=None)
+        if kept is None:
+            return blank
+        named = replace(blank, record=StepRecord(row.step, kept.version), source=Source.UNSURE, rank=row.rank)
+        if row.score_source != Source.VERIFIED or kept.reward == UNSCORED or self._recipe.eval.best_by:
+            return named
+        return self._scored(named, score_metrics(row.step, Score(kept.reward)), Source.VERIFIED)
 
     # -- from older releases ----------------------------------------------------------------------------------------
 

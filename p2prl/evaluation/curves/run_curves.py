@@ -89,7 +89,7 @@ class RunCurves:
         last = self.stages[0].last
         steps = {last, *spread_steps(1, last, most)}
         for stage in self.stages:
-            for source in (Source.REPORTED, Source.VERIFIED):
+            for source in (Source.REPORTED, Source.UNSURE, Source.VERIFIED):
                 steps |= stage.table.scored_steps(0, stage.last, most // 2, source)
         return self.at(steps)
 

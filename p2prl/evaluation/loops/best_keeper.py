@@ -67,12 +67,14 @@ class BestKeeper:
         # The leader and all `eval.nodes` others report a score.
         awaits_more = newest and newest.step == version.step and newest.num_nodes <= self._context.recipe.eval.nodes
         is_final = reward is not None and not awaits_more
-        keep_if_best(self._context.home.states, version, weights, UNSCORED if reward is None else reward, is_final)
+        states = self._context.home.states
+        keep_if_best(states, version, weights, UNSCORED if reward is None else reward, is_final, self._store.spared())
 
     def _settle(self) -> None:
         """Drop versions that are off the chain or lost or whose score doesn't count, and link those that are written."""
         versions = self._versions
         store = self._store
+        store.mend()
         unreliable = store.history.scores.keys() - store.history.reliable().keys()
         for best in find_kept(self._context.home.states):
             is_void = not store.table.has(best.version) or best.version.step < store.results.judged_from

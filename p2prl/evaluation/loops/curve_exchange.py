@@ -152,6 +152,7 @@ class CurveExchange:
             parted = [record.step for record in compared if record.version != unsure[record.step]]
             self._table.fill(records)
             if shared:
+                self._store.reconsider()
                 self._versions.dropped.locate_fork(shared[-1], is_exact=False)
             if parted:
                 await self.verify(parted[0])

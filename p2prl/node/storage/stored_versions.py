@@ -24,7 +24,7 @@ from p2prl.core.roster import Rosters
 from p2prl.core.runs import find_run
 from p2prl.errors import BadRecord, ConfigError, PeerError, StoreError, WrongSwarm
 from p2prl.evaluation import levels, ranking
-from p2prl.evaluation.best import Best, find_best
+from p2prl.evaluation.best import Best, find_best, find_kept
 from p2prl.evaluation.conditions import reward_step
 from p2prl.evaluation.curves.curve_table import CurveTable, Query, Source
 from p2prl.evaluation.curves.curve_writer import CurveWriter, Link, is_imported
@@ -149,7 +149,7 @@ class StoredVersions:
             return holder.version(step)
         if step == self.base.step:
             return self.base
-        if step not in self.ids and (best := self.kept_best()) and best.version.step == step:
+        if step not in self.ids and (best := self._kept_at(step)):
             return best.version
         if step > self.head.step:
             raise ConfigError(f"there is no version {step}: the newest here is {self.head.step}")
@@ -205,7 +205,7 @@ class StoredVersions:
         if (linked := _link_into(content_path(self.home.states, version.hash), folder)) is not None:
             return linked
         if (
-            (best := self.kept_best())
+            (best := self._kept_at(version.step))
             and best.version == version
             and best.is_saved
             and (linked := _link_into(best.path, folder))
@@ -284,6 +284,15 @@ class StoredVersions:
         if best is None or (best.version.step > self.head.step and self.roster is not None):
             return None
         return best if self.curve_table.has(best.version) else None
+
+    def unconfirmed_best(self) -> Best | None:
+        """Return a kept version that may be off the chain. It is exported only by its step, and never as the best."""
+        kept = find_kept(self.home.states) if self.fork_step is None else []
+        return self.curve_table.unconfirmed(best for best in kept if best.version.step <= self.head.step)
+
+    def _kept_at(self, step: int) -> Best | None:
+        kept = (self.kept_best(), self.unconfirmed_best())
+        return next((best for best in kept if best and best.version.step == step), None)
 
     def links(self) -> list[Link]:
         return [(self.ids.get(manifest.version.step, b""), manifest) for manifest in self.chain]
@@ -369,6 +378,7 @@ class StoredVersions:
         scores, here = self.ranked(best_by)
         scores = [score for score in scores if score.step in here]
         if (best := ranking.best_trained(scores) or ranking.highest(scores)) is None:
+            here.update(waiting.version.step for waiting in filter(None, [self.unconfirmed_best()]))
             raise StoreError(
                 "no version whose weights are here was evaluated on held-out prompts, with rewards for enough of them; "
                 f"choose one with --version. There are: {_ranges(sorted(here))}"
@@ -395,7 +405,14 @@ class StoredVersions:
             )
         peak = ranking.best_trained(scores)
         catch_up = "Let the founder's node run beside a member that was online then"
-        if peak is not None and peak.reward > best:
+        waiting = self.unconfirmed_best()
+        if waiting is not None and waiting.reward > best:
+            step = waiting.version.step
+            warnings.append(
+                f"version {step} scored {waiting.reward:.3f}, but no peer has confirmed that it is still part of the run. "
+                f"{catch_up}, or export that with --version {step}"
+            )
+        elif peak is not None and peak.reward > best:
             remedy = catch_up if peak.step > self.base.step else "A learner may have them"
             warnings.append(f"version {peak.step} scored {peak.reward:.3f}, but its weights are not here. {remedy}")
         elif self.curve_table.get(best_step).source == Source.UNSURE:

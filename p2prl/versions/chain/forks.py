@@ -13,16 +13,20 @@ class Fork(NamedTuple):
     step: int
     old: tuple[TreeNode, ...]
     new: tuple[TreeNode, ...]
+    is_revoked: bool = False  # The owner or founder has taken the whole old branch back.
 
     @property
     def is_exact(self) -> bool:
         """Whether the branches part right after `step`. Nodes forget old manifests, so they may also part later."""
-        return all(branch[0].version.step == self.step + 1 for branch in (self.old, self.new) if branch)
+        return self.is_revoked or all(
+            branch[0].version.step == self.step + 1 for branch in (self.old, self.new) if branch
+        )
 
     @property
     def ends_in_gap(self) -> bool:
         """Whether the old head lies in a gap of the new chain, as after a long absence. That chain may then contain it."""
-        return bool(self.old and self.new) and self.new[0].version.step > self.old[-1].version.step
+        is_in_gap = bool(self.old and self.new) and self.new[0].version.step > self.old[-1].version.step
+        return is_in_gap and not self.is_revoked
 
     @property
     def most_dropped(self) -> int:
@@ -43,8 +47,10 @@ class Fork(NamedTuple):
 
 def find_fork(tree: VersionTree, old_head: bytes, new_head: bytes) -> Fork:
     ancestor = tree.common_ancestor(old_head, new_head)
+    old = tree.branch(ancestor, old_head)
     return Fork(
         step=tree.link(ancestor).version.step,
-        old=tuple(map(tree.link, tree.branch(ancestor, old_head))),
+        old=tuple(map(tree.link, old)),
         new=tuple(map(tree.link, tree.branch(ancestor, new_head))),
+        is_revoked=tree.is_valid(ancestor) and not any(map(tree.is_valid, old)) and bool(old),
     )

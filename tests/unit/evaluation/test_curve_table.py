@@ -65,7 +65,7 @@ def test_a_version_in_a_gap_of_the_new_chain_keeps_its_own_score(table):
     table.follow(0, links(1, 2, 3))
     table.set_first_score(3, Score(0.3))
     table.follow(2, [(b"4", factories.manifest(4, metrics=score_metrics(3, Score(0.9))))])
-    assert rewards(table) == {3: 0.3} and table.gaps(1, 4) == [range(3, 4)]
+    assert table.get(3).rank == 0.3 and table.gaps(1, 4) == [range(3, 4)]
 
 
 def test_a_longer_run_takes_no_more_database_work_and_its_sample_has_the_peak(table, tmp_path):
@@ -139,11 +139,23 @@ def test_the_last_steps_before_a_distant_successor_are_not_taken_for_its_ancesto
 def test_export_warns_while_an_absence_leaves_the_best_version_in_doubt(tmp_path, last_seen, word):
     home = make_home(tmp_path)
     add_versions(home, 5, (2, 5))
-    write_history(home, History({2: Score(0.6)}))
+    write_history(home, History({0: Score(0.1), 2: Score(0.6)}))
+    keep_if_best(read_versions(home).home.states, read_versions(home).version(2), None, 0.6)
     assert not read_versions(home).best_warnings()
     with closing(Database(home.database)) as database:
         table = CurveWriter(database, RECIPE)
         chain = read_versions(home).links()
         table.import_older(home, chain)
         table.follow(last_seen, chain[-1:])
-    assert word in read_versions(home).best_warnings()[0]
+    assert word in read_versions(home).best_warnings()[-1]
+
+
+@pytest.mark.parametrize("answer", [lambda table, it: table.fill([it]), CurveWriter.confirm])
+def test_a_score_from_before_an_absence_counts_again_once_a_peer_has_its_version(table, tmp_path, answer):
+    table.follow(0, links(1, 2, 3))
+    table.set_first_score(2, Score(0.9))
+    keep_if_best(tmp_path, factories.version(2), None, 0.9)
+    table.follow(1, links(9))
+    assert rewards(table) == {} and table.unconfirmed([find_best(tmp_path)]).reward == 0.9
+    answer(table, record(2, 0.1))
+    assert rewards(table) == {2: 0.9} and table.unconfirmed([find_best(tmp_path)]) is None

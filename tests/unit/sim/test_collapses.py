@@ -11,7 +11,7 @@ from p2prl.config import NodeSection
 from p2prl.evaluation.best import find_best, find_kept
 from p2prl.evaluation.loops.evaluator import Evaluator
 from p2prl.step_records import RESTORED_STEP
-from tests.sim import scores
+from tests.sim import best_versions, scores
 from tests.sim.long_run_limits import MAX_AGE
 from tests.sim.programs import scenario
 from tests.sim.scenarios import Join, Pace, Remove
@@ -187,6 +187,12 @@ def test_a_friend_who_missed_a_rollback_does_not_restore_the_revoked_weights(mon
         await asyncio.sleep(5)
         await reach_at(swarm, friend, swarm.lives[relay].stores.versions.head.step + 18)
         assert revoked.hash not in {each.manifest.version.hash for each in swarm.chain()}
+        home = best_versions.stored(swarm, friend)
+        assert home.version(home.best()[0]) != revoked == home.version(revoked.step)
+        assert f"--version {revoked.step}" in home.best_warnings()[0]
+        assert not any("score" in each.code for each in swarm.lives[friend].status().health)
+        swarm.start(owner)
+        assert await swarm.until(lambda: revoked not in {best.version for best in find_kept(folders.states)}, 120, 1.0)
 
     scoring = Exploited()
     paces = {friend: replace(PACE, memory_states=0)}

@@ -63,6 +63,7 @@ def test_a_bad_range_of_seeds_is_explained(seeds: str) -> None:
         "half are refused as unknown_version",
         "a branch is dropped in silence",
         "a removal pins nothing",
+        "scores from before an absence count",
     ],
 )
 def test_a_planted_bug_breaks_its_invariant_alone(name: str) -> None:

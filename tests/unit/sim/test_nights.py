@@ -1,18 +1,17 @@
 """Members return after more versions than a node keeps without gaps, and forks span evaluations."""
 
 import asyncio
-import sqlite3
-from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
 
+from p2prl.evaluation import store
 from p2prl.evaluation.best import find_best
 from p2prl.evaluation.loops import curve_exchange
 from p2prl.models.state import state_hash
 from p2prl.node.notices import branch_notices
-from p2prl.node.storage.stored_versions import versions_of
 from tests.sim import scores
+from tests.sim.best_versions import stored
 from tests.sim.long_run_limits import MAX_AGE, NIGHT_VERSIONS
 from tests.sim.programs import health, scenario
 from tests.sim.scenarios import Continue, Cut, Night, Pace, Remove
@@ -49,14 +48,6 @@ async def settle(swarm, trained, scoring=peaked):
     assert await swarm.until(lambda: all(trained <= chain_of(swarm, number) for number in swarm.lives), 90, 2.0)
     await swarm.until(lambda: not scores.unsettled(swarm, scoring), 120, 2.0)
     assert scores.unsettled(swarm, scoring) == {} and not list(scores.misplaced(swarm, scoring))
-
-
-def stored(swarm, number):
-    """Return what commands read, for which the simulated database must be a file."""
-    place = swarm.places[number]
-    with closing(sqlite3.connect(place.home.database)) as file:
-        place.database._connection.backup(file)
-    return versions_of(place.home, swarm.lives[number].context.recipe, "")
 
 
 @pytest.mark.parametrize(("num_nodes", "num_learners", "is_paused"), [(3, 0, False), (4, 0, True), (3, 3, False)])
@@ -189,3 +180,25 @@ def test_a_successor_prunes_its_history_and_a_friend_returns_to_it_twice():
         assert not swarm.recorder.faults
 
     run(program, 2)
+
+
+@pytest.mark.parametrize("num_nodes", [1, 2])
+def test_damaged_rows_cost_no_weights_and_a_friend_replaces_them(num_nodes):
+    damaged = (10, PEAK)
+
+    async def program(swarm):
+        await reach(swarm, 0, 38)
+        database = swarm.places[0].database
+        for step in damaged:
+            ((record,),) = database.run("SELECT record FROM curves WHERE step = ?", (step,))
+            flipped = record[:40] + bytes([record[40] ^ 1]) + record[41:]
+            database.run("UPDATE curves SET record = ? WHERE step = ?", (flipped, step))
+        assert f"--version {PEAK}" in stored(swarm, 0).best_warnings()[0]
+        list(swarm.lives[0].stores.evaluation.curves().all())  # The page reads the curves.
+        await reach(swarm, 0, 50)
+        home = stored(swarm, 0)
+        assert home.best() == (PEAK, peaked(home.version(PEAK)))
+        assert store.DAMAGED in swarm.lives[0].context.log.notices
+        assert [step for step in damaged if "reward" in home.curves().get(step, {})] == [*damaged] * (num_nodes - 1)
+
+    run(program, num_nodes)
