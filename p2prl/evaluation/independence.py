@@ -5,10 +5,15 @@ comprehensions, and takes all other code for one that may compare the completion
 """
 
 import ast
+import re
 from collections.abc import Iterator, Sequence
 
 _BATCHES = frozenset({"completions", "completion_ids", "completions_ids"})
 _MUTATING = frozenset({"append", "extend", "add", "update", "insert", "setdefault", "pop", "remove", "discard"})
+_AWAITING = re.compile(r"(\w+\.)?gather|asyncio\.run|.+\.run_until_complete")
+_HARMLESS = frozenset(
+    {"append", "print", "sleep", "debug", "info", "warning", "error", "exception", "raise_for_status"}
+)
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -114,19 +119,47 @@ class _Flow:
 
 
 class _ConcurrentFlow(_Flow):
-    """Also follows batches through `asyncio.gather` and a pool's `map`, with which judges are usually called."""
+    """Also follows batches through `asyncio.gather`, a pool's `map` and inner functions, with which judges are called.
+
+    Recoveries rest on its answer, so every result of the function must be a batch that it has followed.
+    """
 
     def __init__(self, function: Function) -> None:
         super().__init__(function)
-        self._batches.add("environments")
+        self._batches |= {"environments"}
+        self._returned = set[ast.AST]()
+        self._users: set[ast.AST] = {function}  # These functions use a batch.
+
+    def is_elementwise(self) -> bool:
+        if not super().is_elementwise():
+            return False
+        returns = [node for node in self._parents if isinstance(node, ast.Return) and self._owner(node) in self._users]
+        are_followed = all(node in self._returned or _is_fallback(node.value) for node in returns)
+        have_results = self._users <= set(map(self._owner, self._returned))
+        statements = (node for loop in self._loops for node in ast.walk(loop) if isinstance(node, ast.Expr))
+        return are_followed and have_results and all(map(_keeps_nothing, statements))
+
+    def _owner(self, node: ast.AST) -> ast.AST:
+        node = self._parents[node]
+        return node if isinstance(node, Function | ast.Lambda) else self._owner(node)
 
     def _follow(self, batch: ast.AST) -> bool:
-        match parent := self._parents[batch]:
-            case ast.Call(func=ast.Name(id="len")):  # Every call has a whole group.
-                return True
-            case ast.Await() | ast.Starred() | ast.Call(func=ast.Attribute(attr="gather") | ast.Name(id="gather")):
+        parent = self._parents[batch]
+        if isinstance(parent, ast.Call) and ast.unparse(parent.func) == "len":  # Every call has a whole group.
+            return True
+        self._users.add(owner := self._owner(batch))
+        match parent:
+            case ast.Return():
+                is_new = parent not in self._returned
+                self._returned.add(parent)
+                return owner is self._function or not is_new or self._follow_calls(owner)
+            case ast.Await() | ast.Starred():
                 return self._follow(parent)
-            case ast.Call(func=ast.Attribute(attr="map") | ast.Name(id="map")):
+            case ast.Call(func=called) if _AWAITING.fullmatch(ast.unparse(called)):
+                return self._follow(parent)
+            case ast.Call(func=ast.Attribute(attr="map") | ast.Name(id="map"), args=[first, _, *_]) if (
+                first is not batch
+            ):
                 self._loops.add(parent.func)
                 return self._follow(parent)
             case ast.comprehension() if isinstance(loop := self._parents[parent], ast.GeneratorExp):
@@ -134,3 +167,22 @@ class _ConcurrentFlow(_Flow):
                 self._batches |= _lasting(loop)
                 return len(loop.generators) == 1 and not parent.ifs and self._follow(loop)
         return super()._follow(batch)
+
+    def _follow_calls(self, inner: ast.AST) -> bool:
+        """Follow the results of an inner function that returns a batch."""
+        names = [node for node in self._parents if isinstance(node, ast.Name) and node.id == getattr(inner, "name", "")]
+        calls = [call for name in names if isinstance(call := self._parents[name], ast.Call) and call.func is name]
+        return len(calls) == len(names) and all(map(self._follow, calls))
+
+
+def _is_fallback(result: ast.expr | None) -> bool:
+    """Whether a result is the same for all completions, like `[0.0] * len(completions)`."""
+    if isinstance(result, ast.BinOp) and isinstance(result.op, ast.Mult):
+        result = result.left
+    return isinstance(result, ast.List) and all(isinstance(each, ast.Constant) for each in result.elts)
+
+
+def _keeps_nothing(statement: ast.Expr) -> bool:
+    """A call whose result a loop ignores may collect the completions, as for a tournament."""
+    call = statement.value.value if isinstance(statement.value, ast.Await) else statement.value
+    return not isinstance(call, ast.Call) or ast.unparse(call.func).rpartition(".")[2] in _HARMLESS

@@ -17,6 +17,7 @@ from p2prl.founder_code.totals import GroupScores, Values
 from p2prl.learning_signal import SHORT_TOKENS
 
 NUM_CALLS = 2  # Each completion's copies are scored so often, which tells a passing failure of the code from a ranking.
+NUM_CONFIRMING_CALLS = 6  # These follow a suspicion, since the verdict that a function compares is final.
 
 
 class RewardProbes:
@@ -34,13 +35,21 @@ class RewardProbes:
         is_short = sum(map(len, item.completions)) <= SHORT_TOKENS * len(item.completions)
         with contextlib.suppress(P2prlError):
             if places := self._evidence.begin_probe(scores.values):
-                copies = [await self._among_copies(item, place) for place in places]
-                self._evidence.record_probe([scores.values[place] for place in places], copies)
+                await self._probe(item, scores.values, places)
             elif is_short and self._evidence.begin_repeat(scores.totals):
                 again = await self._environment.run_reward_code(item)
                 self._evidence.record_repeat(scores.totals, again.totals)
 
-    async def _among_copies(self, item: ScoringItem, place: int) -> Sequence[Values]:
+    async def _probe(self, item: ScoringItem, values: Sequence[Values], places: Sequence[int]) -> None:
+        in_group = [values[place] for place in places]
+        copies = [await self._among_copies(item, place, NUM_CALLS) for place in places]
+        if suspects := self._evidence.judge_probe(in_group, copies):
+            again = await self._environment.run_reward_code(item)
+            copies = [await self._among_copies(item, place, NUM_CONFIRMING_CALLS) for place in places]
+            suspects &= self._evidence.judge_probe(in_group, copies)
+            self._evidence.record_comparing(suspects, values, again.values)
+
+    async def _among_copies(self, item: ScoringItem, place: int, num_calls: int) -> Sequence[Values]:
         """Raises P2prlError if the code fails."""
         only = slice(place, place + 1)
         size = len(item.completions)
@@ -50,7 +59,7 @@ class RewardProbes:
             finishes=item.finishes[only] * size,
             runs=item.runs[only] * size,
         )
-        results = [await self._environment.run_reward_code(copies) for _ in range(NUM_CALLS)]
+        results = [await self._environment.run_reward_code(copies) for _ in range(num_calls)]
         if failure := next(filter(None, (each.failure for each in results)), ""):
             raise P2prlError(failure)
         return [row for each in results for row in each.values]

@@ -6,9 +6,11 @@ function is absolute if a completion's value does not depend on the rest of its 
 needs evidence of that.
 
 The best evidence is a probe (`groups/reward_probes.py`), which scores two completions of a group again, each among its own
-copies. Where no probe may be made, the text of the code counts (`evaluation/independence.py`).
+copies. One comparison that repeats outweighs all other probes.
+Where no probe may be made, the text of the code counts (`evaluation/independence.py`).
 """
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from statistics import fmean, pstdev
@@ -18,8 +20,7 @@ from p2prl.founder_code.totals import Values
 from p2prl.recipe import Recipe
 from p2prl.step_records import RewardLevels
 
-NUM_VOTES = 3  # So many probes decide about a function.
-MAX_PROBES = 8  # A function gets no more probes than this, even if they have decided nothing.
+FIRST_PROBES = 8  # So many groups are all probed, and later ones ever more seldom: a function may rank only some tasks.
 TOLERANCE = 0.1  # A value counts as unchanged within this share of the gap between the two completions.
 FIRST_REPEATS = 16  # So many failed groups are all scored again, and later ones at intervals.
 REPEAT_EVERY = 8
@@ -58,8 +59,10 @@ class RewardEvidence:
         self.changing = set[str]()  # These have given more than one value.
         self.is_erratic = False  # Whether a failed group has got other rewards when it was scored again.
         self._first_values: dict[str, float | None] = {}
-        self._votes: dict[str, list[bool]] = {name: [] for name in recipe.reward.functions}
-        self._num_probes = Counter[str]()
+        self._first_ties: dict[str, float] = {}
+        self._confirmed = set[str]()
+        self._comparing = set[str]()
+        self._num_varied = Counter[str]()  # This counts the groups within which a function's values differed.
         self._totals = set[float]()  # These are the first three different rewards, at most.
         self._num_failed = 0
 
@@ -79,17 +82,27 @@ class RewardEvidence:
                 self._totals.add(total)
 
     def begin_probe(self, values: Sequence[Values]) -> tuple[int, int] | None:
-        """Return the places of two completions that an undecided function values differently, if there are any."""
+        """Return the places of two completions that a function values differently, if it is due for a probe."""
+        places = None
         for name, column in zip(self._recipe.reward.functions, zip(*values, strict=True), strict=False):
             given = sorted((value, place) for place, value in enumerate(column) if value is not None)
-            is_open = len(self._votes[name]) < NUM_VOTES and self._num_probes[name] < MAX_PROBES
-            if is_open and given and given[0][0] < given[-1][0]:
-                self._num_probes[name] += 1
-                return given[0][1], given[-1][1]
-        return None
+            if len(given) < 2 or name in self._comparing:
+                continue
+            if given[0][0] == given[-1][0]:
+                # A ranking gives every tie the same value. A penalty that hits whole groups can't be probed.
+                if self._first_ties.setdefault(name, given[0][0]) != given[0][0] and not self._num_varied[name]:
+                    self._confirmed.add(name)
+            elif places is None or not _is_due(self._num_varied[name] + 1):
+                self._num_varied[name] += 1
+                places = (given[0][1], given[-1][1]) if _is_due(self._num_varied[name]) else places
+        return places
 
-    def record_probe(self, in_group: Sequence[Values], among_copies: Sequence[Sequence[Values]]) -> None:
-        """Take the values of a probe's two completions in their group, and those of each one's copies."""
+    def judge_probe(self, in_group: Sequence[Values], among_copies: Sequence[Sequence[Values]]) -> set[int]:
+        """Take the values of a probe's two completions in their group, and those of each one's copies.
+
+        Return the numbers of the functions that seem to compare, for which the group must be scored again.
+        """
+        suspects = set[int]()
         for number, name in enumerate(self._recipe.reward.functions):
             probed = []
             for own, copies in zip(in_group, among_copies, strict=True):
@@ -97,8 +110,18 @@ class RewardEvidence:
                 if len(values) == 1 + len(copies):
                     probed.append(Probed(values[0], values[1:]))
             is_telling = len(probed) == 2 and probed[0].in_group != probed[1].in_group
-            if is_telling and len(self._votes[name]) < NUM_VOTES and (vote := is_absolute(*probed)) is not None:
-                self._votes[name].append(vote)
+            verdict = is_absolute(*probed) if is_telling else None
+            if verdict:
+                self._confirmed.add(name)
+            elif verdict is False and name not in self._comparing:
+                suspects.add(number)
+        return suspects
+
+    def record_comparing(self, suspects: Iterable[int], values: Sequence[Values], again: Sequence[Values]) -> None:
+        """A suspect compares if its values for the group repeat. Otherwise it may only have failed for a moment."""
+        for number in suspects:
+            if [row[number] for row in values] == [row[number] for row in again]:
+                self._comparing.add(self._recipe.reward.functions[number])
 
     def begin_repeat(self, totals: Sequence[float]) -> bool:
         """Say whether to score a group again, because it seems to have failed under rewards that only pass or fail."""
@@ -111,11 +134,12 @@ class RewardEvidence:
         self.is_erratic |= tuple(totals) != tuple(again)
 
     def levels(self, before: RewardLevels | None = None) -> RewardLevels:
-        """Return what is known. This node's own probes count most, then what an earlier version stated, then the text."""
+        """Return what is known from this node's probes, from what an earlier version stated, and from the text."""
         before = before or RewardLevels()
-        balance = {name: 2 * sum(votes) - len(votes) for name, votes in self._votes.items()}
-        unprobed = {name for name, votes in self._votes.items() if not votes}
-        comparing = {name for name, lead in balance.items() if lead < 0} | (before.comparing & unprobed)
-        confirmed = {name for name, lead in balance.items() if lead > 0}
-        assumed = (before.absolute | self.independent) & unprobed
-        return RewardLevels(frozenset((confirmed | assumed) - comparing), frozenset(comparing))
+        comparing = self._comparing | before.comparing
+        absolute = self._confirmed | before.absolute | self.independent
+        return RewardLevels(frozenset(absolute - comparing), frozenset(comparing))
+
+
+def _is_due(num_groups: int) -> bool:
+    return num_groups <= FIRST_PROBES or math.isqrt(num_groups) ** 2 == num_groups

@@ -23,6 +23,7 @@ _EXPLAINS = {
     "label_never_right": _SIGNS_OF_AN_END,
     "loops": ("many_truncated", "lengths_grow", "standstill", *_SIGNS_OF_AN_END),
     "limit_pays_defeat": ("episodes_at_limit", "tools_given_up"),
+    "agent_fails": ("one_answer",),
     "tools_given_up": ("no_calls",),
     "standstill": ("little_signal",),
 }

@@ -7,7 +7,7 @@ from p2prl.evaluation.details import TOTAL
 from p2prl.evaluation.diagnosis.advice import finding, go_on
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts, Step
 from p2prl.evaluation.diagnosis.trends import first_above, mean, training_change
-from p2prl.evaluation.levels import doubt_about, remedy
+from p2prl.evaluation.levels import Doubt, doubt_about, remedy
 from p2prl.step_records import ABSOLUTE_FUNCTIONS, VARYING_FUNCTIONS, functions_in
 from p2prl.telemetry.report import Finding
 
@@ -24,7 +24,11 @@ def _relative(run: RunFacts) -> Iterator[Finding]:
     varying = {step.number: functions_in(step.get(VARYING_FUNCTIONS), recipe.reward.functions) for step in steps}
     doubt = doubt_about(recipe, recipe.eval.best_by, run.levels, set[str]().union(*varying.values()))
     seen = [number for number, names in varying.items() if not names.isdisjoint(doubt.comparing + doubt.unproven)]
-    if not doubt or not steps or (len(seen) < SETTLING_STEPS and not doubt.comparing and not run.is_finished):
+    if len(seen) < SETTLING_STEPS and not doubt.comparing and not run.is_finished:
+        doubt = Doubt()
+    unprobed = set(run.doubt(recipe.eval.best_by).unproven).difference(*varying.values())
+    doubt = doubt or Doubt(unproven=tuple(sorted(unprobed)))
+    if not doubt or not steps:
         return
     off = ["the verdict on the run"]
     if recipe.undoes_collapses:

@@ -12,10 +12,13 @@ from p2prl.founder_code.offline import is_offline
 from p2prl.founder_code.totals import combine
 from p2prl.groups.reward_probes import RewardProbes
 from p2prl.step_records import ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS, RewardLevels
-from p2prl.trust.reward_evidence import MAX_PROBES, RewardEvidence
+from p2prl.trust.reward_evidence import FIRST_PROBES, RewardEvidence
 from tests.drawn_runs import CODED
 
 FUNCTIONS = CODED.reward.functions
+INNER = "async def ask():\n        return await asyncio.gather(*map(rate, completions))"
+SUM_OF_WINS = "return [sum(wins(each)) for each in completions]"
+OR_ZEROS = "if is_down():\n        return [0.0] * len(completions)\n    return marks"
 
 
 class Code:
@@ -68,11 +71,32 @@ async def test_a_function_that_compares_is_found_whatever_its_text_suggested(rig
     assert evidence.levels() == RewardLevels(absolute=frozenset({"tidy"}), comparing=frozenset({"right"}))
 
 
-async def test_probes_end_even_if_they_decide_nothing():
+async def test_probes_become_rare_even_if_they_decide_nothing():
     rng = random.Random(0)
     code = Code(lambda group: [rng.random() for _ in group])
-    await examined(code, num_groups=100)
-    assert code.num_calls <= 100 + 4 * MAX_PROBES
+    await examined(code, num_groups=400)
+    assert code.num_calls <= 400 + 4 * (FIRST_PROBES + 20)
+
+
+async def test_a_function_that_ranks_only_some_tasks_is_found():
+    def right(group):
+        return [each - sum(group) / len(group) for each in group] if 9 in group else group
+
+    assert (await examined(Code(right), qualities=[0, 1] * 20 + [9], num_groups=100)).levels().comparing == {"right"}
+
+
+async def test_a_passing_failure_that_the_code_hides_is_no_comparison():
+    def right(group):
+        return [0, *group[1:]] if code.num_calls == 1 else group
+
+    code = Code(right)
+    assert (await examined(code, qualities=range(1, 50))).levels().absolute == {"right"}
+
+
+@pytest.mark.parametrize(("penalty", "absolute"), [(-1, {"right"}), (0, set())])
+async def test_a_penalty_that_hits_only_whole_groups_is_absolute(penalty, absolute):
+    code = Code(lambda group: [penalty * (code.num_calls > 10)] * len(group))
+    assert (await examined(code)).levels().absolute == absolute
 
 
 async def test_code_that_fails_during_a_probe_leaves_the_question_open():
@@ -102,6 +126,24 @@ def test_a_peers_impossible_bits_name_no_function(bits):
         ("return list(pool.map(rate, completions))", True),
         ("return [each.reward for each in environments]", True),
         ("return await rank(completions)", False),
+        ("return ranker.map(completions)", False),
+        (f"{INNER}\n    return asyncio.run(ask())", True),
+        (f"{INNER}\n    marks = await ask()\n    return [sum(own > each for each in marks) for own in marks]", False),
+        (f"{INNER}\n    return ranks(await ask())", False),
+        (
+            f"def wins(own):\n        return [beats(own, each) for each in completions]\n    {SUM_OF_WINS}",
+            False,
+        ),
+        (
+            f"wins = lambda own: [beats(own, each) for each in completions]\n    {SUM_OF_WINS}",
+            False,
+        ),
+        (
+            "for each in completions:\n        cup.enter(each)\n    return [cup.wins(each) for each in completions]",
+            False,
+        ),
+        ("for each in completions:\n        ticket = cup.enter(each)\n    return cup.wins()", False),
+        (f"marks = []\n    for each in completions:\n        marks.append(rate(each))\n    {OR_ZEROS}", True),
         (
             "marks = await asyncio.gather(*map(rate, completions))\n    return [each / max(marks) for each in marks]",
             False,
@@ -122,6 +164,8 @@ def test_the_text_shows_whether_a_judge_gets_one_completion_at_a_time(body, is_i
         ({"r.py": "import urllib.request"}, False),
         ({"r.py": "import marks", "marks.py": "import httpx"}, False),
         ({"openai.py": "import openai"}, False),
+        ({"r.py": "import os\nos.popen('ask')"}, False),
+        ({"r.py": "import pandas\npandas.read_json('https://judge.example')"}, False),
         ({"r.py": "def f(:"}, False),
     ],
 )
