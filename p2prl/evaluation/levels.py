@@ -53,17 +53,22 @@ def changing_in(recipe: Recipe, scores: Iterable[Score]) -> set[str]:
 
 
 def remedy(recipe: Recipe, levels: RewardLevels, doubt: Doubt) -> tuple[str, str]:
-    """Return the advice that gives a run a score which can be trusted, with {} for its command, and that command."""
+    """Return the advice that gives a run a score which can be trusted, with {} for its command, and that command.
+
+    A run with an end gets room for two more evaluations, since it may have finished when the founder reads this.
+    """
+    end = recipe.learner.last_version
+    room = f" --set learner.last_version={end + 2 * recipe.eval.every}" if end else ""
     others = [name for name in recipe.reward.functions if name in levels.absolute]
     if not doubt.comparing:
         fix = "if that code scores each completion by itself, the founder can let evaluations do the same with {}"
         fix += ". If not, name a function that does in eval.best_by" + (f" ({', '.join(others)})" if others else "")
-        return fix, "p2prl recipe continue --set eval.completions=1"
+        return fix, f"p2prl recipe continue --set eval.completions=1{room}"
     if others:
         fix = f"the founder can judge versions by an absolute function ({', '.join(others)}), as with {{}}"
-        return fix, f"p2prl recipe continue --set eval.best_by={others[0]}"
+        return fix, f"p2prl recipe continue --set eval.best_by={others[0]}{room}"
     fix = (
-        "the founder can add a function that scores each completion by itself to the reward file, give it a weight of 0 "
-        "in reward.weights, and judge versions by it with {}"
+        "the founder can add a function that scores each completion by itself to the reward file, and judge versions "
+        "by it with {}, which gives it a weight of 0"
     )
-    return fix, "p2prl recipe continue RECIPE --trust-code --set eval.best_by=FUNCTION"
+    return fix, f"p2prl recipe continue RECIPE --trust-code --set eval.best_by=FUNCTION{room}"

@@ -60,6 +60,8 @@ from p2prl.runtime.toml_model import decode_toml
 from p2prl.step_records import STEERED_RATE, Recoveries
 from p2prl.versions.sync.model_files import list_files
 
+BEST_BY = "eval.best_by"
+
 
 @dataclass(frozen=True, kw_only=True)
 class ContinueRequest:
@@ -347,11 +349,15 @@ def _edited_document(
         and before.learner.batch_growth > 1
     ):
         set_values(document, {"learner.batch_growth": 1})
-    # Settings of the reward come last, since they may give a weight to a function that the file has gained.
-    set_values(document, {key: value for key, value in request.settings.items() if not key.startswith("reward")})
+    # These settings come last, since they may refer to a function that the reward file has gained.
+    late = {key: value for key, value in request.settings.items() if key.startswith(("reward", BEST_BY))}
+    set_values(document, {key: value for key, value in request.settings.items() if key not in late})
+    if BEST_BY in late:
+        set_values(document, {BEST_BY: ""})  # The file may have lost the earlier one.
     if folder is not None and before.has_reward_code:
-        renew_reward_code(home, document, parent, folder, reporter, is_dry=request.is_dry)
-    set_values(document, {key: value for key, value in request.settings.items() if key.startswith("reward")})
+        best_by = str(late.get(BEST_BY, ""))
+        renew_reward_code(home, document, parent, folder, reporter, is_dry=request.is_dry, best_by=best_by)
+    set_values(document, late)
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
     renew_data(home, document, folder, given, reporter)
     if not request.is_dry:  # A dry run stores no new code to read.

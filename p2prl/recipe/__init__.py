@@ -166,7 +166,11 @@ class Recipe(Section):
     def _best_by_a_reward_function(self) -> "Recipe":
         if self.eval.best_by and self.eval.best_by not in self.reward.functions:
             names = ", ".join(self.reward.functions)
-            remedy = f"name one of {names}" if names else "remove it, since the recipe has none"
+            remedy = (
+                f"name one of {names}, or add it to reward.functions"
+                if names
+                else "remove it, since the recipe has none"
+            )
             raise ValueError(f"eval.best_by = {self.eval.best_by!r} is not one of the reward functions; {remedy}")
         return self
 

@@ -193,8 +193,8 @@ def test_a_ranking_is_left_to_learn_and_the_advised_measure_gives_a_verdict():
     assert report.verdict == "unknown" and not any(row.get("recoveries") for row in node.metrics())
     assert node.metrics()[-1]["eval_reward/accuracy"] > node.metrics()[0]["eval_reward/accuracy"] + 0.15
     assert "may not be the best" in command("p2prl export kept --best", with_errors=True)
-    command(f"{finding.command} --set learner.last_version=20")
-    report = train_to(20).report()
+    command(finding.command)
+    report = train_to(24).report()
     assert report.verdict == "improved" and "reward_relative" not in [each.code for each in report.findings]
 
 

@@ -26,11 +26,19 @@ LABEL = "the edited recipe"
 
 
 def renew_reward_code(
-    home: Home, document: TOMLDocument, before: Recipe, folder: Path, reporter: Reporter, *, is_dry: bool = False
+    home: Home,
+    document: TOMLDocument,
+    before: Recipe,
+    folder: Path,
+    reporter: Reporter,
+    *,
+    is_dry: bool = False,
+    best_by: str = "",
 ) -> None:
     """Update [reward] from the reward file in `folder`, as it is now.
 
     Functions that were added or removed since the recipe `before` come and go, unless the user has edited their list.
+    If that list lacks the function `best_by`, it joins the others with the weight 0, since it is only meant to judge.
     """
     reward = recipe_of(document, LABEL).reward
     path = folder / reward.file
@@ -40,19 +48,28 @@ def renew_reward_code(
     now = outline(gathered.bundle.files[gathered.bundle.entry], path.name, gathered.modules)
     stored = consent.stored_bundle(before, home) if before.has_reward_code else None
     known = outline(stored.files[stored.entry], path.name).names if stored else frozenset[str]()
-    added = [name for name in now.functions if name not in known and name not in reward.functions]
+    unlisted = [name for name in now.functions if name not in reward.functions]
     weights = dict(zip(reward.functions, reward.all_weights, strict=True))
     present = now.names | {before.tools.environment_name}
+    new = [name for name in unlisted if name not in known]
+    has_others = any(name in present and name != best_by for name in (*weights, *new))
+    measure = {best_by: 0.0} if best_by in unlisted and has_others else {}
+    added = [name for name in new if name not in measure]
     renewed = {name: weight for name, weight in weights.items() if name in present} | dict.fromkeys(added, 1.0)
     is_as_before = (reward.hash, reward.functions) == (before.reward.hash, before.reward.functions)
     if stored and is_as_before and renewed and renewed != weights:
-        set_values(document, {"reward.functions": list(renewed), "reward.weights": list(renewed.values())})
         for name in added:
             reporter.note(f"{name} is new in {path.name}, and counts with the weight 1. To change that, edit [reward].")
         for name in sorted(weights.keys() - renewed.keys()):
             reporter.warn(f"{name} is no longer in {path.name}, and no longer counts.")
-    elif added:
-        reporter.warn(f"Not taken as rewards, since reward.functions does not list them: {', '.join(added)}")
+    else:
+        renewed = weights
+        if added:
+            reporter.warn(f"Not taken as rewards, since reward.functions does not list them: {', '.join(added)}")
+    if measure:
+        reporter.note(f"{best_by} gets the weight 0, so it judges versions and does not change the training.")
+    if (chosen := renewed | measure) != weights:
+        set_values(document, {"reward.functions": list(chosen), "reward.weights": list(chosen.values())})
     renew_reward(home, recipe_of(document, LABEL), folder, document, reporter, is_dry=is_dry)
 
 
