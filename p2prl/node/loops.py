@@ -39,6 +39,7 @@ from p2prl.learner.trainer_client import TrainerClient
 from p2prl.node.notices.branch_notices import BranchNotices
 from p2prl.node.notices.contribution import Contribution
 from p2prl.node.notices.losses import Losses
+from p2prl.node.public.split_notice import SplitNotice
 from p2prl.node.public.swarm_news import ask_for_heads, serve_news
 from p2prl.node.removal_pin import RemovalPin
 from p2prl.node.stores import Stores
@@ -185,6 +186,7 @@ class Loops:
         if context.rosters.founder:  # strangers may find this swarm, and others through it
             serve_news(self._stores)  # progress reports for non-members
             supervisor.start("heads", partial(ask_for_heads, self._stores))
+            supervisor.start("split", SplitNotice(self._stores).run)
             supervisor.start("opinions", self._stores.cross_check.run)  # learners check each other's versions
             supervisor.start("cards", CardExchange(context, peers).run)  # signed listings of public swarms
         supervisor.start("lag", self._watch_lag)

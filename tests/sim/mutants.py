@@ -199,7 +199,7 @@ MUTANTS = {
     "a removal pins nothing": Mutant(
         "a removed node replaces nothing", "removal", Members, "unpinned", lambda *_: frozenset()
     ),
-    "learners that were away deny the chain": Mutant(RETURNING, "night", ChainCheck, "_is_behind", lambda *_: False),
+    "learners that were away deny the chain": Mutant(RETURNING, "night", ChainCheck, "_abstains", lambda *_: False),
     "versions are matched by their step": Mutant(
         scores.SCORED, "scored fork", CurveTable, "has", lambda _, table, version: bool(table.get(version.step).source)
     ),

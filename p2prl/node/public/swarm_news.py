@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from p2prl import recipe as recipes
+from p2prl.core.context import NodeContext
 from p2prl.errors import BadSignature, ConfigError, PeerError, Unreachable
 from p2prl.network.transport import Transport
 from p2prl.peers.cards import VerifiedCard
@@ -119,6 +120,15 @@ async def ask_for_pace(transport: Transport, peer: str, swarm: bytes) -> Pace | 
         return codec.decode(await transport.call(peer, METHOD, swarm), News).pace
     except PeerError:
         return None
+
+
+async def ask_for_manifest(context: NodeContext, peer: str) -> codec.SignedRecord[Manifest]:
+    """Return the manifest of a member's head, if a learner made it under the roster. Raises PeerError."""
+    news = codec.decode(await context.transport.call(peer, METHOD, context.swarm), News)
+    signed = codec.verify_record(news.manifest, Manifest, context.swarm, owner=lambda manifest: manifest.learner)
+    if not context.rosters.resumes_from(signed.id):
+        context.rosters.check_version(signed.record, is_vouched=True)
+    return signed
 
 
 async def ask_for_heads(stores: "Stores") -> None:

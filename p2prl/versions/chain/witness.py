@@ -1,18 +1,28 @@
 """Decide what a learner can say about a chain with gaps, and when the learners' answers confirm it. Pure.
 
-A learner that was away knows nothing of the versions since, so it abstains. It still denies a chain that contradicts its
-settled history. A learner that was not away denies every chain but its own, however far ahead that claims to be.
+A learner that was away while another chain grew knows nothing of those versions, so it abstains, even if it has trained since
+its return. So does one that follows that chain's author as its leader, since it has no other chain to go on with. Both still
+deny a chain that contradicts their settled history. Any other learner denies every chain but its own, however far ahead that
+claims to be. A pause that began after the chains had parted is no absence.
 """
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Set
 from itertools import pairwise
 from statistics import median
+from typing import NamedTuple
 
 from p2prl.records import Hash
 
 # A pause of this many usual steps is an absence. A gap takes over 64 versions, so the swarm may have become 8 times as fast.
 ABSENCE_STEPS = 8
 Answers = Mapping[str, bool | None]  # By learner; None is an abstention.
+
+
+class Chain(NamedTuple):
+    """Manifest ids by step, and the Unix times at which some of those versions were published."""
+
+    ids: Mapping[int, Hash]
+    published_at: Mapping[int, float]
 
 
 def contradicts(own: Mapping[int, Hash], other: Mapping[int, Hash], num_unsettled: int) -> bool:
@@ -25,10 +35,36 @@ def contradicts(own: Mapping[int, Hash], other: Mapping[int, Hash], num_unsettle
     return any(step <= settled_to and other.get(step, manifest_id) != manifest_id for step, manifest_id in own.items())
 
 
-def was_away(published_at: Sequence[float], now: float) -> bool:
-    """Whether a long pause lies between or after a node's newest versions, whose times are given in ascending order."""
-    intervals = [later - earlier for earlier, later in pairwise(published_at)]
-    return not intervals or max(*intervals, now - published_at[-1]) >= ABSENCE_STEPS * median(intervals)
+def before_absence(own: Chain, other: Chain, now: float) -> dict[int, Hash] | None:
+    """Return our ids up to the absence in which the other chain left ours, or None if it did not leave in an absence.
+
+    The gaps hide where two chains part, so the other's first version that ours lacks stands for that moment.
+    """
+    last = max(own.ids, default=0)
+    foreign = [step for step, name in other.ids.items() if step > last or own.ids.get(step, name) != name]
+    parted_at = other.published_at.get(min(foreign, default=0), now)
+    left = max((step for step, at in own.published_at.items() if at <= parted_at), default=None)
+    if left is None:
+        return None
+    pause_s = own.published_at.get(left + 1, now) - own.published_at[left]
+    intervals = [later - earlier for earlier, later in pairwise(sorted(own.published_at.values()))]
+    if intervals and pause_s < ABSENCE_STEPS * median(intervals):
+        return None
+    return up_to(own.ids, left)
+
+
+def up_to(ids: Mapping[int, Hash], last_step: int) -> dict[int, Hash]:
+    return {step: manifest_id for step, manifest_id in ids.items() if step <= last_step}
+
+
+def abstains(own: Chain, other: Chain, now: float, num_unsettled: int, *, follows_author: bool) -> bool:
+    """Whether a longer chain may have grown from ours while this learner was away."""
+    if max(other.ids, default=0) <= max(own.ids, default=0):
+        return False
+    witnessed = before_absence(own, other, now)
+    if witnessed is None and not follows_author:
+        return False
+    return not contradicts(witnessed or own.ids, other.ids, num_unsettled)
 
 
 def is_confirmed(answers: Answers, leader: str, learners: Set[str]) -> bool:

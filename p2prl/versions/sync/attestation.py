@@ -18,14 +18,13 @@ and sign there, for members of releases before 0.8.
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence, Set
-from itertools import islice
 from typing import Annotated
 
 from msgspec import Meta
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, PeerError, Stale, StoreError, Unreachable
-from p2prl.records import Count, Hash, Wire
+from p2prl.records import Count, Hash, Name, Wire
 from p2prl.runtime import codec
 from p2prl.versions.chain import witness
 from p2prl.versions.store import SETTLED, Versions, is_milestone
@@ -38,16 +37,21 @@ MAX_SIGNED_BYTES = 512
 MAX_ASKED = 8
 MAX_MILESTONES = 1900
 MAX_NEWEST = 64
-MILESTONES_PER_CALL = 1400  # With their steps and the newest manifests, these fit into one call.
+MILESTONES_PER_CALL = 1100  # With their steps, their times and the newest manifests, these fit into one call.
 ASK_S = 3.0
 
 
 class ChainRequest(Wire, frozen=True):
-    """Asks whether these manifests are on the chain of the peer's head. `steps` has those of both lists in turn."""
+    """Asks whether these manifests are on the chain of the peer's head.
+
+    `steps` and `published_at` have those of both lists in turn, and `author` made the newest version.
+    """
 
     newest: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_NEWEST)]
     milestones: Annotated[tuple[Hash, ...], Meta(max_length=MAX_MILESTONES)]
     steps: Annotated[tuple[Count, ...], Meta(max_length=MAX_NEWEST + MAX_MILESTONES)] = ()
+    published_at: Annotated[tuple[float, ...], Meta(max_length=MAX_NEWEST + MAX_MILESTONES)] = ()
+    author: Name = ""
 
 
 class ChainReply(Wire, frozen=True):
@@ -74,6 +78,18 @@ def checkpoint_of(chain: Mapping[int, Hash], step: int, base_step: int = 0) -> C
     return ChainCheckpoint(chain.get(step, codec.ZERO_HASH), step, codec.content_hash(milestones))
 
 
+def _request(chain: witness.Chain, newest: Sequence[int], milestones: Sequence[int], author: str) -> ChainRequest:
+    """Return the question about a chain's versions at these steps."""
+    steps = (*newest, *milestones)
+    return ChainRequest(
+        newest=tuple(chain.ids[step] for step in newest),
+        milestones=tuple(chain.ids[step] for step in milestones),
+        steps=steps,
+        published_at=tuple(chain.published_at[step] for step in steps),
+        author=author,
+    )
+
+
 class ChainCheck:
     def __init__(self, context: NodeContext, versions: Versions, validators: Callable[[], Set[str]]) -> None:
         self._context = context
@@ -85,18 +101,19 @@ class ChainCheck:
         context.transport.serve(SIGNED, self._serve_signed)
         context.transport.subscribe(SIGNED, self._on_signed)
 
-    async def confirm(self, ids: Sequence[Hash], steps: Sequence[int], num_whole: int, peers: Sequence[str]) -> None:
-        """Have learners confirm a `Branch`. Raises Stale if they deny it, Unreachable if too few vouch for it."""
+    async def confirm(self, other: witness.Chain, num_whole: int, author: str, peers: Sequence[str]) -> None:
+        """Have learners confirm a chain. Raises Stale if they deny it, Unreachable if too few vouch for it.
+
+        Its newest `num_whole` versions have no gaps, and `author` made the last one.
+        """
         leader = self._versions.leader
         rosters = self._context.rosters
         learners = [peer for peer in dict.fromkeys((leader, *peers)) if peer and rosters.may_learn(peer)][:MAX_ASKED]
-        # `ids` has the newest first, and its first `num_whole` have no gaps. Send an even sample of those.
-        spaced = slice(0, num_whole, -(-num_whole // MAX_NEWEST))
-        parts = (slice(start, start + MILESTONES_PER_CALL) for start in range(num_whole, len(ids), MILESTONES_PER_CALL))
-        requests = [
-            ChainRequest(tuple(ids[spaced]), tuple(ids[part]), (*steps[spaced], *steps[part])) for part in parts
-        ]
-        chain = self._chain() | dict(zip(steps, ids, strict=True))
+        steps = sorted(other.ids, reverse=True)
+        newest = steps[: num_whole : -(-num_whole // MAX_NEWEST)]  # an even sample
+        parts = (steps[at : at + MILESTONES_PER_CALL] for at in range(num_whole, len(steps), MILESTONES_PER_CALL))
+        requests = [_request(other, newest, milestones, author) for milestones in parts]
+        chain = {**self._chain(), **other.ids}
         replies, fetched = await asyncio.gather(
             asyncio.gather(*(self._ask(peer, requests) for peer in learners)),
             asyncio.gather(*(self._fetch(peer, chain, steps[:num_whole]) for peer in peers[:MAX_SIGNED])),
@@ -107,9 +124,9 @@ class ChainCheck:
         if not decided and len(signed) < (1 if len(rosters.learners()) == 1 else 2):
             raise Unreachable("no learner answers whether a long chain is the swarm's, and too few have signed it")
         answers = answers | dict.fromkeys(signed, True) | decided
-        witnesses = set(rosters.learners())
-        if self._is_behind(chain):
-            witnesses.discard(self._context.me)
+        witnesses = set(learners)  # A learner that is offline must not keep the others from the swarm's chain.
+        if rosters.may_learn(self._context.me) and not self._abstains(other, author):
+            witnesses.add(self._context.me)
         if not witness.is_confirmed(answers, leader, witnesses):
             # An honest branch that lost looks the same as a forged one.
             num_confirmed = sum(map(bool, answers.values()))
@@ -189,15 +206,31 @@ class ChainCheck:
             return {}
         return {peer: None if abstains else True}
 
-    def _is_behind(self, other: Mapping[int, Hash]) -> bool:
-        """Whether another chain, given as ids by step, may have grown from ours while this node was away."""
+    def _own(self) -> witness.Chain:
+        published_at = {manifest.version.step: manifest.published_at for _, manifest in self._versions.history()}
+        return witness.Chain(self._chain(), published_at)
+
+    def _abstains(self, other: witness.Chain, author: str) -> bool:
+        """Whether this learner has no reason to deny a chain. Versions that the founder has taken back are none."""
         versions = self._versions
-        times = sorted(manifest.published_at for _, manifest in islice(versions.history(), SETTLED))
-        return (
-            max(other, default=0) > versions.head.step
-            and witness.was_away(times, self._context.unix())
-            and not witness.contradicts(self._chain(), other, SETTLED)
-        )
+        own = self._own()
+        if not versions.is_head_valid:
+            valid = (step for step, manifest_id in own.ids.items() if versions.tree.is_valid(manifest_id))
+            return not witness.contradicts(witness.up_to(own.ids, max(valid, default=0)), other.ids, 0)
+        follows_author = bool(author) and author == versions.leader
+        return witness.abstains(own, other, self._context.unix(), SETTLED, follows_author=follows_author)
+
+    def contradicts(self, other: witness.Chain) -> bool:
+        """Whether a chain conflicts with a valid, settled version on ours that another peer made.
+
+        Versions after an absence in which that chain grew are not settled.
+        """
+        tree = self._versions.tree
+        own = self._own()
+        witnessed = witness.before_absence(own, other, self._context.unix()) or own.ids
+        valid = (tree.link(manifest_id) for manifest_id in witnessed.values() if tree.is_valid(manifest_id))
+        verified = {link.version.step: link.id for link in valid if link.learner != self._context.me}
+        return witness.contradicts(verified, other.ids, SETTLED)
 
     async def _handle(self, peer: str, body: bytes) -> bytes:
         request = codec.decode(body, ChainRequest)
@@ -212,5 +245,8 @@ class ChainCheck:
             return codec.encode(ChainReply(is_ours=True))
         if not self._context.rosters.founder:  # An older release would count any reply as a denial.
             raise Unreachable("this node does not know that chain")
-        asked = dict(zip(request.steps, (*request.newest, *request.milestones), strict=False))
-        return codec.encode(ChainReply(is_ours=False, abstains=self._is_behind(asked)))
+        asked = witness.Chain(
+            ids=dict(zip(request.steps, (*request.newest, *request.milestones), strict=False)),
+            published_at=dict(zip(request.steps, request.published_at, strict=False)),
+        )
+        return codec.encode(ChainReply(is_ours=False, abstains=self._abstains(asked, request.author)))

@@ -2,9 +2,9 @@
 
 `chain/recovery.py` decides when a copy is due. An anchor is a version that newcomers can download in full.
 
-Newcomers get anchors from fewer nodes than deltas: from the leader, the standby, other newcomers, and the workers whose
-hourly copy is that version. A learner keeps reading its copy and the deltas since, to find damage while it still has the
-head in memory.
+Newcomers get anchors from fewer nodes than deltas: from the leader, the standby, relays, other newcomers, and the workers
+whose hourly copy is that version. A learner keeps reading its copy and the deltas since, to find damage while it still has
+the head in memory.
 """
 
 import asyncio

@@ -25,8 +25,8 @@ from p2prl.errors import BadRecord, PeerError, Truncated, Unreachable
 from p2prl.records import Count, Manifest, Version, Wire
 from p2prl.runtime import codec
 from p2prl.versions.chain.manifest import compressed, decompressed
-from p2prl.versions.chain.witness import contradicts
-from p2prl.versions.store import MAX_BRANCH_BYTES, SETTLED, Versions, is_milestone, milestone_before
+from p2prl.versions.chain.witness import Chain
+from p2prl.versions.store import MAX_BRANCH_BYTES, Versions, is_milestone, milestone_before
 from p2prl.versions.sync.attestation import ChainCheck
 
 MAX_MANIFESTS = 4096  # in one stream; a longer chain takes several
@@ -58,12 +58,19 @@ class ManifestsRequest(Wire, frozen=True):
 
 
 class Branch(NamedTuple):
-    """Manifests with their ids, the newest first. Each of the `num_whole` newest is the parent of the one before."""
+    """Manifests, the newest first. Each of the `num_whole` newest is the parent of the one before."""
 
     signed: list[bytes]
     ids: list[bytes]
     steps: list[int]
+    published_at: list[float]
     num_whole: int
+
+    def to_chain(self) -> Chain:
+        return Chain(
+            ids=dict(zip(self.steps, self.ids, strict=True)),
+            published_at=dict(zip(self.steps, self.published_at, strict=True)),
+        )
 
 
 class ManifestExchange:
@@ -170,8 +177,10 @@ class ManifestExchange:
                 branch = await self._download(peer, near, is_vouched, peer in upstream)
                 branch = branch if branch.ids else await self._download(peer, request, is_vouched, peer in upstream)
                 if branch.num_whole < len(branch.ids) and self._context.rosters.founder:
-                    await self.chain_check.confirm(branch.ids, branch.steps, branch.num_whole, peers)
-                    if self._contradicts(branch):
+                    chain = branch.to_chain()
+                    author = self._verified(branch.signed[0]).signer
+                    await self.chain_check.confirm(chain, branch.num_whole, author, peers)
+                    if self.chain_check.contradicts(chain):
                         branch = await self._download_gapless(peer, request, is_vouched)
                 await self._keep(branch, request)
                 if done():
@@ -183,13 +192,6 @@ class ManifestExchange:
                 self._failed[peer] = self._context.now() + FAILED_S
                 self.num_passed_over += 1
         raise failure
-
-    def _contradicts(self, branch: Branch) -> bool:
-        """Whether the branch conflicts with a valid, settled version on our chain that another peer made."""
-        tree = self._versions.tree
-        valid = (link for link in tree.chain(self._versions.head_id) if tree.is_valid(link.id))
-        verified = {link.version.step: link.id for link in valid if link.learner != self._context.me}
-        return contradicts(verified, dict(zip(branch.steps, branch.ids, strict=True)), SETTLED)
 
     async def _download_gapless(self, peer: str, request: ManifestsRequest, is_vouched: bool) -> Branch:
         """Return a branch without gaps, and tell the user when the peer has none."""
@@ -229,6 +231,7 @@ class ManifestExchange:
         manifests = list[bytes]()
         ids = list[bytes]()
         steps = list[int]()
+        published_at = list[float]()
         num_whole = 0
         item_s = 2 * UPSTREAM_S if is_upstream else ITEM_S
         rosters = self._context.rosters
@@ -266,6 +269,7 @@ class ManifestExchange:
                 manifests.append(item)
                 ids.append(signed.id)
                 steps.append(version.step)
+                published_at.append(signed.record.published_at)
                 remaining_bytes = remaining_bytes - len(item)
                 parent_id = signed.record.parent_id
                 step = version.step
@@ -274,7 +278,7 @@ class ManifestExchange:
             if is_truncated and (num_whole or len(manifests) == num_before):
                 raise Truncated("the connection broke during manifests", peer=peer)
             if (len(manifests) - num_before < MAX_MANIFESTS and not is_truncated) or parent_id in self._versions.tree:
-                return Branch(manifests, ids, steps, num_whole or len(manifests))
+                return Branch(manifests, ids, steps, published_at, num_whole or len(manifests))
             may_skip = request.may_skip and is_truncated
             request = ManifestsRequest(
                 head=parent_id,

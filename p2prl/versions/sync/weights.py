@@ -49,6 +49,7 @@ LEG_S = 60.0  # download time after which a node adopts the version that it has 
 MIN_TIMED_S = 2.0  # a shorter download says little about the connection
 READERS_S = 60.0  # for which a worker waits for the readers of the head's state, before it takes a second copy
 POLL_S = 0.05
+RELAY_STATES = retention.KEEP_ANCHORS + 2  # with the head and the next version
 MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor and at most as many bytes of deltas
 
 
@@ -77,8 +78,14 @@ class WeightsFetcher:
 
     @property
     def keeps_history(self) -> bool:
-        """Whether this node needs older states: to make deltas, serve anchors, evaluate or audit."""
-        return self._versions.audits or self._is_validator()
+        """Whether this node needs older states: to make deltas, serve anchors, evaluate or audit.
+
+        A relay may be the only peer online, and an anchor the only way in for a member that returns. Without room
+        for anchors in memory, keeping them would send most versions through the disk.
+        """
+        has_room = self._files.memory.budget_bytes >= RELAY_STATES * self._versions.max_bytes
+        is_relay = self._context.config.node.role == "relay"
+        return self._versions.audits or self._is_validator() or (is_relay and has_room)
 
     # -- fetching ---------------------------------------------------------------------------------------------------
 

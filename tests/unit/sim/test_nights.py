@@ -1,20 +1,24 @@
 """Members return after more versions than a node keeps without gaps, and forks span evaluations."""
 
 import asyncio
+import re
+import shutil
 
 import pytest
 from msgspec.structs import replace
 
+from p2prl.config import NodeSection
 from p2prl.evaluation import store
 from p2prl.evaluation.best import find_best
 from p2prl.evaluation.loops import curve_exchange
 from p2prl.models.state import state_hash
 from p2prl.node.notices import branch_notices
+from p2prl.node.public import split_notice
 from tests.sim import scores
 from tests.sim.best_versions import stored
 from tests.sim.long_run_limits import MAX_AGE, NIGHT_VERSIONS
-from tests.sim.programs import health, scenario
-from tests.sim.scenarios import Continue, Cut, Night, Pace, Remove
+from tests.sim.programs import health, roll_back, scenario
+from tests.sim.scenarios import Continue, Cut, Join, Night, Pace, Remove, Rest
 from tests.sim.swarm import play
 
 pytestmark = pytest.mark.slow
@@ -26,8 +30,8 @@ def peaked(version):
     return round(scores.score_of(version) + 0.3 * (version.step == PEAK), 4)
 
 
-def run(program, num_nodes, num_learners=0, scoring=peaked):
-    values = {"max_age": MAX_AGE, "eval_prompts": 2, "eval_every": 4, "shrinks_limits": True}
+def run(program, num_nodes, num_learners=0, scoring=peaked, **values):
+    values = {"max_age": MAX_AGE, "eval_prompts": 2, "eval_every": 4, "shrinks_limits": True} | values
     with scores.scripted_scores(scoring):
         play(scenario(num_nodes, num_learners, PACE, **values), program)
 
@@ -62,6 +66,93 @@ def test_all_but_one_return_together_and_get_the_curves_and_the_best_version(num
         assert not any(versions(swarm, number).dropped.branches for number in swarm.lives), "nothing was lost"
 
     run(program, num_nodes, num_learners)
+
+
+async def all_have(swarm, trained):
+    return await swarm.until(lambda: all(trained <= chain_of(swarm, number) for number in swarm.lives), 90, 2.0)
+
+
+def test_learners_that_return_before_the_nights_leader_give_up_their_own_versions():
+    """They train past a milestone. A fourth learner stays offline, and a newcomer has only ever seen their branch."""
+
+    async def program(swarm):
+        await reach(swarm, 0, 14)
+        for number in (1, 2):
+            await swarm.stop(number)
+        await reach(swarm, 0, 56)
+        night = chain_of(swarm, 0)
+        await swarm.stop(0)
+        for number in (1, 2, 4):
+            swarm.start(number)
+        await reach(swarm, 1, 26)
+        swarm.start(0)
+        assert await all_have(swarm, night)
+
+    run(program, 5, 4, events=(Join(9e4, 3), Join(9e4, 4)), eval_prompts=0)
+
+
+def test_learners_follow_a_much_faster_leader_after_a_short_absence():
+    """The absence lasts fewer than eight of their own steps."""
+
+    async def program(swarm):
+        await reach(swarm, 0, 3)
+        swarm.start(2)
+        await reach(swarm, 2, 3)
+        await swarm.suffer(Night(0, (0, 1), 36, False))
+        assert await all_have(swarm, chain_of(swarm, 2))
+
+    slow = Pace(step_s=30.0, generate_s=1.0)
+    paces = {0: slow, 1: slow, 2: Pace(step_s=1.0, generate_s=0.5)}
+    run(program, 3, 3, paces=paces, events=(Join(9e4, 2),), committee=1, eval_prompts=0)
+
+
+@pytest.mark.parametrize("chosen", [0, 2])
+def test_both_sides_of_a_split_name_the_command_that_settles_it(chosen):
+    """Node 2 is faster and trains apart, which peers can't tell from a forgery. The others rest before they meet it."""
+
+    def notices(swarm):
+        return [health(swarm, number).get(split_notice.NOTICE) for number in sorted(swarm.lives)]
+
+    async def program(swarm):
+        await reach(swarm, 0, 9)
+        await swarm.happen(Cut(0, (2,), 1e4))
+        await reach(swarm, 2, 62)
+        for number, rest_s in enumerate((110, 110, 130)):
+            await swarm.happen(Rest(0, number, rest_s))
+        await asyncio.sleep(140)
+        branches = {number: chain_of(swarm, number) for number in (0, 2)}
+        swarm.world.network.heal()
+        assert await swarm.until(lambda: all(notices(swarm)), 90, 2.0)
+        assert all(branches[0] <= chain_of(swarm, number) for number in (0, 1, 3))
+        own, other = re.findall(r"swarm roster --go-on-from (\w{64})", notices(swarm)[0])
+        roll_back(swarm, bytes.fromhex(other if chosen else own))
+        assert await all_have(swarm, branches[chosen])
+        assert await swarm.until(lambda: not any(notices(swarm)), 2 * split_notice.ROUND_S, 2.0)
+
+    slow = Pace(step_s=12.0, generate_s=1.0, speeds=(4.0,))
+    paces = {0: slow, 1: slow, 2: Pace(step_s=1.5, generate_s=1.0), 3: slow}
+    run(program, 4, 3, paces=paces, committee=1, eval_prompts=0)
+
+
+@pytest.mark.parametrize("has_gone_back", [False, True])
+def test_a_relay_alone_brings_a_friend_up_to_date(monkeypatch, has_gone_back):
+    def section(name):
+        return NodeSection(name=name, role="relay" if name == "node 2" else "full")
+
+    async def program(swarm):
+        await reach(swarm, 1, 14)
+        await swarm.stop(1)
+        shutil.rmtree(swarm.places[1].home.of(swarm.swarm_id).blobs)
+        if has_gone_back:
+            owner = swarm.lives[0].context
+            owner.rosters.go_on_from([*chain_of(swarm, 0)][4], owner.identity)
+        await reach(swarm, 2, 62)
+        await swarm.stop(0)
+        swarm.start(1)
+        assert await all_have(swarm, chain_of(swarm, 2))
+
+    monkeypatch.setattr("tests.sim.life.NodeSection", section)
+    run(program, 3, eval_prompts=0)
 
 
 @pytest.mark.parametrize("last_step", [15, 18])

@@ -140,7 +140,8 @@ def test_a_checkpoint_covers_the_first_version_of_a_recipe(base_step: int) -> No
         pytest.param(20, True, True, 4, True, id="the leader has trained on"),
         pytest.param(20, True, False, 3, True, id="all other learners were away"),
         pytest.param(15, True, True, 4, True, id="a short fork has crossed a milestone"),
-        pytest.param(20, True, False, 4, False, id="a forger confirms itself while a learner is silent"),
+        pytest.param(20, True, False, 4, True, id="a learner is offline"),
+        pytest.param(20, True, False, 5, False, id="a forger confirms itself while a learner is online and silent"),
         pytest.param(3, True, True, 3, False, id="a forger rewrites settled history"),
         pytest.param(20, False, True, 3, False, id="a forger claims to be far ahead of current learners"),
     ],
@@ -160,8 +161,9 @@ def test_what_lagging_learners_say_of_a_long_chain(
         await until_it_follows(returning, lagging)
         await lengthen(author, 150, step_s=30 * has_rested)
         returning.versions.prefer((author if author_leads else lagging).context.me)
+        online = (author, lagging, swarm.node(4)) if num_learners == 5 else (author, lagging)
         with contextlib.nullcontext() if is_taken else pytest.raises(PeerError):
-            await returning.follower.manifests.fetch(author.versions.head_id, (author.context.me, lagging.context.me))
+            await returning.follower.manifests.fetch(author.versions.head_id, tuple(each.context.me for each in online))
         assert (author.versions.head_id in returning.versions.tree) == is_taken
         swarm.close()
 
