@@ -30,6 +30,8 @@ STEERED_RATE = "steered_lr"  # a metric in swarms with `max_step_kl`: the learni
 REWARD_REACH = 2.0
 # Only a version that undoes a collapse has this metric, which is the step whose weights it took.
 RESTORED_STEP = "restored_step"
+# This counts the recipe's groups so far that did not fit into a leader's memory. Versions before the first one lack it.
+OVERSIZED_GROUPS = "oversized_groups"
 MAX_FUTILE_RECOVERIES = 3
 MAX_HALVINGS = 10
 
@@ -102,7 +104,7 @@ _CONTROL_METRICS = frozenset(
     {
         *("wall_s", "wait_s", "queue_s", "tokens", "skipped", "bottleneck", "allowance", "new_allowance"),
         *(REWARD_LOW, REWARD_HIGH, "reward_range_provisional", "reward_min_width"),
-        *(STEERED_RATE, RESTORED_STEP, *RECOVERY_METRICS, ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS),
+        *(STEERED_RATE, RESTORED_STEP, *RECOVERY_METRICS, ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS, OVERSIZED_GROUPS),
     }
 )
 _CONTROL_PREFIXES = ("ration_", "eval_")

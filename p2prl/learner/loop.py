@@ -114,7 +114,7 @@ class LearnerLoop:
         self._audits = DelegatedAudits(context, versions, leadership, groups, member, gpu_lock)
         self.audit_queue = AuditQueue(context, versions, weights, groups, verdicts)
         publisher = self._publisher = Publisher(
-            context, versions, weights, leadership, groups, committee.strikes, threads
+            context, versions, weights, leadership, groups, committee.strikes, self._oversized, threads
         )
         self._batches = BatchBuilder(
             context, versions, groups, self.audit_queue, self._controller, lambda: publisher.pending

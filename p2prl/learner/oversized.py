@@ -5,7 +5,8 @@ run out, each group that is longer than any that has fitted since is tried alone
 
 A group is skipped only if a stub of it fits, so a machine without any memory skips nothing. Its row stays open in this pass
 over the data if a game may have taken the memory, or another learner has a larger GPU. Such groups also count against this
-node's lead (`core/fitness.py`). Otherwise the prompt is left out until the next pass.
+node's lead (`core/fitness.py`). Otherwise the prompt is left out until the next pass. Each version counts the skipped
+groups, which is how the other members learn of them.
 
 A shortage can also end the trainer's process, as it may in RAM and does on several GPUs. Another learner then takes
 over, and a lone one finds the group by splitting the batch (`suspects.py`), which is slow.
@@ -22,6 +23,7 @@ from p2prl.errors import OutOfMemory
 from p2prl.groups.prompt_tables import PromptTables
 from p2prl.groups.verdicts import Verdicts
 from p2prl.records import Group, Hash, Segment
+from p2prl.step_records import OVERSIZED_GROUPS
 from p2prl.trainer import protocol
 
 NOTICE = "prompts_skipped"
@@ -73,6 +75,7 @@ class OversizedGroups:
         self._fitting = _Longest(math.inf)
         self._trained = _Longest()
         self._num_skipped = 0
+        self._num_published = 0
         self._num_calm_steps = 0
         self._names = deque[str](maxlen=NUM_NAMED)
         self._skipped_at = -math.inf
@@ -125,6 +128,12 @@ class OversizedGroups:
             f"The latest were of these prompts: {', '.join(self._names)}"
         )
         context.log.notice(NOTICE, message, REMEDY)
+
+    def publish(self, parent: Mapping[str, float]) -> dict[str, float]:
+        """Return the next version's count of skipped groups, from the metrics of its parent, which any peer may have made."""
+        count = max(0.0, parent.get(OVERSIZED_GROUPS, 0.0)) + self._num_skipped - self._num_published
+        self._num_published = self._num_skipped
+        return {OVERSIZED_GROUPS: count} if count else {}
 
     def expire_notice(self) -> None:
         if self._context.now() - self._skipped_at > NOTICE_S:

@@ -20,6 +20,7 @@ from p2prl.core.context import NodeContext
 from p2prl.core.supervisor import end_tasks
 from p2prl.groups.store import Groups
 from p2prl.leadership.store import Leadership
+from p2prl.learner.oversized import OversizedGroups
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.step_records import DeltaBase, StepInput, StepReport
 from p2prl.versions.chain import publish_plan
@@ -53,6 +54,7 @@ class Publisher:
         leadership: Leadership,
         groups: Groups,
         strikes: Callable[[], tuple[str, ...]],
+        oversized: OversizedGroups,
         threads: int,
     ) -> None:
         """`strikes` lists the learners whose partial gradients failed a check."""
@@ -62,6 +64,7 @@ class Publisher:
         self._leadership = leadership
         self._groups = groups
         self._strikes = strikes
+        self._oversized = oversized
         self._threads = threads
         self._task: asyncio.Task[None] | None = None
         self.pending: MadeStep | None = None  # A step is pending from `begin` until it is the head, or is discarded.
@@ -114,6 +117,8 @@ class Publisher:
             if not self._is_wanted(report, parent_id):
                 self._weights.discard(report)
                 return False
+            parent = versions.manifest(parent_id)
+            report.metrics.update(self._oversized.publish(parent.metrics if parent else {}))
             manifest_id = versions.sign(
                 report,
                 made.trained,

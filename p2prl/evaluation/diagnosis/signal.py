@@ -1,7 +1,7 @@
 """Findings about batches that teach little or nothing. Pure."""
 
 from collections.abc import Iterator
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from statistics import fmean
 
 from p2prl.evaluation.details import TOTAL
@@ -9,9 +9,17 @@ from p2prl.evaluation.diagnosis.advice import finding, go_on, more_entropy, more
 from p2prl.evaluation.diagnosis.completions import CUT, MIN_GROUPS
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts, Step
 from p2prl.evaluation.diagnosis.trends import first_above, mean, training_change
-from p2prl.step_records import FUNCTION_REWARD, REWARD_HIGH, REWARD_LOW, REWARD_OUTLIERS, VARYING_FUNCTIONS
+from p2prl.step_records import (
+    FUNCTION_REWARD,
+    OVERSIZED_GROUPS,
+    REWARD_HIGH,
+    REWARD_LOW,
+    REWARD_OUTLIERS,
+    VARYING_FUNCTIONS,
+)
 from p2prl.telemetry.report import Finding
 
+OVERSIZED = "groups_skipped"
 CLIPPED_STEPS = 4
 OUTLIER_STEPS = 20
 # Rewards that are all equal are a standstill after this time or this many groups, and sooner at a run's start.
@@ -170,4 +178,24 @@ def _flat_functions(run: RunFacts) -> Iterator[Finding]:
         )
 
 
-CHECKS = (_standstill, _entropy, _little_signal, _clipping, _outlier, _flat_functions)
+def _oversized(run: RunFacts) -> Iterator[Finding]:
+    """Each version repeats the count, but a leader of an older release drops it, so only its rises are summed."""
+    counts = [0.0, *(max(0.0, step.get(OVERSIZED_GROUPS)) for step in run.steps)]
+    rises = {
+        step.number: after - before
+        for step, (before, after) in zip(run.steps, pairwise(counts), strict=True)
+        if after > before
+    }
+    if rises and (run.is_finished or run.last_step - max(rises) < TREND_STEPS):
+        yield finding(
+            OVERSIZED,
+            min(rises),
+            f"the leader has skipped {sum(rises.values()):,.0f} of the longest groups, which did not fit into its memory, so "
+            "the model has learned nothing from those",
+            "the leader's log names their prompts. Let a machine with more memory lead, leave those prompts out, or shorten "
+            "the completions with {}",
+            go_on(run, f"sampling.max_new_tokens={max(1, run.recipe.sampling.max_new_tokens // 2)}"),
+        )
+
+
+CHECKS = (_standstill, _entropy, _little_signal, _clipping, _outlier, _flat_functions, _oversized)

@@ -12,9 +12,11 @@ from msgspec.structs import replace
 from p2prl import recipe as recipes
 from p2prl.environments.sources.addition import Addition
 from p2prl.errors import OutOfMemory
+from p2prl.evaluation.diagnosis.signal import OVERSIZED
 from p2prl.groups.prompt_tables import PromptTables
 from p2prl.learner.oversized import NOTICE
 from p2prl.models import builtin
+from p2prl.node.report import make_report
 from p2prl.peers.store import Peers
 from p2prl.runtime.children import unless_failed
 from p2prl.runtime.clock import LoopClock
@@ -22,6 +24,7 @@ from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.server import reply_to
 from p2prl.trainer.trainer import Trainer
+from tests.sim.best_versions import stored
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World
 from tests.sim.memory_transport import MemoryNetwork
@@ -90,7 +93,7 @@ def test_long_prompts_cost_about_their_share(room, num_nodes):
         versions = await versions_in(swarm, 70)
         prompts = skipped(swarm.recorder)
         said = health(swarm, leader)
-        assert all(map(is_long, prompts)) and list(said) == [NOTICE]
+        assert all(map(is_long, prompts)) and said.keys() == {NOTICE, OVERSIZED}
         assert f" {len(prompts)} so far" in said[NOTICE] and f" {prompts[-1]} (" in said[NOTICE]
         assert not any(swarm.lives[leader].context.trust.standing(each.peer).is_quarantined for each in swarm.places)
         assert {each.node for each in swarm.chain()} == {leader}
@@ -111,6 +114,19 @@ def test_a_run_by_epochs_ends(room, monkeypatch, size):
 
     use_rows(monkeypatch, 40)
     play(scenario(1, 0, PACE, groups_per_step=size, group_size=4, last_version=40 // size, counts_rows=True), program)
+
+
+def test_every_member_and_the_report_count_the_skipped_groups(room, monkeypatch):
+    async def program(swarm):
+        assert await swarm.until(lambda: len(swarm.lives) == 2 and swarm.lives[0].stores.versions.is_finished, 400, 2.0)
+        said = f"skipped {len(skipped(swarm.recorder))} of the longest groups"
+        assert await swarm.until(lambda: all(said in health(swarm, n).get(OVERSIZED, "") for n in swarm.lives), 30, 1.0)
+        for number in swarm.lives:
+            assert any(said in each.message for each in make_report(stored(swarm, number)).findings)
+
+    use_rows(monkeypatch, 40)
+    pace = replace(PACE, speeds=(1.0, 4.0))
+    play(scenario(2, 0, pace, last_version=5, counts_rows=True, committee=1, **BATCH), program)
 
 
 @pytest.mark.parametrize("left", [ROOM, 1, 0], ids=["some memory", "hardly any", "none"])
