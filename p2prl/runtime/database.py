@@ -124,7 +124,8 @@ class Database:
         if version > len(MIGRATIONS):
             raise StoreError(
                 f"the store {self.path} was written by a newer p2prl (schema {version}, this one knows "
-                f"{len(MIGRATIONS)}); update p2prl, or move the file away to begin a new one"
+                f"{len(MIGRATIONS)}); update p2prl, or use another --home. Keep the file: without it, a node deletes "
+                "the weights that it has trained"
             )
         suspect = suspect_marker(self.path)
         if self.path != MEMORY and (suspect.exists() or self.path.stat().st_size <= QUICK_CHECK_BYTES):

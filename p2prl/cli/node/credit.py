@@ -26,7 +26,7 @@ from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import BeforeAndAfter, GivenStatus, Status
-from p2prl.versions.chain.credit import Credit, credit_of, midnight, read_receipt, write_receipt
+from p2prl.versions.chain.credit import Credit, credit_damage, credit_of, midnight, read_receipt, write_receipt
 from p2prl.versions.chain.table import Journal
 
 
@@ -59,6 +59,8 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
         return
     key, _ = open_identity(home, versions.recipe)
     swarms = versions.lineage()  # one for each recipe that this run has had
+    for damage in filter(None, (credit_damage(each.home.own_manifests) for each in swarms)):
+        echo(f"! {damage}. Check the disk.", err=True)
     ever = credit_over(swarms, key.peer_id)
     today = credit_over(swarms, key.peer_id, midnight(time.time()))
     if receipt:
@@ -187,7 +189,7 @@ def _verified_manifests(versions: StoredVersions, proof: Path) -> Iterator[codec
     learners = {manifest.learner for manifest in versions.chain}
     # The roster is the list of authorised learners that the swarm's founder signed.
     learners |= {*Rosters(versions.recipe, versions.home.roster, SystemClock()).learners()}
-    for row in Journal(proof).rows():
+    for row in Journal(proof).rows(stops_at_damage=True):
         try:
             signed = codec.verify_record(
                 row.signed, Manifest, versions.recipe.swarm_id, owner=lambda entry: entry.learner

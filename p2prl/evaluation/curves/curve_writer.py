@@ -17,8 +17,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Hash, Manifest
 from p2prl.runtime.database import Database, swarm_key
 from p2prl.runtime.paths import Home
-from p2prl.versions.chain.credit import credit_in, decode_stored_manifest
-from p2prl.versions.chain.table import Journal
+from p2prl.versions.chain.credit import credit_in, read_pruned
 
 IMPORTED = "curves"  # This key of the table `marks` says that a swarm's older records are in the table of curves.
 Link = tuple[Hash, Manifest]
@@ -211,9 +210,9 @@ class CurveWriter(CurveTable):
         last = chain[-1][1].version.step if chain else self._recipe.start.step
         on_chain = {manifest.version.step for _, manifest in chain}
         with self._database.transaction():
-            for pruned in Journal(home.own_manifests).rows():
+            for pruned, manifest in read_pruned(home.own_manifests):
                 if pruned.step < last and pruned.step not in on_chain:
-                    self._add(pruned.id, decode_stored_manifest(pruned.signed))
+                    self._add(pruned.id, manifest)
             for link in chain:
                 self._add(*link)
             with contextlib.suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):

@@ -1,4 +1,4 @@
-"""Tell a node's owner that its versions may give way to another branch, and when they have."""
+"""Tell a node's owner that its versions may give way to another branch, and when versions or credit are lost."""
 
 import asyncio
 import math
@@ -11,12 +11,14 @@ from p2prl.network.addresses import named_peer
 from p2prl.node.stores import Stores
 from p2prl.records import Hash, Manifest
 from p2prl.runtime import codec
+from p2prl.versions.chain.credit import credit_damage
 from p2prl.versions.chain.forks import MIN_REPORTED
 from p2prl.versions.dropped import DAY_S, DroppedBranch
 
 DROPPED = "branch_dropped"
 LEFT_BEHIND = "versions_left_behind"
 FRIENDS_AWAY = "friends_away"
+CREDIT_DAMAGED = "credit_damaged"
 POLL_S = 5.0
 ALONE_S = 30.0
 EXPIRE_EVERY_S = 3600.0
@@ -52,12 +54,15 @@ class BranchNotices:
 
     async def run(self) -> None:
         context = self._context
+        if damage := await asyncio.to_thread(credit_damage, context.home.own_manifests):
+            context.log.notice(CREDIT_DAMAGED, damage, "check the disk; this notice lasts for a day after each start")
         while True:
             if context.now() - self._expired_at >= EXPIRE_EVERY_S:
                 self._expired_at = context.now()
                 self._stores.versions.dropped.expire(context.unix())
             if context.now() - self._started_at > DAY_S:
                 context.log.clear(LEFT_BEHIND)
+                context.log.clear(CREDIT_DAMAGED)
             self._show_dropped()
             self._show_friends_away()
             await asyncio.sleep(POLL_S)

@@ -45,11 +45,11 @@ from p2prl.runtime.memory_files import memory_files_of
 from p2prl.runtime.paths import Home
 from p2prl.runtime.program import with_program_name
 from p2prl.step_records import Recoveries, RewardLevels
-from p2prl.versions.chain.credit import Credit, credit_of, read_pruned_manifests
+from p2prl.versions.chain.credit import Credit, credit_of, read_pruned
 from p2prl.versions.chain.download_plan import WeightSource, cheapest_path, sources_of
 from p2prl.versions.chain.publish_plan import changes_nothing
 from p2prl.versions.chain.recovery import find_recoveries
-from p2prl.versions.chain.table import GOOD_STEP, HEAD, Journal, Row
+from p2prl.versions.chain.table import GOOD_STEP, HEAD, Row
 from p2prl.versions.chain.tree import BASE_ID, is_valid_under
 from p2prl.versions.dropped import DroppedBranch, read_manifests
 from p2prl.versions.transfer.partial import content_path
@@ -131,7 +131,8 @@ class StoredVersions:
 
     def history(self) -> list[Manifest]:
         """Return the chain together with the older manifests that this node kept, oldest first."""
-        by_step = {each.version.step: each for each in (*read_pruned_manifests(self.home.own_manifests), *self.chain)}
+        pruned = (manifest for _, manifest in read_pruned(self.home.own_manifests))
+        by_step = {each.version.step: each for each in (*pruned, *self.chain)}
         return [by_step[step] for step in sorted(by_step) if step <= self.head.step]
 
     def rows(self) -> Iterator[Row]:
@@ -139,7 +140,7 @@ class StoredVersions:
         with _reading(self.home.database) as connection:
             on_chain = set(self.ids.values())
             yield from (Row(*row) for row in connection.execute("SELECT * FROM manifests") if row[0] in on_chain)
-        yield from Journal(self.home.own_manifests).rows()
+        yield from (row for row, _ in read_pruned(self.home.own_manifests))
 
     def version(self, step: int) -> Version:
         """Return the version of a step. Raises ConfigError when it isn't known here."""

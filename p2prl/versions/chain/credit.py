@@ -13,6 +13,7 @@ import itertools
 import operator
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated
@@ -20,14 +21,14 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from p2prl.errors import BadRecord
+from p2prl.errors import BadRecord, PeerError
 from p2prl.records import Count, Hash, Manifest, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
 from p2prl.step_records import LearnerRow
 from p2prl.telemetry.status import StepRow, finite
 from p2prl.trust.reputation import short_peer_hash
-from p2prl.versions.chain.table import Journal
+from p2prl.versions.chain.table import Journal, Row
 
 HEAD = "p2prl-receipt:"  # the prefix of a receipt as text
 
@@ -75,9 +76,20 @@ def decode_stored_manifest(signed: bytes) -> Manifest:
     return codec.decode(codec.decode(signed, codec.Envelope, limit=codec.limit_of(Manifest)).payload, Manifest)
 
 
-def read_pruned_manifests(path: Path) -> Iterator[Manifest]:
+def read_pruned(path: Path) -> Iterator[tuple[Row, Manifest]]:
     """Yield the pruned manifests that `follower.History` saved as proof of this node's work."""
-    return (decode_stored_manifest(row.signed) for row in Journal(path).rows())
+    for row in Journal(path).rows():
+        with suppress(PeerError):  # Within a damaged row, a peer's bytes may look like a row.
+            yield row, decode_stored_manifest(row.signed)
+
+
+def credit_damage(path: Path) -> str:
+    """Return what to tell the user about damage to the file of `read_pruned`, or ""."""
+    num_damaged = Journal(path).num_damaged()
+    if not num_damaged:
+        return ""
+    places = "one place" if num_damaged == 1 else f"{num_damaged} places"
+    return f"{path} is damaged in {places}. Your work in the versions that were stored there is not counted, but all else is"
 
 
 def credit_of(manifests: Iterable[Manifest], peer: str, since: float = 0.0) -> Credit:

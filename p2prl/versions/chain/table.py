@@ -8,11 +8,11 @@ corrupt. A manifest that a full disk refused is written before any later one and
 
 import asyncio
 import os
-import shutil
+import re
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -24,6 +24,8 @@ from p2prl.runtime.database import MEMORY, Database, swarm_key
 
 MAX_ROW_BYTES = 2 * 2**20
 _HEADER = struct.Struct("<II")  # length, crc32
+_ROW_START = b"\x95\xc4"  # In msgpack, a `Row` is an array of five that begins with short bytes.
+SEARCH_BYTES = 2**16  # read at once in the search for the row after a damaged one
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
@@ -37,17 +39,15 @@ class Row(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Journal:
-    """An append-only second copy of the manifests, so that a lone node keeps its chain if its database is corrupt.
+    """An append-only file of manifests: a second copy of the database's, or the only one of those that prove credit.
 
-    Invariants: a row counts only if its checksum matches, and reading never raises, whatever the file holds. The next
-    write overwrites a half-written row, so that later rows can be read. Manifests are signed, and are verified when they
-    are used.
+    Invariants: a row counts only if its checksum matches, and reading never raises, whatever the file holds. Damage costs
+    only the rows that it touches. Nothing is overwritten but a last row that was never written whole.
     """
 
-    def __init__(self, path: Path, is_only_copy: bool = False) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._is_only_copy = is_only_copy
-        self._end: int | None = None  # end of the last whole row; unknown before the first append
+        self._end: int | None = None  # where the next row goes; unknown before the first append
 
     @property
     def num_bytes(self) -> int:
@@ -58,19 +58,11 @@ class Journal:
         frame = _frame(row)
         with self._failures(), self._path.open("r+b" if self._path.exists() else "x+b") as file:
             if self._end is None or self._end > os.fstat(file.fileno()).st_size:  # or the user deleted the file
-                self._end = max((end for _, end in _read(file)), default=0)
-                if self._is_only_copy and self._end < os.fstat(file.fileno()).st_size:
-                    self._keep_damaged(file, self._end)
+                self._end, _ = _survey(file)
+            file.truncate(self._end)
             file.seek(self._end)
             file.write(frame)
-            file.truncate()
         self._end += len(frame)
-
-    def _keep_damaged(self, file: BinaryIO, offset: int) -> None:
-        """Copy the unreadable end of the file aside, since whole rows may follow a damaged one."""
-        file.seek(offset)
-        with self._path.with_suffix(".damaged").open("ab") as aside:
-            shutil.copyfileobj(file, aside)
 
     def sync(self) -> None:
         """Wait until the appended rows are on the disk."""
@@ -90,7 +82,8 @@ class Journal:
             with old._path.open("rb") as file:
                 file.seek(since)
                 for row, _ in _read(file):
-                    self.append(row)
+                    if row is not None:
+                        self.append(row)
             self._path = self._path.replace(old._path)
 
     @contextmanager
@@ -100,14 +93,25 @@ class Journal:
         except OSError as error:
             raise StoreError(f"can't write {self._path}: {error}; free some disk space") from error
 
-    def rows(self) -> Iterator[Row]:
-        """Yield the rows, oldest first; none when there is no file."""
+    def rows(self, *, stops_at_damage: bool = False) -> Iterator[Row]:
+        """Yield the whole rows, oldest first. A stranger's file must stop at damage, since it can make the search slow."""
+        with suppress(OSError), self._path.open("rb") as file:
+            for row, _ in _read(file):
+                if row is not None:
+                    yield row
+                elif stops_at_damage:
+                    return
+
+    def num_damaged(self) -> int:
+        """Return the number of places at which rows can't be read. A disk that fails to read counts as one."""
         try:
             with self._path.open("rb") as file:
-                for row, _ in _read(file):
-                    yield row
+                _, num_damaged = _survey(file)
+        except FileNotFoundError:
+            return 0
         except OSError:
-            return
+            return 1
+        return num_damaged
 
 
 def _frame(row: Row) -> bytes:
@@ -115,18 +119,64 @@ def _frame(row: Row) -> bytes:
     return _HEADER.pack(len(data), zlib.crc32(data)) + data
 
 
-def _read(file: BinaryIO) -> Iterator[tuple[Row, int]]:
-    """Yield the whole rows, each with the offset of its end."""
-    while len(header := file.read(_HEADER.size)) == _HEADER.size:
-        length, checksum = _HEADER.unpack(header)
-        data = file.read(min(length, MAX_ROW_BYTES))
-        if len(data) != length or zlib.crc32(data) != checksum:
-            return
-        try:
-            row = msgspec.msgpack.decode(data, type=Row)
-        except msgspec.DecodeError:
-            return
-        yield row, file.tell()
+def _read(file: BinaryIO) -> Iterator[tuple[Row | None, int]]:
+    """Yield each whole row from the file's position on, and None for each stretch without one, with their offsets."""
+    offset = file.tell()
+    size = os.fstat(file.fileno()).st_size
+    while offset < size:
+        row = _row_at(file, offset)
+        end = file.tell()
+        yield row, offset
+        offset = end if row is not None else next((at for at in _starts(file, offset + 1) if _row_at(file, at)), size)
+
+
+def _row_at(file: BinaryIO, offset: int) -> Row | None:
+    file.seek(offset)
+    header = file.read(_HEADER.size)
+    if len(header) < _HEADER.size:
+        return None
+    length, checksum = _HEADER.unpack(header)
+    if length > MAX_ROW_BYTES:
+        return None
+    data = file.read(length)
+    if len(data) != length or zlib.crc32(data) != checksum:
+        return None
+    try:
+        return msgspec.msgpack.decode(data, type=Row)
+    except msgspec.DecodeError:
+        return None
+
+
+def _starts(file: BinaryIO, first: int) -> Iterator[int]:
+    """Yield the offsets from `first` on at which a row may begin."""
+    for offset in range(first, os.fstat(file.fileno()).st_size, SEARCH_BYTES):
+        file.seek(offset + _HEADER.size)
+        block = file.read(SEARCH_BYTES + len(_ROW_START) - 1)
+        yield from (offset + match.start() for match in re.finditer(_ROW_START, block))
+
+
+def _survey(file: BinaryIO) -> tuple[int, int]:
+    """Return the offset for the next row, and the number of damaged stretches."""
+    num_damaged = 0
+    unreadable_from = None
+    for row, offset in _read(file):
+        num_damaged += row is None
+        unreadable_from = offset if row is None else None
+    if unreadable_from is not None and _is_unfinished(file, unreadable_from):
+        return unreadable_from, num_damaged - 1
+    return os.fstat(file.fileno()).st_size, num_damaged
+
+
+def _is_unfinished(file: BinaryIO, offset: int) -> bool:
+    """Whether the file ends within the row at `offset`, as after a crash or on a full disk."""
+    file.seek(offset)
+    header = file.read(_HEADER.size)
+    if len(header) < _HEADER.size:
+        return True
+    length, checksum = _HEADER.unpack(header)
+    data = file.read(MAX_ROW_BYTES)
+    is_length_damaged = zlib.crc32(data) == checksum
+    return len(data) < length <= MAX_ROW_BYTES and _ROW_START.startswith(data[:2]) and not is_length_damaged
 
 
 # Key, in the key-value table `marks`, of the step that is preferred while newer versions are suspect.

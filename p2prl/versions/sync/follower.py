@@ -53,7 +53,7 @@ class History:
     def __init__(self, context: NodeContext, versions: Versions) -> None:
         self._context = context
         self._versions = versions
-        self._own = Journal(context.home.own_manifests, is_only_copy=True)
+        self._own = Journal(context.home.own_manifests)
 
     async def thin(self) -> None:
         """Drop old versions and old side branches. Not for use while a head is followed. Raises StoreError."""

@@ -66,6 +66,18 @@ def forget(home: Home, *steps: int) -> None:
         database.execute("DELETE FROM manifests WHERE step BETWEEN ? AND ?", (min(steps), max(steps)))
 
 
+def test_a_damaged_record_costs_only_its_own_credit_and_is_reported(homes: tuple[Home, Home]) -> None:
+    mine, _ = homes
+    versions = read_versions(mine)
+    path = versions.home.own_manifests
+    Journal(path).write([row for row in versions.rows() if row.step in (2, 3)])
+    forget(mine, 2, 3)
+    assert "damaged" not in p2prl(mine, "credit").stderr
+    path.write_bytes(b"\xff" + path.read_bytes()[1:])
+    result = p2prl(mine, "credit", "--json")
+    assert json.loads(result.stdout)["ever"]["groups"] == 2 and "is damaged in one place" in result.stderr
+
+
 def test_a_node_that_joined_late_calls_no_true_receipt_false(homes: tuple[Home, Home]) -> None:
     mine, other = homes
     receipt = p2prl(mine, "credit", "--receipt").stdout.strip()

@@ -155,6 +155,17 @@ def test_a_relay_alone_brings_a_friend_up_to_date(monkeypatch, has_gone_back):
     run(program, 3, eval_prompts=0)
 
 
+def test_a_node_starts_with_a_notice_of_damaged_credit():
+    async def program(swarm):
+        await reach(swarm, 0, 1)
+        await swarm.stop(0)
+        swarm.places[0].home.of(swarm.swarm_id).own_manifests.write_bytes(b"damage" * 9)
+        swarm.start(0)
+        assert await swarm.until(lambda: swarm.lives and branch_notices.CREDIT_DAMAGED in health(swarm, 0), 30, 1.0)
+
+    run(program, 1)
+
+
 @pytest.mark.parametrize("last_step", [15, 18])
 def test_friends_who_trained_apart_rejoin_the_next_day_and_learn_what_they_lost(last_step):
     """Version 16 is a milestone, so that only the second fork shows in the manifests."""

@@ -120,14 +120,6 @@ def test_a_chain_that_hides_a_milestone_is_refused(memory_path: Path, monkeypatc
     virtual(program)
 
 
-def test_rows_behind_a_damaged_one_are_kept_aside_where_they_are_the_only_copy(tmp_path: Path) -> None:
-    path, row = tmp_path / "credit.manifests", Row(b"id", b"sealed", 1, 1, b"")
-    Journal(path).write([row] * 3)
-    path.write_bytes(damaged := b"\xff" + path.read_bytes()[1:])
-    Journal(path, is_only_copy=True).append(row)
-    assert list(Journal(path).rows()) == [row] and path.with_suffix(".damaged").read_bytes() == damaged
-
-
 def test_rows_that_come_while_a_journal_is_written_anew_are_kept(tmp_path: Path) -> None:
     gone, kept, late, later = (Row(bytes([step]), b"sealed", 1, step, b"") for step in range(4))
     old, new = Journal(tmp_path / "old"), Journal(tmp_path / "new")
