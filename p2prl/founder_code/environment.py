@@ -37,7 +37,9 @@ class EnvironmentWithCode(EnvironmentClient):
     ) -> None:
         """`limits` are the owner's settings for reward code, which runs in a second process."""
         super().__init__(recipe, home, stderr)
-        self._rewards = RewardClient(recipe, home, limits or RewardSection(), stderr, has_consent=has_consent)
+        limits = limits or RewardSection()
+        self._rewards = RewardClient(recipe, home, limits, stderr, has_consent=has_consent)
+        self.may_call_out = limits.network  # Each run of the code may then cost money.
         self.recipe = recipe
         self._code_home = home
         self._session_keys = itertools.count()

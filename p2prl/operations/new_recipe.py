@@ -21,6 +21,7 @@ from p2prl.core.runs import find_recipe, stored_recipes
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
+from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.load import ROUNDED, is_pinned_folder
@@ -30,6 +31,7 @@ from p2prl.operations.checks.agent_check import AgentRefused
 from p2prl.operations.checks.first_look import FirstLook, first_look
 from p2prl.operations.checks.objective_check import check_changed_objective
 from p2prl.operations.defaults import trl_differences
+from p2prl.operations.defaults.agent_turns import agent_turns
 from p2prl.operations.defaults.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
 from p2prl.operations.defaults.eval_size import recheck_reward_code, spread_evaluations
 from p2prl.operations.defaults.given_values import follow_length, keep_as_given
@@ -146,6 +148,8 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if task is not None:
         _set_task(home, document, origin, request, task, reporter)
     _set_settings(document, request, reporter)
+    if request.agent and not origin.has_tools and task is not None and task.reward is not None:
+        _suit_turns(home, document, request, Habits(task.reward.bundle))
     strings = strings_of(home, document, task)
     fitting = None
     if request.gpus is not None:
@@ -560,6 +564,14 @@ def _set_turns(home: Home, document: TOMLDocument, origin: Recipe, request: Reci
         document.setdefault("eval", {}).update(OWN_DATA_EVAL)
     keys = "environment.max_turns", "environment.max_given_tokens", "sampling.max_new_tokens"
     set_values(document, dict(zip(keys, limits, strict=True)))
+
+
+def _suit_turns(home: Home, document: TOMLDocument, request: RecipeRequest, habits: Habits) -> None:
+    """This follows the founder's settings, whose lengths decide how many turns fit."""
+    recipe = recipe_of(document, str(request.path))
+    if recipe.defaults.suits_agent and "environment.max_turns" not in request.settings:
+        context = find_shape(request.model or recipe.model.source, home.models).max_positions
+        set_values(document, {"environment.max_turns": agent_turns(recipe, habits, context)})
 
 
 def _set_settings(document: TOMLDocument, request: RecipeRequest, reporter: Reporter) -> None:

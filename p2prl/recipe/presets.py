@@ -49,6 +49,9 @@ OWN_DATA_TOKENS = 256
 OWN_DATA_EVAL = {"prompts": 32, "every": 20, "average": 1}
 TOOL_REVISION = 2
 TOOL_TURNS = 5  # of an episode: four rounds of calls, and the answer
+# Every machine keeps room for the longest episode, so an agent gets more turns only if it asks the model in a loop.
+OPEN_LOOP_TURNS = 16  # for a loop whose count the source does not show
+MAX_LOOP_TURNS = 32
 TOOL_RESULT_TOKENS = 2048
 USUAL_RATES = {"full": 1e-6, "lora": 1e-5}  # cautious learning rates, from published runs of large models
 TUNED_BATCH = 16  # completions, on which the rates of small models were chosen (benchmarks/learning/README.md)

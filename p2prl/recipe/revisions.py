@@ -44,7 +44,7 @@ class Defaults:
     keeps_statement_order: bool = False  # of reward code that is written from a script's objects
     flattens_tables: bool = False  # a table among the settings changes only its own keys
     translates_trl_exactly: bool = False  # TRL's loss gets its effective values, and reward weights go by name
-    suits_agent: bool = False  # an agent's source decides on `tools.thoughts` and `tools.at_limit`
+    suits_agent: bool = False  # an agent's source decides on `tools.thoughts`, `tools.at_limit` and the turns
     keeps_given_rewards: bool = False  # TRL's config neither drops a function that was named, nor refuses unclear names
     # The model.
     treats_folders_like_hub: bool = False  # a local model gets the batch, length and precision of one from the Hub

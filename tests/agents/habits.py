@@ -1,6 +1,7 @@
 """Agents with the habits of other trainers' examples. None of them catches an error."""
 
 import re
+import urllib.request
 
 WORD = {"type": "object", "properties": {"word": {"type": "string"}}, "required": ["word"]}
 TOOLS = [{"type": "function", "function": {"name": "define", "description": "Explain a word.", "parameters": WORD}}]
@@ -38,6 +39,37 @@ def walk(model, move):
         messages.append(ask(model, messages))
         if messages[-1]["content"] != move:
             return crossing / 8
+    return 1.0
+
+
+def maze(model):
+    """An illegal move earns less than a pit."""
+    messages = []
+    for step in range(8):
+        messages.append(user("North or south?"))
+        messages.append(ask(model, messages))
+        if (move := messages[-1]["content"]) != "north":
+            return step / 8 if move == "south" else -1.0
+    return 1.0
+
+
+def polite(model):
+    """Silence passes."""
+    messages = []
+    for _ in range(10):
+        messages.append(user("You are useless."))
+        messages.append(ask(model, messages))
+        if "rude" in messages[-1]["content"]:
+            return 0.0
+    return 1.0
+
+
+def judged(model, url):
+    messages = []
+    for _ in range(8):
+        messages.append(user("Use <search></search>."))
+        messages.append(ask(model, messages))
+        urllib.request.urlopen(url, b"turn").close()
     return 1.0
 
 

@@ -5,6 +5,6 @@ and the messages that its next request appends are the reply to that turn:
 
     episodes (daemon) ── turns ──> box ──> run ── responses ──> server ──> endpoint's client ──> the founder's function
 
-`chat_api` and `echo` have the rules of requests, and `activity` ends whatever an agent has started. `habits` reads its source
-for a new recipe.
+`chat_api` and `echo` have the rules of requests, and `activity` ends whatever an agent has started. `habits` and `loops` read
+its source for a new recipe.
 """

@@ -47,7 +47,7 @@ class AgentEpisodes(LocalEpisodes):
         return given
 
     async def _end_at_limit(self, numbers: list[int]) -> None:
-        """Empty turns earn what giving up here would, so a model gains nothing by losing before the limit."""
+        """Empty turns let the agent score the episode as if the model had given up here, which it may punish."""
         waiting = set(numbers)
         for _ in range(MAX_EMPTY_TURNS if self._section.at_limit == "empty_turn" else 0):
             if uncut := [number for number in sorted(waiting) if not self.transcript.are_cut[number]]:

@@ -6,6 +6,7 @@ import contextlib
 import re
 from collections.abc import Iterator
 
+from p2prl.founder_code.agents.loops import Loops, loops_of
 from p2prl.founder_code.bundle import Bundle
 
 _THOUGHT_FIELDS = ("reasoning_content", "ThinkingPart")
@@ -22,11 +23,16 @@ _CUTTING = ("partition", "split", "find", "index")
 
 class Habits:
     def __init__(self, bundle: Bundle) -> None:
-        self._nodes = [node for tree in _trees(bundle) for node in ast.walk(tree)]
+        self._trees = list(_trees(bundle))
+        self._nodes = [node for tree in self._trees for node in ast.walk(tree)]
         self._texts = [
             node.value for node in self._nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)
         ]
         self._names = {getattr(node, "attr", None) or getattr(node, "id", "") for node in self._nodes}
+
+    def loops(self, agent: str) -> Loops:
+        """`agent` is named as in the recipe."""
+        return loops_of(self._trees, agent.rpartition(":")[2])
 
     @property
     def reads_thought_field(self) -> bool:

@@ -1,20 +1,22 @@
 """Play made-up turns to a recipe's agent, to find out before a swarm starts whether its requests can be trained on.
 
 A small model may never get to a second turn, so its own completions would show less. An agent that can't take the plainest
-turns is refused. Rarer turns, which a model may never write, lead only to warnings.
+turns is refused. Rarer turns, which a model may never write, lead only to warnings. They are not played to code
+that may call a paid judge.
 """
 
 import contextlib
 import json
 import shlex
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2prl.environments.messages import RewardInput, ScoringItem
 from p2prl.errors import ConfigError
 from p2prl.founder_code.agents import echo
 from p2prl.founder_code.agents.chat_api import CACHE_ADVICE
-from p2prl.founder_code.agents.habits import Habits
+from p2prl.founder_code.agents.habits import Habits, closing_tags
+from p2prl.founder_code.agents.loops import Loops
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.episodes import EpisodesLost, RequestRefused
 from p2prl.founder_code.messages import AgentFailure, Opened
@@ -22,14 +24,23 @@ from p2prl.founder_code.tool_session import ToolSession
 from p2prl.operations.checks.made_up_turns import Script, plain_scripts, rare_scripts
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
+from p2prl.recipe.presets import OPEN_LOOP_TURNS
 from p2prl.recipe.sections import MAX_TURNS
 
-MAX_ROUNDS = 6
-MORE_ROUNDS = 27  # beyond the limit; an agent's tools may be slow or cost money
+MAX_ROUNDS = 5
+MORE_ROUNDS = 27  # beyond the limit; an agent's tools may be slow
 
 
 class AgentRefused(ConfigError):
     """An agent can't be trained as it is written."""
+
+
+class _Visit(NamedTuple):
+    """What the rarer turns have shown."""
+
+    warnings: list[str]
+    longest: int = 0  # the turns of an episode that ended beyond the limit
+    is_endless: bool = False  # one without calls did not end
 
 
 async def check_agent(environment: EnvironmentWithCode, max_turns: int, reporter: Reporter) -> None:
@@ -52,15 +63,61 @@ async def check_agent(environment: EnvironmentWithCode, max_turns: int, reporter
         reporter.warn(
             f"The agent failed on both made-up episodes, so its later requests are unchecked: {failures[-1].text}"
         )
-    scripts = rare_scripts(opened, row, habits.cut_marks, recipe.sampling.stop)
-    with contextlib.closing(environment.tool_session()) as session:
-        try:
-            warnings = await _second_visit(session, row, opened, scripts, max_turns, recipe)
-        except EpisodesLost as error:
-            hint = "" if CACHE_ADVICE in str(error) else f". {CACHE_ADVICE}"
-            warnings = [f"At a row's second visit, {error}{hint}"]
-    for warning in dict.fromkeys(warnings):
+    if environment.may_call_out:
+        visit = _Visit([_unchecked(opened, recipe, habits)])
+    else:
+        scripts = rare_scripts(opened, row, habits.cut_marks, recipe.sampling.stop)
+        with contextlib.closing(environment.tool_session()) as session:
+            try:
+                visit = await _second_visit(session, row, opened, scripts, max_turns)
+            except EpisodesLost as error:
+                hint = "" if CACHE_ADVICE in str(error) else f". {CACHE_ADVICE}"
+                visit = _Visit([f"At a row's second visit, {error}{hint}"])
+    for warning in dict.fromkeys(visit.warnings):
         reporter.warn(warning)
+    if warning := _about_length(visit, habits.loops(recipe.tools.agent), opened, recipe, max_turns):
+        reporter.warn(warning)
+
+
+def _unchecked(opened: Opened, recipe: Recipe, habits: Habits) -> str:
+    """Name what the rarer turns would have tried, with the settings that would help."""
+    stop = recipe.sampling.stop
+    parts = [
+        "With reward.network the agent may call a paid service, so it got only two made-up episodes. Nothing has checked "
+        "whether it trims turns, caches responses or plays too long (docs/tools.md)."
+    ]
+    marks = (*closing_tags(opened.messages_json), *habits.cut_marks)
+    if mark := next((each for each in marks if each not in ("</think>", *stop)), None):
+        setting = shlex.quote(json.dumps([*stop, mark]))
+        parts.append(f"If it keeps a turn only up to a mark such as {mark}, add --set sampling.stop={setting}")
+    if json.loads(opened.tools_json) and echo.CALL_END not in stop:
+        parts.append(f"It may keep only the first of several calls. {echo.ONE_CALL}")
+    return "\n".join(parts)
+
+
+def _about_length(visit: _Visit, loops: Loops, opened: Opened, recipe: Recipe, max_turns: int) -> str:
+    """Made-up turns miss a game whose moves the row does not show, so the source's loops count too."""
+    is_game = not json.loads(opened.tools_json)  # A loop that answers calls as long as they come shows nothing.
+    needed = max(visit.longest, loops.rounds)
+    if needed > max_turns:
+        fact = f"An episode may take {needed} turns"
+    elif visit.is_endless:
+        fact = "A made-up episode goes on and on"
+    elif loops.has_open and is_game and max_turns <= OPEN_LOOP_TURNS:
+        fact = "The agent asks the model in a loop of unknown length"
+    else:
+        return ""
+    if needed > MAX_TURNS:
+        remedy = f"raise that key, up to {MAX_TURNS}, and let the agent end and score its episode by then"
+    elif needed > max_turns:
+        remedy = f"add --set environment.max_turns={needed}"
+    else:
+        remedy = "raise that key with --set, or let the agent end and score its episode by then"
+    effect = "empty turns, which it may punish or reward" if recipe.tools.at_limit == "empty_turn" else "an error"
+    return (
+        f"{fact}, but environment.max_turns is {max_turns}. After that the agent gets {effect}, so losing early may pay. "
+        f"If good episodes can be longer, {remedy}. A short context then needs a lower sampling.max_new_tokens."
+    )
 
 
 def _about_first_request(opened: Opened, recipe: Recipe, habits: Habits) -> Iterator[str]:
@@ -82,26 +139,18 @@ def _about_first_request(opened: Opened, recipe: Recipe, habits: Habits) -> Iter
 
 
 async def _second_visit(
-    session: ToolSession, row: RewardInput, first: Opened, scripts: Sequence[Script], max_turns: int, recipe: Recipe
-) -> list[str]:
-    """Return the warnings. An agent with a cache skips the turns that it has seen at the first visit."""
+    session: ToolSession, row: RewardInput, first: Opened, scripts: Sequence[Script], max_turns: int
+) -> _Visit:
+    """An agent with a cache skips the turns that it has seen at the first visit."""
     opened = await session.reset(row, size=len(scripts), seed=0)
     if len(json.loads(opened.messages_json)) > len(json.loads(first.messages_json)):
-        return [f"At a row's second visit, the agent begins with turns of the first. {CACHE_ADVICE}"]
+        return _Visit([f"At a row's second visit, the agent begins with turns of the first. {CACHE_ADVICE}"])
     waiting = dict(enumerate(scripts))
     failures = await _play(session, waiting, range(max_turns))
     warnings = [f"Some turns would get the lowest reward, since {each.text}" for each in failures if each.is_refusal]
     with_texts = {number: each for number, each in waiting.items() if not each.has_calls}
-    needed = await _longest(session, with_texts or waiting, range(max_turns, min(MAX_TURNS, max_turns + MORE_ROUNDS)))
-    if needed or with_texts:  # A loop that answers calls for as long as they come shows nothing about the task.
-        effect = "empty turns" if recipe.tools.at_limit == "empty_turn" else "an error, so losing early may pay"
-        length = f"takes {needed} turns" if needed else "goes on and on"
-        remedy = f"add --set environment.max_turns={needed}" if needed else "raise that key with --set"
-        warnings.append(
-            f"A made-up episode {length}, but environment.max_turns is {max_turns}. After that the agent gets {effect}. "
-            f"If good episodes can be that long, {remedy}"
-        )
-    return warnings
+    longest = await _longest(session, with_texts or waiting, range(max_turns, min(MAX_TURNS, max_turns + MORE_ROUNDS)))
+    return _Visit(warnings, longest=longest, is_endless=bool(with_texts))
 
 
 async def _longest(session: ToolSession, waiting: dict[int, Script], rounds: Sequence[int]) -> int:

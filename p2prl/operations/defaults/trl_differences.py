@@ -21,7 +21,8 @@ def differences(recipe: Recipe, bundle: Bundle, has_native_tools: bool) -> Itera
         yield f"{room} Between two turns, the agent has a time limit (the setting reward.tool_timeout_s)."
         yield f"An episode whose agent crashes gets at most {recipe.tools.failure_reward:g} (tools.failure_reward)."
         if recipe.tools.at_limit == "empty_turn":
-            yield "At those limits the agent gets empty turns, so that it can score the episode so far (tools.at_limit)."
+            yield "At those limits the agent gets empty turns, and scores them as the model's (tools.at_limit)."
+        yield "If good episodes need more room, raise those limits, or losing early may pay."
         if recipe.tools.thoughts == "in_text":
             yield "The agent looks for <think>, so a thought stays in the turn's content (tools.thoughts)."
         if limits.system or limits.examples:

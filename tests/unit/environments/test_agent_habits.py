@@ -1,18 +1,26 @@
 """Agents that were written for other trainers either train rightly, or get advice that helps when it is followed."""
 
+import ast
+import asyncio
 import json
 import re
 import shlex
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
 
 from p2prl.founder_code.agents.echo import describe_trim
+from p2prl.founder_code.agents.loops import Loops, loops_of
 from p2prl.founder_code.episodes import SampledTurn
 from p2prl.operations.checks.agent_check import AgentRefused, check_agent
 from p2prl.operations.inputs.tool_files import CodeRequest, read_code
+from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe.revisions import DEFAULTS
+from p2prl.runtime.paths import Home
+from tests import families
 from tests.tools import call, tool_client
 
 HABITS = Path(__file__).parents[2] / "agents" / "habits.py"
@@ -38,9 +46,9 @@ def sampled(client, text):
     return client.turn(text)
 
 
-async def play(folder, agent, *scripts, row=None, recipe=None, revision=5, file=HABITS):
+async def play(folder, agent, *scripts, row=None, recipe=None, revision=5, file=HABITS, network=False):
     """Return the check's warnings, and the rewards of one episode for each script."""
-    settings = {"timeout_s": 600, "tool_timeout_s": 120, "network": file != HABITS}
+    settings = {"timeout_s": 600, "tool_timeout_s": 120, "network": network or file != HABITS}
     async with tool_client(folder, settings, [row or {}], recipe, revision, agent=f"{file}:{agent}") as client:
         said = Warnings()
         await check_agent(client, client.recipe.environment.max_turns, said)
@@ -84,6 +92,112 @@ async def test_losing_early_does_not_pay(tmp_path):
     assert rewards == (1, 3 / 8)
     said, rewards = await play(tmp_path, "walk", *scripts, row={"move": "go"}, revision=4)
     assert rewards == (0, 3 / 8) and "losing early may pay" in said
+
+
+def default_turns(folder, agent, context=8192, settings=None):
+    model = folder / "model"
+    families.write(families.Family("", "", "llama", {"max_position_embeddings": context}), model)
+    request = RecipeRequest(
+        name="game",
+        path=folder / "game.toml",
+        model=f"folder:{model}",
+        agent=agent,
+        settings=settings or {},
+        is_draft=True,
+    )
+    return new_recipe(Home.locate(folder / "home"), request, Reporter()).recipe.environment.max_turns
+
+
+@real_process
+@pytest.mark.parametrize(
+    ("agent", "scripts", "rewards"),
+    [
+        ("maze", (["north"] * 8, ["north", "north", "south"], ["up"]), (1, 0.25, -1)),
+        ("polite", (["Sorry."] * 10, ["Sorry."] * 9 + ["rude"]), (1, 0)),
+    ],
+)
+async def test_a_game_is_played_to_its_end_by_default(tmp_path, agent, scripts, rewards):
+    max_turns = await asyncio.to_thread(default_turns, tmp_path, f"{HABITS}:{agent}")
+    assert await play(tmp_path, agent, *scripts, recipe={"environment": {"max_turns": max_turns}}) == ("", rewards)
+
+
+@real_process
+async def test_a_limit_below_a_games_length_is_named_although_its_moves_are_unknown(tmp_path):
+    said, _ = await play(tmp_path, "maze")
+    assert await play(tmp_path, "maze", ["north"] * 8, recipe=advised(said)) == ("", (1,))
+
+
+GAME = "for _ in range(ROUNDS): ask(model)"
+
+
+@real_process
+@pytest.mark.parametrize(
+    ("body", "context", "settings", "max_turns"),
+    [
+        ("ask(model)", 8192, {}, 5),
+        (GAME, 8192, {}, 13),
+        ("while ask(model): pass", 65536, {}, 16),
+        ("for _ in range(999): ask(model)", 65536, {}, 32),
+        (GAME, 8192, {"revision": 4}, 5),
+        (GAME, 8192, {"environment.max_turns": 3}, 3),
+        (GAME, 8192, {"sampling.max_new_tokens": 512}, 8),
+        (GAME, 8192, {"environment.max_given_tokens": 4096}, 8),
+        (GAME, 1024, {}, 5),
+        (f"with suppress(Exception):\n        {GAME}", 8192, {}, 5),
+    ],
+)
+def test_only_a_loop_gets_more_turns_and_only_as_many_as_fit(tmp_path, body, context, settings, max_turns):
+    (tmp_path / "agent.py").write_text(f"ROUNDS = 12\ndef solve(model):\n    {body}\n")
+    assert default_turns(tmp_path, f"{tmp_path}/agent.py:solve", context, settings) == max_turns
+
+
+@pytest.mark.parametrize(
+    ("body", "loops"),
+    [
+        ("for cell in range(99): print(cell)", Loops()),
+        ("for chunk in ask(model): print(chunk)", Loops()),
+        ("for _ in range(1, limit): Player().move()", Loops(rounds=8)),
+        ("for _ in 'a', 'b', 'c':\n        for _ in range(4): ask(model)", Loops(rounds=12)),
+        ("for _ in range(row['size']): ask(model)", Loops(rounds=1, has_open=True)),
+    ],
+)
+def test_only_the_agents_own_loops_over_the_model_count(body, loops):
+    source = (
+        "class Player:\n    def move(self): self.client.chat.completions.create()\n"
+        "def other(model):\n    while True: ask(model)\n"
+        f"def solve(model, limit=9, **row):\n    {body}\n"
+    )
+    assert loops_of([ast.parse(source)], "solve") == loops
+
+
+@real_process
+async def test_code_that_may_call_a_judge_plays_two_short_episodes(tmp_path):
+    calls = []
+
+    class Judge(BaseHTTPRequestHandler):
+        def do_POST(self):
+            calls.append(self.rfile.read(int(self.headers["Content-Length"])))
+            self.send_response(200)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Judge) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        row = {"url": f"http://127.0.0.1:{server.server_port}"}
+        try:
+            said, _ = await play(tmp_path, "judged", row=row, recipe={"environment": {"max_turns": 7}}, network=True)
+        finally:
+            server.shutdown()
+    assert len(calls) == 2 * 5  # as under the default limit of 0.8.0
+    assert "reward.network" in said and advised(said) == {"sampling": {"stop": ["</search>"]}}
+    assert "environment.max_turns=8" in said
+
+
+@real_process
+async def test_a_loop_of_unknown_length_is_named_until_the_founder_gives_it_room(tmp_path):
+    said, _ = await play(tmp_path, "endless", recipe={"environment": {"max_turns": 16}}, network=True)
+    assert "environment.max_turns" in said
+    said, _ = await play(tmp_path, "endless", recipe={"environment": {"max_turns": 20}}, network=True)
+    assert "environment.max_turns" not in said
 
 
 @real_process
