@@ -64,7 +64,7 @@ async def check_agent(environment: EnvironmentWithCode, max_turns: int, reporter
             f"The agent failed on both made-up episodes, so its later requests are unchecked: {failures[-1].text}"
         )
     if environment.may_call_out:
-        visit = _Visit([_unchecked(opened, recipe, habits)])
+        visit = _Visit(_unchecked(opened, recipe, habits))
     else:
         scripts = rare_scripts(opened, row, habits.cut_marks, recipe.sampling.stop)
         with contextlib.closing(environment.tool_session()) as session:
@@ -79,7 +79,7 @@ async def check_agent(environment: EnvironmentWithCode, max_turns: int, reporter
         reporter.warn(warning)
 
 
-def _unchecked(opened: Opened, recipe: Recipe, habits: Habits) -> str:
+def _unchecked(opened: Opened, recipe: Recipe, habits: Habits) -> list[str]:
     """Name what the rarer turns would have tried, with the settings that would help."""
     stop = recipe.sampling.stop
     parts = [
@@ -92,7 +92,7 @@ def _unchecked(opened: Opened, recipe: Recipe, habits: Habits) -> str:
         parts.append(f"If it keeps a turn only up to a mark such as {mark}, add --set sampling.stop={setting}")
     if json.loads(opened.tools_json) and echo.CALL_END not in stop:
         parts.append(f"It may keep only the first of several calls. {echo.ONE_CALL}")
-    return "\n".join(parts)
+    return parts
 
 
 def _about_length(visit: _Visit, loops: Loops, opened: Opened, recipe: Recipe, max_turns: int) -> str:
@@ -116,7 +116,7 @@ def _about_length(visit: _Visit, loops: Loops, opened: Opened, recipe: Recipe, m
     effect = "empty turns, which it may punish or reward" if recipe.tools.at_limit == "empty_turn" else "an error"
     return (
         f"{fact}, but environment.max_turns is {max_turns}. After that the agent gets {effect}, so losing early may pay. "
-        f"If good episodes can be longer, {remedy}. A short context then needs a lower sampling.max_new_tokens."
+        f"A lower sampling.max_new_tokens fits more turns into the context. If good episodes can be longer, {remedy}"
     )
 
 
