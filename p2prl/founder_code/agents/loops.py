@@ -7,9 +7,8 @@ from typing import NamedTuple
 
 _Loop = ast.For | ast.AsyncFor | ast.While
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
-_ASKING = frozenset(
-    {"model", "llm", "completions", "invoke", "ainvoke"}
-)  # A call with such a name in it asks the model.
+# A call with one of these names in it asks the model.
+_ASKING = frozenset({"model", "llm", "completions", "invoke", "ainvoke"})
 
 
 class Loops(NamedTuple):
