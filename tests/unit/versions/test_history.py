@@ -12,6 +12,7 @@ from p2prl.versions.chain import table
 from p2prl.versions.chain.credit import Credit
 from p2prl.versions.chain.table import Journal, Row
 from p2prl.versions.restore import restore
+from p2prl.versions.store import Pins
 from p2prl.versions.sync import follower
 from p2prl.versions.transfer.recent_uploads import RecentUploads
 from tests.sim.fault_search import table_sizes
@@ -100,6 +101,26 @@ def test_only_a_whole_chain_displaces_a_verified_one(memory_path: Path, request,
             await fetching
         assert len(node.versions.tree) == 6 + (0 if has_gaps else LENGTH)
         assert ("other_history" in node.context.log.notices) == has_gaps
+        swarm.close()
+
+    virtual(program)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_memory")
+def test_a_node_returns_to_a_peer_that_has_pinned_its_last_version(memory_path: Path) -> None:
+    async def program() -> None:
+        swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
+        away, learner = swarm.node(1), swarm.learner
+        await swarm.connect(away)
+        await lengthen(learner, 6)
+        await until_it_follows(away, learner)
+        learner.versions.set_hooks(pins=lambda: Pins(manifest_id=away.versions.head_id), metrics=dict, details=bytes)
+        learner.versions.uploads = RecentUploads()
+        await lengthen(learner, 120)
+        await learner.follower.history.thin()
+        await away.follower.manifests.fetch(learner.versions.head_id, (learner.context.me,))
+        assert learner.versions.head_id in away.versions.tree
         swarm.close()
 
     virtual(program)
