@@ -71,8 +71,8 @@ def scripted_scores(scoring: Scoring = score_of):
     def scripted_report(evaluator, version, score):
         return report(evaluator, version, scripted(score, version))
 
-    def scripted_check(evaluator, head, score, *more):
-        cross_check(evaluator, head, scripted(score, head.version), *more)
+    def scripted_check(evaluator, head, score, private, *more):
+        cross_check(evaluator, head, scripted(score, head.version), private and scripted(private, head.version), *more)
 
     with (
         mock.patch.multiple(Evaluator, report=scripted_report, cross_check=scripted_check),

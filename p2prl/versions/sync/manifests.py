@@ -356,8 +356,7 @@ class ManifestExchange:
             is_new = manifest_id in self._versions.known and len(ids) < MAX_MANIFESTS // 2
             if manifest_id == head or is_new or self._is_permanent(manifest_id):
                 ids.append(manifest_id)
-                if (
-                    manifest_id in known
-                ):  # Behind a gap, only a manifest that is sent ties the others to the peer's chain.
+                # Behind a gap, only a manifest that is sent ties the others to the peer's chain.
+                if manifest_id in known:
                     break
         return ids
