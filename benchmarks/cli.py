@@ -33,6 +33,7 @@ from benchmarks.staleness.long_answers import long_answers
 from benchmarks.staleness.off_policy import off_policy
 from benchmarks.staleness.replay import replay
 from benchmarks.staleness.staleness_study import staleness
+from benchmarks.swarms.crowd import crowd
 from benchmarks.swarms.faults import faults
 from benchmarks.swarms.learners import learners
 from benchmarks.swarms.sharing import sharing
@@ -82,6 +83,7 @@ class Benchmarks(click.Group):
         routing,
         scale,
         sharing,
+        crowd,
         shop,
         animals,
         soak,

@@ -32,8 +32,11 @@ BOTTLENECKS = (  # A published code is an index into this tuple, so entries may 
     Bottleneck("generation", "larger groups would arrive too late, so faster workers help more than further ones"),
     Bottleneck("training", "several machines share each step, so faster learners or connections speed the run up"),
     Bottleneck("training", "the leader trains alone, since no other learner has the speed and connection to help"),
+    Bottleneck(
+        "generation", "new members wait for their checks, a few at a time, so further workers would not help yet"
+    ),
 )
-GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, SHARED, UNSHARED = range(
+GENERATION, SELECTION, TRAINING, NO_SELECTION, SCORING, NETWORK, SLOW_WORKERS, SHARED, UNSHARED, PROBATION = range(
     len(BOTTLENECKS)
 )
 
@@ -52,6 +55,7 @@ class LoadSignals(NamedTuple):
     may_share: bool = False  # The recipe allows shared steps.
     is_shared: bool = False  # The last step was shared.
     is_starved: bool = False  # Workers have not caught up since the leader last waited for them.
+    newcomers_wait: bool = False  # More groups of new keys wait than the next batch can take.
 
 
 def find(signals: LoadSignals) -> int:
@@ -65,7 +69,7 @@ def find(signals: LoadSignals) -> int:
     if not is_ready and (
         signals.idle_share >= HIGH_IDLE_SHARE or signals.own_share >= HIGH_OWN_SHARE or spares_workers
     ):
-        return GENERATION
+        return PROBATION if signals.newcomers_wait else GENERATION
     if signals.may_share:
         return SHARED if signals.is_shared else UNSHARED
     if not signals.uses_surplus:

@@ -33,6 +33,7 @@ MILLIONTHS = 1_000_000  # Rations need a finer unit, since thousands of workers 
 SHARED_IN_FLIGHT = 2.25
 SHARING_HISTORY = 4  # A member's cap lasts for this many versions after its last gradient.
 STALLED_AFTER = 4.0  # A version is overdue after this multiple of the last step's compute time.
+ON_PROBATION = 4.0  # A key whose probation has begun may have at least this many groups in flight.
 STAGGER_S = 10.0  # Workers stagger their first groups as if each were in flight for this long.
 
 
@@ -96,6 +97,15 @@ def with_floor(quota: Quota, learner: LearnerSection, num_workers: int) -> Quota
     """Leave each worker its share of one step, so that workers that ignore their quota can't drive down all others'."""
     share = min(learner.max_in_flight, learner.groups_per_step / num_workers)
     return quota._replace(proven=max(quota.proven, share), new=max(quota.new, share / NEWCOMER_ONE_IN))
+
+
+def on_probation(quota: float, num_checked: int) -> float:
+    """Return the groups in flight of a new key that audits must prove.
+
+    Its first group may wait for a long time, and further ones would only grow stale beside it. Once the leader has trained
+    on one, it takes this key's groups first, so they must not be held back by the quota of all that still wait.
+    """
+    return max(quota, ON_PROBATION) if num_checked else min(quota, 1.0)
 
 
 def member_cap(member: str, speeds: Mapping[str, float], num_groups: int) -> float:

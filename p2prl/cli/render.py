@@ -157,6 +157,8 @@ def status_text(status: Status, now: datetime) -> str:
                     + too_old + f"refused: {refused or 'none'}",
         "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
                      + (f": you supplied {percent(work.share)} of the data in the last {last_steps}" if work.share else ""),
+        "checks": work.checked and f"this node is new, and {work.checked[0]} of {work.checked[1]} groups are checked. "
+                  "After that, it works at full speed",
         "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{counted(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
@@ -213,6 +215,12 @@ def device_text(accelerator_bytes: int | None) -> str:
     return f"{accelerator_bytes / 2**30:.0f} GB GPU" if accelerator_bytes else "CPU"  # as its maker counts
 
 
+def trust_text(peer: PeerRow) -> str:
+    if peer.quarantined:
+        return "quarantine"
+    return f"new {peer.checked[0]}/{peer.checked[1]}" if peer.checked else f"{peer.trust:.0%}"
+
+
 PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
     "NAME": lambda peer: peer.name or short(peer.peer_id),
@@ -228,7 +236,7 @@ PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "SHARE": lambda peer: percent(peer.share),
     "ACCEPTED": lambda peer: peer.groups,
     "REFUSED": lambda peer: peer.refused,
-    "TRUST": lambda peer: "quarantine" if peer.quarantined else f"{peer.trust:.0%}",
+    "TRUST": trust_text,
     "FAULTS": lambda peer: peer.faults,
     "RECEIVED": lambda peer: size(peer.received_bytes),
     "SENT": lambda peer: size(peer.sent_bytes),

@@ -8,8 +8,9 @@ give more chances to groups that arrive fresh. Groups that a step has passed ove
 * When three or more workers have groups, at most half of a batch comes from one of them. The leader is exempt,
   since it would otherwise wait for slow workers.
 * New workers (those with few verified groups) together fill at most a quarter, because identities cost nothing. The cap is
-  lifted when no other worker has had groups for `longest_wait_s`. They take turns within that quarter, so a flood of groups
-  can't starve a newcomer.
+  lifted when no other worker has had groups for `longest_wait_s`.
+* That quarter goes first to the keys whose probation has come furthest, since a crowd that took turns would stay new for
+  hours. Such a key soon leaves it, and keys without a checked group take turns in the slots that remain.
 
 With `max_zero_advantage`, groups whose rewards are all equal don't count towards the batch size. Those that the order puts
 among the selected groups are added on top, so a step still sees what fraction of all groups is solved.
@@ -40,6 +41,7 @@ class Entry(msgspec.Struct, frozen=True):
     has_advantage: bool = True  # its completions have different rewards
     is_new: bool = False  # few groups of its worker were checked so far
     queued: int = 0  # a new worker's position in the queue of new workers
+    num_checked: int = 0  # a new worker's groups that were audited and trained on
     num_waited: int = 0  # versions since this leader first saw it
     reward_mean: float = 0.0  # Only screening reads this.
 
@@ -149,17 +151,16 @@ def with_newcomer(choice: Choice, entries: Sequence[Entry], rules: SelectionRule
     new = [entry for entry in entries if entry.is_new and entry.age is not None and entry.age <= rules.max_age]
     if not chosen or not new or any(entry.id in chosen for entry in new):
         return choice
-    first = min(new, key=lambda entry: (entry.queued, entry.id))
+    first = min(new, key=lambda entry: (-entry.num_checked, entry.queued, entry.id))
     is_full = len(chosen) >= rules.groups_per_step
     return msgspec.structs.replace(choice, batch=(*choice.batch[: len(chosen) - is_full], first.id))
 
 
 def _new_first(ordered: list[Entry]) -> list[Entry]:
-    """Return the groups of new workers, one of each in turn, and then all others."""
+    """Return the groups of new workers, by their probation's progress or else one of each in turn, and then all others."""
     rounds = defaultdict[str, Iterator[int]](itertools.count)
-    new = sorted(
-        (entry for entry in ordered if entry.is_new), key=lambda entry: (next(rounds[entry.maker]), entry.queued)
-    )
+    new = [entry for entry in ordered if entry.is_new]
+    new.sort(key=lambda entry: (-entry.num_checked, next(rounds[entry.maker]), entry.queued))
     return [*new, *(entry for entry in ordered if not entry.is_new)]
 
 

@@ -40,6 +40,7 @@ ROLL = 32  # The oldest stored state may lag this many versions behind the oldes
 FREE_STATES = 6
 POLL_S = 1.0
 NOTICE = "junk_groups"
+NOTICE_S = 600.0  # It ends so long after the last failed audit was paid for, even if groups still wait.
 NOTICE_FROM = 8  # The notice appears when this many groups wait for a budget.
 
 
@@ -54,6 +55,7 @@ class AuditQueue:
         self._verdicts = verdicts
         self._usual_tokens = 0.0  # This is the usual size of a trusted worker's group, or 0 if it is not known.
         self._spent_until = {True: -math.inf, False: -math.inf}  # The key is True for the budget of cheap audits.
+        self._failed_until = -math.inf  # A failed audit is paid for until then. Passed ones are no cause for a warning.
         self._due: set[Hash] = set()  # These groups were taken out of a batch before their audit.
         # These groups wait for a budget. The value says whether their audit is cheap.
         self._postponed: dict[Hash, bool] = {}
@@ -130,6 +132,8 @@ class AuditQueue:
                 charge_s = (_cost(group) - free_tokens) * token_s
                 # Wait until the charged time is only TIME_SHARE of the elapsed time.
                 self._spent_until[is_cheap] = max(self._spent_until[is_cheap], now) + charge_s / TIME_SHARE
+                if group_id not in still_waiting:
+                    self._failed_until = max(self._failed_until, self._spent_until[is_cheap])
         return {group_id: group for group_id, group in batch.items() if group_id in still_waiting}
 
     async def run(self) -> None:
@@ -177,10 +181,10 @@ class AuditQueue:
         return self._context.now() < self._spent_until[is_cheap]
 
     def _warn_owner(self) -> None:
-        if len(self._postponed) >= NOTICE_FROM:
-            text = "groups of new members fail their audits or are expensive to audit, so all new members wait longer"
+        if len(self._postponed) >= NOTICE_FROM and self._context.now() < self._failed_until:
+            text = "groups of new members fail their audits, so all new members wait longer"
             self._context.log.notice(NOTICE, text, "training goes on; `p2prl peers` shows whose groups are refused")
-        elif not self._postponed:
+        elif not self._postponed or self._context.now() > self._failed_until + NOTICE_S:
             self._context.log.clear(NOTICE)
 
     # -- old weights ------------------------------------------------------------------------------------------------

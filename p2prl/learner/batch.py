@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import NamedTuple
@@ -39,7 +40,8 @@ class Waiting(NamedTuple):
 
     rows: list[StoredGroup]
     ages: dict[Hash, int | None]
-    restricted: frozenset[str]  # These workers are new or suspected, and share one limit in each batch.
+    # These workers are new or suspected, and share one limit in each batch. Each has its number of checked groups.
+    restricted: dict[str, int]
     now: float
     unix: float
 
@@ -243,11 +245,12 @@ class BatchBuilder:
         rows = [row for row in rows if ages[row.id] in valid_ages or under_head[row.id] not in valid_ages]
         rows = [row for row in rows if self._audits.may_choose(row.id) or ages[row.id] not in valid_ages]
         workers = list({row.maker for row in rows})
-        restricted = set[str]()
+        restricted: dict[str, int] = {}
         for start in range(0, len(workers), WORKERS_AT_ONCE):
-            restricted.update(filter(self._is_restricted, workers[start : start + WORKERS_AT_ONCE]))
+            for worker in filter(self._is_restricted, workers[start : start + WORKERS_AT_ONCE]):
+                restricted[worker] = self._context.trust.standing(worker).progress
             await asyncio.sleep(0)
-        return Waiting(rows, ages, frozenset(restricted), self._context.now(), self._context.unix())
+        return Waiting(rows, ages, restricted, self._context.now(), self._context.unix())
 
     def candidates(self, waiting: Waiting) -> list[batch_selection.Entry]:
         known = self._waiting_since
@@ -268,6 +271,8 @@ class BatchBuilder:
         # small batches, new keys get a turn every second or fourth step, which could all be random ones.
         if self._num_new_turns % 2:
             order.sort(key=lambda worker: codec.content_hash(self._secret + f"{head_step} {worker}".encode()))
+            num_waiting = Counter(row.maker for row in waiting.rows)
+            order.sort(key=num_waiting.__getitem__)  # A newcomer that keeps to its quota goes before a flood.
         positions = {worker: position for position, worker in enumerate(order)}
         resuming = {group_id for group_id in self._had_turn if not self._audits.is_due(group_id)}
         return [
@@ -279,6 +284,7 @@ class BatchBuilder:
                 has_advantage=row.has_advantage,
                 is_new=row.maker in waiting.restricted,
                 queued=FRONT if row.id in resuming and row.maker in waiting.restricted else positions.get(row.maker, 0),
+                num_checked=waiting.restricted.get(row.maker, 0),
                 num_waited=head_step - self._first_seen[row.id],
                 reward_mean=row.reward_mean,
             )

@@ -10,6 +10,7 @@ from p2prl.allocation.supply import SUPPLY_HISTORY
 from p2prl.core.context import NodeContext
 from p2prl.groups.reward_queue import SLOW_NOTICE
 from p2prl.groups.store import Groups
+from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Group
 
 ENOUGH_SCREENING = 2.0  # Beyond so many groups for each batch slot, further workers gain little.
@@ -49,7 +50,8 @@ class LeaderLoad:
         self._recent.append((own_share, num_unscored / controller.batch_size, num_unpulled / controller.batch_size))
         own_share, unscored, unpulled = map(fmean, zip(*self._recent, strict=True))
         # The groups that this step has used still count as waiting.
-        num_waiting = sum(not context.trust.standing(row.maker).is_restricted for row in self._groups.to_train())
+        waiting = self._groups.to_train()
+        num_waiting = sum(not context.trust.standing(row.maker).is_restricted for row in waiting)
         signals = bottleneck.LoadSignals(
             idle_share=supply.idle_share,
             own_share=own_share,
@@ -62,5 +64,6 @@ class LeaderLoad:
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
             is_starved=supply.shortage_s > 0,
+            newcomers_wait=len(waiting) - num_waiting > 2 * controller.batch_size / NEWCOMER_ONE_IN,
         )
         return bottleneck.find(signals)

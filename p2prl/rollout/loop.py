@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from blake3 import blake3
 
-from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit, cap_from_versions
+from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit, cap_from_versions, on_probation
 from p2prl.allocation.sampling_limits import Grant, Limit, groups_to_begin
 from p2prl.allocation.supply import MIN_S
 from p2prl.allocation.window import SamplingWindow
@@ -234,9 +234,13 @@ class RolloutLoop:
         if is_joining or self._leadership.is_far_ahead() or self._versions.is_finished:
             return 0
         quota = self._leadership.quota()
-        max_in_flight = self._context.recipe.learner.max_in_flight
-        allowed = min(quota.new, max_in_flight) if self._groups.outbox.is_new_worker else self._proven_quota(quota)
+        allowed = self._new_quota(quota) if self._groups.outbox.is_new_worker else self._proven_quota(quota)
         return self._in_flight_slots.now(allowed, num_in_flight, self._context.now())
+
+    def _new_quota(self, quota: Quota) -> float:
+        num_checked = self._context.trust.num_checked(self._context.me)
+        allowed = quota.new if num_checked is None else on_probation(quota.new, num_checked)
+        return min(allowed, self._context.recipe.learner.max_in_flight)
 
     def _proven_quota(self, quota: Quota) -> float:
         leadership = self._leadership

@@ -150,6 +150,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     run_groups: int = 0  # of `training.counted_groups`, so over all starts and recipes
     achievement: str = ""  # how the model has changed since this node joined, for display
     share_steps: int = 0  # how many steps `share` covers; 0 from a daemon before 0.6.0
+    checked: tuple[int, int] | None = None  # a new node's groups that have passed audits, and how many must
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
@@ -275,6 +276,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     run_share: float | None = None
     our_run_share: float | None = None  # as `our_share`
     work: str = ""  # that the last versions have from it: "rollouts", "gradients" or "rollouts and gradients"
+    checked: tuple[int, int] | None = None  # as in `GivenStatus`
 
     @property
     def is_absent(self) -> bool:

@@ -81,6 +81,15 @@ class Trust:
                 "INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._trained_key, self._trained.to_bytes())
             )
 
+    def num_checked(self, peer: str) -> int | None:
+        """Return how many of its NEW_GROUPS a key has had audited and trained on, or None if it is not on that probation.
+
+        Every node counts this from the manifests, also for its own key.
+        """
+        is_audited = bool(self._recipe.learner.founder) and self._recipe.sampling.is_verifiable
+        num_checked = self._trained.count(peer)
+        return num_checked if is_audited and num_checked < NEW_GROUPS and not self._may_learn(peer) else None
+
     def save_reputations(self) -> None:
         """Save the reputations that changed. Raises StoreError."""
         if rows := [(peer, each.good, each.bad, each.at) for peer, each in self._reputations.take_changed().items()]:
@@ -125,10 +134,19 @@ class Standing:
         return num_good < NEW_GROUPS or self.is_quarantined
 
     @property
+    def is_suspect(self) -> bool:
+        """It has failed an audit, or cherry-picks its prompts."""
+        return self._trust.audits.is_flagged(self._peer) or self._trust.counters.is_cherry_picking(self._peer)
+
+    @property
+    def progress(self) -> int:
+        """The checked groups by which a new key goes before others. A suspect's don't count."""
+        return 0 if self.is_suspect else self._trust.num_checked(self._peer) or 0
+
+    @property
     def is_restricted(self) -> bool:
         """A new key, or a stranger that failed an audit or cherry-picks. These share one part of batches and scoring."""
-        is_suspect = self._trust.audits.is_flagged(self._peer) or self._trust.counters.is_cherry_picking(self._peer)
-        return self.is_new or (is_suspect and self.is_stranger)
+        return self.is_new or (self.is_suspect and self.is_stranger)
 
     @property
     def score(self) -> float:

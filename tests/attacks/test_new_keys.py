@@ -185,7 +185,9 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_floo
         async with Siege(memory_path, num_nodes=3, is_dictated=True, learning=learning) as siege:
             siege.places += [Place(siege.world, number) for number in range(3, 64)]
             for number in range(3, 63):
-                siege.start(number).stores.leadership.quota = lambda: Quota(math.inf, math.inf)
+                flooder = siege.start(number)
+                flooder.stores.leadership.quota = lambda: Quota(math.inf, math.inf)
+                flooder.context.trust.num_checked = lambda peer: None
             await asyncio.sleep(20)
             assert len(siege.life(0).stores.groups.to_train()) > 300
             siege.start(63)

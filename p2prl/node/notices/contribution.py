@@ -66,6 +66,7 @@ class Facts(NamedTuple):
     unadmitted_s: float = 0.0  # since the leader admitted one
     since_new_version_s: float = 0.0  # since it got a new version
     is_leader_failing: bool = False  # at a learner's duties, by its own account
+    is_new: bool = False  # The leader has not yet checked enough of its groups.
 
 
 def find(facts: Facts) -> dict[str, Problem]:
@@ -105,6 +106,10 @@ def _explain_wait(facts: Facts) -> Problem:
         return Problem(f"{since}: {cause}", "the leader's owner should run `p2prl doctor`")
     if facts.unadmitted_s > facts.patience_s:
         return Problem(f"{since}: they don't reach the leader, or reach it slowly", SLOW_CONNECTION)
+    if facts.is_new:
+        return Problem(
+            f"{since}: it is new, and the leader checks a few new members at a time", "nothing; its turn will come"
+        )
     return Problem(
         f"{since}: the leader has them, but has more groups than it can use", "nothing; their turn will come"
     )
@@ -194,6 +199,7 @@ class Contribution:
             unadmitted_s=now - max(outcomes.admitted_at, self._idle_at),
             since_new_version_s=now - self._head_changed_at,
             is_leader_failing=self._is_leader_failing(),
+            is_new=stores.context.trust.num_checked(stores.context.me) is not None,
         )
 
     def _is_leader_failing(self) -> bool:

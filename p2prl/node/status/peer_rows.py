@@ -11,6 +11,7 @@ from p2prl.node.status.teamwork import Teamwork
 from p2prl.node.stores import Stores
 from p2prl.peers.membership import Member
 from p2prl.telemetry.status import PeerRow
+from p2prl.trust.store import NEW_GROUPS
 
 Heads = Sequence[tuple[float, int]]  # the times at which this node first saw the last steps, and those steps
 
@@ -72,7 +73,13 @@ def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, team: T
         run_groups=num_groups,
         run_share=num_groups / num_counted if num_counted else None,
         our_run_share=stores.contributors.groups_of(context.me) / num_counted if num_counted else None,
+        checked=probation_of(stores, peer) if info and info.role != "relay" else None,
     )
+
+
+def probation_of(stores: Stores, peer: str) -> tuple[int, int] | None:
+    num_checked = stores.context.trust.num_checked(peer)
+    return None if num_checked is None else (num_checked, NEW_GROUPS)
 
 
 def _role(stores: Stores, member: Member) -> str:

@@ -23,6 +23,7 @@ from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node.loops import Loops
 from p2prl.node.notices import contribution
 from p2prl.node.status.credit import Shares
+from p2prl.node.status.peer_rows import probation_of
 from p2prl.node.status.teamwork import Teamwork
 from p2prl.node.stores import Stores
 from p2prl.peers.meeting_loop import MeetingLoop
@@ -222,6 +223,7 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         use=_rollout_use(stores),
         run_groups=stores.contributors.groups_of(stores.context.me),
         achievement=stores.achievement.text(),
+        checked=probation_of(stores, stores.context.me) if stores.context.generates else None,
     )
 
 

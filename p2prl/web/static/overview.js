@@ -123,10 +123,18 @@ function header({ status, mistake, invite, inviteText }, { get, send, show }) {
         <strong id="use" class=${useColour ?? nothing}>${useText}</strong>
         <span id="why">${doing(status)}</span>
       </p>
+      ${status.given.checked ? probation(...status.given.checked) : nothing}
       ${refusal(mistake.pause ?? mistake.resume)}${status.health.map(problem)}${invite ? invitation : nothing}
     </section>
   `;
 }
+
+const probation = (checked, needed) => html`
+  <p id="probation" class="dim">
+    Your computer is new here: ${checked} of its first ${needed} pieces of work are checked. After that, it works at
+    full speed.
+  </p>
+`;
 
 const problem = ({ level, message, fix }) => html`
   <div class="problem">

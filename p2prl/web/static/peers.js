@@ -161,6 +161,7 @@ function nodeRow(node, { openPeer, recipe }, toggle) {
         <span class=${node.quarantined ? 'bad' : 'dim'}>${node.quarantined ? 'in quarantine' : roleOf(node)}</span>
         <div class="presence ${COLOURS[node.presence] ?? 'dim'}">${presenceOf(node)}</div>
         ${node.work ? html`<div class="dim work">${node.work}</div>` : nothing}
+        ${node.checked ? html`<div class="dim">new: ${node.checked.join(' of ')} groups checked</div>` : nothing}
       </td>
       <td>
         ${deviceOf(node)}

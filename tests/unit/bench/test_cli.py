@@ -13,6 +13,7 @@ def test_each_listed_benchmark_is_there() -> None:
     assert listing.exit_code == 0
     assert set(bench.commands) == {
         "agent",
+        "crowd",
         "endurance",
         "fake-gpu",
         "faults",

@@ -32,6 +32,7 @@ def copy_of_results(tmp_path, monkeypatch):
         pytest.param(
             "sharing --case short --versions 1 --no-unshared", "| `short` | 1 | 11 |  | ", marks=pytest.mark.long
         ),
+        pytest.param("crowd --volunteers 2 --minutes 10", "| 10 | 1.", marks=pytest.mark.long),
         pytest.param("learners --size 1 --mbit 100 --simulate 1", "25.3 / ", marks=pytest.mark.long),
     ],
 )

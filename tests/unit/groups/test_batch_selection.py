@@ -204,3 +204,14 @@ def test_a_thousand_new_keys_wait_for_one_old_one_and_train_alone_when_there_is_
     batch = choose([*new, *old], 1.0, limits).batch
     assert len(batch) == 32 and sum(int.from_bytes(name) < 1000 for name in batch) == 8
     assert choose(new, 1.0, limits).batch == () and len(choose(new, 31.0, limits).batch) == 32
+
+
+def test_the_newcomers_quarter_goes_to_the_keys_that_have_come_furthest() -> None:
+    def waiting(maker, count, **values):
+        return [Entry(f"{maker} {number}".encode(), maker, 0, 0.0, **values) for number in range(count)]
+
+    entries = waiting("leader", 16) + waiting("far", 2, is_new=True, num_checked=7, queued=50)
+    entries += waiting("begun", 1, is_new=True, num_checked=1, queued=51)
+    entries += [each for number in range(50) for each in waiting(f"key{number}", 4, is_new=True, queued=number)]
+    batch = choose(entries, 0.0, SelectionRules(16, 10.0, 8, leader="leader")).batch
+    assert [each.split()[0] for each in batch if b"leader" not in each] == [b"far", b"far", b"begun", b"key0"]

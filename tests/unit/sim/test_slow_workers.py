@@ -192,7 +192,7 @@ def test_a_worker_in_quarantine_is_told_so_even_after_a_restart() -> None:
 
 def test_every_node_of_a_swarm_with_equal_rewards_says_that_it_learns_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.0)
-    monkeypatch.setattr("p2prl.evaluation.diagnosis.signal.STANDSTILL_GROUPS", 16)
+    monkeypatch.setattr("p2prl.evaluation.diagnosis.signal.START_GROUPS", 16)
 
     async def program(swarm: Swarm) -> None:
         assert await swarm.until(lambda: codes(swarm, 0) == codes(swarm, 1) == ["standstill"], 100, 2.0)

@@ -1,0 +1,176 @@
+"""`bin/bench crowd`: how much faster a crowd of strangers makes a public run, and how soon.
+
+Whole nodes run in virtual time, with the cards, the recipe and the lines of `sharing.py`. The founder has an RTX 4090, and
+the volunteers have RTX 3060s. They join at once, and a third of them is replaced every hour. No GPU was measured.
+"""
+
+import asyncio
+import contextlib
+import gc
+import random
+from collections.abc import Callable, Iterator, Sequence
+from statistics import fmean
+from unittest import mock
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from benchmarks.harness.report import Report, benchmark
+from benchmarks.swarms import sharing
+from p2prl.records import PIECE_BYTES, Group
+from tests.sim import cards, swarm
+from tests.sim.memory_transport import Conditions, Link
+from tests.sim.scenarios import Event, Join, Kill, Learning, Pace, Scenario
+from tests.sim.scripted_ports import FORWARD_SHARE
+
+CASE = sharing.Case(("4090",), max_tokens=1024)
+# To save CPU time, cards and lines are this many times as fast, and files this many times smaller than real ones.
+FASTER = 4
+SMALLER = 256
+MINUTE_S = 60 / FASTER
+JOIN_AT_MINUTE = 5
+JOINING_MINUTES = 2
+REPLACED_PER_HOUR = 1 / 3
+SPAN_MINUTES = 10
+# These loops do nothing here, or keep their pace relative to the faster cards.
+PERIODS_S = {
+    "p2prl.node.succession.POLL_S": 1000.0,
+    "p2prl.node.notices.contribution.POLL_S": 15.0,
+    "p2prl.node.notices.contribution.PATIENCE_S": 120.0 / FASTER,
+    "p2prl.node.notices.losses.POLL_S": 100.0,
+    "p2prl.node.notices.branch_notices.POLL_S": 100.0,
+    "p2prl.peers.meeting_loop.ROUND_S": 1000.0,
+    "p2prl.groups.reward_queue.IDLE_S": 10.0,
+}
+
+
+class Span(msgspec.Struct, frozen=True):
+    """The ten minutes up to `minute`, which counts from the volunteers' arrival."""
+
+    minute: int
+    speed_up: float  # These are trained groups, over those that the planner expects of the 4090 alone.
+    steps: int
+    generated: int
+    discarded: int
+    staleness: float
+    proven: int
+    founder_warnings: tuple[str, ...]
+
+
+def pace_of(gpu: str) -> Pace:
+    pace = sharing.pace_of(CASE, gpu)[0]
+    card = pace.card
+    times = {name: getattr(card, name) / FASTER for name in card.__struct_fields__ if name.endswith("_s")}
+    return replace(
+        pace,
+        card=replace(card, **times),
+        encode_s=pace.encode_s / FASTER,
+        delta_bytes=pace.delta_bytes * sharing.SMALLER // SMALLER,
+        part_bytes=pace.part_bytes * sharing.SMALLER // SMALLER,
+    )
+
+
+def comings_and_goings(num_volunteers: int, minutes: int, rng: random.Random) -> Iterator[Event]:
+    """Yield the volunteers' arrival, and then each replacement. The founder is node 0."""
+    online = list(range(1, 1 + num_volunteers))
+    for place, node in enumerate(online):
+        yield Join(MINUTE_S * (JOIN_AT_MINUTE + JOINING_MINUTES * place / num_volunteers), node)
+    gap_minutes = 60 / (REPLACED_PER_HOUR * num_volunteers)
+    for number in range(1, int((minutes - JOINING_MINUTES) / gap_minutes) + 1):
+        at = MINUTE_S * (JOIN_AT_MINUTE + JOINING_MINUTES + number * gap_minutes)
+        yield Kill(at, online.pop(rng.randrange(num_volunteers)))
+        online.append(num_volunteers + number)
+        yield Join(at, online[-1])
+
+
+def scenario_of(num_volunteers: int, minutes: int, seed: int) -> Scenario:
+    learner = sharing.recipe_of(CASE).learner
+    learning = {key: getattr(learner, key) for key in (*sharing.SIMULATED_KEYS, "committee")}
+    learning["longest_wait_s"] /= FASTER
+    events = tuple(comings_and_goings(num_volunteers, minutes, random.Random(seed)))
+    num_nodes = 1 + sum(isinstance(event, Join) for event in events)
+    bytes_per_mbit = FASTER * 1e6 / 8 / SMALLER
+    return Scenario(
+        num_nodes=num_nodes,
+        duration_s=MINUTE_S * (JOIN_AT_MINUTE + minutes) + 600,
+        seed=seed,
+        conditions=Conditions(latency_s=sharing.ONE_WAY_S / FASTER, jitter_s=0.002),
+        events=events,
+        pace=pace_of("3060"),
+        paces={0: pace_of("4090")},
+        learning=Learning(group_size=sharing.GROUP_SIZE, scorers=(0,), is_dictated=True, **learning),
+        num_learners=1,
+        num_bootstraps=1,
+        knows_workers=False,
+        polls_rarely=True,
+        up=int(CASE.up_mbit * bytes_per_mbit),
+        links=dict.fromkeys(range(num_nodes), Link(down=sharing.DOWN_MBIT * bytes_per_mbit)),
+    )
+
+
+def audit_s(learner: cards.CardLearner, groups: Sequence[Group]) -> float:
+    """An audit makes one forward pass for each completion and version."""
+    num_passes = sum(len(group.trajectories) * len(group.versions) for group in groups)
+    return num_passes * FORWARD_SHARE * learner._pace.card.gradient_s
+
+
+def span_of(crowd: swarm.Swarm, minute: int, since: float) -> Span:
+    versions = [each for each in crowd.chain() if each.at >= since]
+    num_trained = sum(len(each.groups) for each in versions)
+    num_batches = num_trained / sharing.recipe_of(CASE).learner.groups_per_step
+    founder = crowd.lives[0]
+    standings = (founder.context.trust.standing(crowd.places[node].peer) for node in crowd.lives if node)
+    return Span(
+        minute=minute,
+        speed_up=sharing.pace_of(CASE, "4090")[1] * num_batches / (60 * SPAN_MINUTES),
+        steps=len(versions),
+        generated=sum(each.at >= since for each in crowd.recorder.made.values()),
+        discarded=sum(len(each.manifest.screened_out) for each in versions),
+        staleness=fmean([each.manifest.metrics["age_mean"] for each in versions] or [0.0]),
+        proven=sum(not each.is_new for each in standings),
+        founder_warnings=tuple(each.code for each in founder.status().health),
+    )
+
+
+def simulate(num_volunteers: int, minutes: int, seed: int, look: Callable[[swarm.Swarm, Span], None]) -> list[Span]:
+    async def watch(crowd: swarm.Swarm) -> list[Span]:
+        await asyncio.sleep(MINUTE_S * JOIN_AT_MINUTE - crowd.now)
+        spans = []
+        for minute in range(SPAN_MINUTES, minutes + 1, SPAN_MINUTES):
+            since = crowd.now
+            await asyncio.sleep(MINUTE_S * SPAN_MINUTES)
+            spans.append(span_of(crowd, minute, since))
+            look(crowd, spans[-1])
+        return spans
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(500_000, 50, 100)  # The nodes' objects live long, and collecting would take half of the time.
+        stack.enter_context(mock.patch.object(cards.CardLearner, "_audit_s", audit_s))
+        stack.enter_context(mock.patch.object(cards, "NUM_TICKS", 8))
+        stack.enter_context(mock.patch("p2prl.versions.chain.pieces.PIECE_BYTES", PIECE_BYTES // SMALLER))
+        for name, period_s in PERIODS_S.items():
+            stack.enter_context(mock.patch(name, period_s))
+        return swarm.play(scenario_of(num_volunteers, minutes, seed), watch)
+
+
+def row_of(span: Span) -> str:
+    counts = f"{span.steps} | {span.generated} | {span.discarded}"
+    return f"| {span.minute} | {span.speed_up:.2f} | {counts} | {span.staleness:.1f} | {span.proven} |"
+
+
+@benchmark
+@click.option("--volunteers", default=100, type=click.IntRange(1), help="How many are online at a time.")
+@click.option("--minutes", default=90, type=click.IntRange(SPAN_MINUTES), help="How long they are watched.")
+@click.option("--seed", default=0, help="Decides who leaves, and the network's jitter.")
+def crowd(report: Report, volunteers: int, minutes: int, seed: int) -> None:
+    """Simulate how much faster a crowd of volunteers makes a public run."""
+    spans = simulate(volunteers, minutes, seed, lambda _, span: report.say(f"{row_of(span)} {span.founder_warnings}"))
+    if report.as_json:
+        report.print_json({"spans": spans})
+        return
+    click.echo("| minute | speed-up | steps | generated | discarded | staleness | proven |")
+    click.echo("|" + "---:|" * 7)
+    for span in spans:
+        click.echo(row_of(span))
