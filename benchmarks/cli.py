@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from benchmarks.endurance.handovers import handovers
 from benchmarks.endurance.study import endurance
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.agent import agent
@@ -63,6 +64,7 @@ class Benchmarks(click.Group):
     cls=Benchmarks,
     commands=[
         endurance,
+        handovers,
         fake_gpu,
         faults,
         history,

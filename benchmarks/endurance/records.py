@@ -50,6 +50,7 @@ class Result(msgspec.Struct, frozen=True):
     curves: dict[str, list[float]]  # Each value is a mean over several versions, and "step" has their numbers.
     events: list[Event]
     usage: list[Usage]
+    steps: dict[str, list[float | None]] = {}  # These columns have a value for every step.
 
 
 def groups_by_age(journal: Sequence[Entry]) -> Counter[int]:

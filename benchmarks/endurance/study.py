@@ -23,9 +23,13 @@ from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.evaluation.details import MAX_LABELS
+from p2prl.node.storage.stored_versions import read_versions
 from p2prl.operations.consent import require_consent
+from p2prl.runtime.paths import Home
 
 CURVES = ("step", "reward", "entropy", "lr", "stale_share")
+# These are kept for every step, so that a dip can be explained afterwards.
+EXPLAINING = ("reward", "eval_reward", "entropy", "lr", "grad_norm", "grad_multiplier", "age_mean", "optimiser_steps")
 NUM_POINTS = 100
 FILE = click.Path(dir_okay=False, path_type=Path)
 PATH = click.Path(path_type=Path, resolve_path=True)
@@ -117,7 +121,20 @@ def _result(
         curves={name: [float(f"{fmean(row[name] for row in part):.4g}") for part in bins] for name in CURVES},
         events=[entry for entry in journal if isinstance(entry, Event)],
         usage=[entry for entry in journal if isinstance(entry, Usage)],
+        steps=step_rows(folder / FOUNDER),
     )
+
+
+def step_rows(home: Path) -> dict[str, list[float | None]]:
+    """Return each step's number, its leader's term and the `EXPLAINING` metrics, as columns."""
+    versions = read_versions(Home.locate(home))
+    records = [row.record for row in versions.curve_table.between(1, versions.head.step)]
+    rows = [record.metrics | record.score for record in records]
+    return {
+        "step": [record.step for record in records],
+        "term": [record.version and record.version.term for record in records],
+        **{name: [float(f"{row[name]:.3g}") if name in row else None for row in rows] for name in EXPLAINING},
+    }
 
 
 def _evaluate(folder: Path, version: int, options: list[str]) -> list[dict[str, Any]]:

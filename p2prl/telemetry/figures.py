@@ -74,6 +74,8 @@ FIGURES: tuple[Figure, ...] = (
     Figure("age_waiting", "Causes of staleness", "waiting", "Versions that a group waited at the learner; 1 is normal."),
     Figure("lr", "Learning rate", "applied", "The rate after all factors. With max_step_kl, it falls with the entropy.",
            line="exact"),
+    Figure("optimiser_steps", "Optimiser", "steps", "Steps that the optimiser has seen. A new leader may have an older copy.",
+           line="exact"),
     Figure("steered_lr", "Learning rate", "before factors", "The recipe's rate, or less while steps exceed max_step_kl.",
            line="exact"),
     Figure("step_kl", "KL divergence of a step", "at the full rate", "Per token; seldom measured without a brake.",

@@ -247,6 +247,7 @@ def apply_gradient(
         "grad_multiplier": factor,
         "rho_on": rho_on,
         "skipped": float(bool(skipped)),
+        "optimiser_steps": float(policy.optimiser.num_steps),
     }
     if learner.max_step_kl:
         used |= {

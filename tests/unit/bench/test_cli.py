@@ -14,6 +14,7 @@ def test_each_listed_benchmark_is_there() -> None:
     assert set(bench.commands) == {
         "agent",
         "crowd",
+        "handovers",
         "endurance",
         "fake-gpu",
         "faults",
