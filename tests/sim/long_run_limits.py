@@ -65,6 +65,7 @@ SHRUNK = {
     "trust.audits.MAX_REMEMBERED": 128,
     "trust.reputation.HALF_LIFE_S": 300.0,
     "node.notices.losses.UNAUDITED_S": 120.0,
+    "learner.audit_queue.NOTICE_S": 120.0,
     # Learners and peers.
     "leadership.store.BARRED_S": 120.0,
     "leadership.heirs.RETRIAL_S": 180.0,
