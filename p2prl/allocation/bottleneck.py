@@ -85,6 +85,18 @@ def stated_in(metrics: Mapping[str, float]) -> Bottleneck:
     return BOTTLENECKS[int(code)] if 0 <= code < len(BOTTLENECKS) else Bottleneck("", "")
 
 
+def needs_workers(metrics: Mapping[str, float]) -> bool | None:
+    """Return whether a further worker would speed the run up, or None if a version's metrics don't say."""
+    return metrics[METRIC] in (GENERATION, SELECTION, SLOW_WORKERS) if stated_in(metrics).stage else None
+
+
+def need_text(is_needed: bool | None) -> str:
+    """Put `needs_workers` into words for somebody who may join."""
+    if is_needed is None:
+        return ""
+    return "more computers would speed it up" if is_needed else "it has enough computers for now"
+
+
 def joining_s(step_s: float) -> float:
     """Return about how long it takes until a further machine that has the model speeds a run up."""
     return START_S + START_STEPS * step_s

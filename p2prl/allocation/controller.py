@@ -4,6 +4,7 @@ Machines' time goes first to the gradients of a step, where sharing it pays, and
 is left feeds screening. Beyond that, machines rest.
 """
 
+import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, median_high
@@ -19,6 +20,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Hash
 
 GROUP_HISTORY = 64  # The share of groups without a gradient is measured over this many groups.
+SCREENING_MARGIN = 2  # Screening asks for this multiple of the groups that it needs on average, since that need varies.
 
 
 class Controller:
@@ -85,6 +87,14 @@ class Controller:
             return self._learner.screening
         return max(1.0, min(self._learner.max_screening, self.supply.affordable))
 
+    def useful_screening(self) -> float:
+        """Return the oversampling factor beyond which further groups would replace none."""
+        if not any(self._had_gradient):
+            return math.inf  # A surplus is then the only chance of a gradient.
+        num_missing = len(self._had_gradient) / sum(self._had_gradient) - 1
+        # Members' rollouts slow their gradients, so they get no margin.
+        return 1 + num_missing * (1 if self._is_sharing else SCREENING_MARGIN)
+
     def screen(
         self, batch: Sequence[Hash], eligible: Sequence[Candidate], num_proven: int, backlog: int = 0
     ) -> Selection:
@@ -94,10 +104,7 @@ class Controller:
         """
         num_slots = self.batch_size
         self._had_gradient.extend(group.priority > 0 for group in eligible[:num_slots])
-        factor = self.screening()
-        if self._is_sharing and any(self._had_gradient):
-            # Members' rollouts slow their gradients, so they only replace the groups without a gradient.
-            factor = min(factor, len(self._had_gradient) / sum(self._had_gradient))
+        factor = min(self.screening(), self.useful_screening())
         num_wanted = (factor - 1) * num_slots * len(eligible) / max(1, num_proven)
         self._num_challengers = max(0.0, num_wanted - backlog)
         num_spare = self.supply.num_spare(len(eligible), self.batch_size)

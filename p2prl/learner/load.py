@@ -58,7 +58,8 @@ class LeaderLoad:
             unscored=unscored,
             unpulled=unpulled,
             is_scoring_full=supply.affordable * NEARLY <= supply.batches_per_step or SLOW_NOTICE in context.log.notices,
-            can_select_more=supply.batches_per_step < min(ENOUGH_SCREENING, learner.max_screening),
+            can_select_more=supply.batches_per_step < min(ENOUGH_SCREENING, learner.max_screening)
+            and controller.useful_screening() > 1 + ENOUGH_SCREENING,
             uses_surplus=learner.max_screening > 1,
             ready=num_waiting / (len(trained) + num_screened_out) - 1,
             may_share=context.recipe.plans_sharing,

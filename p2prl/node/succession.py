@@ -188,6 +188,10 @@ class Succession:
         if context.recipe.is_successor and is_unasked and would_learn:
             message = "this recipe has reward code that you have not agreed to run, so this node is only a worker"
             context.log.notice(CODE_NOTICE, message, f"to read it and decide: {context.home.command} recipe follow")
+        elif context.rosters.founder and is_unasked and would_learn:
+            message = "the founder has named this node as a learner, but it can lead only if it runs the reward code"
+            fix = f"to read that code and decide, stop the node, and start it in a terminal: {context.home.command} run"
+            context.log.notice(CODE_NOTICE, message, fix)
         else:
             context.log.clear(CODE_NOTICE)
 

@@ -660,7 +660,7 @@ def _fit(home: Home, document: TOMLDocument, request: RecipeRequest, gpus: str, 
 
 def _title(recipe: Recipe) -> str:
     """Return what the page of a node says about the swarm."""
-    model = re.sub(r"^.*[:/]|(@|==|#).*$", "", recipe.model.source)
+    model = recipe.model.short_name
     tasks = ", ".join(
         re.sub(r"^.*:|(-[0-9a-f]{8})?\.\w+$", "", member.name).replace("_", " ")
         for member in recipe.environment.members

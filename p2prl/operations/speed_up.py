@@ -6,6 +6,7 @@ from typing import NamedTuple
 from p2prl.allocation import bottleneck, gradients
 from p2prl.planning.machine import MachinePlan
 from p2prl.recipe import Recipe
+from p2prl.trust.store import NEW_GROUPS
 from p2prl.versions.chain.pieces import piece_size
 
 UP_MBIT = 20
@@ -43,6 +44,8 @@ def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float 
     shared = _with_members(recipe, plan, num_workers, up_mbit) if recipe.plans_sharing else None
     best = shared if shared and shared.factor > unshared.factor else unshared
     joining_s = plan.model_bytes / (DOWN_MBIT * BYTES_PER_MBIT) + bottleneck.joining_s(plan.alone_s)
+    if recipe.learner.founder:
+        joining_s += NEW_GROUPS * plan.alone_s  # In simulation, a crowd began to help after about so many steps.
     alone_s = (recipe.learner.last_version - recipe.progress(recipe.start.step, 0)) * plan.alone_s
     together_s = min(alone_s, joining_s) + max(0.0, alone_s - joining_s) / best.factor
     return best._replace(

@@ -82,7 +82,7 @@ class Traffic(NamedTuple):
         if self.pace.is_early:
             return f"{amounts}, at {every}. This is a guess, and probably too high: the swarm has only just begun"
         if self.pace.is_measured:
-            return f"{amounts}, at the swarm's current pace of {every}"
+            return f"{amounts}, at the swarm's latest pace of {every}"
         return f"{amounts}. This is a guess: the swarm's pace is not known yet, so it assumes {every}"
 
 

@@ -9,6 +9,7 @@ A new key needs only its field here, with a default that changes nothing: swarm 
 shows a gain.
 """
 
+import re
 from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
@@ -55,6 +56,11 @@ class ModelSection(Section):
     end_tokens: Annotated[tuple[Name, ...], Field(max_length=8)] = ()
     """Special tokens that end a completion, beside the model's own. `recipe new` copies them from `sampling.stop`, which
     sees only plain text."""
+
+    @property
+    def short_name(self) -> str:
+        """The model's name for display, without its owner, folder or version."""
+        return re.sub(r"^.*[:/]|(@|==|#).*$", "", self.source)
 
     @property
     def tokenizer_options(self) -> dict[str, object]:

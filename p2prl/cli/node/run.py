@@ -136,6 +136,8 @@ def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None
         flag = None if flag else flag
     if not recipe.has_reward_code or (flag is None and setup.settings.node.role not in ("full", "learner")):
         return
+    if flag is None and not may_score(recipe, home) and _is_volunteer(home, setup):
+        return
     if is_unattended and flag is None and not is_interactive():
         has_consent = may_score(recipe, home)
     else:
@@ -144,11 +146,29 @@ def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None
         )
     if not has_consent:
         how = f"{home.command} recipe follow --trust-code" if is_unattended else "--trust-code"
+        leading = "" if _is_volunteer(home, setup) else f" To let it lead too: {how}"
         echo(
-            "This node does not run the swarm's reward code: it generates rollouts, and learners score them. "
-            f"To let it lead too: {how}",
+            f"This node does not run the swarm's reward code: it generates rollouts, and learners score them.{leading}",
             err=True,
         )
+
+
+def _is_volunteer(home: Home, setup: "Setup") -> bool:
+    """Whether the swarm is public, and nothing suggests that this node is one of its learners."""
+    from p2prl.core.roster import Rosters
+    from p2prl.core.runs import last_run
+    from p2prl.node.node import open_identity
+    from p2prl.runtime.clock import SystemClock
+
+    if not setup.recipe.learner.founder or setup.settings.node.role == "learner":
+        return False
+    # A successor's roster may not be here yet, so that of the recipe before it counts too.
+    before = last_run(home)
+    related = [setup.recipe, *([before[0]] if before and before[0].root_id == setup.recipe.root_id else [])]
+    return not any(
+        Rosters(each, home.of(each.swarm_id).roster, SystemClock()).names(open_identity(home, each)[0].peer_id)
+        for each in related
+    )
 
 
 class _Runner:

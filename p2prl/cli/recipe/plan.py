@@ -186,19 +186,20 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
     from p2prl.operations.speed_up import DOWN_MBIT, UP_MBIT
 
     workers = "1 such worker" if speed_up.num_workers == 1 else f"{speed_up.num_workers:,} such workers"
-    lines = [
-        f"\nwith {workers}, the swarm trains on about {speed_up.factor:.1f} times as many groups as this machine alone",
-        f"a version then takes about {format_duration(speed_up.version_s)}, and {speed_up.bottleneck} limits the run",
-    ]
+    gain = "the swarm trains on about {:.1f} times as many groups as this machine alone"
+    lines = [f"\nwith {workers}, {gain.format(speed_up.factor)}"]
+    if speed_up.num_learners > 1 and recipe.learner.founder and recipe.learner.members == "roster":
+        lines = [
+            f"\nwith {workers} as volunteers, {gain.format(speed_up.unshared_factor)}",
+            f"if you trust them as learners (`swarm roster --add`), they share its steps, for {speed_up.factor:.1f} times",
+        ]
+    lines.append(
+        f"a version then takes about {format_duration(speed_up.version_s)}, and {speed_up.bottleneck} limits the run"
+    )
     if recipe.plans_sharing:
         shared = f"{speed_up.num_learners} machines share each step of {speed_up.num_groups} groups"
         outcome = shared if speed_up.num_learners > 1 else "sharing the steps would not pay"
         lines.append(f"with connections of {UP_MBIT} Mbit/s up and {DOWN_MBIT} down, {outcome}")
-    if speed_up.num_learners > 1 and recipe.learner.founder and recipe.learner.members == "roster":
-        lines.append(
-            "only the roster shares steps, so add them with `swarm roster --add`; as volunteers, they would give "
-            f"{speed_up.unshared_factor:.1f} times as many groups"
-        )
     if speed_up.num_groups > recipe.learner.groups_per_step:
         lines.append(
             f"a reward comes at best {speed_up.factor:.1f} times as soon, and at best {speed_up.step_factor:.1f} times "
@@ -206,9 +207,9 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
         )
     else:
         lines.append(f"a reward comes at best {speed_up.factor:.1f} times as soon, since stale rollouts can teach less")
-    lines.append(
-        f"friends begin to help after about {format_duration(speed_up.joining_s)}, so a shorter run gains nothing"
-    )
+    joining = format_duration(speed_up.joining_s)
+    who = "volunteers, whose first work is checked," if recipe.learner.founder else "friends"
+    lines.append(f"{who} begin to help after about {joining}, so a shorter run gains nothing")
     if speed_up.run_s:
         alone_s, together_s = speed_up.run_s
         verdict = ": it is too short to gain much" if alone_s < 2 * speed_up.joining_s else ""

@@ -20,7 +20,7 @@ import msgspec
 from p2prl import config as configs
 from p2prl import recipe as recipes
 from p2prl.cli.options import choose_recipe
-from p2prl.cli.render import echo
+from p2prl.cli.render import echo, sanitise
 from p2prl.cli.swarm.consent import announce_resource_use, is_interactive
 from p2prl.cli.swarm.founder import open_committee_clause
 from p2prl.cli.swarm.ipfs import TO_BE_FOUND, TO_JOIN, TO_SEARCH, offer_ipfs, record_flag
@@ -61,9 +61,11 @@ from p2prl.runtime.clock import utc_date
 from p2prl.runtime.identity import Identity, unique_name
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.tempdir import TempFolder
+from p2prl.runtime.text import escape, truncate
 from p2prl.telemetry.status import SwarmRow
 
 CAN_REACH = "can reach this machine"
+MAX_TASK_CHARS = 200
 
 
 class JoinTarget(msgspec.Struct, frozen=True):
@@ -71,6 +73,7 @@ class JoinTarget(msgspec.Struct, frozen=True):
 
     invite: Invite
     founder: str = ""
+    task: str = ""  # These are the founder's words on the swarm's card.
 
 
 class Setup(NamedTuple):
@@ -94,6 +97,7 @@ class _Fetched(NamedTuple):
     current: Recipe | None = None
     links: tuple[VerifiedSuccessor, ...] = ()
     pace: Pace | None = None
+    need: str = ""  # This says whether the swarm needs help.
 
 
 def set_up(
@@ -200,7 +204,7 @@ def find_join_target(home: Home, name: str, settings: NodeConfig | None = None) 
     if listed is None:
         return None
     Cards(home.cards).add(listed)  # among the user's own, which no flood of other cards displaces
-    return JoinTarget(Invite(listed.swarm, listed.card.addresses, listed.secret), listed.founder)
+    return JoinTarget(Invite(listed.swarm, listed.card.addresses, listed.secret), listed.founder, listed.card.task)
 
 
 def _refuse_half_a_name(home: Home, name: str) -> None:
@@ -265,7 +269,9 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
     if target.founder and recipe.learner.founder != target.founder:
         raise ConfigError("this card is not by the founder of its swarm. Ask for another one, or for an invite")
     if not path.exists():
-        echo(introduce(current, home, settings, fetched.reach, invite.ticket.owner if invite.ticket else ""), err=True)
+        owner = invite.ticket.owner if invite.ticket else ""
+        task = target.task or recipes.title_of(fetched.text)
+        echo(introduce(current, home, settings, fetched.reach, owner, task=task, need=fetched.need), err=True)
     create_home(home, Terminal())
     if current.invite_only:
         related = (recipe, *(link.parent for link in fetched.links), current)
@@ -314,8 +320,10 @@ def _settle_ipfs(home: Home, invite: Invite, settings: NodeConfig, *, may_ask: b
     echo(f"Only the swarm's addresses are tried. It can also be found through the IPFS network: {remedy}.", err=True)
 
 
-def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str, owner: str = "") -> str:
-    """Describe who controls a swarm, and what joining exposes and stores on this machine."""
+def introduce(
+    recipe: Recipe, home: Home, settings: NodeConfig, reach: str, owner: str = "", *, task: str = "", need: str = ""
+) -> str:
+    """Describe what a swarm trains, who controls it, and what joining exposes and stores on this machine."""
     founder = recipe.learner.founder
     learners = recipe.learner.learners
     by = "only learners that the founder names" if founder else f"only {len(learners)} learners that the recipe names"
@@ -323,8 +331,12 @@ def introduce(recipe: Recipe, home: Home, settings: NodeConfig, reach: str, owne
     ipfs = "  IPFS network:        used to meet members; its nodes see this machine's network address\n"
     may_share = recipe.plans_sharing and not founder and not learners and settings.node.role in ("full", "learner")
     sharing = "  this machine:        also computes and uploads gradients if it can, unless you add --role rollout\n"
+    helping = f"  is help needed:      {need}\n" if need else ""
     return (
         f"Joining the swarm {recipe.name}.\n"
+        f"  model:               {sanitise(recipe.model.short_name)}\n"
+        f"  task:                {truncate(escape(task or recipe.environment.name), MAX_TASK_CHARS)}\n"
+        f"{helping}"
         f"  founder:             {unique_name(founder) if founder else friends}\n"
         f"  who may train it:    {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"
         f"{sharing if may_share else ''}"
@@ -359,9 +371,9 @@ async def _fetch(file: Path, target: JoinTarget, settings: NodeConfig, meeting: 
             await check_learners(
                 transport, peer, JoinTarget(Invite(current.swarm_id, target.invite.peers), target.founder)
             )
-        pace = await ask_for_pace(transport, peer, current.swarm_id)
+        pace, need = await ask_for_pace(transport, peer, current.swarm_id)
         fetched = _Fetched(
-            "", reach=await describe_reach(transport, peer), current=current, links=tuple(links), pace=pace
+            "", reach=await describe_reach(transport, peer), current=current, links=tuple(links), pace=pace, need=need
         )
 
     patience_s = recipe_exchange.IPFS_PATIENCE_S if meeting else recipe_exchange.PATIENCE_S

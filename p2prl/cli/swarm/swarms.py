@@ -13,6 +13,7 @@ import click
 
 from p2prl import config as configs
 from p2prl import recipe as recipes
+from p2prl.allocation.bottleneck import need_text
 from p2prl.cli.options import home_of, json_option, print_json, wants_json
 from p2prl.cli.render import echo, format_duration, reward, size, table
 from p2prl.cli.swarm.ipfs import TO_SEARCH, ipfs_option, offer_ipfs, record_flag
@@ -164,7 +165,11 @@ def _without_ipfs(reply: SwarmReply) -> SwarmReply:
 def progress(swarm: SwarmReply) -> str:
     """Say in a line how far an online swarm is."""
     nodes = "1 node" if swarm.num_nodes == 1 else f"{swarm.num_nodes} nodes"
-    return state(swarm) or f"{nodes}, step {swarm.step:,}, reward {reward(swarm.reward)}"
+    return state(swarm) or _with_need(f"{nodes}, step {swarm.step:,}, reward {reward(swarm.reward)}", swarm)
+
+
+def _with_need(text: str, swarm: SwarmReply) -> str:
+    return "; ".join(filter(None, (text, need_text(swarm.needs_help))))
 
 
 def swarms_text(results: list[SwarmReply], known: frozenset[str], now: float) -> str:
@@ -181,7 +186,7 @@ def swarms_text(results: list[SwarmReply], known: frozenset[str], now: float) ->
         ))  # fmt: skip
     text = table(("NAME", "FOUNDER", "MODEL", "NODES", "REWARD", "LAST VERSION", "YOU NEED"), rows, right=(3, 4))
     notes = [
-        f"{swarm.listed.card.name}: {state(swarm) or f'its task is {quote(swarm.listed.card.task)}'}"
+        f"{swarm.listed.card.name}: {state(swarm) or _with_need(f'its task is {quote(swarm.listed.card.task)}', swarm)}"
         for swarm in results
     ]
     return "\n".join([text, *([""] if notes else []), *notes])
@@ -215,4 +220,5 @@ def _facts(swarm: SwarmReply) -> dict[str, object]:
         "step": swarm.step,
         "reward": swarm.reward,
         "published_at": swarm.published_at,
+        "needs_help": swarm.needs_help,
     }

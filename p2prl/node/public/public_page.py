@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2prl.allocation.bottleneck import need_text, needs_workers
 from p2prl.config import StorageSection
 from p2prl.core.context import NodeContext
 from p2prl.core.lineage import Lineage
@@ -139,6 +140,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
             "Model": card.model,
             "Steps": f"{versions.head.step:,}{last}",
             "Nodes": f"{nodes.num_online:,}" if nodes.num_online else "",
+            "Help": need_text(needs_workers(chain[-1].metrics)) if chain and nodes.num_online else "",
         },
         costs=_costs(home, recipe, measured_pace(chain[-RECENT_VERSIONS:], nodes.num_online)),
         runs_completions=runs_completions(recipe),

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from p2prl import recipe as recipes
+from p2prl.allocation.bottleneck import need_text, needs_workers
 from p2prl.core.context import NodeContext
 from p2prl.errors import BadSignature, ConfigError, PeerError, Unreachable
 from p2prl.network.transport import Transport
@@ -81,6 +82,7 @@ class SwarmReply(msgspec.Struct, frozen=True):
     step: int = 0
     reward: float | None = None  # mean of the newest version's batch
     published_at: float = 0.0
+    needs_help: bool | None = None  # This is None while nobody leads.
 
     @property
     def is_online(self) -> bool:
@@ -114,12 +116,19 @@ def serve_news(stores: "Stores") -> None:
     context.transport.serve(METHOD, handle)
 
 
-async def ask_for_pace(transport: Transport, peer: str, swarm: bytes) -> Pace | None:
-    """Return the pace that a member reports, if any. It is unverified, so the node later compares it with its own use."""
+async def ask_for_pace(transport: Transport, peer: str, swarm: bytes) -> tuple[Pace | None, str]:
+    """Return the pace that a member reports, if any, and a phrase on whether the swarm needs help.
+
+    Both are unverified, so the node later compares the pace with its own use.
+    """
     try:
-        return codec.decode(await transport.call(peer, METHOD, swarm), News).pace
+        news = codec.decode(await transport.call(peer, METHOD, swarm), News)
+        if not news.lease:
+            return news.pace, "nobody trains the model now, so your node will wait"
+        metrics = codec.verify_record(news.manifest, Manifest, swarm).record.metrics if news.manifest else {}
+        return news.pace, need_text(needs_workers(metrics))
     except PeerError:
-        return None
+        return None, ""
 
 
 async def ask_for_manifest(context: NodeContext, peer: str) -> codec.SignedRecord[Manifest]:
@@ -233,5 +242,6 @@ def assess(listed: VerifiedCard, text: str, news: News, now: float, successor: b
             step=manifest.version.step,
             reward=sum(rewards) / len(rewards) if rewards else None,
             published_at=min(manifest.published_at, now),
+            needs_help=needs_workers(manifest.metrics) if reply.is_led else None,
         )
     return reply

@@ -204,7 +204,7 @@ class Control:
         listed = swarm_card(context.home, context.recipe, context.unix())
         page = listed.card.page if listed else ""
         return {
-            "title": self._launcher.recipe_title,
+            "title": (listed and listed.card.task) or self._launcher.recipe_title,
             "page": page,
             **context.recipe.model_dump(mode="json", by_alias=True),
         }

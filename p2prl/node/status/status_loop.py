@@ -22,6 +22,7 @@ STATUS_S = 1.0
 RATE_S = 60  # rounds over which rates are averaged
 MIN_RATE_S = 15.0  # so that the first download does not dwarf all later rates in a chart
 DISCOVERY_S = 60.0  # after the start, before a missing learner is reported
+FOUNDER_IS_AWAY = "no computer of the founder is online and ready to train, so the model stays as it is"
 SCORER_S = 10.0  # the same with reward code, where a forgotten --trust-code is the likelier cause
 
 
@@ -90,16 +91,21 @@ class StatusLoop:
         is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
         is_cut_off = "no_peers" in context.log.notices  # so it knows nothing of the swarm's machines
         hears_learner = any(infos[peer].can_learn for peer in live if peer in infos)
+        is_volunteer = bool(context.rosters.founder) and not context.rosters.names(context.me)
         if NotMember.code in context.log.notices:  # the learners are not away, but refuse this node
             context.log.clear(NONE_IS_ABLE)
         elif peers.is_absent(last) and not leadership.is_leader_online and not leadership.candidates():
             consenting = " that agreed to run this swarm's reward code" if context.recipe.has_reward_code else ""
             text = f"no learner{consenting} is online, so the model stays as it is"
+            if is_volunteer:
+                text = FOUNDER_IS_AWAY
             owner = "the swarm's founder" if context.rosters.founder else f"the owner of {peers.name_of(last)}"
             fix = f"ask {owner} to start one. This node then goes on by itself; until then, a pause frees its memory"
             context.log.notice(NONE_IS_ABLE, text, fix)
         elif is_learner or is_cut_off or leadership.leader in live or hears_learner:
             context.log.clear(NONE_IS_ABLE)
+        elif is_volunteer and context.now() >= self._warn_from:
+            context.log.notice(NONE_IS_ABLE, FOUNDER_IS_AWAY, "nothing; this node goes on when one returns")
         elif context.recipe.has_reward_code and context.now() >= self._warn_from:
             text = "no learner that agreed to run this swarm's reward code is online, so nothing is scored or trained"
             fix = "wait for the founder's node, or start a node that may learn with: p2prl run --trust-code"

@@ -46,8 +46,7 @@ const PAUSES = [
   ['until 8:00', 'until 8:00'],
   ['', 'until I resume'],
 ];
-const SCREENING =
-  'All of them are used: the learner compares them and trains on the most instructive, so more of them make it faster.';
+const SCREENING = 'Some are spares, which take the place of groups that teach the model nothing.';
 const leaving = ({ command }) =>
   `The node stops. To start it again: ${command} run\n` +
   `If it is a service, it starts again with the machine. To prevent that: ${command} service remove`;

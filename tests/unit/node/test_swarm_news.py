@@ -3,9 +3,11 @@
 import asyncio
 from typing import Any
 
+import msgspec
 import pytest
 
 from p2prl import recipe
+from p2prl.allocation import bottleneck
 from p2prl.errors import PeerError
 from p2prl.network.meeting import Meeting, public_secret
 from p2prl.node.public import swarm_news
@@ -63,6 +65,16 @@ def test_the_facts_are_those_that_founder_and_learners_signed() -> None:
 def test_a_false_answer_is_no_sign_of_life(card: VerifiedCard, text: str, sent: News, why: str) -> None:
     with pytest.raises(PeerError, match=why):
         assess(card, text, sent, NOW)
+
+
+@pytest.mark.parametrize(
+    ("code", "needs_help"),
+    [(bottleneck.GENERATION, True), (bottleneck.PROBATION, False), (bottleneck.UNSHARED, False), (999, None)],
+)
+def test_a_swarm_needs_help_only_where_workers_would_speed_it_up(code, needs_help):
+    sent = news(metrics={bottleneck.METRIC: float(code)})
+    assert assess(listed(), TEXT, sent, NOW).needs_help is needs_help
+    assert assess(listed(), TEXT, msgspec.structs.replace(sent, lease=b""), NOW).needs_help is None
 
 
 def test_all_are_asked_at_once_and_a_silent_one_delays_nobody() -> None:
