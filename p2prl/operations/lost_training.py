@@ -6,14 +6,17 @@ from p2prl.runtime.identity import Identity
 from p2prl.versions.chain.forks import MIN_REPORTED
 
 
-def why_behind(versions: StoredVersions, members_step: int) -> str:
-    """Return why members may have later versions than this home, or "". `members_step` is the newest that they report."""
+def why_behind(versions: StoredVersions, members_step: int | None) -> str:
+    """Return why members may have later versions than this home, or "".
+
+    `members_step` is the newest that they report, and None unless a node here answers for this swarm.
+    """
     step = versions.head.step
     if versions.is_finished:
         return ""
-    if members_step - step >= MIN_REPORTED:
+    if members_step is not None and members_step - step >= MIN_REPORTED:
         return f"A member has version {members_step}, and your node only {step}. Let it catch up first."
-    if versions.home.node_file.exists() or not _has_followers_that_train(versions):
+    if members_step is not None or not _has_followers_that_train(versions):
         return ""
     return (
         f"Your node is stopped at version {step}, and members may have trained on. They follow this recipe by "
@@ -31,8 +34,9 @@ def why_not_best(versions: StoredVersions, step: int, *, asks_for_best: bool) ->
 
 def _has_followers_that_train(versions: StoredVersions) -> bool:
     home = versions.home
-    own_id = Identity.load(home.identity).peer_id if home.identity.exists() else ""
+    own = Identity.load(home.identity) if home.identity.exists() else None
     if versions.recipe.learner.founder:
-        return any(learner.peer_id != own_id for learner in (versions.roster.learners if versions.roster else ()))
+        own_ids = {own.peer_id, own.for_swarm(versions.recipe.root_id).peer_id} if own else set()
+        return any(learner.peer_id not in own_ids for learner in (versions.roster.learners if versions.roster else ()))
     members = Members(home, versions.recipe.root_id)
-    return members.owner == own_id and bool(members.known())
+    return own is not None and members.owner == own.peer_id and bool(members.known())

@@ -20,6 +20,7 @@ from p2prl.runtime.paths import Home, replace_file
 
 NO_SETTINGS = frozenset({"path", "replaces", "is_draft", "trust_code", "options_hash"})
 BY_CONTENTS = frozenset({"origin", "model", "base_model", "chat_template", "environment", "test", "reward_source"})
+TRL_OUTPUTS = frozenset({"output_dir", "logging_dir", "run_name"})  # Scripts often put the time into these.
 CONTENTS: dict[str, Any] = {
     "revision": True,
     "model": {"hash", "files", "chat_template"},
@@ -33,6 +34,8 @@ def hash_options(request: Any) -> str:
     """Hash the options of a `RecipeRequest` that are given, so that a new option changes no hash."""
     names = {field.name for field in dataclasses.fields(request)} - NO_SETTINGS - BY_CONTENTS
     blank = type(request)(name="", path=request.path)
+    trl_config = {key: value for key, value in request.trl_config.items() if key not in TRL_OUTPUTS}
+    request = dataclasses.replace(request, trl_config=trl_config)
     return _hash({name: getattr(request, name) for name in names if getattr(request, name) != getattr(blank, name)})
 
 
@@ -63,4 +66,5 @@ def remember(home: Home, request_hash: str, recipe: Recipe) -> None:
 
 
 def _hash(value: object) -> str:
-    return blake3(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()[:32]
+    with_text_keys = json.loads(json.dumps(value, default=str, skipkeys=True))  # Numbers can't be sorted among texts.
+    return blake3(json.dumps(with_text_keys, sort_keys=True).encode()).hexdigest()[:32]

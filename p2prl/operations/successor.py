@@ -275,7 +275,7 @@ def _confirm_start(
 ) -> None:
     """Warn where a version that the founder has not named may discard training, and ask a person. Raises ConfigError."""
     step = _first_step(versions, document, request, Reporter())
-    behind = why_behind(versions, request.members_steps.get(versions.recipe.swarm_id.hex(), 0))
+    behind = why_behind(versions, request.members_steps.get(versions.recipe.swarm_id.hex()))
     reasons = [*filter(None, [behind]), *why_not_best(versions, step, asks_for_best=request.best)]
     for reason in reasons:
         reporter.warn(reason)

@@ -36,7 +36,7 @@ from p2prl.cli.terminal import Terminal
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members
 from p2prl.core.roster import RosterOutcome, Rosters
-from p2prl.errors import ConfigError, PeerError
+from p2prl.errors import ConfigError, PeerError, StoreError
 from p2prl.leadership.make_roster import from_text, to_text
 from p2prl.node.storage.stored_versions import read_versions, versions_of
 from p2prl.operations.members.founding import (
@@ -301,8 +301,16 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
     `step` is a step number, or a hex id as `p2prl swarm roster --json` prints it.
     """
     if re.fullmatch(r"[0-9a-f]{64}", step):
-        if recipe.invite_only and not versions_of(home, recipe, "").has_manifest(bytes.fromhex(step)):
-            raise ConfigError(f"no version of {recipe.name} has this id. Give a number from: {home.command} weights")
+        if not _has_manifest(home, recipe, bytes.fromhex(step)):
+            if recipe.invite_only:
+                raise ConfigError(
+                    f"no version of {recipe.name} has this id. Give a number from: {home.command} weights"
+                )
+            echo(
+                "! No version here has this id. Unless another learner has it, the swarm waits until you sign a roster "
+                "with another --go-on-from.",
+                err=True,
+            )
         return bytes.fromhex(step)
     versions = read_versions(home)
     if step.isdecimal() and int(step) == recipe.start.step:
@@ -320,6 +328,13 @@ def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:
     if int(step) not in versions.steps_here():
         raise ConfigError(f"the weights of version {step} are gone. See what is left: p2prl weights")
     return versions.ids[int(step)]
+
+
+def _has_manifest(home: Home, recipe: Recipe, manifest_id: bytes) -> bool:
+    try:
+        return versions_of(home, recipe, "").has_manifest(manifest_id)
+    except StoreError:  # A home that can't be read must not keep the founder from signing a roster.
+        return False
 
 
 def _facts(home: Home, recipe: Recipe, rosters: Rosters) -> dict[str, object]:

@@ -96,7 +96,7 @@ class SplitNotice:
     def _show(self, theirs: SignedRecord[Manifest]) -> None:
         versions = self._stores.versions
         name = self._stores.peers.name_of(self._rival)
-        command = "p2prl swarm roster --go-on-from"
+        command = f"{self._context.home.command} swarm roster --go-on-from"
         self._context.log.notice(
             NOTICE,
             f"the swarm is split: this node is at version {versions.head.step}, and the learner {name} follows another "

@@ -410,7 +410,8 @@ class StoredVersions:
         if waiting is not None and waiting.reward > best:
             step = waiting.version.step
             warnings.append(
-                f"version {step} scored {waiting.reward:.3f}, but no peer has confirmed that it is still part of the run. "
+                f"version {step} scored {waiting.reward:.3f}, but no peer has confirmed that it is still part of the run "
+                "since an absence or damage to its record. "
                 f"{catch_up}, or export that with --version {step}"
             )
         elif peak is not None and peak.reward > best:
@@ -418,7 +419,8 @@ class StoredVersions:
             warnings.append(f"version {peak.step} scored {peak.reward:.3f}, but its weights are not here. {remedy}")
         elif self.curve_table.get(best_step).source == Source.UNSURE:
             warnings.append(
-                f"no peer has confirmed that version {best_step} is part of the run and has that score. {catch_up}"
+                f"no peer has confirmed that version {best_step} is part of the run and has that score, since an absence "
+                f"or damage to its record. {catch_up}. If this node has trained alone, ignore this"
             )
         elif self._may_have_missed_better(best):
             warnings.append(

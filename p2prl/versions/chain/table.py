@@ -197,9 +197,12 @@ class ManifestTable:
         if database.path != MEMORY:
             self._journal = Journal(database.path.with_name(f"{database.path.stem}.manifests"))
             if database.notice:  # the database was damaged, and has been replaced by an empty one
-                rows = [msgspec.structs.astuple(row) for row in self._journal.rows()]
+                # Versions beyond a damaged record would lack their parents.
+                rows = [msgspec.structs.astuple(row) for row in self._journal.rows(stops_at_damage=True)]
                 database.run_each(INSERT, rows)
                 database.notice += f" {len(rows)} versions were restored from the journal."
+                if self._journal.num_damaged():
+                    database.notice += " The journal is damaged too, so later versions are lost unless a peer has them."
 
     def save(self, manifest_id: bytes, signed: bytes, term: int, step: int, after: bytes = b"") -> None:
         """Save a manifest. `after` is its nearest stored ancestor, if that is not its parent."""

@@ -1,9 +1,9 @@
 """Decide what a learner can say about a chain with gaps, and when the learners' answers confirm it. Pure.
 
-A learner that was away while another chain grew knows nothing of those versions, so it abstains, even if it has trained since
-its return. So does one that follows that chain's author as its leader, since it has no other chain to go on with. Both still
-deny a chain that contradicts their settled history. Any other learner denies every chain but its own, however far ahead that
-claims to be. A pause that began after the chains had parted is no absence.
+A learner that was away while another chain grew knows nothing of those versions, so it abstains, even if it has trained a
+little since its return. So does one that follows that chain's author as its leader, since it has no other chain to go on
+with. Both still deny a chain that contradicts their settled history. Any other learner denies every chain but its own,
+however far ahead that claims to be. A pause that began after the chains had parted is no absence.
 """
 
 from collections.abc import Mapping, Set
@@ -35,16 +35,17 @@ def contradicts(own: Mapping[int, Hash], other: Mapping[int, Hash], num_unsettle
     return any(step <= settled_to and other.get(step, manifest_id) != manifest_id for step, manifest_id in own.items())
 
 
-def before_absence(own: Chain, other: Chain, now: float) -> dict[int, Hash] | None:
+def before_absence(own: Chain, other: Chain, now: float, num_unsettled: int) -> dict[int, Hash] | None:
     """Return our ids up to the absence in which the other chain left ours, or None if it did not leave in an absence.
 
-    The gaps hide where two chains part, so the other's first version that ours lacks stands for that moment.
+    The gaps hide where two chains part, so the other's first version that ours lacks stands for that moment. Its author
+    chooses that time, so an absence counts only while at most `num_unsettled` of our versions follow it.
     """
     last = max(own.ids, default=0)
     foreign = [step for step, name in other.ids.items() if step > last or own.ids.get(step, name) != name]
     parted_at = other.published_at.get(min(foreign, default=0), now)
     left = max((step for step, at in own.published_at.items() if at <= parted_at), default=None)
-    if left is None:
+    if left is None or last - left > num_unsettled:
         return None
     pause_s = own.published_at.get(left + 1, now) - own.published_at[left]
     intervals = [later - earlier for earlier, later in pairwise(sorted(own.published_at.values()))]
@@ -61,7 +62,7 @@ def abstains(own: Chain, other: Chain, now: float, num_unsettled: int, *, follow
     """Whether a longer chain may have grown from ours while this learner was away."""
     if max(other.ids, default=0) <= max(own.ids, default=0):
         return False
-    witnessed = before_absence(own, other, now)
+    witnessed = before_absence(own, other, now, num_unsettled)
     if witnessed is None and not follows_author:
         return False
     return not contradicts(witnessed or own.ids, other.ids, num_unsettled)

@@ -227,7 +227,7 @@ class ChainCheck:
         """
         tree = self._versions.tree
         own = self._own()
-        witnessed = witness.before_absence(own, other, self._context.unix()) or own.ids
+        witnessed = witness.before_absence(own, other, self._context.unix(), SETTLED) or own.ids
         valid = (tree.link(manifest_id) for manifest_id in witnessed.values() if tree.is_valid(manifest_id))
         verified = {link.version.step: link.id for link in valid if link.learner != self._context.me}
         return witness.contradicts(verified, other.ids, SETTLED)

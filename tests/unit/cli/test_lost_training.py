@@ -80,6 +80,7 @@ def test_a_good_start_or_a_named_one_needs_no_word(home, run, scores, words, sta
 def test_members_may_have_trained_on_while_the_node_was_stopped(home, run, tmp_path, words):
     train(home, HEALTHY)
     add_friend(home, tmp_path)
+    home.node_file.write_text('{"pid": 1, "url": "http://127.0.0.1:1"}')  # A power cut leaves this file behind.
     started, output = run(*words, typed="n\n")
     assert started is None and "may have trained on" in output and "--version N" in output
 

@@ -7,6 +7,8 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
+from p2prl.operations.new_recipe import RecipeRequest
+from p2prl.operations.request_hash import hash_options
 from p2prl.recipe import presets
 from p2prl.runtime.paths import Home
 from tests import families
@@ -78,3 +80,12 @@ def test_a_model_counts_by_its_contents(found):
     assert write("--model", "folder:moved")[0].swarm_id == founded.swarm_id
     Path("moved/chat_template.jinja").write_text(families.CHAT + "Now: ")
     assert write("--model", "folder:moved")[0].learner.max_age == 99
+
+
+def test_a_trl_config_is_hashed_without_its_output_folder_and_with_keys_of_any_type(tmp_path):
+    def hashed(**config):
+        return hash_options(RecipeRequest(name="x", path=tmp_path / "x.toml", trl_config=config))
+
+    memory = {"max_memory": {0: "20GiB", "cpu": "30GiB"}}
+    assert hashed(model_init_kwargs=memory, output_dir="a") == hashed(model_init_kwargs=memory, output_dir="b")
+    assert hashed(learning_rate=1e-5) != hashed(learning_rate=2e-5)

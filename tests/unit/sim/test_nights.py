@@ -84,7 +84,7 @@ def test_learners_that_return_before_the_nights_leader_give_up_their_own_version
         await swarm.stop(0)
         for number in (1, 2, 4):
             swarm.start(number)
-        await reach(swarm, 1, 26)
+        await reach(swarm, 1, 17)
         swarm.start(0)
         assert await all_have(swarm, night)
 

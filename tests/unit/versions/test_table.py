@@ -65,6 +65,22 @@ def test_a_database_that_rots_costs_no_manifest(tmp_path: Path) -> None:
     assert "was corrupt" in again.notice and "20 versions were restored from the journal" in again.notice
 
 
+def test_a_damaged_journal_restores_no_version_without_its_parent_and_is_reported(tmp_path):
+    path = tmp_path / "node.db"
+    database = open_database(path, 1.0)
+    table = ManifestTable(database, bytes(32))
+    for number in range(20):
+        table.save(bytes([number]) * 32, b"sealed %02d" % number * 50, 1, number)
+    kept = table.all()
+    database.close()
+    path.write_bytes(b"not a database" * 1000)
+    journal = tmp_path / "node.manifests"
+    journal.write_bytes(journal.read_bytes().replace(b"sealed 07", b"sealed 77", 1))
+    again = open_database(path, 2.0)
+    assert ManifestTable(again, bytes(32)).all() == kept[:7]
+    assert "7 versions were restored" in again.notice and "later versions are lost" in again.notice
+
+
 def test_each_swarm_of_a_home_has_a_head_of_its_own(tmp_path: Path) -> None:
     database = open_database(tmp_path / "node.db", 1.0)
     for swarm in (b"1" * 32, b"2" * 32):

@@ -30,7 +30,8 @@ def trained(first: int, last: int, at: float) -> dict[int, float]:
     ("own", "now", "follows_author", "expected"),
     [
         pytest.param({}, 1000, False, True, id="it has just returned"),
-        pytest.param(trained(15, 50, 1000), 1360, False, True, id="it has trained past milestones since its return"),
+        pytest.param(trained(15, 22, 1000), 1080, False, True, id="it has trained past a milestone since its return"),
+        pytest.param(trained(15, 50, 1000), 1360, False, False, id="a time within an old pause undoes nothing settled"),
         pytest.param({}, 200, True, True, id="a much faster learner leads after a short absence"),
         pytest.param({}, 200, False, False, id="it was hardly away"),
         pytest.param(trained(15, 20, 150), 210, False, False, id="it trained meanwhile"),
