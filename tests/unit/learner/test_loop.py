@@ -96,7 +96,8 @@ async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores)
     def turns(*workers: str) -> list[int]:
         rows = [replace(waiting.rows[0], maker=worker) for worker in workers]
         return [
-            entry.queued for entry in chooses.candidates(waiting._replace(rows=rows, restricted=frozenset(workers)))
+            entry.queued
+            for entry in chooses.candidates(waiting._replace(rows=rows, restricted=dict.fromkeys(workers, 0)))
         ]
 
     assert (turns("distant"), turns(), turns("near", "distant")) == ([0], [], [1, 0])
@@ -109,7 +110,7 @@ async def test_every_other_turn_of_new_keys_is_in_order_whatever_its_step(stores
     waiting = await chooses.waiting()
     workers = [f"worker {number}" for number in range(8)]
     waiting = waiting._replace(
-        rows=[replace(waiting.rows[0], maker=each) for each in workers], restricted=frozenset(workers)
+        rows=[replace(waiting.rows[0], maker=each) for each in workers], restricted=dict.fromkeys(workers, 0)
     )
     in_order = []
     for counter in range(1, 5):
