@@ -459,7 +459,7 @@ class _Search:
             self._broke("one head" if moves else "progress", f"heads and leaders after healing: {heads}")
             return swarm.now - began
         united_at = swarm.now
-        if not await self._watch(lambda: not self._left_out(united_at), TURN_VERSIONS * self._version_s):
+        if not await self._all_get_a_turn(united_at):
             self._broke("every worker is trained on", f"not {self._left_out(united_at)}")
         if swarm.now - swarm.chain()[-1].at > HEAL_VERSIONS * self._version_s:
             self._broke("progress", f"no version since {swarm.chain()[-1].at:.0f} s")
@@ -558,6 +558,18 @@ class _Search:
         if not await self._watch(lambda: not scores.unsettled(self._swarm, self._scoring), self._patience_s):
             for invariant, detail in scores.unsettled(self._swarm, self._scoring).items():
                 self._broke(invariant, detail)
+
+    async def _all_get_a_turn(self, since: float) -> bool:
+        """Where audits prove newcomers one after the other, each may need the time that all get elsewhere."""
+        before = self._left_out(since)
+        while not await self._watch(lambda: not self._left_out(since), TURN_VERSIONS * self._version_s):
+            left_out = self._left_out(since)
+            context = next(iter(self._swarm.lives.values())).context
+            are_new = all(context.trust.num_checked(self._swarm.places[node].peer) is not None for node in left_out)
+            if left_out == before or not are_new:
+                return False
+            before = left_out
+        return True
 
     def _left_out(self, since: float) -> list[int]:
         """Return the nodes that have had no group trained on. With a surplus, the leader's engine may rest."""

@@ -14,6 +14,7 @@ from p2prl.errors import ConfigError
 from p2prl.node.node import open_identity
 from p2prl.node.public.swarm_news import METHOD, News
 from p2prl.operations import consent
+from p2prl.operations.members.founding import open_rosters
 from p2prl.operations.new_home import create_home
 from p2prl.peers.invites import Invite
 from p2prl.records import Roster, RosterLearner
@@ -66,7 +67,7 @@ def test_only_a_learner_of_a_public_swarm_is_asked_about_reward_code(
     create_home(home, Terminal())
     learner = open_identity(home, public)[0] if is_named else identity(2)
     roster = Roster(1, (RosterLearner(learner.peer_id, 2**33),))
-    home.of(public.swarm_id).roster.write_bytes(codec.sign_record(roster, FOUNDER, public.swarm_id))
+    open_rosters(home, public).take(codec.sign_record(roster, FOUNDER, public.swarm_id))
     run._settle_reward_code(home, Setup(NodeConfig(node={"role": role}), {}, public, ""), "", None)
     assert bool(asked) == ("To let it lead too" in capsys.readouterr().err) == is_asked
 

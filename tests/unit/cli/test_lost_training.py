@@ -81,6 +81,7 @@ def test_members_may_have_trained_on_while_the_node_was_stopped(home, run, tmp_p
     train(home, HEALTHY)
     add_friend(home, tmp_path)
     home.node_file.write_text('{"pid": 1, "url": "http://127.0.0.1:1"}')  # A power cut leaves this file behind.
+    (home.state / "api.token").write_text("token")
     started, output = run(*words, typed="n\n")
     assert started is None and "may have trained on" in output and "--version N" in output
 

@@ -233,3 +233,15 @@ def test_a_member_declines_an_older_leaders_sample_of_a_pool_and_gets_no_strike(
     learning = replace(LEARNING, groups_per_step=4, **RELEASE_0_5 | {"committee": 2})
     pace = replace(PACE, group_s=0.1, step_s=0.5, lot_group_s=2.0)
     play(replace(SWARM, num_nodes=2, num_learners=2, learning=learning, pace=pace), program)
+
+
+@pytest.mark.slow
+def test_no_surplus_is_asked_for_while_every_group_has_a_gradient(monkeypatch):
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.5)
+
+    async def program(swarm: Swarm) -> None:
+        versions = await last_versions(swarm, 20, after=20)
+        assert sum(len(each.screened_out) for each in versions) < sum(len(each.group_ids) for each in versions) / 4
+        assert "time to spare" in swarm.lives[0].status().training.advice
+
+    play(replace(SWARM, learning=replace(LEARNING, group_size=8, groups_per_step=8, committee=1)), program)
