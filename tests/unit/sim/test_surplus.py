@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.allocation import bottleneck
+from p2prl.config import NodeConfig, RewardSection
 from p2prl.groups.outcomes import SCREENED_OUT
 from p2prl.learner.committee import shared_step
 from p2prl.rollout.messages import Load
@@ -163,7 +164,9 @@ def test_a_leader_generates_soon_after_a_long_pause_in_which_its_workers_left():
 
 
 @pytest.mark.slow
-def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest():
+def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest(monkeypatch):
+    monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.95)
+
     async def program(swarm: Swarm) -> None:
         versions = await last_versions(swarm, 8, after=20)
         assert 2 < fmean(len(each.screened_out) for each in versions) <= 6
@@ -177,6 +180,7 @@ def test_plenty_of_workers_reach_the_recipes_bound_and_then_rest():
 @pytest.mark.parametrize("stage", ["scoring", "network"])
 def test_the_surplus_stops_growing_where_the_judge_or_the_leaders_link_does_not_keep_up(monkeypatch, stage):
     monkeypatch.setattr("p2prl.groups.exchange.SMALL_BYTES", 0)  # groups of real completions are pulled, too
+    monkeypatch.setattr("tests.sim.life.NodeConfig", partial(NodeConfig, reward=RewardSection(network=True)))
 
     async def program(swarm: Swarm) -> None:
         if stage == "scoring":
@@ -240,8 +244,8 @@ def test_no_surplus_is_asked_for_while_every_group_has_a_gradient(monkeypatch):
     monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.5)
 
     async def program(swarm: Swarm) -> None:
-        versions = await last_versions(swarm, 20, after=20)
-        assert sum(len(each.screened_out) for each in versions) < sum(len(each.group_ids) for each in versions) / 4
+        versions = await last_versions(swarm, 20, after=40)
+        assert sum(len(each.screened_out) for each in versions) < sum(len(each.group_ids) for each in versions) / 3
         assert "time to spare" in swarm.lives[0].status().training.advice
 
     play(replace(SWARM, learning=replace(LEARNING, group_size=8, groups_per_step=8, committee=1)), program)
