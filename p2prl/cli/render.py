@@ -15,7 +15,7 @@ import click
 from p2prl.runtime.program import with_program_name
 from p2prl.runtime.text import counted, escape, truncate
 from p2prl.telemetry.progress import best_text, held_out_text, pace_text, progress_text
-from p2prl.telemetry.status import PeerRow, Status, role_name
+from p2prl.telemetry.status import GivenStatus, PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
 MOST_COUNTED = 0.9  # of the run's groups; below that, the table says what it covers
@@ -137,6 +137,16 @@ def status_text(status: Status, now: datetime) -> str:
     rows = {
         "state": state + (f" ({reasons})" if reasons else "")
                  + ("; this node leads the training" if swarm.role == "leader" else ""),
+        "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
+                     + (f": you supplied {percent(work.share)} of the data in the last {last_steps}" if work.share else ""),
+        "checks": work.checked and f"this node is new, and {work.checked[0]} of {work.checked[1]} groups are checked. "
+                  "After that, it works at full speed",
+        "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
+        "in all": total_text(work),
+        "cost": f"{size(work.today_bytes)} of traffic today, and {format_duration(work.active_s)} of work in this run"
+                if work.active_s else "",
+    }  # fmt: skip
+    details = {
         "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
                   if policy.version else "not loaded here")
                  + f"; the swarm's newest is {swarm.policy_version or '-'}"
@@ -155,11 +165,6 @@ def status_text(status: Status, now: datetime) -> str:
                     f"{work.trained} trained on, "
                     + screened_out + f"{work.waiting} not used yet, "
                     + too_old + f"refused: {refused or 'none'}",
-        "your work": work.use in WORK_USE_TEXT and WORK_USE_TEXT[work.use]
-                     + (f": you supplied {percent(work.share)} of the data in the last {last_steps}" if work.share else ""),
-        "checks": work.checked and f"this node is new, and {work.checked[0]} of {work.checked[1]} groups are checked. "
-                  "After that, it works at full speed",
-        "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
         "speed": f"generating {rates.rollout_tokens_per_s:.0f} tokens/s",
         "network": f"{counted(swarm.peers_alive, 'peer')}{relayed}; sending {size(rates.up_bytes_per_s)}/s, "
                    f"receiving {size(rates.down_bytes_per_s)}/s over the last minute; "
@@ -171,14 +176,22 @@ def status_text(status: Status, now: datetime) -> str:
         f"in swarm {sanitise(swarm.recipe)} ({sanitise(swarm.id[:8])}), "
         f"p2prl {sanitise(status.version)}, running for {running}",
         *(f"{name:<10}{escape(text)}" for name, text in rows.items() if text),
-        *(f"learner   {line}" for line in learner_lines(status)),
         f"health    {counted(len(status.health), 'problem') if status.health else 'good'}",
     ]
     for item in status.health:
         mark = "x" if item.level == "error" else "!"
         fix = f"; {item.fix}" if item.fix else ""
         lines.append(f"  {mark} {escape(item.message + fix)}")
+    lines += ["", *(f"{name:<10}{escape(text)}" for name, text in details.items() if text)]
+    lines += [f"learner   {line}" for line in learner_lines(status)]
     return "\n".join(lines)
+
+
+def total_text(work: GivenStatus) -> str:
+    if work.rank is None:
+        return ""
+    place, num_nodes = work.rank
+    return f"the model has learned from {counted(work.run_groups, 'group')} of yours, which is place {place} of {num_nodes}"
 
 
 def staleness_text(metrics: Mapping[str, float]) -> str:
@@ -215,17 +228,15 @@ def device_text(accelerator_bytes: int | None) -> str:
     return f"{accelerator_bytes / 2**30:.0f} GB GPU" if accelerator_bytes else "CPU"  # as its maker counts
 
 
-def trust_text(peer: PeerRow) -> str:
-    if peer.quarantined:
-        return "quarantine"
-    return f"new {peer.checked[0]}/{peer.checked[1]}" if peer.checked else f"{peer.trust:.0%}"
+def work_text(peer: PeerRow) -> str:
+    return f"checks {peer.checked[0]}/{peer.checked[1]}" if peer.checked else peer.work or "-"
 
 
 PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
     "NAME": lambda peer: peer.name or short(peer.peer_id),
     "ROLE": lambda peer: "quarantine" if peer.quarantined else role_name(peer.role, peer.leader),
-    "WORK": lambda peer: peer.work or "-",
+    "WORK": work_text,
     "STATE": presence_text,
     "DEVICE": lambda peer: device_text(peer.accelerator_bytes),
     "TOKENS/S": lambda peer: "-" if peer.tokens_per_s is None else peer.tokens_per_s,
@@ -236,7 +247,7 @@ PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "SHARE": lambda peer: percent(peer.share),
     "ACCEPTED": lambda peer: peer.groups,
     "REFUSED": lambda peer: peer.refused,
-    "TRUST": trust_text,
+    "TRUST": lambda peer: "quarantine" if peer.quarantined else f"{peer.trust:.0%}",
     "FAULTS": lambda peer: peer.faults,
     "RECEIVED": lambda peer: size(peer.received_bytes),
     "SENT": lambda peer: size(peer.sent_bytes),

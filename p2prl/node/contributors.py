@@ -70,6 +70,7 @@ class Contributor(msgspec.Struct, frozen=True):
 class _Saved(msgspec.Struct):
     tally: Tally = Tally()
     peers: dict[str, Contributor] = {}
+    active_s: float = 0.0
 
 
 class Contributors:
@@ -86,9 +87,15 @@ class Contributors:
         self._counts = saved.tally.counts()
         self._head_id = b""
         self.remembered = saved.peers
+        self.active_s = saved.active_s  # This node has been on, and not paused, for so long.
 
     def groups_of(self, peer: str) -> int:
         return self._counts[short_peer_hash(peer)]
+
+    def rank_of(self, peer: str) -> tuple[int, int] | None:
+        """Return a node's place by trained groups, and the number of nodes that have any. Ties share the better place."""
+        own = self.groups_of(peer)
+        return (1 + sum(count > own for count in self._counts.values()), len(self._counts)) if own else None
 
     @property
     def num_groups(self) -> int:
@@ -101,6 +108,7 @@ class Contributors:
                 for _ in range(SAVE_EVERY):
                     self.update()
                     await asyncio.sleep(UPDATE_S)
+                    self.active_s += 0.0 if self._context.pause.reason else UPDATE_S
                 await asyncio.to_thread(self._save)
         finally:
             self.update()
@@ -133,4 +141,4 @@ class Contributors:
 
     def _save(self) -> None:
         with contextlib.suppress(StoreError):  # a full disk has a notice of its own
-            replace_file(self._file, msgspec.msgpack.encode(_Saved(self._tally, self.remembered)))
+            replace_file(self._file, msgspec.msgpack.encode(_Saved(self._tally, self.remembered, self.active_s)))

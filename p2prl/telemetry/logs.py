@@ -4,18 +4,21 @@ The process that runs the loops opens one `Logs`, which takes our structlog logg
 characters are escaped everywhere, since any value may hold a peer's text.
 
 Repeated lines about peers (with a `peer` value) are folded into one line with a count. The console shows tracebacks only at
-level debug.
+level debug. At other levels, a terminal gets sentences with peers' names, and every other stream gets all fields.
 """
 
 import contextlib
 import logging
 import os
+import re
 import sys
 import threading
 import time
 import traceback
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
+from datetime import datetime
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import TextIO
@@ -23,6 +26,7 @@ from typing import TextIO
 import msgspec
 import structlog
 
+from p2prl.runtime.identity import friendly_name
 from p2prl.runtime.text import escape, truncate
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.status import rfc3339
@@ -34,6 +38,7 @@ COLOURS = {"debug": "\x1b[2m", "warning": "\x1b[33m", "error": "\x1b[31m", "crit
 FOLD_S = 60.0
 MAX_FOLDS = 256
 MAX_VALUE_CHARS = 2000
+PEER_ID = re.compile(r"(Qm|12D3Koo)[1-9A-HJ-NP-Za-km-z]{44,45}")
 
 
 class LogLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,6 +88,22 @@ def text_of(line: LogLine, *, colour: bool = False, stamp: bool = True) -> str:
         text += f"  exc={line.exc.splitlines()[-1]}"
     if stamp:
         text = f"{line.t[11:23]} {text}"  # the time of day
+    return f"{COLOURS[line.level]}{text}\x1b[0m" if colour and line.level in COLOURS else text
+
+
+def sentence_of(line: LogLine, name_of: Callable[[str], str], *, colour: bool = False) -> str:
+    """Return `12:04:31 warning: no leader is online (peer amber-fox). What to do: wait`, in local time."""
+    values = {
+        key: escape(name_of(value)) if isinstance(value, str) and PEER_ID.fullmatch(value) else value
+        for key, value in line.values.items()
+        if key not in ("code", "fix")
+    }
+    details = ", ".join(f"{key.replace('_', ' ')} {_shown(value)}" for key, value in values.items())
+    text = f"{line.level}: {line.event}" if line.level != "info" else line.event
+    text += f" ({details})" if details else ""
+    text += f": {line.exc.splitlines()[-1]}" if line.exc else ""
+    text += f". What to do: {fix}" if (fix := line.values.get("fix")) else ""
+    text = f"{datetime.fromisoformat(line.t).astimezone():%H:%M:%S} {text}"
     return f"{COLOURS[line.level]}{text}\x1b[0m" if colour and line.level in COLOURS else text
 
 
@@ -171,6 +192,8 @@ class Logs:
         self._is_debug = level == "debug"
         self._is_journal = _is_journal(self._stream)
         self._colour = self._stream.isatty() and "NO_COLOR" not in os.environ and os.environ.get("TERM") != "dumb"
+        self._is_for_a_person = self._stream.isatty() and not self._is_debug
+        self.name_of: Callable[[str], str] = friendly_name  # A running node knows the names that peers have chosen.
         self._file = _open(file) if file is not None else None
         self._lines: deque[LogLine] = deque(maxlen=NUM_IN_MEMORY)
         self._folds = Folds()
@@ -216,7 +239,10 @@ class Logs:
 
     def _show(self, line: LogLine) -> None:
         self._lines.append(line)
-        text = text_of(line, colour=self._colour, stamp=not self._is_journal)
+        if self._is_for_a_person:
+            text = sentence_of(line, self.name_of, colour=self._colour)
+        else:
+            text = text_of(line, colour=self._colour, stamp=not self._is_journal)
         if self._is_journal:
             text = f"<{JOURNAL[line.level]}>{text}"
         if self._is_debug and line.exc:

@@ -151,6 +151,9 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     achievement: str = ""  # how the model has changed since this node joined, for display
     share_steps: int = 0  # how many steps `share` covers; 0 from a daemon before 0.6.0
     checked: tuple[int, int] | None = None  # a new node's groups that have passed audits, and how many must
+    rank: tuple[int, int] | None = None  # its place by `run_groups`, and the number of nodes that have any
+    active_s: float = 0.0  # that it has been on and not paused, over all starts and recipes of this run
+    today_bytes: int = 0  # sent and received
 
 
 class TrainingStatus(Record, frozen=True, kw_only=True):
@@ -303,6 +306,7 @@ class GpuUsage(Record, frozen=True, kw_only=True):
     busy_share: float | None = None
     memory_bytes: int | None = None
     total_memory_bytes: int | None = None
+    watts: float | None = None
 
 
 class Usage(Record, frozen=True, kw_only=True):

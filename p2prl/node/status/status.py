@@ -224,6 +224,9 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         run_groups=stores.contributors.groups_of(stores.context.me),
         achievement=stores.achievement.text(),
         checked=probation_of(stores, stores.context.me) if stores.context.generates else None,
+        rank=stores.contributors.rank_of(stores.context.me),
+        active_s=stores.contributors.active_s,
+        today_bytes=stores.context.pause.facts.day_bytes,
     )
 
 

@@ -53,6 +53,7 @@ class StatusLoop:
 
     async def run(self, control: Control, logs: Logs) -> None:
         context = self._stores.context
+        logs.name_of = self._stores.peers.name_of
         alive = frozenset[str]()
         progress = ProgressLog(context.now())
         totals = deque[tuple[float, ...]](maxlen=RATE_S + 1)  # time, tokens, bytes sent and bytes received

@@ -12,7 +12,7 @@ from p2prl.telemetry.status import GpuUsage, Usage
 
 MIN_WINDOW_S = 0.5
 MAX_WINDOW_S = 15.0
-GPU_QUERY = ("--query-gpu=name,utilization.gpu,memory.used,memory.total", "--format=csv,noheader,nounits")
+GPU_QUERY = ("--query-gpu=name,utilization.gpu,memory.used,memory.total,power.draw", "--format=csv,noheader,nounits")
 
 
 class UsageMeter:
@@ -47,13 +47,14 @@ class UsageMeter:
 
 def parse_gpus(table: str) -> tuple[GpuUsage, ...]:
     """Read the reply to GPU_QUERY, which has "[N/A]" for what a GPU does not report."""
-    rows = ([cell.strip() for cell in line.rsplit(",", 3)] for line in table.splitlines() if line.count(",") >= 3)
+    rows = ([cell.strip() for cell in line.rsplit(",", 4)] for line in table.splitlines() if line.count(",") >= 4)
     return tuple(
         GpuUsage(
             name=name,
             busy_share=int(percent) / 100 if percent.isdigit() else None,
             memory_bytes=int(used_mib) * 2**20 if used_mib.isdigit() else None,
             total_memory_bytes=int(total_mib) * 2**20 if total_mib.isdigit() else None,
+            watts=float(watts) if watts.replace(".", "", 1).isdigit() else None,
         )
-        for name, percent, used_mib, total_mib in rows
+        for name, percent, used_mib, total_mib, watts in rows
     )

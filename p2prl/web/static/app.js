@@ -2,7 +2,7 @@
 import { html, nothing, render } from './vendor/lit-html.js';
 import { answers, question } from './answers.js';
 import { logs } from './logs.js';
-import { overview } from './overview.js';
+import { overview, stateWord } from './overview.js';
 import { peers } from './peers.js';
 import { figuresOf } from './plots.js';
 import { report } from './report.js';
@@ -271,7 +271,7 @@ function paint() {
   main.dataset.page = state.page;
   main.classList.toggle('stale', Boolean(state.problem));
   render(PAGES[state.page].view(state, actions), main);
-  document.title = `p2prl ${state.status.node.name}`;
+  document.title = `${state.problem ? 'no answer' : stateWord(state.status)} - p2prl ${state.status.node.name}`;
   if (state.page === 'logs' && state.follow) document.querySelector('.log').scrollTop = 1e9;
 }
 

@@ -35,7 +35,7 @@ const STATES = {
 const USES = {
   used: ['ok', 'Your work is used.'],
   unused: ['bad', 'Your work is not being used.'],
-  pending: ['dim', 'Your first rollouts are on their way.'],
+  pending: ['dim', 'Your first results are on their way.'],
 };
 const IPFS_QUESTION =
   "Search the public IPFS network? Computers of strangers there then see this machine's IP address. Your node goes on " +
@@ -52,7 +52,8 @@ const leaving = ({ command }) =>
   `If it is a service, it starts again with the machine. To prevent that: ${command} service remove`;
 
 export const overview = (state, actions) => html`
-  ${header(state, actions)}${usage(state)}
+  ${header(state, actions)}
+  <div class="cards">${help(state)}${usage(state)}</div>
   <div class="cards">
     <div>${progress(state)}${example(state.example)}</div>
     <div>${achievement(state)}${contribution(state)}${limits(state, actions)}</div>
@@ -67,13 +68,17 @@ function doing({ node, swarm, state }) {
   if (state.why && state.now !== 'degraded') return sentence(state.why);
   return (
     STATES[state.now] ??
-    (swarm.role === 'leader' ? 'Leading the training.' : (ROLES[node.role] ?? 'Generating rollouts.'))
+    (swarm.role === 'leader' ? 'Leading the training.' : (ROLES[node.role] ?? 'Letting the model practise its task.'))
   );
 }
 
-function header({ status, mistake, invite, inviteText }, { get, send, show }) {
-  const state = status.state.is_idle ? 'waiting' : status.state.now;
-  const word = lacksLeader(status) ? 'no leader' : state;
+export function stateWord(status) {
+  if (lacksLeader(status)) return 'no leader';
+  return status.state.is_idle ? 'waiting' : status.state.now;
+}
+
+function header({ status, recipe, mistake, invite, inviteText }, { get, send, show }) {
+  const word = stateWord(status);
   const [useColour, useText] = (!lacksLeader(status) && USES[status.given.use]) || [];
   const pause = (event) => {
     event.preventDefault();
@@ -122,6 +127,7 @@ function header({ status, mistake, invite, inviteText }, { get, send, show }) {
         <strong id="use" class=${useColour ?? nothing}>${useText}</strong>
         <span id="why">${doing(status)}</span>
       </p>
+      ${recipe?.title ? html`<p id="task" class="dim">The swarm's task: ${recipe.title}</p>` : nothing}
       ${status.given.checked ? probation(...status.given.checked) : nothing}
       ${refusal(mistake.pause ?? mistake.resume)}${status.health.map(problem)}${invite ? invitation : nothing}
     </section>
@@ -142,35 +148,52 @@ const problem = ({ level, message, fix }) => html`
   </div>
 `;
 
-function usage({ usage: used, status: { rates } }) {
-  const tile = (label, value, note, share = null) => html`
-    <section>
-      <span class="dim">${label}</span>
-      <strong>${value}</strong>
-      ${share === null ? nothing : bar(share, 1, label)}
-      <span class="dim">${note}</span>
+const fact = (label, value, note, share = null) => html`
+  <div>
+    <span class="dim">${label}</span>
+    <strong>${value}</strong>
+    ${share === null ? nothing : bar(share, 1, label)}
+    <span class="dim">${note}</span>
+  </div>
+`;
+
+function help({ status: { given, rates } }) {
+  const [place, numNodes] = given.rank ?? [];
+  return html`
+    <section id="help">
+      <h2>Does it help?</h2>
+      <div class="facts">
+        ${fact('Your total', number(given.run_groups), 'tasks trained on')}
+        ${fact('Your rank', place ? `#${number(place)}` : '-', place ? `of ${count(numNodes, 'computer')}` : 'none yet')}
+        ${fact('Speed', number(Math.round(rates.rollout_tokens_per_s)), 'tokens a second')}
+      </div>
     </section>
   `;
-  const gpu = (card) =>
-    tile(
+}
+
+function usage({ usage: used, status: { given, rates } }) {
+  const gpu = (card) => [
+    fact(
       card.name,
       percent(card.busy_share),
-      `${bytes(card.memory_bytes)} of ${bytes(card.total_memory_bytes)}, all programs`,
+      `${bytes(card.memory_bytes)} of ${bytes(card.total_memory_bytes)}`,
       card.busy_share,
-    );
-  const tiles = [
-    tile('Processor', percent(used?.cpu_share), `of ${count(used?.num_cpus, 'thread')}`, used?.cpu_share ?? 0),
-    tile(
-      'Memory',
-      bytes(used?.memory_bytes),
-      `of ${bytes(used?.total_memory_bytes)}`,
-      used ? used.memory_bytes / used.total_memory_bytes : 0,
     ),
-    used?.gpus.map(gpu),
-    tile('Generation', number(Math.round(rates.rollout_tokens_per_s)), 'tokens/s in the last minute'),
-    tile('Traffic', `↓ ${amount(rates.down_bytes_per_s, 'bytes/s')}`, `↑ ${amount(rates.up_bytes_per_s, 'bytes/s')}`),
+    card.watts === null ? nothing : fact('Its power', `${Math.round(card.watts)} W`, 'for all programs'),
   ];
-  return html`<div id="usage" class="tiles">${tiles}</div>`;
+  const memoryShare = used ? used.memory_bytes / used.total_memory_bytes : 0;
+  return html`
+    <section id="usage">
+      <h2>What does it cost?</h2>
+      <div class="facts">
+        ${used?.gpus.map(gpu)}
+        ${fact('Processor', percent(used?.cpu_share), `of ${count(used?.num_cpus, 'thread')}`, used?.cpu_share ?? 0)}
+        ${fact('Memory', bytes(used?.memory_bytes), `of ${bytes(used?.total_memory_bytes)}`, memoryShare)}
+        ${fact('Traffic today', bytes(given.today_bytes), `now ${amount(rates.down_bytes_per_s + rates.up_bytes_per_s, 'bytes/s')}`)}
+        ${fact('Time', `${(given.active_s / 3600).toFixed(1)} h`, 'in this run')}
+      </div>
+    </section>
+  `;
 }
 
 const startOf = (swarm) => (swarm.start_step ? `step ${number(swarm.start_step)}` : 'the start');

@@ -1,9 +1,11 @@
 // The peers view: who is online and who leads, and each node's connection, device, speed and contribution.
 import { html, nothing } from './vendor/lit-html.js';
+import { crowd } from './crowd.js';
 import { members } from './members.js';
 import { bytes, count, number, options, percent, row, seconds, short, table } from './words.js';
 
 const MAX_ROWS = 200;
+const MIN_CROWD = 6; // With fewer nodes, the table shows all at a glance.
 const MOST_COUNTED = 0.9; // of the run's groups; below that, the table says what it covers
 const RANKS = { online: 0, unknown: 1, silent: 2, left: 2 };
 const COLOURS = { online: 'ok', silent: 'warn' };
@@ -53,6 +55,7 @@ export function nodesOf({ status: { node, swarm, policy, given, state, rates, tr
     presence: 'online',
     tokens_per_s: Math.round(rates.rollout_tokens_per_s),
     work: training.own_work,
+    checked: given.checked,
     run_groups: given.run_groups,
     run_share: peers[0]?.our_run_share ?? given.run_groups / training.counted_groups,
   };
@@ -80,6 +83,7 @@ export function peers(state, actions) {
     </section>
   `;
   const toggle = (node) => show({ openPeer: state.openPeer === node.peer_id ? '' : node.peer_id });
+  const choose = (node) => show({ peerFilter: node.name || node.peer_id, openPeer: node.peer_id });
   const rows = found.slice(0, MAX_ROWS).map((node) => nodeRow(node, state, () => toggle(node)));
   return html`
     <div class="toolbar">
@@ -98,11 +102,12 @@ export function peers(state, actions) {
         @input=${(event) => show({ peerFilter: event.target.value })}
       />
     </div>
+    ${nodes.length >= MIN_CROWD ? crowd(nodes, choose) : nothing}
     <div class="tiles">
       ${tile('Leader', swarm.no_leader ? html`<span class="warn">none online</span>` : leader)}
       ${tile('Nodes online', number(swarm.num_nodes))} ${tile('Step', number(training.step))}
       ${tile('Median latency', seconds(medianLatency(state.peers)))}
-      ${training.speed_up ? tile('Against the leader alone', `≤ ${training.speed_up.toFixed(1)}× the rollouts`) : nothing}
+      ${training.speed_up ? tile('Against the leader alone', `up to ${training.speed_up.toFixed(1)} times as fast`) : nothing}
     </div>
     <section>
       <table id="peers">

@@ -11,7 +11,7 @@ from p2prl.cli.render import fold, format_duration, peers_text, sanitise, size, 
 from p2prl.runtime import program
 from p2prl.runtime.program import with_program_name
 from p2prl.step_records import LearnerRow
-from p2prl.telemetry.status import HealthItem, NodeStatus, PeerRow, StateStatus, Status, TrainingStatus
+from p2prl.telemetry.status import GivenStatus, HealthItem, NodeStatus, PeerRow, StateStatus, Status, TrainingStatus
 
 WORDS = st.text(max_size=30)
 
@@ -104,3 +104,16 @@ def test_a_degraded_node_names_its_fault_and_not_what_it_waits_for() -> None:
     state = StateStatus(now="degraded", reasons=("engine_failed", "waiting_for_learner"), why="the learner is busy")
     health = (HealthItem(code="engine_failed", level="error"), HealthItem(code="no_peers", level="warning"))
     assert "degraded (engine failed)" in status_text(Status(state=state, health=health), datetime.now(UTC))
+
+
+def test_the_status_first_says_whether_the_node_works_helps_and_what_it_costs():
+    given = GivenStatus(use="used", run_groups=1200, rank=(7, 60), active_s=9000, today_bytes=3 * 10**9)
+    first = status_text(Status(given=given), datetime.now(UTC)).split("\n\n")[0].splitlines()[1:]
+    assert [line[:10].strip() for line in first] == ["state", "your work", "in all", "cost", "health"]
+    assert "place 7 of 60" in first[2] and "3.0 GB" in first[3] and "2h 30m" in first[3]
+
+
+def test_a_newcomers_progress_fits_100_columns():
+    row = PeerRow(peer_id="x" * 52, name="thoughtful-salamander", role="full", checked=(3, 10), tokens_per_s=1200)
+    text = peers_text([row], 100)
+    assert "checks 3/10" in text and max(map(len, text.splitlines())) <= 100

@@ -21,8 +21,8 @@ def test_the_meter_sees_this_process():
 
 
 def test_what_a_gpu_does_not_report_stays_unknown():
-    assert parse_gpus("RTX 3060, 97, 1024, 12288\nGB10, [N/A], [N/A], [N/A]\nNo devices were found") == (
-        GpuUsage(name="RTX 3060", busy_share=0.97, memory_bytes=2**30, total_memory_bytes=12 * 2**30),
+    assert parse_gpus("RTX 3060, 97, 1024, 12288, 163.52\nGB10, [N/A], [N/A], [N/A], [N/A]\nNo devices were found") == (
+        GpuUsage(name="RTX 3060", busy_share=0.97, memory_bytes=2**30, total_memory_bytes=12 * 2**30, watts=163.52),
         GpuUsage(name="GB10"),
     )
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from p2prl.telemetry import logs
 from p2prl.telemetry.events import EventBuffer
 from p2prl.telemetry.logs import FOLD_S, Folds, LogLine, Logs, line_of, text_of
+from tests.factories import identity
 
 
 def test_a_line_reads_event_first_then_values() -> None:
@@ -123,3 +124,16 @@ def test_a_closed_terminal_does_not_stop_the_node() -> None:
         out.close()
         logs.get("web").info("still here")
         assert made.tail()[-1].event == "still here"
+
+
+def test_a_terminal_gets_sentences_with_names_and_the_file_keeps_its_fields(tmp_path):
+    class Terminal(io.StringIO):
+        def isatty(self):
+            return True
+
+    peer = identity(1).peer_id
+    with closing(Logs(stream=(screen := Terminal()), file=tmp_path / "log")) as opened:
+        opened.name_of = {peer: "amber-fox\x1b[2J"}.__getitem__
+        logs.get("peers").warning("a peer is slow", peer=peer, code="slow", fix="wait")
+    assert "warning: a peer is slow (peer amber-fox\\x1b[2J). What to do: wait" in screen.getvalue()
+    assert peer in (tmp_path / "log").read_text() and '"code"' in (tmp_path / "log").read_text()

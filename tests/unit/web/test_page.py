@@ -12,7 +12,16 @@ from playwright.async_api import Page, async_playwright, expect
 
 from p2prl.telemetry import figures
 from p2prl.telemetry.events import EventBuffer
-from p2prl.telemetry.status import GivenStatus, HealthItem, RateStatus, StateStatus, StepRow, TrainingStatus, encode
+from p2prl.telemetry.status import (
+    GivenStatus,
+    HealthItem,
+    PeerRow,
+    RateStatus,
+    StateStatus,
+    StepRow,
+    TrainingStatus,
+    encode,
+)
 from p2prl.web.swarm_page import make_page
 from tests.unit.web.nodes import HOSTILE, STARTED_AT, TOKEN, Served, served, status
 from tests.unit.web.test_swarm_page import swarm
@@ -222,6 +231,40 @@ async def test_the_owner_removes_a_member_in_the_peers_view(page):
         await expect(page.locator("#members")).to_contain_text("The invite is replaced")
         kept, removed = node.node.members().members
         assert ((kept,), (removed,)) in node.node.asked
+
+
+async def test_a_hundred_peers_fit_one_screen_of_a_phone(page):
+    kinds = (
+        [{"work": "rollouts and gradients"}] * 15
+        + [{"tokens_per_s": 300}] * 30
+        + [{"checked": (0, 10)}] * 40
+        + [{"role": "resting"}] * 10
+        + [{"presence": "left"}] * 4
+    )
+    rows = [PeerRow(peer_id=f"id{number}", name=f"pc-{number}", **kind) for number, kind in enumerate(kinds)]
+
+    async def peers():
+        return [*rows, PeerRow(peer_id="id", name=HOSTILE)]
+
+    await page.set_viewport_size(PHONE)
+    async with served() as node:
+        node.node.peers = peers
+        node.node.status = status(
+            given=GivenStatus(run_groups=1234, rank=(7, 60), today_bytes=3 * 10**9, active_s=9000)
+        )
+        complaints = complaints_of(page)
+        await log_in(page, node)
+        for text in ("1,234", "#7", "3.0 GB", "2.5 h"):
+            await expect(page.get_by_text(text, exact=True)).to_be_in_viewport()
+        await expect(page).to_have_title("working - p2prl quiet-otter")
+        await page.click("nav a[href='#peers']")
+        await expect(page.locator(".marks .mark")).to_have_count(101)
+        await expect(page.locator("#crowd")).to_be_in_viewport(ratio=0.99)
+        for text in ("leading: 1", "training: 15", "being checked: 40", "resting: 11", "away: 4"):
+            await expect(page.locator("#crowd .legend")).to_contain_text(text)
+        await page.get_by_title("pc-50: being checked").click()
+        await expect(page.locator("#peers")).to_contain_text("id50")
+        assert await page.locator("main img").count() == 0 and complaints == []
 
 
 async def test_a_phone_shows_the_node_and_its_peers_without_scrolling(page):
