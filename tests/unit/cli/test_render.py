@@ -30,9 +30,7 @@ def test_the_status_says_what_a_version_weighs_and_who_computed_it() -> None:
     rows = {"a": LearnerRow(24, 0.75, 1440, 8, 1), "leads alone": LearnerRow(8, 0.25)}
     text = status_text(Status(training=TrainingStatus(last={"delta_bytes": 2.4e6}, learners=rows)), datetime.now(UTC))
     assert ", a change of 2.4 MB\n" in text and "a change of" not in status_text(Status(), datetime.now(UTC))
-    assert text.endswith(
-        "learner   a: 75% of the groups, 1440 tokens/s, 1 of 8 partial gradients checked\nhealth    good"
-    )
+    assert text.endswith("learner   a: 75% of the groups, 1440 tokens/s, 1 of 8 partial gradients checked")
 
 
 def test_columns_line_up() -> None:

@@ -472,7 +472,7 @@ async def test_a_page_that_is_left_open_does_not_grow(page: Page) -> None:
             for tab in ("peers", "training", "answers", "weights", "logs", "overview"):
                 await page.click(f"nav a[href='#{tab}']")
                 await expect(page.locator("main")).to_have_attribute("data-page", tab, timeout=SLOW_MS)
-            await expect(page.locator("#usage")).to_contain_text(f"{number:,}", timeout=SLOW_MS)
+            await expect(page.locator("#help")).to_contain_text(f"{number:,}", timeout=SLOW_MS)
             await expect(page.locator(".plot canvas")).to_have_count(4, timeout=SLOW_MS)
             await probe.send("HeapProfiler.collectGarbage")
             found = {each["name"]: each["value"] for each in (await probe.send("Performance.getMetrics"))["metrics"]}
