@@ -64,7 +64,8 @@ def test_a_newcomer_that_announces_a_high_speed_keeps_the_lead_only_if_it_has_it
 
     pace = replace(PACE, step_s=10.0, speeds=(1.0, 0.5, 100.0))
     paces = {1: replace(pace, step_s=20.0), 2: replace(pace, step_s=step_s)}
-    play(scenario(3, pace=pace, paces=paces, events=(Join(20.0, 2),)), program)
+    # Shared steps would state these tiny speeds in whole tokens a second, so that rounding would decide.
+    play(scenario(3, pace=pace, paces=paces, events=(Join(20.0, 2),), committee=1), program)
 
 
 def test_a_fast_learner_with_too_few_steps_for_a_measurement_gets_a_trial():
