@@ -24,7 +24,7 @@ class FailureKind(StrEnum):
 _FOREIGN_WORDS = {
     FailureKind.OUT_OF_MEMORY: ("allocate memory", "out of memory", "_alloc_failed", "outofmemory", "bad_alloc"),
     FailureKind.UNEXPLAINED: ("enginecore encountered an issue", "engine core initialization failed"),
-    FailureKind.DEVICE: ("cuda", "illegal memory access"),
+    FailureKind.DEVICE: ("cuda", "illegal memory access", "cublas", "cudnn", "hip error", "hipblas", "miopen"),
 }
 _MAX_CAUSES = 8
 
@@ -59,6 +59,11 @@ def kind_of_text(message: str) -> FailureKind:
 
 def is_out_of_memory(error: BaseException) -> bool:
     return kind_of(error) is FailureKind.OUT_OF_MEMORY
+
+
+def is_device_error(error: BaseException) -> bool:
+    """Whether a GPU or one of its libraries has failed. cuBLAS and cuDNN raise plain errors, also on a full card."""
+    return isinstance(error, RuntimeError) and kind_of(error) is FailureKind.DEVICE
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):

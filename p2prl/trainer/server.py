@@ -12,7 +12,7 @@ from pathlib import Path
 
 from p2prl.errors import LearnerError, P2prlError
 from p2prl.records import Group, Hash, Version
-from p2prl.runtime.failure import FailureKind, is_out_of_memory, kind_of
+from p2prl.runtime.failure import FailureKind, is_device_error, is_out_of_memory, kind_of
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer import protocol
 
@@ -158,7 +158,9 @@ def _reply_or_failure(
         return protocol.BadPartials(number, error.found)
     except server.fatal_errors:
         raise
-    except Exception as error:  # noqa: BLE001  # No batch may end the process.
+    except Exception as error:  # No batch may end the process.
+        if is_device_error(error):
+            raise  # This is no fault of the batch, and only a new process can use the GPU again.
         message = f"{type(error).__name__}: {error}"
         if is_out_of_memory(error):
             return protocol.Failed(number, NO_MEMORY, FailureKind.OUT_OF_MEMORY)

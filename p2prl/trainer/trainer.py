@@ -37,7 +37,7 @@ from p2prl.recipe import Recipe
 from p2prl.records import Hash, Version
 from p2prl.runtime.accelerator import forbid_spilling
 from p2prl.runtime.codec import ZERO_HASH
-from p2prl.runtime.failure import is_out_of_memory
+from p2prl.runtime.failure import is_device_error, is_out_of_memory
 from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, divergence, protocol, steering
@@ -376,7 +376,8 @@ class Trainer(RequestServer):
     def _retry_on_oom(self, run: Callable[[Recipe], T]) -> T:
         """Call `run` with a recipe whose `micro_batch_tokens` is halved until it fits into memory.
 
-        Several ranks can't continue after one ran out of memory: they restart, with the smaller size remembered.
+        Several ranks can't continue after one ran out of memory: they restart, with the smaller size remembered. So does
+        one whose shortage arose outside torch's allocator, in the driver or in cuBLAS.
         """
         # Each process probed this by itself: they load one after the other, so they could not compare then.
         if len(set(self.ranks.all_gather((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:
@@ -388,13 +389,14 @@ class Trainer(RequestServer):
                 try:
                     return run(recipe)
                 except (RuntimeError, MemoryError) as error:
-                    is_oom = is_out_of_memory(error) and not isinstance(error, torch.AcceleratorError)
-                    if not is_oom:
+                    is_fatal = isinstance(error, torch.AcceleratorError)
+                    is_of_library = is_device_error(error) and not is_fatal
+                    if not (is_out_of_memory(error) or is_of_library):
                         raise
                     if not self.micro_batch_size.halve():
                         self.micro_batch_size.restore(tokens_before)  # The size was not the cause.
                         raise
-                    if self.ranks.count > 1:
+                    if self.ranks.count > 1 or is_fatal or is_of_library:
                         raise
                 finally:
                     self._policy.shards.release()

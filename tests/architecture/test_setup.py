@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -74,6 +75,14 @@ def test_extras_that_came_with_others_are_not_installed_again(checkout: Path) ->
 def test_without_a_python_uv_is_asked_for_one(checkout: Path) -> None:
     with_uv(checkout)
     assert set_up(checkout, "tasks").returncode == 0 and "--python 3.13" in (checkout / "asked").read_text()
+
+
+@pytest.mark.parametrize(("level", "chosen"), [("candidate", "3.13"), ("final", "python3.11")])
+def test_a_release_candidate_of_python_is_passed_over(checkout, level, chosen):
+    pretence = f"import sys; sys.version_info = (3, 11, 0, '{level}', 1)"
+    script(checkout / "tools/python3.11", f'[ "$1" = -c ] && exec "{sys.executable}" -c "{pretence}; $2"')
+    with_uv(checkout)
+    assert set_up(checkout, "tasks").returncode == 0 and f"--python {chosen} " in (checkout / "asked").read_text()
 
 
 def test_a_python_without_its_module_venv_is_handed_to_uv(checkout: Path) -> None:

@@ -255,9 +255,30 @@ def test_passes_that_need_too_much_memory_are_halved_and_that_is_remembered(
 
 def test_a_broken_gpu_ends_the_process(learner, policy, tools, tmp_path) -> None:
     """Else every batch would be given up, one after the other."""
+    request = train_request(1, next_step(policy, tools, 1), tmp_path)
     fail_in_forward(policy, torch.AcceleratorError("device-side assert"))
     with pytest.raises(torch.AcceleratorError):
-        reply_to(learner, train_request(1, next_step(policy, tools, 1), tmp_path))
+        reply_to(learner, request)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        torch.AcceleratorError("CUDA error: out of memory"),
+        RuntimeError("CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`"),
+        RuntimeError("cuDNN error: CUDNN_STATUS_INTERNAL_ERROR"),
+    ],
+    ids=["driver", "cuBLAS", "cuDNN"],
+)
+def test_a_full_card_blames_no_batch_and_the_next_process_has_a_smaller_micro_batch(
+    learner, policy, recipe, tools, tmp_path, error
+):
+    before = learner.micro_batch_size.tokens
+    request = train_request(1, next_step(policy, tools, 1), tmp_path)
+    fail_in_forward(policy, error)
+    with pytest.raises(type(error)):
+        reply_to(learner, request)
+    assert Trainer(recipe, policy, learner._checkpoints).micro_batch_size.tokens == before // 2
 
 
 def test_many_clipped_fresh_answers_are_reported_from_time_to_time(policy, recipe, tools, tmp_path) -> None:
