@@ -702,6 +702,7 @@ class _Search:
         )
         sizes = [len(each.groups) for each in swarm.chain()[-SHORT_STEPS:]]
         facts[SHORT_NOTICE] = 2 * max(sizes, default=0) <= self._scenario.learning.groups_per_step
+        facts["versions_lost"] = swarm.places[number].has_lost_deltas
         facts["recovered"] = bool(swarm.lives[number].stores.versions.recoveries_so_far.last_step)
         facts["steps_skipped"] = swarm.lives[number].context.fitness.keeps_failing("train")
         step = swarm.lives[number].stores.versions.head.step
@@ -730,6 +731,13 @@ class _Search:
             for row in life.stores.groups.to_train() + life.stores.groups.to_score()
         }
         given_up = {each.group for each in recorder.given_up if recorder.made[each.group].node == each.node}
+        # A node that can't rebuild its newest versions does not learn that their groups were taken back.
+        given_up |= {
+            group.id
+            for version in recorder.published.values()
+            for group in version.groups
+            if group.id in recorder.made and swarm.places[recorder.made[group.id].node].has_lost_deltas
+        }
         for group, made in recorder.made.items():
             if group in trained or group in waiting or made.swarm != swarm.swarm_id:
                 continue

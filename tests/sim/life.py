@@ -105,6 +105,7 @@ class Place:
         self.own_faults: list[OwnFaultKind] = []  # those that are under way
         self.num_lives = 0
         self.last_head = b"", b""  # the swarm and the manifest id with which the last life ended
+        self.has_lost_deltas = False  # Its next life may then be unable to rebuild that head.
         self.lost_heads: list[str] = []  # those that a life did not start with
         self.past = Totals()  # of the lives that ended
         self.life: Life | None = None
@@ -186,6 +187,8 @@ class Life:
         pace, gpu = place.pace or world.pace, Gpu()
         memory = MemoryFiles(pace.memory_states * (len(base_weights(pace)) + 2**13))
         self.stores = open_stores(self.context, place.database, start, boot, memory)
+        if self.context.recipe.has_tools:  # Episodes get no probes, and there is no file whose text would show this.
+            self.context.trust.rewards.independent = frozenset(self.context.recipe.reward.functions)
         self._check_restored_head()
         self._observe()
         if pace.speeds:
@@ -229,6 +232,8 @@ class Life:
     def _check_restored_head(self) -> None:
         swarm, head_id = self._place.last_head
         versions = self.stores.versions
+        if self._place.has_lost_deltas and swarm == self.context.swarm:
+            return
         if swarm == self.context.swarm and (head_id not in versions.tree or versions.is_better(head_id)):
             self._place.lost_heads.append(f"at {self.world.clock.monotonic():.0f} s it started with {versions.head}")
 

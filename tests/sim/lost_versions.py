@@ -14,13 +14,17 @@ def losses_of(swarm: Swarm, number: int) -> list[Switch]:
 
 
 def was_left_behind(swarm: Swarm, number: int) -> bool:
-    """Whether a successor lacks several versions that the node had in the first recipe."""
+    """Whether a successor lacks several versions of the node's first recipe, at steps whose ancestors it names."""
     life = swarm.lives[number]
     recorder = swarm.recorder
     start = life.context.recipe.start
     own = recorder.ancestry(life.stores.versions.table.head(swarm.world.recipe.swarm_id))
     starts = (name for name, each in recorder.published.items() if each.manifest.version.hash == start.hash)
-    return life.context.recipe.is_successor and len(own.keys() - recorder.ancestry(next(starts, b""))) >= SEVERAL
+    if not life.context.recipe.is_successor:
+        return False
+    num_named = len(life.context.lineage.path_to(life.context.swarm)[0].record.ancestors)
+    lacking = own.keys() - recorder.ancestry(next(starts, b""))
+    return sum(recorder.published[name].manifest.version.step > start.step - num_named for name in lacking) >= SEVERAL
 
 
 def unreported(swarm: Swarm) -> Iterator[str]:
@@ -37,8 +41,8 @@ def unreported(swarm: Swarm) -> Iterator[str]:
             is_logged = any(
                 line.values.get("last") == str(last) and line.values["num_versions"] >= len(loss.lost) for line in lines
             )
-            rollback = swarm.scenario.last_rollback
-            has_no_deltas = rollback and rollback.loses_deltas and number in rollback.side
+            has_no_deltas = swarm.places[number].has_lost_deltas
+            is_logged |= has_no_deltas and any(line.values.get("code") == "versions_lost" for line in lines)
             is_kept = last in kept or (kept and swarm.scenario.cache_bytes) or has_no_deltas
             if not is_logged or not (is_settled or (is_kept and branch_notices.DROPPED in life.context.log.notices)):
                 yield f"{loss.at:.0f} s: node {number} lost {len(loss.lost)} versions, up to {last}"

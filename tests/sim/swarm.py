@@ -452,6 +452,7 @@ class Swarm:
                 await self.kill(number)
                 if rollback.loses_deltas:
                     shutil.rmtree(self.places[number].home.of(self.swarm_id).blobs)
+                    self.places[number].has_lost_deltas = True
             self.exploited = began, self.now
             owner.context.rosters.go_on_from(good, owner.context.identity)
             await self._night(scenarios.Night(self.now, (), rollback.num_versions))

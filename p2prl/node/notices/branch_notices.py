@@ -126,9 +126,13 @@ class BranchNotices:
         if not heads or not path or path[-1].signer == context.me:
             return
         last = max(heads, key=lambda swarm: heads[swarm].record.published_at)
+        at_least = ""
         if link := next((link for link in path if link.parent.swarm_id == last), None):
             own = ((signed.record.version.step, signed.id) for signed in self._own_chain(last))
             num_versions = num_left_behind(own, link.recipe.start.step, link.record.ancestors)
+            oldest_named = link.recipe.start.step - len(link.record.ancestors) + 1
+            if link.parent.start.step < heads[last].record.version.step - num_versions < oldest_named:
+                at_least = "at least "
         elif last != context.swarm and last in lineage.links:  # the run has passed that successor by
             num_versions = heads[last].record.version.step - lineage.links[last].recipe.start.step
         else:
@@ -138,7 +142,8 @@ class BranchNotices:
             file = quote(str(context.home.of(last).recipe_file))
             context.log.notice(
                 LEFT_BEHIND,
-                f"this node lost {num_versions} versions, because {name} continued the run in a new recipe without them",
+                f"this node lost {at_least}{num_versions} versions, because {name} continued the run in a new recipe "
+                "without them",
                 f"the last one stays until you delete it: {context.home.command} export DIR --recipe {file}",
             )
 
