@@ -383,6 +383,9 @@ class Leadership:
         lacks_head = (
             not (self.leads or versions.is_applying or is_own_fault)
             and versions.may_be_better(lease.manifest_id, lease.num_groups, lease.head)
+            and not context.rosters.resumes_from(
+                lease.manifest_id
+            )  # The leader has published nothing since a rollback.
             and not any(
                 info.held.term == lease.term and info.held.step > versions.head.step
                 for peer, info in self._peers.infos().items()

@@ -169,4 +169,8 @@ class Publisher:
         # With LoRA, version 0 is the base model and has no adapters.
         is_lora = self._context.recipe.learner.training == "lora"
         here = [version for version in wanted.bases if versions.has_state(version) and (version.step or not is_lora)]
-        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), wanted.anchor
+        # After a rollback, members may no longer have the parent, nor the files that it was built from.
+        is_anchor = wanted.anchor or (
+            versions.head != versions.base and self._context.rosters.resumes_from(versions.head_id)
+        )
+        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), is_anchor

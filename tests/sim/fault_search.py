@@ -731,13 +731,10 @@ class _Search:
             for row in life.stores.groups.to_train() + life.stores.groups.to_score()
         }
         given_up = {each.group for each in recorder.given_up if recorder.made[each.group].node == each.node}
-        # A node that can't rebuild its newest versions does not learn that their groups were taken back.
-        given_up |= {
-            group.id
-            for version in recorder.published.values()
-            for group in version.groups
-            if group.id in recorder.made and swarm.places[recorder.made[group.id].node].has_lost_deltas
-        }
+        # A node may have deleted a trained group by the time at which it learns that the owner has revoked its version.
+        since, until = swarm.exploited
+        revoked = (each for each in recorder.published.values() if since <= each.at <= until)
+        given_up |= {group.id for version in revoked for group in version.groups}
         for group, made in recorder.made.items():
             if group in trained or group in waiting or made.swarm != swarm.swarm_id:
                 continue
