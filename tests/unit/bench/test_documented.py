@@ -10,6 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.cli import bench
+from benchmarks.endurance import handovers
+from benchmarks.harness.report import read_lines
 from benchmarks.staleness import readme_plot
 from p2prl.rollout import engine_client
 
@@ -92,3 +94,8 @@ def test_the_readme_plot_comes_from_the_stored_runs(tmp_path, monkeypatch):
     monkeypatch.setattr(readme_plot, "DOCS", tmp_path)
     readme_plot.main()
     assert (tmp_path / "staleness.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
+    handovers.print_summary(read_lines(RESULTS / "handovers.jsonl", handovers.Run))
+    assert "cost -0.001 of the training reward, with a standard error of 0.004" in capsys.readouterr().out
