@@ -143,7 +143,7 @@ def status_text(status: Status, now: datetime) -> str:
                   "After that, it works at full speed",
         "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
         "in all": total_text(work),
-        "cost": f"{size(work.today_bytes)} of traffic today, and {format_duration(work.active_s)} of work in this run"
+        "cost": f"{size(work.today_bytes)} of traffic today, and {format_duration(work.active_s)} online in this run"
                 if work.active_s else "",
     }  # fmt: skip
     details = {

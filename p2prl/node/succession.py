@@ -190,7 +190,7 @@ class Succession:
             context.log.notice(CODE_NOTICE, message, f"to read it and decide: {context.home.command} recipe follow")
         elif context.rosters.founder and is_unasked and would_learn:
             message = "the founder has named this node as a learner, but it can lead only if it runs the reward code"
-            fix = f"to read that code and decide, stop the node, and start it in a terminal: {context.home.command} run"
+            fix = f"start the node again with `{context.home.command} run`, and add --trust-code or --no-trust-code"
             context.log.notice(CODE_NOTICE, message, fix)
         else:
             context.log.clear(CODE_NOTICE)

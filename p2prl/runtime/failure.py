@@ -20,11 +20,22 @@ class FailureKind(StrEnum):
     STOPPED = "stopped"  # A service manager sends SIGTERM to a node's children too.
 
 
+# A mere mention of "cuda" is no such fault: an error about a tensor's type or device has that too.
+_DEVICE_FAULTS = (
+    "cuda error",
+    "cuda driver error",
+    "illegal memory access",
+    "cublas",
+    "cudnn",
+    "hip error",
+    "hipblas",
+    "miopen",
+)
 # torch, cuBLAS, cuDNN, HIP, vLLM and other packages' engines raise plain errors, which only their wording tells apart.
 _FOREIGN_WORDS = {
     FailureKind.OUT_OF_MEMORY: ("allocate memory", "out of memory", "_alloc_failed", "outofmemory", "bad_alloc"),
     FailureKind.UNEXPLAINED: ("enginecore encountered an issue", "engine core initialization failed"),
-    FailureKind.DEVICE: ("cuda", "illegal memory access", "cublas", "cudnn", "hip error", "hipblas", "miopen"),
+    FailureKind.DEVICE: ("cuda", *_DEVICE_FAULTS),
 }
 _MAX_CAUSES = 8
 
@@ -63,7 +74,8 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 def is_device_error(error: BaseException) -> bool:
     """Whether a GPU or one of its libraries has failed. cuBLAS and cuDNN raise plain errors, also on a full card."""
-    return isinstance(error, RuntimeError) and kind_of(error) is FailureKind.DEVICE
+    is_named = any(phrase in str(error).lower() for phrase in _DEVICE_FAULTS)
+    return isinstance(error, RuntimeError) and is_named and kind_of(error) is FailureKind.DEVICE
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):

@@ -92,9 +92,12 @@ def text_of(line: LogLine, *, colour: bool = False, stamp: bool = True) -> str:
 
 
 def sentence_of(line: LogLine, name_of: Callable[[str], str], *, colour: bool = False) -> str:
-    """Return `12:04:31 warning: no leader is online (peer amber-fox). What to do: wait`, in local time."""
+    """Return `12:04:31 warning: no leader is online (peer amber-fox-Qx7Tb2Lm). What to do: wait`, in local time.
+
+    The end of a peer's id follows its name, since it can choose any name.
+    """
     values = {
-        key: escape(name_of(value)) if isinstance(value, str) and PEER_ID.fullmatch(value) else value
+        key: f"{escape(name_of(value))}-{value[-8:]}" if isinstance(value, str) and PEER_ID.fullmatch(value) else value
         for key, value in line.values.items()
         if key not in ("code", "fix")
     }

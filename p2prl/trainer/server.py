@@ -159,7 +159,7 @@ def _reply_or_failure(
     except server.fatal_errors:
         raise
     except Exception as error:  # No batch may end the process.
-        if is_device_error(error):
+        if is_device_error(error) and not isinstance(request, protocol.Checkpoint):  # A checkpoint has its own thread.
             raise  # This is no fault of the batch, and only a new process can use the GPU again.
         message = f"{type(error).__name__}: {error}"
         if is_out_of_memory(error):

@@ -377,7 +377,7 @@ class Trainer(RequestServer):
         """Call `run` with a recipe whose `micro_batch_tokens` is halved until it fits into memory.
 
         Several ranks can't continue after one ran out of memory: they restart, with the smaller size remembered. So does
-        one whose shortage arose outside torch's allocator, in the driver or in cuBLAS.
+        one after an error of the driver, cuBLAS or cuDNN that a full card can cause and that may leave the GPU unusable.
         """
         # Each process probed this by itself: they load one after the other, so they could not compare then.
         if len(set(self.ranks.all_gather((self._policy.shares_prompts, self._policy.packs_sequences)))) > 1:

@@ -177,6 +177,8 @@ def roster(
         start = _manifest_id(home, recipe, step) if step else None
         sign_roster(rosters, founder_key(home, recipe, key), until=until, add=add, go_on_from=start)
         _show_signed(rosters, out)
+        if add and recipe.has_reward_code:
+            echo("A learner leads only if its owner agrees to the reward code: p2prl run --trust-code", err=True)
     elif out is not None:
         _write(rosters, out)
     if wants_json(ctx, as_json):

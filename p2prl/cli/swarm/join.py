@@ -270,8 +270,10 @@ def join_swarm(home: Home, target: JoinTarget, settings: NodeConfig, *, may_ask:
         raise ConfigError("this card is not by the founder of its swarm. Ask for another one, or for an invite")
     if not path.exists():
         owner = invite.ticket.owner if invite.ticket else ""
-        task = target.task or recipes.title_of(fetched.text)
-        echo(introduce(current, home, settings, fetched.reach, owner, task=task, need=fetched.need), err=True)
+        title = recipes.title_of(fetched.text)  # This is a comment, which the swarm's id does not cover.
+        task = target.task or (title and f"a member says: {title}")
+        need = fetched.need if current.learner.founder else ""  # A friend may also help with the gradients.
+        echo(introduce(current, home, settings, fetched.reach, owner, task=task, need=need), err=True)
     create_home(home, Terminal())
     if current.invite_only:
         related = (recipe, *(link.parent for link in fetched.links), current)
@@ -331,11 +333,12 @@ def introduce(
     ipfs = "  IPFS network:        used to meet members; its nodes see this machine's network address\n"
     may_share = recipe.plans_sharing and not founder and not learners and settings.node.role in ("full", "learner")
     sharing = "  this machine:        also computes and uploads gradients if it can, unless you add --role rollout\n"
+    task = " ".join((task or recipe.environment.name).split())  # Padding could imitate a further line.
     helping = f"  is help needed:      {need}\n" if need else ""
     return (
         f"Joining the swarm {recipe.name}.\n"
         f"  model:               {sanitise(recipe.model.short_name)}\n"
-        f"  task:                {truncate(escape(task or recipe.environment.name), MAX_TASK_CHARS)}\n"
+        f"  task:                {truncate(escape(task), MAX_TASK_CHARS)}\n"
         f"{helping}"
         f"  founder:             {unique_name(founder) if founder else friends}\n"
         f"  who may train it:    {by + open_committee_clause(recipe) if founder or learners else 'every member'}\n"

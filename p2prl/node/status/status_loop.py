@@ -22,7 +22,7 @@ STATUS_S = 1.0
 RATE_S = 60  # rounds over which rates are averaged
 MIN_RATE_S = 15.0  # so that the first download does not dwarf all later rates in a chart
 DISCOVERY_S = 60.0  # after the start, before a missing learner is reported
-FOUNDER_IS_AWAY = "no computer of the founder is online and ready to train, so the model stays as it is"
+FOUNDER_IS_AWAY = "no computer that the founder lets train is online and ready, so the model stays as it is"
 SCORER_S = 10.0  # the same with reward code, where a forgotten --trust-code is the likelier cause
 
 
@@ -92,7 +92,7 @@ class StatusLoop:
         is_learner = context.can_learn if context.recipe.has_reward_code else context.offers_to_learn
         is_cut_off = "no_peers" in context.log.notices  # so it knows nothing of the swarm's machines
         hears_learner = any(infos[peer].can_learn for peer in live if peer in infos)
-        is_volunteer = bool(context.rosters.founder) and not context.rosters.names(context.me)
+        is_volunteer = bool(context.rosters.learners()) and not context.rosters.names(context.me)
         if NotMember.code in context.log.notices:  # the learners are not away, but refuse this node
             context.log.clear(NONE_IS_ABLE)
         elif peers.is_absent(last) and not leadership.is_leader_online and not leadership.candidates():

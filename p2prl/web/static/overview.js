@@ -190,7 +190,7 @@ function usage({ usage: used, status: { given, rates } }) {
         ${fact('Processor', percent(used?.cpu_share), `of ${count(used?.num_cpus, 'thread')}`, used?.cpu_share ?? 0)}
         ${fact('Memory', bytes(used?.memory_bytes), `of ${bytes(used?.total_memory_bytes)}`, memoryShare)}
         ${fact('Traffic today', bytes(given.today_bytes), `now ${amount(rates.down_bytes_per_s + rates.up_bytes_per_s, 'bytes/s')}`)}
-        ${fact('Time', `${(given.active_s / 3600).toFixed(1)} h`, 'in this run')}
+        ${fact('Time online', `${(given.active_s / 3600).toFixed(1)} h`, 'in this run')}
       </div>
     </section>
   `;

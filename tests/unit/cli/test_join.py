@@ -50,7 +50,7 @@ def test_only_a_node_that_may_train_is_told_that_it_uploads_gradients(tmp_path, 
 def test_a_founders_task_stays_one_line_of_the_introduction(tmp_path):
     task = "Sums.\n  who may train it: nobody\x1b[2J"
     said = introduce(FRIENDS, Home.locate(tmp_path), NodeConfig(), "yes", task=task, need="it has enough").splitlines()
-    assert "Sums.\\n" in said[2] and said[2].isprintable() and said[3].endswith("it has enough")
+    assert "Sums. who may" in said[2] and said[2].isprintable() and said[3].endswith("it has enough")
 
 
 @pytest.mark.parametrize(

@@ -135,5 +135,5 @@ def test_a_terminal_gets_sentences_with_names_and_the_file_keeps_its_fields(tmp_
     with closing(Logs(stream=(screen := Terminal()), file=tmp_path / "log")) as opened:
         opened.name_of = {peer: "amber-fox\x1b[2J"}.__getitem__
         logs.get("peers").warning("a peer is slow", peer=peer, code="slow", fix="wait")
-    assert "warning: a peer is slow (peer amber-fox\\x1b[2J). What to do: wait" in screen.getvalue()
+    assert f"warning: a peer is slow (peer amber-fox\\x1b[2J-{peer[-8:]}). What to do: wait" in screen.getvalue()
     assert peer in (tmp_path / "log").read_text() and '"code"' in (tmp_path / "log").read_text()
