@@ -81,6 +81,8 @@ MAX_TASKS = 64  # of a node
 HISTORY = {  # tables without a `maxlen` that grow with the run, and their limits
     "Versions.known": 1024,
     "FactReader._steps": 512,
+    "EvaluationStore.comparable": 256,  # This is a bounded sample of the scores of each recipe.
+    "EvaluationStore.ranked": 256,
     "VersionTree._links": 4096,
     "VersionTree._by_version": 4096,
     "VersionTree._chain": 4096,

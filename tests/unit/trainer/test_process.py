@@ -281,6 +281,14 @@ def test_a_full_card_blames_no_batch_and_the_next_process_has_a_smaller_micro_ba
     assert Trainer(recipe, policy, learner._checkpoints).micro_batch_size.tokens == before // 2
 
 
+def test_an_error_that_merely_names_cuda_keeps_the_process_and_the_micro_batch(learner, policy, tools, tmp_path):
+    before = learner.micro_batch_size.tokens
+    request = train_request(1, next_step(policy, tools, 1), tmp_path)
+    fail_in_forward(policy, RuntimeError("Expected all tensors to be on the same device, but found cuda:0 and cpu"))
+    assert isinstance(reply_to(learner, request), protocol.UntrainableBatch)
+    assert learner.micro_batch_size.tokens == before
+
+
 def test_many_clipped_fresh_answers_are_reported_from_time_to_time(policy, recipe, tools, tmp_path) -> None:
     objective = recipe.objective.model_copy(update={"clip": 1e-3})
     learner = Trainer(recipe.model_copy(update={"objective": objective}), policy, tmp_path)
