@@ -173,8 +173,19 @@ def cost(pid: int) -> Cost:
     )
 
 
+def words_of(process: psutil.Process) -> list[str]:
+    """Return the words of a process's command line, or none if it has ended.
+
+    A forked child's title is padded when it is shorter than its server's arguments. psutil then does not split it.
+    """
+    try:
+        return " ".join(process.cmdline()).split()
+    except psutil.Error:
+        return []
+
+
 def label(process: psutil.Process) -> str:
     """The program, or the module that Python runs: p2pd, environments.process."""
-    words = process.cmdline()
+    words = words_of(process)
     modules = [words[index + 1] for index, word in enumerate(words[:-1]) if word == "-m"]
     return modules[0].removeprefix("p2prl.") if modules else process.name()

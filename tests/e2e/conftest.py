@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 
-from benchmarks.harness.processes import is_gone
+from benchmarks.harness.processes import is_gone, words_of
 from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL
@@ -95,10 +95,9 @@ class Running:
     def descendants(self) -> list[psutil.Process]:
         """Return the node's children and theirs, also those that a `ForkServer` forked for it."""
         assert self.process is not None
+        psutil.process_iter.cache_clear()  # Pids are reused within one run of the tests.
         forked = [
-            process
-            for process in psutil.process_iter(["cmdline"])
-            if " ".join(process.info["cmdline"] or ()).endswith(f" of {self.process.pid}")
+            process for process in psutil.process_iter() if words_of(process)[-2:] == ["of", str(self.process.pid)]
         ]
         return [*psutil.Process(self.process.pid).children(recursive=True), *forked]
 

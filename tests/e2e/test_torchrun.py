@@ -6,6 +6,8 @@ import sys
 import psutil
 import pytest
 
+from benchmarks.harness.processes import words_of
+
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
@@ -17,7 +19,7 @@ def test_a_node_of_two_ranks_publishes_and_outlives_one(make_node) -> None:
 
     def second_rank() -> psutil.Process:
         """The first one is forked from the warm start, and has another command line."""
-        found = (each for each in node.descendants() if "p2prl.trainer.process" in each.cmdline())
+        found = (each for each in node.descendants() if "p2prl.trainer.process" in words_of(each))
         return next(each for each in found if each.environ()["RANK"] == "1")
 
     try:

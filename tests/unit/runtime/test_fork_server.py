@@ -3,11 +3,14 @@
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
 import pytest
 
+from benchmarks.harness.processes import words_of
 from p2prl.environments.messages import Reply
 from p2prl.models.chat.char_tokenizer import END_ID, PAD_ID
 from p2prl.node.startup.base_model import prepare_model
@@ -29,8 +32,8 @@ async def test_an_engine_starts_serves_and_ends(tmp_path: Path) -> None:
         assert ready.vocab_size == 17
         assert isinstance(first._process, Forked) and isinstance(second._process, Forked)
         engine = psutil.Process(first.pid)
-        command = " ".join(engine.cmdline())
-        assert "p2prl.rollout.engine_process" in command and command.endswith(f" of {os.getpid()}")
+        words = words_of(engine)
+        assert "p2prl.rollout.engine_process" in words and words[-2:] == ["of", str(os.getpid())]
         await first.stop()
         assert not engine.is_running() and second.alive, "each has a pipe of its own"
         told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -64,3 +67,13 @@ def test_it_ends_with_its_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     assert folder.stat().st_mode & 0o777 == 0o700, "nobody else may order processes"
     other.close()
     assert process.returncode is not None and not folder.exists() and room.SOCKET not in os.environ
+
+
+def test_a_title_that_is_shorter_than_the_arguments_is_read_as_words() -> None:
+    """The trainer's title is that short when its daemon's pid has three digits."""
+    program = "import setproctitle; setproctitle.setproctitle('trainer of 432'); print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        words = words_of(psutil.Process(child.pid))
+        child.communicate(b"\n")
+    assert words == ["trainer", "of", "432"]
