@@ -21,7 +21,11 @@ MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
 MAX_DETAILS_BYTES = 24 * 2**10
-MAX_STRIKES = 48
+FORMER_MAX_COMMITTEE = 16  # Releases before 0.9.0 read no larger committee, and only its number of strikes.
+MAX_COMMITTEE = 64
+STRIKES_PER_MEMBER = 3
+MAX_STRIKES = STRIKES_PER_MEMBER * MAX_COMMITTEE
+MAX_HELPERS = 512  # Their list must fit into one call.
 MAX_SCREENED_OUT = 4096  # groups of one version
 MAX_ANCESTORS = 1024
 MAX_FOLLOWED = 64
@@ -291,7 +295,7 @@ class Lease(Wire, frozen=True):
     allowance: Count = 0  # a proven worker's in-flight quota
     new_allowance: Count = 0  # that of a new worker
     num_nodes: Count = 0
-    members: Annotated[tuple[Tag, ...], Meta(max_length=32)] = ()  # of the leader's committee
+    members: Annotated[tuple[Tag, ...], Meta(max_length=MAX_COMMITTEE)] = ()  # of the committee, without helpers
     signed_at: Count = 0  # unix seconds by the leader's clock, which exposes replays; 0: not set
     rations: Annotated[tuple[Count, ...], Meta(max_length=16)] = ()  # see `allocation.quota`
 
@@ -321,6 +325,13 @@ class Roster(Wire, frozen=True):
         if self.all_learn:  # a higher number could have been claimed in advance
             return number == self.since
         return number >= self.since and any(each.peer_id == learner for each in self.learners)
+
+
+class HelperList(Wire, frozen=True):
+    """Names the volunteers that may compute gradients. Signed by the founder for the run's first recipe."""
+
+    number: Annotated[int, Meta(ge=1, le=2**53)]
+    helpers: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_HELPERS)]
 
 
 class MemberList(Wire, frozen=True):
@@ -381,7 +392,7 @@ class VoteReply(Wire, frozen=True):
 
     vote: Annotated[bytes, Meta(max_length=1024)]
     reason: Name
-    lease: Annotated[bytes, Meta(max_length=1024)] = b""
+    lease: Annotated[bytes, Meta(max_length=2048)] = b""
 
 
 class Verdict(Wire, frozen=True):
@@ -413,6 +424,8 @@ class PeerInfo(Wire, frozen=True):
     leaves: bool = False  # this is its goodbye: the run with this boot id ends
     num_setbacks: Count = 0  # how often it has lately failed at a learner's duties; see `core.fitness`
     planned_speed: Count = 0  # tokens a second; it compares only with other plans, which assume full-length completions
+    offers_gradients: bool = False  # Its owner has agreed to be a helper, if the founder accepts it.
+    is_unneeded: bool = False  # It rests until the leader calls it, and not by its owner's limits.
 
 
 class Hello(Wire, frozen=True):

@@ -1,7 +1,8 @@
 """`bin/bench crowd`: how much faster a crowd of strangers makes a public run, and how soon.
 
 Whole nodes run in virtual time, with the cards, the recipe and the lines of `sharing.py`. The founder has an RTX 4090, and
-the volunteers have RTX 3060s. They join at once, and a third of them is replaced every hour. No GPU was measured.
+the volunteers have RTX 3060s. They join at once, and a third of them is replaced every hour. The founder accepts
+some as helpers, and every few minutes new ones for those who have left. No GPU was measured.
 """
 
 import asyncio
@@ -18,7 +19,13 @@ from msgspec.structs import replace
 
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.swarms import sharing
+from p2prl.allocation import seats
+from p2prl.core.supervisor import end_tasks
+from p2prl.leadership import duty
+from p2prl.node import resting
 from p2prl.records import PIECE_BYTES, Group
+from p2prl.trainer import protocol
+from p2prl.versions.chain.credit import groups_by_learner
 from tests.sim import cards, swarm
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.scenarios import Event, Join, Kill, Learning, Pace, Scenario
@@ -33,6 +40,7 @@ JOIN_AT_MINUTE = 5
 JOINING_MINUTES = 2
 REPLACED_PER_HOUR = 1 / 3
 SPAN_MINUTES = 10
+ACCEPT_MINUTES = 5
 # These loops do nothing here, or keep their pace relative to the faster cards.
 PERIODS_S = {
     "p2prl.node.succession.POLL_S": 1000.0,
@@ -42,6 +50,11 @@ PERIODS_S = {
     "p2prl.node.notices.branch_notices.POLL_S": 100.0,
     "p2prl.peers.meeting_loop.ROUND_S": 1000.0,
     "p2prl.groups.reward_queue.IDLE_S": 10.0,
+    "p2prl.leadership.duty.ASK_S": duty.ASK_S / FASTER,
+    "p2prl.leadership.duty.RESTING_CALLS_PER_S": duty.RESTING_CALLS_PER_S * FASTER,
+    "p2prl.node.resting.FINISH_S": resting.FINISH_S / FASTER,
+    "p2prl.allocation.seats.TRIAL_S": seats.TRIAL_S / FASTER,
+    "p2prl.allocation.seats.REST_S": seats.REST_S / FASTER,
 }
 
 
@@ -55,6 +68,9 @@ class Span(msgspec.Struct, frozen=True):
     discarded: int
     staleness: float
     proven: int
+    resting: int
+    learners: float  # This many machines computed a step's gradient.
+    checking: float  # The leader spent this share of its time on audits and on checks of gradients.
     founder_warnings: tuple[str, ...]
 
 
@@ -115,7 +131,7 @@ def audit_s(learner: cards.CardLearner, groups: Sequence[Group]) -> float:
     return num_passes * FORWARD_SHARE * learner._pace.card.gradient_s
 
 
-def span_of(crowd: swarm.Swarm, minute: int, since: float) -> Span:
+def span_of(crowd: swarm.Swarm, minute: int, since: float, checking_s: float) -> Span:
     versions = [each for each in crowd.chain() if each.at >= since]
     num_trained = sum(len(each.groups) for each in versions)
     num_batches = num_trained / sharing.recipe_of(CASE).learner.groups_per_step
@@ -129,25 +145,58 @@ def span_of(crowd: swarm.Swarm, minute: int, since: float) -> Span:
         discarded=sum(len(each.manifest.screened_out) for each in versions),
         staleness=fmean([each.manifest.metrics["age_mean"] for each in versions] or [0.0]),
         proven=sum(not each.is_new for each in standings),
+        resting=sum(life.context.pause.is_resting for life in crowd.lives.values()),
+        learners=fmean([len(groups_by_learner(each.manifest)) for each in versions] or [0]),
+        checking=checking_s / (MINUTE_S * SPAN_MINUTES),
         founder_warnings=tuple(each.code for each in founder.status().health),
     )
 
 
-def simulate(num_volunteers: int, minutes: int, seed: int, look: Callable[[swarm.Swarm, Span], None]) -> list[Span]:
+async def accept_helpers(crowd: swarm.Swarm, num_helpers: int, seed: int) -> None:
+    """Keep this many of the volunteers that are online accepted. They offer it as they are chosen."""
+    rng = random.Random(seed)
+    helpers = crowd.lives[0].context.helpers
+    await asyncio.sleep(MINUTE_S * JOINING_MINUTES)
+    while True:
+        online = {life.context.me: life for node, life in crowd.lives.items() if node}
+        others = sorted(online.keys() - helpers.accepted)
+        if chosen := rng.sample(others, max(0, num_helpers - len(online.keys() & helpers.accepted))):
+            for peer in chosen:
+                online[peer].context.pause.limit({"helper": "yes"})
+            helpers.sign(swarm.founder_of(seed), crowd.world.clock.unix(), accept=chosen)
+        await asyncio.sleep(MINUTE_S * ACCEPT_MINUTES)
+
+
+def simulate(
+    num_volunteers: int, minutes: int, seed: int, look: Callable[[swarm.Swarm, Span], None], num_helpers: int = 0
+) -> list[Span]:
+    checking_s = list[float]()
+    takes_s = cards.CardLearner.takes_s
+
+    def timed(learner: cards.CardLearner, request: protocol.Request) -> float:
+        took_s = takes_s(learner, request)
+        if isinstance(request, protocol.Audit | protocol.Check):
+            checking_s.append(took_s)
+        return took_s
+
     async def watch(crowd: swarm.Swarm) -> list[Span]:
         await asyncio.sleep(MINUTE_S * JOIN_AT_MINUTE - crowd.now)
+        founder = asyncio.create_task(accept_helpers(crowd, num_helpers, seed))
         spans = []
         for minute in range(SPAN_MINUTES, minutes + 1, SPAN_MINUTES):
             since = crowd.now
             await asyncio.sleep(MINUTE_S * SPAN_MINUTES)
-            spans.append(span_of(crowd, minute, since))
+            spans.append(span_of(crowd, minute, since, sum(checking_s)))
+            checking_s.clear()
             look(crowd, spans[-1])
+        await end_tasks([founder])
         return spans
 
     with contextlib.ExitStack() as stack:
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(500_000, 50, 100)  # The nodes' objects live long, and collecting would take half of the time.
         stack.enter_context(mock.patch.object(cards.CardLearner, "_audit_s", audit_s))
+        stack.enter_context(mock.patch.object(cards.CardLearner, "takes_s", timed))
         stack.enter_context(mock.patch.object(cards, "NUM_TICKS", 8))
         stack.enter_context(mock.patch("p2prl.versions.chain.pieces.PIECE_BYTES", PIECE_BYTES // SMALLER))
         for name, period_s in PERIODS_S.items():
@@ -157,20 +206,28 @@ def simulate(num_volunteers: int, minutes: int, seed: int, look: Callable[[swarm
 
 def row_of(span: Span) -> str:
     counts = f"{span.steps} | {span.generated} | {span.discarded}"
-    return f"| {span.minute} | {span.speed_up:.2f} | {counts} | {span.staleness:.1f} | {span.proven} |"
+    nodes = f"{span.proven} | {span.resting} | {span.learners:.0f}"
+    return f"| {span.minute} | {span.speed_up:.2f} | {counts} | {span.staleness:.1f} | {nodes} | {span.checking:.0%} |"
 
 
 @benchmark
 @click.option("--volunteers", default=100, type=click.IntRange(1), help="How many are online at a time.")
+@click.option("--helpers", default=0, type=click.IntRange(0), help="How many of them compute gradients.")
 @click.option("--minutes", default=90, type=click.IntRange(SPAN_MINUTES), help="How long they are watched.")
 @click.option("--seed", default=0, help="Decides who leaves, and the network's jitter.")
-def crowd(report: Report, volunteers: int, minutes: int, seed: int) -> None:
+def crowd(report: Report, volunteers: int, helpers: int, minutes: int, seed: int) -> None:
     """Simulate how much faster a crowd of volunteers makes a public run."""
-    spans = simulate(volunteers, minutes, seed, lambda _, span: report.say(f"{row_of(span)} {span.founder_warnings}"))
+    if helpers > volunteers:
+        raise click.BadParameter("there can't be more helpers than volunteers", param_hint="--helpers")
+    spans = simulate(
+        volunteers, minutes, seed, lambda _, span: report.say(f"{row_of(span)} {span.founder_warnings}"), helpers
+    )
     if report.as_json:
         report.print_json({"spans": spans})
         return
-    click.echo("| minute | speed-up | steps | generated | discarded | staleness | proven |")
-    click.echo("|" + "---:|" * 7)
+    click.echo(
+        "| minute | speed-up | steps | generated | discarded | staleness | proven | resting | learners | checking |"
+    )
+    click.echo("|" + "---:|" * 10)
     for span in spans:
         click.echo(row_of(span))

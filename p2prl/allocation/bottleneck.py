@@ -90,6 +90,11 @@ def needs_workers(metrics: Mapping[str, float]) -> bool | None:
     return metrics[METRIC] in (GENERATION, SELECTION, SLOW_WORKERS) if stated_in(metrics).stage else None
 
 
+def lacks_rollouts(metrics: Mapping[str, float]) -> bool:
+    """Return whether more rollouts of proven workers would speed the run up, as they would before its first version."""
+    return needs_workers(metrics) is not False or metrics[METRIC] == PROBATION
+
+
 def need_text(is_needed: bool | None) -> str:
     """Put `needs_workers` into words for somebody who may join."""
     if is_needed is None:

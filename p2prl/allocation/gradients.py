@@ -112,6 +112,9 @@ def batch_size(group_size: float, estimate: Estimate, smallest: int, largest: in
     The capacity is their throughput in multiples of the fastest one's. Up to four machines, the batch follows its square
     root, so that half of the gain goes into more steps. Beyond that, all of it goes into the batch: a completion takes no
     less time in a larger swarm, so still shorter steps would only add staleness.
+
+    A slow member may need a whole step for one group. The batch also gets a group for each such member that would be left
+    idle, since that makes the step no longer.
     """
 
     def grown(team: Mapping[str, Learner]) -> int:
@@ -119,11 +122,17 @@ def batch_size(group_size: float, estimate: Estimate, smallest: int, largest: in
         capacity = sum(speeds) / max(speeds)
         return min(round(smallest * max(math.sqrt(capacity), capacity / 2)), largest)
 
+    def batch_of(num_groups: int) -> dict[Hash, float]:
+        return {number.to_bytes(4): group_size for number in range(num_groups)}
+
     if largest == smallest:
         return smallest
-    trial = {number.to_bytes(4): group_size for number in range(grown(estimate.learners))}
-    shared = plan(trial, estimate._replace(supply_s=0.0))
-    return grown(shared.learners) if shared else smallest
+    if (shared := plan(batch_of(grown(estimate.learners)), estimate._replace(supply_s=0.0))) is None:
+        return smallest
+    size = grown(shared.learners)
+    units, end_s = assign_groups(batch_of(size), estimate.learners)
+    idle = (learner for peer, learner in estimate.learners.items() if peer not in units)
+    return min(size + sum(learner.delivery_s(group_size) <= MIN_GAIN * end_s for learner in idle), largest)
 
 
 def with_samples(chosen: Plan, sizes: Mapping[Hash, float], leader: str, members: Collection[str]) -> Plan:

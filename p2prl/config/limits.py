@@ -26,6 +26,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     monthly_traffic: str = ""
     free_disk: str = ""
     paused_until: float = 0.0
+    helper: str = ""
 
 
 HELP = {  # limit -> what it does, an example
@@ -37,6 +38,7 @@ HELP = {  # limit -> what it does, an example
     "daily_traffic": ("Pause for the day after this much traffic.", "2GB"),
     "monthly_traffic": ("Pause for the month after this much traffic.", "50GB"),
     "free_disk": ("Pause while less disk space than this is free.", "20GB"),
+    "helper": ("Offer to compute gradients in a public swarm. `p2prl plan` shows the memory and upload.", "yes"),
 }
 
 
@@ -61,8 +63,9 @@ class PauseReason(msgspec.Struct, frozen=True):
     until: float | None = None
 
 
-# All codes of a `PauseReason`. `core.pause` sets "successor" when the swarm moved to a recipe that this node can't follow.
-CODES = ("user", "hours", "on_battery", "in_use", "hot", "traffic", "disk", "successor")
+# All codes of a `PauseReason`. `core.pause` sets "successor" when the swarm moved to a recipe that this node can't follow,
+# and "not_needed" while a public swarm has enough workers.
+CODES = ("user", "hours", "on_battery", "in_use", "hot", "traffic", "disk", "successor", "not_needed")
 
 
 def decide(limits: Limits, facts: SensorReadings, now: float, zone: tzinfo | None = None) -> PauseReason | None:
@@ -112,6 +115,7 @@ def changed(limits: Limits, changes: dict[str, str]) -> Limits:
         updated,
         hours=updated.hours.lower(),
         battery=updated.battery.lower() or "work",
+        helper={"no": "", "false": "", "on": "yes", "true": "yes"}.get(updated.helper.lower(), updated.helper.lower()),
         temperature=re.sub(r"(?<=\d) ?(?:[°º]|degrees)? ?(?:c|celsius)?$", "", updated.temperature.lower()),
     )
     if "hours" in changes:
@@ -151,6 +155,8 @@ def check(limits: Limits) -> None:
         raise ConfigError(f"idle = {limits.idle} is over a day: this node would hardly ever work. Try 10m")
     if limits.battery not in ("rest", "work"):
         raise ConfigError(f"battery is rest or work, not {limits.battery!r}. With rest, the node pauses on battery")
+    if limits.helper not in ("", "yes"):
+        raise ConfigError(f"helper is yes or no, not {limits.helper!r}")
     if limits.temperature and not re.fullmatch("[4-9][0-9]|10[0-9]", limits.temperature):
         raise ConfigError(f"temperature is a whole number from 40 to 109, such as 80, not {limits.temperature!r}")
     parse_share(limits.share)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from p2prl.config import NodeConfig
 from p2prl.core.fitness import Fitness
 from p2prl.core.gate import Gate
+from p2prl.core.helpers import Helpers
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members
 from p2prl.core.pause import Pause
@@ -42,6 +43,7 @@ class NodeContext:
     config: NodeConfig
     recipe: Recipe
     rosters: Rosters  # which peers may train: the roster is a list signed by the swarm's founder
+    helpers: Helpers  # which volunteers may compute gradients, by another list of the founder
     trust: Trust  # each worker's standing, on which the transport's limits depend
     lineage: Lineage  # the recipes that this run has had
     home: Home
@@ -74,6 +76,17 @@ class NodeContext:
     def offers_to_help(self) -> bool:
         """Whether this node can join a committee: the learners that share the gradient computation of a step."""
         return self._has_learner and self.recipe.learner.committee > 1
+
+    @property
+    def offers_gradients(self) -> bool:
+        """Whether this volunteer of a public swarm can be a helper, and its owner has agreed to that."""
+        return bool(self.rosters.founder) and self.offers_to_help and self.pause.limits.helper == "yes"
+
+    @property
+    def agrees_to_help(self) -> bool:
+        """Whether this node computes gradients if the leader appoints it."""
+        needs_no_offer = self.rosters.may_learn(self.me) or self.recipe.learner.members == "any"
+        return self.offers_gradients or (self.offers_to_help and needs_no_offer)
 
     @property
     def _has_learner(self) -> bool:
@@ -121,7 +134,12 @@ def make_context(
     home = home.of(recipe.swarm_id)
     members = Members(home, recipe.root_id) if recipe.invite_only else None
     rosters = Rosters(recipe, home.roster, clock, members)
-    trust = Trust(identity, recipe, clock, log, database, may_learn=rosters.may_learn, network_of=inner.network)
+    helpers = Helpers(recipe, home)
+
+    def is_named(peer: str) -> bool:
+        return rosters.may_learn(peer) or peer in helpers.accepted
+
+    trust = Trust(identity, recipe, clock, log, database, is_named=is_named, network_of=inner.network)
     transport = MeteredTransport(
         Gate(inner, members) if members else inner,
         clock,
@@ -140,6 +158,7 @@ def make_context(
         config=config,
         recipe=recipe,
         rosters=rosters,
+        helpers=helpers,
         trust=trust,
         lineage=Lineage(recipe, home),
         home=home,

@@ -1,4 +1,4 @@
-"""Tracks why a node isn't working: its user's resource limits, a shutdown in progress or a full disk.
+"""Tracks why a node isn't working: its user's resource limits, a shutdown, a full disk, or a swarm that does not need it.
 
 Only `Pause` changes the limits. A change takes effect immediately, even if it can only be saved later.
 """
@@ -22,6 +22,9 @@ from p2prl.telemetry.status import LimitRow, LimitsReport, rfc3339
 END_S = 0.5  # grace period before a paused node kills a child process; short, to free its memory quickly
 HAND_OVER_S = 30.0  # a paused node keeps uploading this long, since it may have the only copy of the newest version
 UNSAVED = "limits_unsaved"
+NOT_NEEDED = PauseReason(
+    "not_needed", "the swarm has enough computers for now, so this one has unloaded the model until it is called"
+)
 WHY = {  # status text by reason code; a pause caused by the limits has its own, in `PauseReason.why`
     "draining": "it finishes its work before it stops",
     "disk_full": "the disk is full",
@@ -47,6 +50,7 @@ class Pause:
         self.facts = SensorReadings()  # the latest readings of the machine
         self.current: PauseReason | None = None  # the current pause, caused by the limits or by `hold`
         self._successor_pause: PauseReason | None = None
+        self._is_unneeded = False
         self._paused_since = 0.0
         self._changed = asyncio.Event()
         self._update()
@@ -57,6 +61,16 @@ class Pause:
         if self.draining:
             return "draining"
         return "disk_full" if self.disk_full else self.current.code if self.current else ""
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether the node is paused only because the swarm does not need it."""
+        return self.current == NOT_NEEDED
+
+    @property
+    def is_available(self) -> bool:
+        """Whether the node works, or would if the leader called it."""
+        return self.current is None or self.is_resting
 
     @property
     def saves_traffic(self) -> bool:
@@ -86,6 +100,12 @@ class Pause:
         """Pause because the swarm moved to a changed recipe that this node can't run. "" lifts the pause."""
         self._successor_pause = PauseReason("successor", why) if why else None
         self._update()
+
+    def rest(self, is_unneeded: bool) -> None:
+        """Pause while the leader of a public swarm needs no work from this node."""
+        if is_unneeded != self._is_unneeded:
+            self._is_unneeded = is_unneeded
+            self._update()
 
     # -- the user's limits ------------------------------------------------------------------------------------------
 
@@ -134,12 +154,13 @@ class Pause:
 
     def _update(self) -> None:
         before = self.current
-        self.current = limits.decide(self.limits, self.facts, self._clock.unix()) or self._successor_pause
+        by_swarm = self._successor_pause or (NOT_NEEDED if self._is_unneeded else None)
+        self.current = limits.decide(self.limits, self.facts, self._clock.unix()) or by_swarm
         if (before is None) == (self.current is None):
             return
         if self.current is not None:
             self._paused_since = self._clock.monotonic()
-            self._log.info("the node is paused", why=self.current.why)
+            self._log.info("the node rests" if self.is_resting else "the node is paused", why=self.current.why)
         else:
             self._log.info("the node has resumed")
         changed = self._changed

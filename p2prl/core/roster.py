@@ -26,7 +26,7 @@ from p2prl.records import Hash, Manifest, Roster, RosterLearner
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock
 from p2prl.runtime.identity import Identity
-from p2prl.runtime.paths import replace_file
+from p2prl.runtime.paths import mtime_ns, replace_file
 
 MAX_TWINS = 4  # those with the greatest hashes are kept; this many fit in one RPC
 
@@ -219,7 +219,7 @@ class Rosters:
 
         A corrupt, invalid or older file is overwritten with the newest known roster, which peers have too.
         """
-        if not self.is_used or _mtime_ns(self._path) == self._file_mtime_ns:
+        if not self.is_used or mtime_ns(self._path) == self._file_mtime_ns:
             return None
         if self._members:  # the same command may have removed a member, who must not get this roster
             with contextlib.suppress(StoreError):
@@ -230,7 +230,7 @@ class Rosters:
             outcome = None
         if self.signed and (outcome not in (RosterOutcome.KNOWN, RosterOutcome.NEW) or len(self._twins) > 1):
             replace_file(self._path, self.signed)
-        self._file_mtime_ns = _mtime_ns(self._path)
+        self._file_mtime_ns = mtime_ns(self._path)
         return outcome
 
 
@@ -255,13 +255,6 @@ def merged(twins: Sequence[Roster]) -> Roster:
         RosterLearner(peer, max(expiries) if all(expiries) else 0) for peer, expiries in expiries_by_peer.items()
     )
     return msgspec.structs.replace(first, learners=learners)
-
-
-def _mtime_ns(path: Path) -> int:
-    try:
-        return path.stat().st_mtime_ns
-    except OSError:
-        return 0
 
 
 def mark_of(roster: Roster, roster_id: bytes) -> bytes:

@@ -39,6 +39,9 @@ class Outbox:
         self._in_time: set[Hash] = set()  # our waiting groups that reached the leader with half of `max_age` to spare
         # Whether this node has the in-flight quota of new workers: a guess until the leader's verdicts arrive.
         self.is_new_worker = bool(context.rosters.founder) and not context.can_learn
+        # Whether to generate, which a volunteer of a public swarm asks the leader. It is None until the first answer.
+        self.is_on_duty: bool | None = None if self.is_new_worker else True
+        self.is_called = False  # The leader awaits this node's groups, however low the quota of new workers is.
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
 
     def next_counters(self, num: int) -> tuple[int, ...]:
@@ -55,6 +58,10 @@ class Outbox:
 
     def leader_classified(self, is_new: bool) -> None:
         self.is_new_worker = is_new
+
+    def set_duty(self, is_on_duty: bool, *, is_called: bool) -> None:
+        self.is_on_duty = is_on_duty
+        self.is_called = is_called
 
     def leader_replied(self, leader: str, is_quarantined: bool) -> None:
         self.outcomes.quarantined_by = leader if is_quarantined else ""

@@ -190,6 +190,9 @@ class Leadership:
         self.token_bytes = share * versions.max_bytes / context.recipe.step_tokens
         self.votes: tuple[bytes, ...] = ()  # for the term that we lead or led last
         self.members: tuple[bytes, ...] = ()  # tags of the committee: of the newest lease, or for our own
+        self.appointed: tuple[
+            str, ...
+        ] = ()  # our own committee with its helpers, or else this node if it is such a helper
         self.heir = ""  # the faster learner to which this node is handing over
         self._resigned_at = -math.inf
         self._distrusted = frozenset[str]()  # barred from the committee
@@ -278,12 +281,21 @@ class Leadership:
         return frozenset(peer for peer in (self.leader, standby) if peer)
 
     def appoint_committee(self, peers: Iterable[str]) -> None:
-        """Set the committee that this node's next leases name."""
-        self.members = tuple(map(short_peer_hash, peers))
+        """Set this leader's committee. Its next leases name the members, except for helpers, who ask it (`duty.py`)."""
+        context = self._context
+        self.appointed = tuple(peers)
+        named = (
+            peer for peer in self.appointed if context.rosters.may_learn(peer) or peer not in context.helpers.accepted
+        )
+        self.members = tuple(map(short_peer_hash, named))
+
+    def set_appointed(self, is_member: bool) -> None:
+        """Take the leader's word on whether this volunteer is in its committee."""
+        self.appointed = (self._context.me,) if is_member else ()
 
     def is_in_committee(self, peer: str) -> bool:
         """Whether the peer is a member of the leader's committee. Members stay while the next leader is elected."""
-        return short_peer_hash(peer) in self.members
+        return peer in self.appointed or short_peer_hash(peer) in self.members
 
     def set_candidate(self, can_start: bool) -> None:
         """Be a candidate for the lead, or not: a leader must be able to start its trainer."""
@@ -537,6 +549,7 @@ class Leadership:
             if age_s <= OLD_LEASE_S:
                 self._fresh_at = self._context.now()
             self.members = lease.members
+            self.set_appointed(self._context.me in self.appointed)
             self._quota = Quota.of(lease)
             self._peers.leader_counted(lease.num_nodes, lease.leader)
         self._versions.heard_of(lease.manifest_id, lease.leader)

@@ -55,8 +55,13 @@ class BatchBuilder:
         audits: AuditQueue,
         controller: Controller,
         pending: Callable[[], MadeStep | None] = lambda: None,
+        is_called: Callable[[str], bool] = lambda worker: False,
     ) -> None:
-        """`pending` returns the step that is being published. The next one starts from it, and can't use its groups."""
+        """`pending` returns the step that is being published. The next one starts from it, and can't use its groups.
+
+        `is_called` tells whether this leader has asked a volunteer to generate.
+        """
+        self._is_called = is_called
         self._pending = pending
         self._context = context
         self._versions = versions
@@ -126,6 +131,10 @@ class BatchBuilder:
         queue = self._queue_of(waiting, bool(choice.batch))
         self._controller.supply.observe(queue, self._context.now())
         return choice
+
+    def waiting_of_new_keys(self) -> Counter[str]:
+        """Count each new key's groups that the last batch could have taken."""
+        return Counter(entry.maker for entry in self._entries if entry.is_new)
 
     def _queue_of(self, waiting: Waiting, has_batch: bool) -> Queue:
         supplied = (row for row in waiting.rows if not row.own and row.maker not in waiting.restricted)
@@ -273,6 +282,8 @@ class BatchBuilder:
             order.sort(key=lambda worker: codec.content_hash(self._secret + f"{head_step} {worker}".encode()))
             num_waiting = Counter(row.maker for row in waiting.rows)
             order.sort(key=num_waiting.__getitem__)  # A newcomer that keeps to its quota goes before a flood.
+        else:  # Most honest newcomers rest, so keys that come uncalled would take more than their share of the turns.
+            order.sort(key=lambda worker: not self._is_called(worker))
         positions = {worker: position for position, worker in enumerate(order)}
         resuming = {group_id for group_id in self._had_turn if not self._audits.is_due(group_id)}
         return [

@@ -22,6 +22,7 @@ import msgspec
 from p2prl.allocation import bottleneck
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.screening import Selection
+from p2prl.allocation.shifts import Need, Shifts
 from p2prl.core.context import NodeContext
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import LearnerError, OutOfMemory, P2prlError
@@ -50,6 +51,7 @@ from p2prl.learner.standby import Standby
 from p2prl.learner.step_metrics import reward_metrics, rollout_metrics
 from p2prl.learner.suspects import Suspects
 from p2prl.learner.trainer_client import TrainerClient
+from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, PartReceipt
 from p2prl.runtime import codec
@@ -116,8 +118,15 @@ class LearnerLoop:
         publisher = self._publisher = Publisher(
             context, versions, weights, leadership, groups, committee.strikes, self._oversized, threads
         )
+        self.shifts = Shifts()
         self._batches = BatchBuilder(
-            context, versions, groups, self.audit_queue, self._controller, lambda: publisher.pending
+            context,
+            versions,
+            groups,
+            self.audit_queue,
+            self._controller,
+            lambda: publisher.pending,
+            self.shifts.is_on_duty,
         )
         self._shared = (
             SharedSteps(context, peers, versions, leadership, committee, self._controller, lambda: self._batches.parent)
@@ -147,6 +156,11 @@ class LearnerLoop:
         owes_checkpoint = self._checkpoints.is_owed and self._trainer.alive
         return self._publisher.pending is None and not self._checkpoints.is_saving and not owes_checkpoint
 
+    def need(self) -> Need:
+        """Return what this leader lacks of its workers."""
+        is_short = bottleneck.lacks_rollouts(self.last) or self._controller.supply.is_overdue(self._context.now())
+        return Need(is_short, self._controller.batch_size / NEWCOMER_ONE_IN, self._batches.waiting_of_new_keys())
+
     async def _run(self) -> None:
         context = self._context
         leadership = self._leadership
@@ -166,7 +180,7 @@ class LearnerLoop:
             await self._publisher.wait(0 if leadership.leads else None)
             if context.pause.draining and self._checkpoints.is_owed and self._trainer.alive:
                 await self._checkpoint_before_stop()
-            helps = context.offers_to_help and leadership.is_in_committee(context.me)
+            helps = context.agrees_to_help and leadership.is_in_committee(context.me)
             if not (helps or leadership.stands_by()):
                 # Every candidate must be able to lead: it starts its trainer when it wins.
                 leadership.set_candidate(context.can_learn)

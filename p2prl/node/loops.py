@@ -30,6 +30,7 @@ from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.reward_queue import ScoringLoop
 from p2prl.groups.samples import SampleReader
 from p2prl.groups.verdicts import Verdicts
+from p2prl.leadership.duty import DutyServer
 from p2prl.learner.committee.leader import Committee
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.learner.load import LeaderLoad
@@ -42,6 +43,7 @@ from p2prl.node.notices.losses import Losses
 from p2prl.node.public.split_notice import SplitNotice
 from p2prl.node.public.swarm_news import ask_for_heads, serve_news
 from p2prl.node.removal_pin import RemovalPin
+from p2prl.node.resting import Resting
 from p2prl.node.stores import Stores
 from p2prl.node.succession import NUM_ASKED, Succession
 from p2prl.peers.card_exchange import CardExchange
@@ -88,7 +90,14 @@ class Loops:
         self.records = RecordExchange(context, stores.peers, lambda: versions.head, probe, on_fatal)
         self.peers = PeersLoop(context, stores.peers, self.records, on_fatal)
         leadership = stores.leadership
-        self.follower = Follower(context, stores.peers, versions, leadership.validators, lambda: leadership.members)
+        self.follower = Follower(
+            context,
+            stores.peers,
+            versions,
+            leadership.validators,
+            lambda: leadership.members,
+            leadership.is_in_committee,
+        )
         self._recovery = CollapseRecovery(context, versions, self.follower.weights, stores.evaluation)
         # Tells workers whether their groups were accepted.
         self.verdicts = Verdicts(context, stores.leadership, stores.groups)
@@ -185,6 +194,8 @@ class Loops:
         supervisor.start("reach", partial(watch_reach, context, peers))  # whether peers can reach our port
         if context.rosters.founder:  # strangers may find this swarm, and others through it
             serve_news(self._stores)  # progress reports for non-members
+            if context.config.node.role != "relay":
+                supervisor.start("resting", Resting(self._stores, self.rollout, self.peers.visit).run)
             supervisor.start("heads", partial(ask_for_heads, self._stores))
             supervisor.start("split", SplitNotice(self._stores).run)
             supervisor.start("opinions", self._stores.cross_check.run)  # learners check each other's versions
@@ -226,7 +237,7 @@ class Loops:
         versions = self._stores.versions
         leadership = self._stores.leadership
         groups = self._stores.groups
-        member = CommitteeMember(context, leadership, groups, exchange, self._gpu_lock)
+        member = CommitteeMember(context, versions, leadership, groups, exchange, self._gpu_lock)
         # `WorkerSuspicion` keeps a committee member from framing a worker.
         suspicion = WorkerSuspicion(context.me, context.trust.logprobs, self.verdicts.check_logprobs)
         committee = Committee(context, peers, versions, leadership, suspicion)
@@ -250,6 +261,8 @@ class Loops:
             self._recovery,
         )
         self.supervisor.start("train", partial(self._run_unless_paused, self.learner.run, process))
+        if context.rosters.founder:
+            DutyServer(context, peers, versions, leadership, self.learner.shifts, self.learner.need)
         self.supervisor.start("standby", standby.run)
         self.supervisor.start("handover", self.learner.handover.run)
         if context.recipe.sampling.is_verifiable:

@@ -38,6 +38,7 @@ from p2prl.network.addresses import named_peer
 from p2prl.network.transport import JoinReport, Transport
 from p2prl.peers import neighbours, skew
 from p2prl.peers.cards import swarm_card
+from p2prl.peers.helper_exchange import HelperExchange
 from p2prl.peers.invites import is_guest
 from p2prl.peers.meeting import known_secret
 from p2prl.peers.meeting_loop import MeetingLoop
@@ -110,6 +111,7 @@ class Pong(Wire, frozen=True):
     sequence: Count = 0
     twins: Annotated[bytes, Meta(max_length=32)] = b""  # identifies conflicting rosters with the same number
     tokens_per_s: Count | None = None  # generated in the last minute; only for display
+    helpers: Count = 0  # the number of its list of helpers
 
 
 async def greet_as_visitor(transport: Transport, peer: str, swarm: bytes, now: float) -> Hello:
@@ -143,6 +145,7 @@ class PeersLoop:
         self.meeting = MeetingLoop(context, peers)
         self.reports: list[JoinReport] = []
         self._rosters = RosterExchange(context)
+        self._helpers = HelperExchange(context)
         self._random = random.Random(context.me)
         self._announced_roster = context.rosters.mark
         self._roster_to_announce = b""  # number and hash of a new roster, sent with this round's pings
@@ -281,19 +284,31 @@ class PeersLoop:
         self._peers.heard(peer)
         if body:
             await self._rosters.compare(peer, body)
-        hello = self._peers.hello()
-        twins = self._context.rosters.twins_mark
-        speed = self._context.measures.rollout_speed
-        return codec.encode(Pong(hello.clock, hello.roster, self._records.held(), self._records.sequence, twins, speed))
+        context = self._context
+        pong = Pong(
+            clock=context.unix(),
+            roster=context.rosters.mark,
+            held=self._records.held(),
+            sequence=self._records.sequence,
+            twins=context.rosters.twins_mark,
+            tokens_per_s=context.measures.rollout_speed,
+            helpers=context.helpers.number,
+        )
+        return codec.encode(pong)
+
+    async def visit(self, peers: Iterable[str]) -> None:
+        """Call each of these peers once, so that it is live and its record is current."""
+        others = dict.fromkeys(peer for peer in peers if peer != self._context.me)
+        await asyncio.gather(*((self._ping if self._greeted.get(peer) else self._greet)(peer) for peer in others))
 
     async def _greet_all(self, connected: frozenset[str]) -> None:
-        greeted = dict.fromkeys(self._to_greet(connected))
-        await asyncio.gather(*((self._ping if self._greeted.get(peer) else self._greet)(peer) for peer in greeted))
+        await self.visit(self._to_greet(connected))
         self._check_clock()
         self._check_releases()
         if self._context.members:
             self._check_membership(self._context.members)
         self._rosters.refresh()
+        self._context.helpers.reload()
         self._save_addresses()
 
     def _check_membership(self, members: Members) -> None:
@@ -424,7 +439,7 @@ class PeersLoop:
                 self._failed(peer, error)
 
     async def _compare(self, peer: str, sent_at: float, pong: Pong) -> None:
-        """Compare clocks and rosters. Raises PeerError."""
+        """Compare clocks, rosters and lists of helpers. Raises PeerError."""
         received_at = self._context.unix()
         offset_s = skew.offset(sent_at, received_at, pong.clock)
         if offset_s is None:
@@ -433,6 +448,7 @@ class PeersLoop:
             self._offsets.pop(peer, None)  # the newest comes last
             self._offsets[peer] = offset_s
         await self._rosters.compare(peer, pong.roster, pong.twins)
+        await self._helpers.compare(peer, pong.helpers)
 
     def _failed(self, peer: str, error: PeerError) -> None:
         self._greeted.pop(peer, None)  # the next run of it may be another release

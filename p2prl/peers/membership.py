@@ -232,6 +232,9 @@ class Membership:
         """Return `live` with a longer timeout for non-voters, which are pinged too rarely to be known as live."""
         return frozenset(self._answering(self._rules.stay_s, now))
 
+    def resting(self) -> frozenset[str]:
+        return frozenset(peer for peer, member in self._members.items() if member.info and member.info.is_unneeded)
+
     def _answering(self, within_s: float, now: float) -> Iterator[str]:
         """Yield the peers heard within `alive_s`, and those that don't vote together with this node within `within_s`."""
         we_vote = self._votes(self.me)

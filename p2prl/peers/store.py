@@ -78,6 +78,10 @@ class Peers:
         """Return the peers heard in the last minutes. In a large swarm these are many more than `live`."""
         return self._members.probable(self._context.now())
 
+    def resting(self) -> frozenset[str]:
+        """Return the peers that the swarm does not need for now. They follow no versions."""
+        return self._members.resting()
+
     def num_members(self) -> int:
         """Return the size of the swarm, this node included: an estimate where it is large."""
         if self._num_by_leader and not self.is_absent(self._counting_leader):
@@ -190,9 +194,11 @@ class Peers:
             wire_schemas=WIRE_SCHEMAS,
             learn_speed=context.measures.learn_speed,
             uplink=context.transport.uplink,
-            can_help=context.offers_to_help and context.pause.current is None,
+            can_help=context.offers_to_help and context.pause.is_available,
             num_setbacks=context.fitness.num_setbacks,
             planned_speed=context.measures.planned_speed,
+            offers_gradients=context.offers_gradients,
+            is_unneeded=context.pause.is_resting,
         )
 
     def hello(self) -> Hello:

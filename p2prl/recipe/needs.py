@@ -19,6 +19,7 @@ from p2prl.recipe.released_keys import (
     RELEASED_KEYS,
 )
 from p2prl.recipe.sections import ALL_LINEAR
+from p2prl.records import FORMER_MAX_COMMITTEE
 from p2prl.runtime.releases import later_of
 
 OBJECTIVES_OF_0_4 = frozenset({"gepo_regress"})
@@ -41,7 +42,7 @@ def oldest_release(recipe: Recipe) -> str:
 
 def _release_of_settings(recipe: Recipe) -> str:
     keys = set(_written_keys(recipe))
-    if keys - RELEASED_KEYS:
+    if keys - RELEASED_KEYS or recipe.learner.committee > FORMER_MAX_COMMITTEE:
         return "0.9.0"
     if keys & KEYS_OF_0_8 or _has_objective_of_0_8(recipe):
         return "0.8.0"

@@ -57,6 +57,7 @@ class Defaults:
     hub_surplus: int = presets.HUB_SURPLUS
     chooses_training: bool = False  # by the model's size and the founder's machine
     shares_steps: bool = False  # a recipe may have a committee that the founder did not ask for, in any precision
+    committee: int = 16  # of a recipe that shares steps
     prefers_adapter: bool = False
     clears_step_unsolved: bool = False  # for an objective without a preset
     spreads_evaluations: bool = False
@@ -137,7 +138,7 @@ DEFAULTS[4] = replace(
     fits_auto_compute=True,
     has_exact_estimates=True,
 )
-DEFAULTS[5] = replace(DEFAULTS[4], suits_agent=True, keeps_given_rewards=True, copies_adapt_rate=True)
+DEFAULTS[5] = replace(DEFAULTS[4], suits_agent=True, keeps_given_rewards=True, copies_adapt_rate=True, committee=48)
 
 REVISION = max(RULES)  # the revision of new recipes
 

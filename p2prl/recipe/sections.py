@@ -16,7 +16,7 @@ from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, mo
 
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import Params
-from p2prl.records import END_TOKENS, EXACT_TEXT, MAX_REWARD_FUNCTIONS, NO_TEMPLATE_OPTIONS, Sampling
+from p2prl.records import END_TOKENS, EXACT_TEXT, MAX_COMMITTEE, MAX_REWARD_FUNCTIONS, NO_TEMPLATE_OPTIONS, Sampling
 from p2prl.runtime.identity import is_peer_id
 from p2prl.runtime.toml_model import Section
 
@@ -415,11 +415,12 @@ class LearnerSection(Section):
     """The most tokens in one forward pass, padding included. A node's `learner.pass_tokens` can lower it."""
     gradient_checkpointing: bool = False
     """Compute layers again in the backward pass instead of storing activations: a third slower, far less memory."""
-    committee: Annotated[int, Field(ge=1, le=16)] = 1
+    committee: Annotated[int, Field(ge=1, le=MAX_COMMITTEE)] = 1
     """The most learners that compute gradients for a version. The leader alone has the optimiser. `p2prl recipe new` writes
-    16 for a real model, except for full training of over 400M parameters."""
+    48 for a real model, except for full training of over 400M parameters. More than 16 needs 0.9.0."""
     members: Literal["roster", "any"] = "roster"
-    """roster: only peers that may lead compute gradients. any: other peers fill the rest of the committee."""
+    """roster: only peers that may lead, and helpers whom the founder accepts, compute gradients. any: other peers fill the
+    rest of the committee."""
     part_share: Annotated[float, Field(gt=0, le=1)] = 0.01
     """The share of a gradient's entries, the largest, that a committee member sends. With LoRA write 1.0: adapters are
     small, and learn less from sparsified gradients."""

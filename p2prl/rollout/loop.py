@@ -105,12 +105,17 @@ class RolloutLoop:
         # The last batches: when each ended, how long it took, and its tokens.
         self._ended = deque[tuple[float, float, int]](maxlen=NUM_TIMED)
         self.waiting = ""  # The status shows this as the reason why nothing is sampled.
+        self.idle_s = 0.0  # For this long, the leader has wanted no further group of this worker.
         self.num_tokens = 0  # This counts the tokens sampled since the start.
 
     @property
     def version(self) -> Version | None:
         """The version that the engine has loaded, or that a resting one will load before it samples."""
         return self._versions.head if self._rests else self._engine.version
+
+    @property
+    def is_generating(self) -> bool:
+        return not all(task.done() for task in self._generating)
 
     async def run(self) -> None:
         """Sample until the node is paused by its user's limits, or the engine has to start anew."""
@@ -184,6 +189,7 @@ class RolloutLoop:
                 self.waiting = "others_are_fresher"
             if self._leadership.is_far_ahead():  # Our head is too stale for the leader.
                 self.waiting = "catching_up"
+            self.idle_s += IDLE_S
             await asyncio.sleep(IDLE_S)
         # The first groups come before the first evaluation, since the learner is waiting for them.
         if self.num_tokens or not self._generating:
@@ -208,9 +214,12 @@ class RolloutLoop:
 
     @property
     def _rests(self) -> bool:
-        """Whether this leader leaves generation to the workers. Its engine then loads no versions either."""
-        is_idle = all(task.done() for task in self._generating) and self._engine.version is not None
-        return is_idle and self._leadership.leads and self._leadership.quota().leader_rests
+        """Whether this leader or volunteer leaves generation to others. Its engine then loads no versions either."""
+        if self.is_generating or self._engine.version is None:
+            return False
+        if self._leadership.leads:
+            return self._leadership.quota().leader_rests
+        return self._groups.outbox.is_on_duty is False
 
     @property
     def _is_ranked(self) -> bool:
@@ -226,20 +235,21 @@ class RolloutLoop:
 
     def _num_allowed(self, num_in_flight: int) -> int:
         """Return how many of our groups may be in flight now, for the learner to use them all."""
+        outbox = self._groups.outbox
         is_joining = (
-            self._groups.outbox.is_new_worker
-            and not self._leadership.leader
-            and self._context.now() < self._leader_deadline
+            outbox.is_new_worker and not self._leadership.leader and self._context.now() < self._leader_deadline
         )
-        if is_joining or self._leadership.is_far_ahead() or self._versions.is_finished:
+        awaits_call = bool(self._leadership.leader) and not outbox.is_on_duty
+        if is_joining or awaits_call or self._leadership.is_far_ahead() or self._versions.is_finished:
             return 0
         quota = self._leadership.quota()
-        allowed = self._new_quota(quota) if self._groups.outbox.is_new_worker else self._proven_quota(quota)
+        allowed = self._new_quota(quota) if outbox.is_new_worker else self._proven_quota(quota)
         return self._in_flight_slots.now(allowed, num_in_flight, self._context.now())
 
     def _new_quota(self, quota: Quota) -> float:
         num_checked = self._context.trust.num_checked(self._context.me)
-        allowed = quota.new if num_checked is None else on_probation(quota.new, num_checked)
+        allowed = max(quota.new, 1.0) if self._groups.outbox.is_called else quota.new
+        allowed = allowed if num_checked is None else on_probation(allowed, num_checked)
         return min(allowed, self._context.recipe.learner.max_in_flight)
 
     def _proven_quota(self, quota: Quota) -> float:

@@ -20,6 +20,14 @@ from p2prl.runtime.program import program
 LOCK_WAIT_S = 0.3
 
 
+def mtime_ns(path: Path) -> int:
+    """Return when a file was last changed, or 0 if it can't be read."""
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:
+        return 0
+
+
 def replace_file(path: Path, data: bytes) -> None:
     """Write a small file so that a crash leaves its old contents or the new ones. Raises StoreError."""
     staged = path.with_name(f".{path.name}.{os.getpid()}")
@@ -156,6 +164,11 @@ class Home:
     def traffic_file(self) -> Path:
         """Bytes that were sent and received on each day."""
         return self.state / "traffic.json"
+
+    @property
+    def helpers(self) -> Path:
+        """The founder's signed list of the volunteers that may compute gradients."""
+        return self.state / "helpers" / self.swarm
 
     @property
     def cards(self) -> Path:

@@ -21,7 +21,7 @@ NEW_GROUPS = 10  # good rollout groups after which a key counts as proven instea
 
 
 class Trust:
-    """`may_learn` tells whether the founder's roster names a peer, and `network_of` gives a peer's IP network."""
+    """`is_named` tells whether a peer is a learner or a helper, and `network_of` gives a peer's IP network."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class Trust:
         log: NodeLog,
         database: Database,
         *,
-        may_learn: Callable[[str], bool],
+        is_named: Callable[[str], bool],
         network_of: Callable[[str], str],
     ) -> None:
         self._me = identity.peer_id
@@ -39,7 +39,7 @@ class Trust:
         self._clock = clock
         self._log = log
         self._database = database
-        self._may_learn = may_learn
+        self._is_named = is_named
         self._network_of = network_of
         self._trained_key = swarm_key("trained_keys", recipe.root_id)
         saved = database.run("SELECT value FROM marks WHERE name = ?", (self._trained_key,))
@@ -88,7 +88,7 @@ class Trust:
         """
         is_audited = bool(self._recipe.learner.founder) and self._recipe.sampling.is_verifiable
         num_checked = self._trained.count(peer)
-        return num_checked if is_audited and num_checked < NEW_GROUPS and not self._may_learn(peer) else None
+        return num_checked if is_audited and num_checked < NEW_GROUPS and not self._is_named(peer) else None
 
     def save_reputations(self) -> None:
         """Save the reputations that changed. Raises StoreError."""
@@ -107,9 +107,9 @@ class Standing:
 
     @property
     def is_stranger(self) -> bool:
-        """Another node of a public swarm that is not one of its learners."""
+        """Another node of a public swarm that is neither a learner nor a helper."""
         trust = self._trust
-        return bool(trust._recipe.learner.founder) and self._peer != trust._me and not trust._may_learn(self._peer)
+        return bool(trust._recipe.learner.founder) and self._peer != trust._me and not trust._is_named(self._peer)
 
     @property
     def is_quarantined(self) -> bool:

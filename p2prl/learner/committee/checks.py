@@ -17,14 +17,16 @@ member passes.
 from collections import Counter
 from typing import Literal
 
-Standing = Literal["friend", "roster", "stranger"]
+from p2prl.records import STRIKES_PER_MEMBER
+
+Standing = Literal["friend", "roster", "stranger"]  # A helper whom the founder has accepted counts as on the roster.
 
 FIRST_PARTIALS = 2  # A learner on the roster has this many of its first gradients checked.
 PROBATION = 10  # A stranger has this many checked, and so has any member after a failed check.
 CHECKED_SHARE = 1 / 32  # In a public swarm, a gradient is checked with this probability.
 STRUCK_SHARE = 1 / 4  # A member with a strike is checked with this higher probability.
 REPEAT_WINDOW = 30  # A second failure within this many checks bars a member.
-BARRED_AT = 3
+BARRED_AT = STRIKES_PER_MEMBER
 MIN_DISSENTERS = 2
 INITIAL_STALE_SCORE = 2
 MAX_STALE_SCORE = 5

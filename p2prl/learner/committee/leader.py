@@ -20,7 +20,7 @@ from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.checks import GradientChecks, Standing
 from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.peers.store import Peers
-from p2prl.records import MAX_STRIKES, Group, Hash, PartReceipt
+from p2prl.records import FORMER_MAX_COMMITTEE, STRIKES_PER_MEMBER, Group, Hash, PartReceipt, PeerInfo
 from p2prl.runtime import codec
 from p2prl.runtime.identity import friendly_name
 from p2prl.step_records import StepInput
@@ -118,11 +118,14 @@ class Committee:
             await asyncio.sleep(FILL_EVERY_S)
 
     def strikes(self) -> tuple[str, ...]:
-        """Return `Manifest.strikes`, which passes strikes on to later leaders. Learners come first."""
+        """Return `Manifest.strikes`, which passes strikes on to later leaders. Learners come first, then helpers."""
         self._sync_strikes()  # Publishing old strikes under a new roster would undo its pardon.
-        rosters = self._context.rosters
-        struck = sorted(self._checks.strikes.elements(), key=lambda peer: (not rosters.may_learn(peer), peer))
-        return tuple(struck[:MAX_STRIKES])
+        context = self._context
+        struck = sorted(
+            self._checks.strikes.elements(),
+            key=lambda peer: (not context.rosters.may_learn(peer), peer not in context.helpers.accepted, peer),
+        )
+        return tuple(struck[: STRIKES_PER_MEMBER * max(FORMER_MAX_COMMITTEE, context.recipe.learner.committee)])
 
     def _sync_strikes(self) -> None:
         """Adopt the strikes in the head's manifest. A new roster clears all strikes."""
@@ -154,6 +157,8 @@ class Committee:
         others = barred - {me}
         if others and not is_public:  # Among friends, nothing clears the strikes of a member that has stopped training.
             others &= {peer for peer, info in self._peers.infos().items() if info.can_help} & self._peers.live()
+        if is_public and self._context.recipe.learner.members == "roster":  # The founder has revoked the rest.
+            others = {peer for peer in others if self._standing(peer) != "stranger"}
         if not others:
             log.clear(NOTICE)
             return
@@ -165,14 +170,15 @@ class Committee:
         log.notice(NOTICE, f"gradients of {names} failed their checks, so they are not used", fix)
 
     def _eligible(self) -> list[str]:
-        """Rank the possible members: the roster first, then proven peers, then new ones, each by speed and uplink."""
+        """Rank the possible members: learners, helpers, proven peers and then new ones, each by speed and uplink."""
         context = self._context
         learner = self._context.recipe.learner
-        live = self._peers.live()
+        # A resting helper is heard seldom, and one that is gone soon fails to answer a call.
+        live = self._peers.live() | (self._peers.probable() & context.helpers.accepted)
         infos = {
             peer: msgspec.structs.replace(info, can_learn=True)
             for peer, info in self._peers.infos().items()
-            if info.can_help and peer in live and (learner.members == "any" or context.rosters.may_learn(peer))
+            if info.can_help and peer in live and self._may_be_member(info)
         }
         # The number of parameters is half the bytes of the bf16 weights.
         part_bytes = gradient_bytes(self._versions.max_bytes // 2, learner.part_share, learner.part_bits)
@@ -183,8 +189,18 @@ class Committee:
             if not self._is_excluded(peer) and not self._context.trust.standing(peer).is_quarantined
         )
         return sorted(
-            honest, key=lambda peer: (not context.rosters.may_learn(peer), self._context.trust.standing(peer).is_new)
+            honest,
+            key=lambda peer: (
+                not context.rosters.may_learn(peer),
+                peer not in context.helpers.accepted,
+                context.trust.standing(peer).is_new,
+            ),
         )
+
+    def _may_be_member(self, info: PeerInfo) -> bool:
+        context = self._context
+        is_helper = info.offers_gradients and info.peer_id in context.helpers.accepted
+        return is_helper or context.recipe.learner.members == "any" or context.rosters.may_learn(info.peer_id)
 
     def begin_step(self) -> None:
         """In a term's first step, take over what earlier leaders have published about the members."""
@@ -206,7 +222,8 @@ class Committee:
     def _standing(self, peer: str) -> Standing:
         if self.is_friend(peer):
             return "friend"
-        return "roster" if self._context.rosters.may_learn(peer) else "stranger"
+        is_named = self._context.rosters.may_learn(peer) or peer in self._context.helpers.accepted
+        return "roster" if is_named else "stranger"
 
     def is_friend(self, peer: str) -> bool:
         """Whether the peer may lead without a roster, so that checks need to find only faulty machines."""

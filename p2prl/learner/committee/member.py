@@ -24,6 +24,7 @@ from p2prl.step_records import StepInput
 from p2prl.trainer.parallel import messages as wire
 from p2prl.trainer.parallel.messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
 from p2prl.trainer.protocol import hash_of
+from p2prl.versions.store import Versions
 
 HEARTBEAT_S = 1.0
 GROUPS_AT_ONCE = 64
@@ -33,9 +34,16 @@ Compute = Callable[[StepInput, Path], Awaitable[bool]]
 
 class CommitteeMember:
     def __init__(
-        self, context: NodeContext, leadership: Leadership, groups: Groups, exchange: GroupExchange, gpu_lock: GpuLock
+        self,
+        context: NodeContext,
+        versions: Versions,
+        leadership: Leadership,
+        groups: Groups,
+        exchange: GroupExchange,
+        gpu_lock: GpuLock,
     ) -> None:
         self._context = context
+        self._versions = versions
         self._leadership = leadership
         self._groups = groups
         self._exchange = exchange
@@ -51,7 +59,10 @@ class CommitteeMember:
         leader = self._leadership.leader
         heartbeats = asyncio.create_task(self._send_heartbeats(), name="heartbeats")
         try:
-            if reply and (unit := codec.decode(reply, Lot)).group_ids:
+            unit = codec.decode(reply, Lot) if reply else Lot()
+            if unit.head_id and not self._context.rosters.may_learn(self._context.me):
+                self._versions.heard_of(unit.head_id, leader)
+            if unit.group_ids:
                 await self._deliver(unit, parent_id, parent, compute)
                 return True
         except PeerError as error:

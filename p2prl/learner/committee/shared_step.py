@@ -315,7 +315,8 @@ class SharedSteps:
             if parent_id != self._versions.head_id or now() >= ends_at:
                 break
             await self._wait()
-        return codec.encode(Lot())
+        head_id = self._versions.head_id  # Only learners hear every lease, so a helper would hear of it seconds later.
+        return codec.encode(Lot(head_id=head_id if self._leadership.leads and parent_id != head_id else None))
 
     def _record_request(self, peer: str, parent_id: Hash) -> None:
         """Record a member's latency in loading a version. Members ask in lone steps too, so this needs no trial."""

@@ -24,7 +24,7 @@ LARGE_BATCH = 128  # completions. With fewer, a GPU's step is mostly fixed costs
 FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.weight_decay", "learner.part_share")
 WARMUP_STEPS = 4
 FOLLOWS_BATCH = "it follows the size of the batch and the length of completions"
-SHARING = {"committee": 16, "part_share": 1.0, "batch_growth": 4}
+SHARING = {"part_share": 1.0, "batch_growth": 4}
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
     {},
     {"gradient_checkpointing": True},
@@ -117,7 +117,7 @@ def _sharing(recipe: Recipe, mode: Settings, shape: Shape, settings: Settings) -
     is_sendable = mode.get("training", recipe.learner.training) == "lora" or shape.size <= LARGE
     stated = recipe.learner.model_fields_set  # by the founder, here or in the recipe that this one is made from
     fixed = {"batch_growth": 1} if "learner.groups_per_step" in settings else {}
-    values = SHARING | fixed
+    values = {"committee": recipe.defaults.committee} | SHARING | fixed
     if not (recipe.learner.committee > 1 if "committee" in stated else is_sendable):
         values = fixed
     elif not is_sendable and "learner.committee" not in settings:

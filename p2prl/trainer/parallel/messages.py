@@ -57,6 +57,7 @@ class Lot(Wire, frozen=True):
     reward_range: tuple[Reward, Reward] = UNIT_RANGE
     kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # See `Manifest.kept`.
     mean_reward: Annotated[float, Meta(ge=0, le=1)] | None = None  # See `StepInput`.
+    head_id: Hash | None = None  # The caller's version is old, and this manifest is the leader's head.
 
 
 class PartOffer(Wire, frozen=True):

@@ -125,7 +125,9 @@ class Follower:
         versions: Versions,
         validators: Callable[[], Set[str]],
         committee: Callable[[], Sequence[bytes]],
+        is_member: Callable[[str], bool] = lambda peer: False,
     ) -> None:
+        self._is_member = is_member  # of the committee, also as a helper
         self._context = context
         self._peers = peers
         self._versions = versions
@@ -323,9 +325,9 @@ class Follower:
         me = self._context.me
         size = self._peers.num_members()
         learners = frozenset(self._context.rosters.learners())
-        if me in learners:
-            return ()  # learners are few, and one of them leads next: all must be up to date
-        known = self.manifests.reliable(peers.probable())
+        if me in learners or (learners and self._is_member(me)):
+            return ()  # One of the learners leads next, and a step waits for the committee: all must be up to date.
+        known = self.manifests.reliable(peers.probable() - peers.resting())
         others = self.manifests.reliable(learners - {holder})
         chosen = [upstream(manifest_id, holder, me, known - learners, size, others)]
         for pool in (known - learners - {*chosen}, ()) if size > LARGE and holder == self._versions.leader else ():
@@ -358,8 +360,9 @@ class Follower:
         return received.get("weights", 0) + received.get("manifests", 0) + self.manifests.num_passed_over
 
     def _holders(self, first: str) -> tuple[str, ...]:
-        """Return all live peers. `first` is "" for the version that the founder's roster goes on from."""
-        return tuple(peer for peer in dict.fromkeys((first, *self._peers.others())) if peer)
+        """Return all live peers that don't rest. `first` is "" for the version that the founder's roster goes on from."""
+        resting = self._peers.resting()
+        return tuple(peer for peer in dict.fromkeys((first, *self._peers.others())) if peer and peer not in resting)
 
     def _non_learner_holders(self, upstream: str, holder: str) -> tuple[str, ...]:
         """Return the upstream peer and the peers that are not learners: learners can't serve the whole swarm."""

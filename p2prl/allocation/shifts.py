@@ -1,0 +1,143 @@
+"""The leader of a public swarm decides which volunteers generate, and which may rest. No I/O, no clock.
+
+A hundred workers with a fraction of a group each would all download every version, and the leader would audit ten groups of
+each. So only as many are on duty as the learner can use. Every volunteer asks now and then, and the leader changes the
+answers once in a round, which lasts for about a step:
+
+* While groups are short and most workers are busy, it calls proven volunteers. It also calls one new key, if the new keys'
+  share of the next batch has room.
+* Otherwise it releases some of those that are mostly idle.
+* Whatever the need, it calls the next volunteer every few rounds, so that everybody gets a turn.
+
+Volunteers are called by turns of their networks, so many keys in one network get no more calls than one. A node that does
+not ask, or ignores the answer, works within the quota of `quota.py`. Its groups hold up no call of a new key.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from p2prl.runtime.bounded import BoundedDict
+
+MAX_VOLUNTEERS = 4096
+MAX_IN_NETWORK = 16  # of the new keys that wait
+MIN_ON_DUTY = 4  # This many proven workers are never released, since a call takes a minute or two.
+NUM_FIRST_NEW = 3  # While no new key waits, this many may be on duty without a call.
+CHANGE = 1 / 4  # One round calls this share of the workers on duty, or releases this share of the idle ones.
+ROTATION_ROUNDS = 20
+
+
+class Volunteer(NamedTuple):
+    """What the leader knows of a volunteer that asks."""
+
+    network: str
+    is_new: bool  # It needs more checked groups, or has failed an audit.
+    has_progress: bool  # It is new, and a group of it has passed.
+    is_on_duty: bool  # It says that it generates. Only a leader that has not met it yet goes by that.
+    is_idle: bool  # It says that it has lately had nothing to do for most of the time.
+    is_member: bool  # It computes gradients, which delays its rollouts, so others generate first.
+
+
+class Need(NamedTuple):
+    """What the leader's learner lacks."""
+
+    is_short: bool  # More rollouts would make the run faster.
+    new_slots: float  # A batch has this many slots for new keys.
+    waiting: Mapping[str, int]  # This counts the waiting groups of each new key.
+
+
+@dataclass
+class _Entry:
+    volunteer: Volunteer
+    is_on_duty: bool
+    expires_at: float
+    since_round: int
+
+
+class Shifts:
+    def __init__(self) -> None:
+        self._entries: dict[str, _Entry] = {}  # Those that have waited longest come first.
+        self._served = BoundedDict[str, int](MAX_VOLUNTEERS)  # This has the round of each network's last call.
+        self._round = 0
+        self._rotated_round = 0
+
+    @property
+    def num_resting(self) -> int:
+        return sum(not entry.is_on_duty for entry in self._entries.values())
+
+    def is_on_duty(self, peer: str) -> bool:
+        return peer in self._entries and self._entries[peer].is_on_duty
+
+    def on_duty(self) -> list[str]:
+        return self._find(lambda entry: entry.is_on_duty)
+
+    def ask(self, peer: str, volunteer: Volunteer, expires_at: float) -> bool:
+        """Return whether a volunteer should generate. It is forgotten unless it asks again before `expires_at`."""
+        if entry := self._entries.get(peer):
+            entry.volunteer = volunteer
+            entry.expires_at = expires_at
+            return entry.is_on_duty
+        is_on_duty = self._may_begin(volunteer)
+        neighbours = (entry for entry in self._entries.values() if entry.volunteer.network == volunteer.network)
+        is_crowded = volunteer.is_new and sum(entry.volunteer.is_new for entry in neighbours) >= MAX_IN_NETWORK
+        if is_on_duty or not (is_crowded or len(self._entries) >= MAX_VOLUNTEERS):
+            self._entries[peer] = _Entry(volunteer, is_on_duty, expires_at, self._round)
+        return is_on_duty
+
+    def _may_begin(self, volunteer: Volunteer) -> bool:
+        if not volunteer.is_new:
+            return volunteer.is_on_duty
+        new = [entry for entry in self._entries.values() if entry.volunteer.is_new]
+        has_room = len(new) < NUM_FIRST_NEW and all(entry.is_on_duty for entry in new)
+        return has_room or (volunteer.is_on_duty and volunteer.has_progress)
+
+    def next_round(self, need: Need, now: float) -> None:
+        self._round += 1
+        self._entries = {peer: entry for peer, entry in self._entries.items() if now < entry.expires_at}
+        working = self._find(lambda entry: entry.is_on_duty and not entry.volunteer.is_new)
+        members = [peer for peer in working if self._entries[peer].volunteer.is_member]
+        idle = [peer for peer in working if self._entries[peer].volunteer.is_idle and peer not in members]
+        is_short = need.is_short and 2 * len(idle) <= len(working)
+        num_missing = max(MIN_ON_DUTY - len(working), math.ceil(CHANGE * len(working)) if is_short else 0)
+        for _ in range(num_missing):
+            if not self._call(lambda each: not each.is_new and not each.is_member):
+                self._call(lambda each: not each.is_new)
+        if not need.is_short:
+            self._release(members or idle, len(working) - MIN_ON_DUTY)
+        new = self._find(lambda entry: entry.is_on_duty and entry.volunteer.is_new)
+        if (num_missing > 0 or members) and self._has_room(new, need):
+            self._call(lambda each: each.is_new)
+        if self._round - self._rotated_round >= ROTATION_ROUNDS and self._call(lambda each: not each.is_member):
+            self._rotated_round = self._round
+
+    def _has_room(self, new: list[str], need: Need) -> bool:
+        """Whether a further new key's groups would soon be used. A key that has just been called counts with its first."""
+        starting = [peer for peer in new if self._round - self._entries[peer].since_round < NUM_FIRST_NEW]
+        return sum(max(need.waiting.get(peer, 0), peer in starting) for peer in new) < need.new_slots
+
+    def _call(self, is_suited: Callable[[Volunteer], bool]) -> bool:
+        """Call one resting volunteer, from the network whose last call is longest ago. Return whether there was one."""
+        resting = self._find(lambda entry: not entry.is_on_duty and is_suited(entry.volunteer))
+        if not resting:
+            return False
+        peer = min(resting, key=self._waits_since)
+        self._served[self._entries[peer].volunteer.network] = self._round
+        self._move(peer, is_on_duty=True)
+        return True
+
+    def _waits_since(self, peer: str) -> int:
+        entry = self._entries[peer]
+        return max(entry.since_round, self._served.get(entry.volunteer.network, 0))
+
+    def _release(self, spare: list[str], max_released: int) -> None:
+        for peer in spare[: max(0, min(math.ceil(CHANGE * len(spare)), max_released))]:
+            self._move(peer, is_on_duty=False)
+
+    def _move(self, peer: str, *, is_on_duty: bool) -> None:
+        entry = self._entries[peer] = self._entries.pop(peer)
+        entry.is_on_duty = is_on_duty
+        entry.since_round = self._round
+
+    def _find(self, holds: Callable[[_Entry], bool]) -> list[str]:
+        return [peer for peer, entry in self._entries.items() if holds(entry)]
