@@ -8,6 +8,7 @@ some as helpers, and every few minutes new ones for those who have left. No GPU 
 import asyncio
 import contextlib
 import gc
+import importlib
 import random
 from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
@@ -19,11 +20,8 @@ from msgspec.structs import replace
 
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.swarms import sharing
-from p2prl.allocation import seats
 from p2prl.core.supervisor import end_tasks
-from p2prl.leadership import duty
-from p2prl.node import resting
-from p2prl.records import PIECE_BYTES, Group
+from p2prl.records import Group
 from p2prl.trainer import protocol
 from p2prl.versions.chain.credit import groups_by_learner
 from tests.sim import cards, swarm
@@ -34,28 +32,40 @@ from tests.sim.scripted_ports import FORWARD_SHARE
 CASE = sharing.Case(("4090",), max_tokens=1024)
 # To save CPU time, cards and lines are this many times as fast, and files this many times smaller than real ones.
 FASTER = 4
-SMALLER = 256
+SMALLER = 32
 MINUTE_S = 60 / FASTER
 JOIN_AT_MINUTE = 5
 JOINING_MINUTES = 2
 REPLACED_PER_HOUR = 1 / 3
 SPAN_MINUTES = 10
 ACCEPT_MINUTES = 5
-# These loops do nothing here, or keep their pace relative to the faster cards.
-PERIODS_S = {
+# These loops do nothing here.
+RARE_S = {
     "p2prl.node.succession.POLL_S": 1000.0,
     "p2prl.node.notices.contribution.POLL_S": 15.0,
-    "p2prl.node.notices.contribution.PATIENCE_S": 120.0 / FASTER,
     "p2prl.node.notices.losses.POLL_S": 100.0,
     "p2prl.node.notices.branch_notices.POLL_S": 100.0,
     "p2prl.peers.meeting_loop.ROUND_S": 1000.0,
     "p2prl.groups.reward_queue.IDLE_S": 10.0,
-    "p2prl.leadership.duty.ASK_S": duty.ASK_S / FASTER,
-    "p2prl.leadership.duty.RESTING_CALLS_PER_S": duty.RESTING_CALLS_PER_S * FASTER,
-    "p2prl.node.resting.FINISH_S": resting.FINISH_S / FASTER,
-    "p2prl.allocation.seats.TRIAL_S": seats.TRIAL_S / FASTER,
-    "p2prl.allocation.seats.REST_S": seats.REST_S / FASTER,
 }
+# These constants keep their relation to the faster cards and the smaller files.
+SCALED = {
+    "p2prl.allocation.seats.REST_S": 1 / FASTER,
+    "p2prl.allocation.seats.TRIAL_S": 1 / FASTER,
+    "p2prl.leadership.duty.ASK_S": 1 / FASTER,
+    "p2prl.leadership.duty.RESTING_CALLS_PER_S": FASTER,
+    "p2prl.learner.committee.shared_step.TICK_S": 1 / FASTER,
+    "p2prl.node.notices.contribution.PATIENCE_S": 1 / FASTER,
+    "p2prl.node.resting.FINISH_S": 1 / FASTER,
+    "p2prl.versions.chain.pieces.PIECE_BYTES": 1 / SMALLER,
+    "p2prl.versions.transfer.piece_scheduler.MAX_REFUSAL_PAUSE_S": 1 / FASTER,
+    "p2prl.versions.transfer.piece_scheduler.REFRESH_S": 1 / FASTER,
+    "p2prl.versions.transfer.piece_scheduler.REFUSAL_PAUSE_S": 1 / FASTER,
+    "p2prl.versions.transfer.serve.SMALL_BYTES": 1 / SMALLER,
+    "p2prl.versions.transfer.transfer.SMALL_BYTES": 1 / SMALLER,
+    "p2prl.versions.transfer.transfer.TICK_S": 1 / FASTER,
+}
+LEARNER_POLL_S = 0.1  # A helper looks for a new version this often. That is FASTER times too seldom, to save CPU time.
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -198,9 +208,11 @@ def simulate(
         stack.enter_context(mock.patch.object(cards.CardLearner, "_audit_s", audit_s))
         stack.enter_context(mock.patch.object(cards.CardLearner, "takes_s", timed))
         stack.enter_context(mock.patch.object(cards, "NUM_TICKS", 8))
-        stack.enter_context(mock.patch("p2prl.versions.chain.pieces.PIECE_BYTES", PIECE_BYTES // SMALLER))
-        for name, period_s in PERIODS_S.items():
-            stack.enter_context(mock.patch(name, period_s))
+        stack.enter_context(mock.patch.dict(swarm.RARE_POLLS, RARE_S | {"p2prl.learner.loop.POLL_S": LEARNER_POLL_S}))
+        for name, factor in SCALED.items():
+            module, _, constant = name.rpartition(".")
+            value = getattr(importlib.import_module(module), constant)
+            stack.enter_context(mock.patch(name, type(value)(value * factor)))
         return swarm.play(scenario_of(num_volunteers, minutes, seed), watch)
 
 

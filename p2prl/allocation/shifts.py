@@ -4,9 +4,10 @@ A hundred workers with a fraction of a group each would all download every versi
 each. So only as many are on duty as the learner can use. Every volunteer asks now and then, and the leader changes the
 answers once in a round, which lasts for about a step:
 
-* While groups are short and most workers are busy, it calls proven volunteers. It also calls one new key, if the new keys'
-  share of the next batch has room.
+* While most workers are busy, and groups are short or the quota holds nobody back, it calls proven volunteers. If there are
+  too few, it calls one new key, as long as the new keys' share of the next batch has room.
 * Otherwise it releases some of those that are mostly idle.
+* Members of the committee generate only while groups are short, since that delays their gradients.
 * Whatever the need, it calls the next volunteer every few rounds, so that everybody gets a turn.
 
 Volunteers are called by turns of their networks, so many keys in one network get no more calls than one. A node that does
@@ -25,7 +26,10 @@ MAX_IN_NETWORK = 16  # of the new keys that wait
 MIN_ON_DUTY = 4  # This many proven workers are never released, since a call takes a minute or two.
 NUM_FIRST_NEW = 3  # While no new key waits, this many may be on duty without a call.
 CHANGE = 1 / 4  # One round calls this share of the workers on duty, or releases this share of the idle ones.
-ROTATION_ROUNDS = 20
+ROTATION_ROUNDS = 30
+NUM_AWAITED = 2  # A new key that was called is expected to deliver this many groups for each step,
+STARTING_ROUNDS = 4  # for this long if none of them has passed yet,
+PROBATION_ROUNDS = 10  # and otherwise for this long.
 
 
 class Volunteer(NamedTuple):
@@ -43,6 +47,9 @@ class Need(NamedTuple):
     """What the leader's learner lacks."""
 
     is_short: bool  # More rollouts would make the run faster.
+    is_stretched: (
+        bool  # The quota is so high that it limits no worker, so groups come in bursts and span many versions.
+    )
     new_slots: float  # A batch has this many slots for new keys.
     waiting: Mapping[str, int]  # This counts the waiting groups of each new key.
 
@@ -58,7 +65,7 @@ class _Entry:
 class Shifts:
     def __init__(self) -> None:
         self._entries: dict[str, _Entry] = {}  # Those that have waited longest come first.
-        self._served = BoundedDict[str, int](MAX_VOLUNTEERS)  # This has the round of each network's last call.
+        self._served = BoundedDict[str, int](MAX_VOLUNTEERS)  # This has the round after each network's last call.
         self._round = 0
         self._rotated_round = 0
 
@@ -83,6 +90,8 @@ class Shifts:
         is_crowded = volunteer.is_new and sum(entry.volunteer.is_new for entry in neighbours) >= MAX_IN_NETWORK
         if is_on_duty or not (is_crowded or len(self._entries) >= MAX_VOLUNTEERS):
             self._entries[peer] = _Entry(volunteer, is_on_duty, expires_at, self._round)
+        if is_on_duty:
+            self._served[volunteer.network] = self._round + 1
         return is_on_duty
 
     def _may_begin(self, volunteer: Volunteer) -> bool:
@@ -98,23 +107,28 @@ class Shifts:
         working = self._find(lambda entry: entry.is_on_duty and not entry.volunteer.is_new)
         members = [peer for peer in working if self._entries[peer].volunteer.is_member]
         idle = [peer for peer in working if self._entries[peer].volunteer.is_idle and peer not in members]
-        is_short = need.is_short and 2 * len(idle) <= len(working)
-        num_missing = max(MIN_ON_DUTY - len(working), math.ceil(CHANGE * len(working)) if is_short else 0)
-        for _ in range(num_missing):
-            if not self._call(lambda each: not each.is_new and not each.is_member):
-                self._call(lambda each: not each.is_new)
-        if not need.is_short:
-            self._release(members or idle, len(working) - MIN_ON_DUTY)
+        wants_more = (need.is_short or need.is_stretched) and 2 * len(idle) <= len(working)
+        num_wanted = max(MIN_ON_DUTY - len(working), math.ceil(CHANGE * len(working)) if wants_more else 0)
+        num_missing = sum(
+            not self._call(lambda each: not each.is_new and not each.is_member) for _ in range(num_wanted)
+        )
+        if num_missing and (need.is_short or len(working) < MIN_ON_DUTY):
+            self._call(lambda each: not each.is_new)
+        elif not need.is_short:
+            self._release(members or (idle if not wants_more else []), len(working) - MIN_ON_DUTY)
         new = self._find(lambda entry: entry.is_on_duty and entry.volunteer.is_new)
-        if (num_missing > 0 or members) and self._has_room(new, need):
+        if (num_missing or members) and self._has_room(new, need):
             self._call(lambda each: each.is_new)
         if self._round - self._rotated_round >= ROTATION_ROUNDS and self._call(lambda each: not each.is_member):
             self._rotated_round = self._round
 
     def _has_room(self, new: list[str], need: Need) -> bool:
-        """Whether a further new key's groups would soon be used. A key that has just been called counts with its first."""
-        starting = [peer for peer in new if self._round - self._entries[peer].since_round < NUM_FIRST_NEW]
-        return sum(max(need.waiting.get(peer, 0), peer in starting) for peer in new) < need.new_slots
+        """Whether a further new key's groups would soon be used. Those of keys that were called lately are on their way."""
+        recent = [peer for peer in new if self._is_awaited(self._entries[peer])]
+        return sum(max(need.waiting.get(peer, 0), NUM_AWAITED * (peer in recent)) for peer in new) < need.new_slots
+
+    def _is_awaited(self, entry: _Entry) -> bool:
+        return self._round - entry.since_round < (PROBATION_ROUNDS if entry.volunteer.has_progress else STARTING_ROUNDS)
 
     def _call(self, is_suited: Callable[[Volunteer], bool]) -> bool:
         """Call one resting volunteer, from the network whose last call is longest ago. Return whether there was one."""
@@ -122,7 +136,7 @@ class Shifts:
         if not resting:
             return False
         peer = min(resting, key=self._waits_since)
-        self._served[self._entries[peer].volunteer.network] = self._round
+        self._served[self._entries[peer].volunteer.network] = self._round + 1
         self._move(peer, is_on_duty=True)
         return True
 

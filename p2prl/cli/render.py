@@ -19,6 +19,10 @@ from p2prl.telemetry.status import GivenStatus, PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
 MOST_COUNTED = 0.9  # of the run's groups; below that, the table says what it covers
+HELPER_TEXT = {
+    "offered": "you offer to do a part of the training, and the founder has not accepted that yet",
+    "accepted": "this node does a part of the training when that is needed",
+}
 WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
 REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; its port is closed to others"}
 IPFS_TEXT = {
@@ -103,8 +107,8 @@ def percent(share: float | None) -> str:
     return "-" if share is None else f"{share:.1%}"
 
 
-def status_text(status: Status, now: datetime) -> str:
-    """Return the screen of `p2prl status`."""
+def status_text(status: Status, now: datetime, watts: float = 0.0) -> str:
+    """Return the screen of `p2prl status`. `watts` is the power of the machine's GPUs, if they report it."""
     node = status.node
     swarm = status.swarm
     work = status.given  # this node's contribution, in rollout groups
@@ -131,7 +135,8 @@ def status_text(status: Status, now: datetime) -> str:
     too_old = f"{work.too_old} grew too old, " if work.too_old else ""
     last_steps = {0: "steps", 1: "step"}.get(work.share_steps, f"{work.share_steps} steps")
     state = "waiting" if status.state.is_idle else status.state.now
-    if swarm.no_leader and status.state.now == "working":
+    state = "resting" if status.is_resting else state
+    if swarm.no_leader and (status.state.now == "working" or status.is_resting):
         state = "no leader"
         reasons = swarm.no_leader
     rows = {
@@ -141,10 +146,11 @@ def status_text(status: Status, now: datetime) -> str:
                      + (f": you supplied {percent(work.share)} of the data in the last {last_steps}" if work.share else ""),
         "checks": work.checked and f"this node is new, and {work.checked[0]} of {work.checked[1]} groups are checked. "
                   "After that, it works at full speed",
+        "helper": HELPER_TEXT.get(work.helper, ""),
         "progress": work.achievement and f"{work.achievement}. For an example: {node.command} credit",
         "in all": total_text(work),
         "cost": f"{size(work.today_bytes)} of traffic today, and {format_duration(work.active_s)} online in this run"
-                if work.active_s else "",
+                + f"; the GPU now draws {watts:.0f} W for all programs" * bool(watts) if work.active_s else "",
     }  # fmt: skip
     details = {
         "model": (f"version {policy.version} ({f'{policy.behind} behind' if policy.behind else 'up to date'})"
@@ -235,7 +241,7 @@ def work_text(peer: PeerRow) -> str:
 PEER_COLUMNS: dict[str, Callable[[PeerRow], object]] = {
     "PEER": lambda peer: short(peer.peer_id),
     "NAME": lambda peer: peer.name or short(peer.peer_id),
-    "ROLE": lambda peer: "quarantine" if peer.quarantined else role_name(peer.role, peer.leader),
+    "ROLE": lambda peer: "quarantine" if peer.quarantined else role_name(peer.role, peer.leader, peer.is_unneeded),
     "WORK": work_text,
     "STATE": presence_text,
     "DEVICE": lambda peer: device_text(peer.accelerator_bytes),

@@ -38,7 +38,7 @@ HELP = {  # limit -> what it does, an example
     "daily_traffic": ("Pause for the day after this much traffic.", "2GB"),
     "monthly_traffic": ("Pause for the month after this much traffic.", "50GB"),
     "free_disk": ("Pause while less disk space than this is free.", "20GB"),
-    "helper": ("Offer to compute gradients in a public swarm. `p2prl plan` shows the memory and upload.", "yes"),
+    "helper": ("Offer to compute gradients in a public swarm; `plan` shows the cost.", "yes"),
 }
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from p2prl.config import NodeConfig
 from p2prl.core.fitness import Fitness
 from p2prl.core.gate import Gate
-from p2prl.core.helpers import Helpers
+from p2prl.core.helper_list import Helpers
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members
 from p2prl.core.pause import Pause

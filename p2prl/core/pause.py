@@ -179,6 +179,7 @@ def report(
         notes["idle"] = "this system does not tell when somebody types: only other programs count"
     if user_limits.temperature and facts.celsius is None:
         notes["temperature"] = "no thermometer was found"
+    notes["helper"] = "A helper needs more memory, and uploads a gradient for each step, which can be gigabytes a day."
     return LimitsReport(
         limits=tuple(
             LimitRow(name=name, value=getattr(user_limits, name), text=text, example=example, note=notes.get(name, ""))

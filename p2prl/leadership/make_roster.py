@@ -12,6 +12,7 @@ from p2prl.errors import ConfigError
 from p2prl.records import Hash, Roster, RosterLearner
 
 HEAD = "p2prl-roster:"  # the prefix of a roster as text
+HELPERS_HEAD = "p2prl-helpers:"  # that of a list of helpers
 MAX_LEARNERS = 64
 
 
@@ -50,15 +51,15 @@ def make_roster(
     return Roster(number, tuple(RosterLearner(*entry) for entry in expiry.items()), start, since)
 
 
-def to_text(signed: bytes) -> str:
-    return HEAD + base64.urlsafe_b64encode(signed).decode()
+def to_text(signed: bytes, head: str = HEAD) -> str:
+    return head + base64.urlsafe_b64encode(signed).decode()
 
 
-def from_text(text: str) -> bytes:
+def from_text(text: str, head: str = HEAD) -> bytes:
     """Return the signed roster, not verified yet. Raises ConfigError."""
     try:
-        if text.strip().startswith(HEAD):
-            return base64.b64decode(text.strip().removeprefix(HEAD), b"-_", validate=True)
+        if text.strip().startswith(head):
+            return base64.b64decode(text.strip().removeprefix(head), b"-_", validate=True)
     except binascii.Error:
         pass
-    raise ConfigError(f"this is not a valid roster: it must be the whole text that begins with {HEAD}")
+    raise ConfigError(f"this is not a valid roster: it must be the whole text that begins with {head}")

@@ -158,8 +158,12 @@ class LearnerLoop:
 
     def need(self) -> Need:
         """Return what this leader lacks of its workers."""
-        is_short = bottleneck.lacks_rollouts(self.last) or self._controller.supply.is_overdue(self._context.now())
-        return Need(is_short, self._controller.batch_size / NEWCOMER_ONE_IN, self._batches.waiting_of_new_keys())
+        return Need(
+            is_short=bottleneck.lacks_rollouts(self.last) or self._controller.supply.is_overdue(self._context.now()),
+            is_stretched=self._leadership.quota().proven > self._context.recipe.learner.max_quota / 2,
+            new_slots=self._controller.batch_size / NEWCOMER_ONE_IN,
+            waiting=self._batches.waiting_of_new_keys(),
+        )
 
     async def _run(self) -> None:
         context = self._context

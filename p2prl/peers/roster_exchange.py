@@ -70,7 +70,9 @@ class RosterExchange:
         log = self._context.log
         rosters = self._rosters
         if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN):
-            log.info("roster", number=rosters.number, learners=len(rosters.learners()))
+            log.info(
+                "the founder's list of learners has arrived", number=rosters.number, learners=len(rosters.learners())
+            )
         if outcome is RosterOutcome.NEW:
             log.clear("roster_twice")
         elif outcome is RosterOutcome.TWIN:

@@ -248,8 +248,11 @@ class RolloutLoop:
 
     def _new_quota(self, quota: Quota) -> float:
         num_checked = self._context.trust.num_checked(self._context.me)
-        allowed = max(quota.new, 1.0) if self._groups.outbox.is_called else quota.new
-        allowed = allowed if num_checked is None else on_probation(allowed, num_checked)
+        is_called = self._groups.outbox.is_called
+        if num_checked is None:
+            allowed = max(quota.new, 1.0) if is_called else quota.new
+        else:  # The leader calls as many new keys as it can check, so further groups of one would only wait.
+            allowed = on_probation(1.0 if is_called else quota.new, num_checked)
         return min(allowed, self._context.recipe.learner.max_in_flight)
 
     def _proven_quota(self, quota: Quota) -> float:

@@ -91,6 +91,22 @@ class MembersReport(Record, frozen=True, kw_only=True):
     members: dict[str, str] = {}  # the others' names, by peer id
 
 
+class HelperRow(Record, frozen=True, kw_only=True):
+    """A volunteer that computes gradients, or offers to. It chose its own name, and reports its own device."""
+
+    peer_id: str = ""
+    name: str = ""
+    state: str = ""  # "offered", "accepted", or "barred" after failed checks
+    is_offering: bool = False  # It was heard lately, and its offer stands.
+    accelerator_bytes: int | None = None
+    run_groups: int = 0
+
+
+class HelpersReport(Record, frozen=True, kw_only=True):
+    helpers: tuple[HelperRow, ...] = ()
+    has_key: bool = False  # The founder's key is in this node's home.
+
+
 class LoopStatus(Record, frozen=True, kw_only=True):
     ok: bool = True
     restarts: int = 0
@@ -151,6 +167,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     achievement: str = ""  # how the model has changed since this node joined, for display
     share_steps: int = 0  # how many steps `share` covers; 0 from a daemon before 0.6.0
     checked: tuple[int, int] | None = None  # a new node's groups that have passed audits, and how many must
+    helper: str = ""  # "offered" or "accepted", if its owner offers to compute gradients in a public swarm
     rank: tuple[int, int] | None = None  # its place by `run_groups`, and the number of nodes that have any
     active_s: float = 0.0  # that it has been on and not paused, over all starts and recipes of this run
     today_bytes: int = 0  # sent and received
@@ -244,6 +261,11 @@ class Status(Record, frozen=True, kw_only=True):
     health: tuple[HealthItem, ...] = ()  # current problems
 
     @property
+    def is_resting(self) -> bool:
+        """Whether the node is paused because its public swarm has enough workers."""
+        return self.state.now == "paused" and "not_needed" in self.state.reasons
+
+    @property
     def ready(self) -> bool:
         return self.state.now in ("working", "paused")
 
@@ -280,6 +302,9 @@ class PeerRow(Record, frozen=True, kw_only=True):
     our_run_share: float | None = None  # as `our_share`
     work: str = ""  # that the last versions have from it: "rollouts", "gradients" or "rollouts and gradients"
     checked: tuple[int, int] | None = None  # as in `GivenStatus`
+    is_unneeded: bool = (
+        False  # Its role is "resting" because the swarm has enough workers, and not by its owner's wish.
+    )
 
     @property
     def is_absent(self) -> bool:
@@ -424,10 +449,10 @@ class ConfigValue(Record, frozen=True, kw_only=True):
     origin: str = "default"
 
 
-def role_name(role: str, leads: bool) -> str:
+def role_name(role: str, leads: bool, is_unneeded: bool = False) -> str:
     """Name a node's role for people. `web/static/peers.js` has the same words."""
     if role == "resting":
-        return "paused"
+        return "resting" if is_unneeded else "paused"
     return "leader" if leads else {"full": "worker", "rollout": "worker"}.get(role, role)
 
 

@@ -33,6 +33,7 @@ from p2prl.telemetry.status import (
     Change,
     ConfigValue,
     DoctorReport,
+    HelpersReport,
     LimitsReport,
     MembersReport,
     PeerRow,
@@ -48,6 +49,7 @@ from p2prl.web.auth import ApiError, Guard, Rules, allowed_hosts, error_response
 from p2prl.web.logins import CODE_S, SESSION_S, Logins
 from p2prl.web.requests import (
     EventsQuery,
+    HelpersBody,
     JoinBody,
     LoginBody,
     LogsQuery,
@@ -77,6 +79,8 @@ class Commands(Protocol):
     def invite(self) -> str: ...  # with its secrets
     def members(self) -> MembersReport: ...
     def revoke(self, keep: tuple[str, ...], remove: tuple[str, ...], /) -> None: ...  # raises P2prlError
+    def helpers(self) -> HelpersReport: ...
+    def sign_helpers(self, accept: tuple[str, ...], revoke: tuple[str, ...], /) -> None: ...  # raises P2prlError
     def weights(self) -> WeightsReport: ...
     # Metrics by time, whereas `curve` has them by training step.
     def series(self, names: tuple[str, ...], since_s: float, points: int) -> dict[str, list[float | None]]: ...
@@ -138,6 +142,7 @@ def make_app(
         Route("/api/v1/invite", reply(lambda: commands.invite())),
         Route("/api/v1/members", reply(lambda: commands.members())),
         Route("/api/v1/revoke", api.revoke, methods=["POST"]),
+        Route("/api/v1/helpers", api.helpers, methods=["GET", "POST"]),
         Route("/api/v1/weights", reply(lambda: commands.weights())),
         Route("/api/v1/figures", reply(lambda: figures.figures_of(status()))),  # the definitions of the plots
         Route("/api/v1/series", reply(api.series, SeriesQuery)),
@@ -284,6 +289,12 @@ class Api:
         body = await _body(request, RevokeBody)
         self.commands.revoke(body.keep, body.remove)
         return _json(self.commands.members())
+
+    async def helpers(self, request: Request) -> Response:
+        if request.method == "POST":
+            body = await _body(request, HelpersBody)
+            self.commands.sign_helpers(body.accept, body.revoke)
+        return _json(self.commands.helpers())
 
     async def stop(self, request: Request) -> Response:
         self.commands.stop((await _body(request, StopBody)).timeout_s)

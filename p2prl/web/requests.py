@@ -29,6 +29,11 @@ class RevokeBody(msgspec.Struct, forbid_unknown_fields=True):
     remove: tuple[PeerId, ...] = ()
 
 
+class HelpersBody(msgspec.Struct, forbid_unknown_fields=True):
+    accept: tuple[PeerId, ...] = ()
+    revoke: tuple[PeerId, ...] = ()
+
+
 class PauseBody(msgspec.Struct, forbid_unknown_fields=True):
     time: Annotated[str, Meta(max_length=64)] = ""  # "2h" or "until 22:00"; "": until it is resumed
 

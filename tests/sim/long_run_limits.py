@@ -76,6 +76,8 @@ SHRUNK = {
     "allocation.timings.MAX_BACKOFF_STEPS": 16,
     "learner.committee.leader.IDLE_S": 90.0,
     "learner.committee.shared_step.SAMPLE_EVERY": 8,
+    "leadership.duty.MAX_ASK_S": 120.0,
+    "node.resting.FINISH_S": 120.0,
     "peers.card_exchange.TTL_S": 200.0,
     "peers.record_exchange.TTL_S": 200.0,
     "peers.reach.AGAIN_S": 120.0,

@@ -281,6 +281,13 @@ class Swarm:
     def invite(self, number: int) -> None:
         self.members_at(number).accept(self.members_at(0).ticket)
 
+    def name_learner(self, number: int) -> None:
+        """Sign a roster with this node in the home of the first one that runs."""
+        context = self.lives[min(self.lives)].context
+        now = context.unix()
+        roster = make_roster(context.rosters.newest, now, until=now + LEARNERS_S, add=[self.places[number].peer])
+        context.rosters.take(codec.sign_record(roster, founder_of(self.scenario.seed), context.swarm))
+
     def leader(self) -> int | None:
         leaderships = ((life.stores.leadership, number) for number, life in self.lives.items())
         return max(((each.term, number) for each, number in leaderships if each.leads), default=(0, None))[1]

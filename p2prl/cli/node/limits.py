@@ -13,7 +13,7 @@ from p2prl.cli.options import daemon_of, home_of, json_command, print_json, want
 from p2prl.cli.render import echo, table
 from p2prl.config import limits as rules
 from p2prl.config.limits import Limits
-from p2prl.core.pause import read_limits, report, save_limits
+from p2prl.core.pause import NOT_NEEDED, read_limits, report, save_limits
 from p2prl.errors import NoDaemon
 from p2prl.telemetry.status import LimitsReport
 
@@ -37,7 +37,8 @@ def pause(ctx: click.Context, time: tuple[str, ...], as_json: bool) -> None:
 def resume(ctx: click.Context, as_json: bool) -> None:
     """End the pause. The limits of `p2prl limits` still apply."""
     state = _apply(ctx, "resume", {}, rules.resumed)
-    _show(ctx, state, as_json, "Your pause is over, but a limit still pauses the node: {}.", "The pause is over.")
+    cause = "the node still rests" if state.rests == NOT_NEEDED.why else "a limit still pauses the node"
+    _show(ctx, state, as_json, f"Your pause is over, but {cause}: {{}}.", "The pause is over.")
 
 
 def _options(command: Callable[..., None]) -> Callable[..., None]:

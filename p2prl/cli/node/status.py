@@ -13,12 +13,12 @@ from datetime import UTC, datetime
 import click
 import msgspec
 
-from p2prl.api.client import decode
+from p2prl.api.client import Daemon, decode
 from p2prl.api.node import Node
 from p2prl.cli.options import daemon_of, home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo, peers_notes, peers_text, status_text
 from p2prl.errors import P2prlError
-from p2prl.telemetry.status import Status
+from p2prl.telemetry.status import Status, Usage
 
 UNHEALTHY = 4
 
@@ -32,24 +32,26 @@ def status(ctx: click.Context, watch: bool, check: bool, as_json: bool) -> None:
     daemon = daemon_of(ctx)
     as_json = wants_json(ctx, as_json)
     reply = daemon.get("/api/v1/status")
-    show(reply, as_json)
+    show(daemon, reply, as_json)
     if watch:
         for kind, data in daemon.events("status"):
             # Events never have the invite's secrets.
             reply = data if kind == "status" and not as_json else daemon.get("/api/v1/status")
             if not as_json:
                 click.clear()
-            show(reply, as_json)
+            show(daemon, reply, as_json)
     latest = decode(reply, Status)
     if check and (latest.health or latest.state.now == "degraded"):  # `health` lists problems
         ctx.exit(UNHEALTHY)
 
 
-def show(reply: bytes, as_json: bool) -> None:
+def show(daemon: Daemon, reply: bytes, as_json: bool) -> None:
     if as_json:
         print_json(reply)
     else:
-        echo(status_text(decode(reply, Status), datetime.now(UTC)))
+        current = decode(reply, Status)
+        gpus = decode(daemon.get("/api/v1/usage"), Usage).gpus if current.node.accelerator_bytes else ()
+        echo(status_text(current, datetime.now(UTC), sum(gpu.watts or 0.0 for gpu in gpus)))
 
 
 ORDERS = {

@@ -191,7 +191,7 @@ def _speed_up_text(recipe: "Recipe", speed_up: "SpeedUp") -> str:
     if speed_up.num_learners > 1 and recipe.learner.founder and recipe.learner.members == "roster":
         lines = [
             f"\nwith {workers} as volunteers, {gain.format(speed_up.unshared_factor)}",
-            f"if you trust them as learners (`swarm roster --add`), they share its steps, for {speed_up.factor:.1f} times",
+            f"if you accept them as helpers (`swarm accept`), they share its steps, for {speed_up.factor:.1f} times",
         ]
     lines.append(
         f"a version then takes about {format_duration(speed_up.version_s)}, and {speed_up.bottleneck} limits the run"

@@ -18,6 +18,7 @@ from p2prl import config
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm import friends
+from p2prl.cli.swarm.accept import accept, helpers, show_signed_helpers
 from p2prl.cli.swarm.consent import describe_learner_use
 from p2prl.cli.swarm.founder import (
     DAY_S,
@@ -26,19 +27,23 @@ from p2prl.cli.swarm.founder import (
     find_public_recipe,
     find_recipe,
     key_option,
+    out_option,
     recipe_option,
     roster_table,
+    write_signed,
 )
 from p2prl.cli.swarm.ipfs import ipfs_option
 from p2prl.cli.swarm.join import advise_on_reach, peers_outside
 from p2prl.cli.swarm.publish import card, page
 from p2prl.cli.terminal import Terminal
+from p2prl.core.helper_list import Helpers
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members
 from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import ConfigError, PeerError, StoreError
-from p2prl.leadership.make_roster import from_text, to_text
+from p2prl.leadership.make_roster import HELPERS_HEAD, from_text, to_text
 from p2prl.node.storage.stored_versions import read_versions, versions_of
+from p2prl.operations.members.acceptance import find_helper, list_helpers, revoke_helpers
 from p2prl.operations.members.founding import (
     FoundingRequest,
     check_peers,
@@ -54,22 +59,18 @@ from p2prl.records import Roster
 from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.paths import Home
+from p2prl.runtime.text import counted
+from p2prl.runtime.toml_model import decode_toml
 
 NUM_VERSIONS = 256  # the newest ones, which `roster --json` lists
 step_option = click.option(
     "--go-on-from", "step", metavar="STEP", help="Discard all versions after this one, and continue training from it."
 )
-out_option = click.option(
-    "--out",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="Write the signed list of learners to this file.",
-)
 
 
 @click.group()
 def swarm() -> None:
-    """Remove members, or create a public swarm and choose its learners.
+    """Remove members, or create a public swarm and choose its learners and helpers.
 
     In a public swarm, all members generate rollouts.
     Only learners train the model, and you, the founder, choose them. The list of
@@ -77,7 +78,9 @@ def swarm() -> None:
     """
 
 
+swarm.add_command(accept)
 swarm.add_command(card)
+swarm.add_command(helpers)
 swarm.add_command(page)
 
 
@@ -147,8 +150,8 @@ def roster(
 ) -> None:  # fmt: skip
     """Show or change the roster, the list of nodes that may train the model.
 
-    To use a roster that you signed on another machine, give its text or its file as ROSTER. Among friends, this lists
-    the members, and the owner can use --add and --go-on-from.
+    To use a roster or a list of helpers that you signed on another machine, give its text or its file as ROSTER. Among
+    friends, this lists the members, and the owner can use --add and --go-on-from.
     """
     home = home_of(ctx)
     recipe, _ = find_recipe(home, name)
@@ -158,19 +161,7 @@ def roster(
     recipe, _ = find_public_recipe(home, name)
     rosters = open_rosters(home, recipe)
     if text is not None:
-        try:
-            outcome = rosters.take(from_text(Path(text).read_text() if Path(text[:255]).is_file() else text))
-        except PeerError as error:
-            raise ConfigError(f"this roster was not signed by the founder of {recipe.name}: {error}") from None
-        # A twin is a different roster with the same serial number.
-        text = "Took" if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
-        echo(f"{text} roster {rosters.number}.", err=True)
-        if outcome is RosterOutcome.TWIN:
-            echo(
-                "The founder signed two different rosters with that number. All nodes merge them as shown here; to be "
-                f"sure what counts, sign another: {home.command} swarm roster --renew",
-                err=True,
-            )
+        _take_signed(home, recipe, rosters, text)
     if add or renew or step:
         check_peers(add)
         until = time.time() + days * DAY_S
@@ -180,12 +171,48 @@ def roster(
         if add and recipe.has_reward_code:
             echo("A learner leads only if its owner agrees to the reward code: p2prl run --trust-code", err=True)
     elif out is not None:
-        _write(rosters, out)
+        _newest(rosters)
+        accepted = Helpers(recipe, home).signed
+        write_signed(out, *([to_text(accepted, HELPERS_HEAD)] if accepted else []), to_text(rosters.signed))
     if wants_json(ctx, as_json):
         print_json({"schema": 1, **_facts(home, recipe, rosters)})
     else:
         echo(describe_learners(recipe, rosters))
         echo(roster_table(rosters))
+
+
+def _take_signed(home: Home, recipe: Recipe, rosters: Rosters, given: str) -> None:
+    """Take a roster, a list of helpers or both, from a text or a file."""
+    try:
+        text = decode_toml(Path(given).read_bytes()) if Path(given[:255]).is_file() else given
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(f"can't read {given}: {error}") from None
+    try:
+        for line in text.split() or [""]:
+            if line.startswith(HELPERS_HEAD):
+                _take_helpers(Helpers(recipe, home), from_text(line, HELPERS_HEAD))
+            else:
+                _take_roster(home, rosters, from_text(line))
+    except PeerError as error:
+        raise ConfigError(f"this roster was not signed by the founder of {recipe.name}: {error}") from None
+
+
+def _take_helpers(known: Helpers, signed: bytes) -> None:
+    verb = "Took a" if known.take(signed) else "This list is not newer than the"
+    echo(f"{verb} list of {counted(len(known.accepted), 'helper')}.", err=True)
+
+
+def _take_roster(home: Home, rosters: Rosters, signed: bytes) -> None:
+    outcome = rosters.take(signed)
+    # A twin is a different roster with the same serial number.
+    verb = "Took" if outcome in (RosterOutcome.NEW, RosterOutcome.TWIN) else "This roster is not newer than"
+    echo(f"{verb} roster {rosters.number}.", err=True)
+    if outcome is RosterOutcome.TWIN:
+        echo(
+            "The founder signed two different rosters with that number. All nodes merge them as shown here; to be "
+            f"sure what counts, sign another: {home.command} swarm roster --renew",
+            err=True,
+        )
 
 
 def _roster_of_friends(home: Home, recipe: Recipe, add: tuple[str, ...], step: str | None, *, as_json: bool) -> None:
@@ -224,7 +251,7 @@ def revoke(
     ctx: click.Context, peers: tuple[str, ...], step: str | None, name: str | None, key: Path | None, out: Path | None,
     keep: tuple[str, ...], yes: bool,
 ) -> None:  # fmt: skip
-    """Remove members and replace the invite, or revoke a public swarm's learners.
+    """Remove members and replace the invite, or revoke a public swarm's learners and helpers.
 
     Among friends, only the members whom you confirm get the new secret. Without PEER, this only replaces the invite.
     If the owner's key is lost, name the owner as PEER: the members can then accept your node in its place.
@@ -243,25 +270,40 @@ def revoke(
             friends.become_owner(home, recipe, peers, keep, step, yes=yes)
         return
     if keep or not peers:
-        raise ConfigError("everybody may join a public swarm. Name the learners to revoke, without --keep")
+        raise ConfigError("everybody may join a public swarm. Name the learners or helpers to revoke, without --keep")
     rosters = open_rosters(home, recipe)
     listed = [learner.peer_id for learner in _newest(rosters).learners]
     chosen = [peer for peer in listed if peer in peers or friendly_name(peer) in peers]
-    if missing := set(peers) - {*chosen, *map(friendly_name, chosen)}:
+    accepted = [row for row in list_helpers(home, recipe)[0] if row.state != "offered"]
+    of_helpers = {typed: peer for typed in peers if (peer := find_helper(accepted, typed))}
+    if missing := set(peers) - {*chosen, *map(friendly_name, chosen), *of_helpers}:
         known = ", ".join(f"{friendly_name(peer)} ({peer})" for peer in listed)
-        raise ConfigError(f"{sorted(missing)[0]!r} is not on the roster. Its learners are: {known}")
+        where = f". For its helpers, see: {home.command} swarm helpers" if accepted else ""
+        raise ConfigError(f"{sorted(missing)[0]!r} is not on the roster. Its learners are: {known}{where}")
     start = None if step is None else _manifest_id(home, recipe, step)
     founder = founder_key(home, recipe, key)
-    sign_roster(rosters, founder, revoke=chosen, go_on_from=start)
-    _show_signed(rosters, out)
+    texts = []
+    if of_helpers:  # This comes first, so that they have no part in the versions after a rollback.
+        remaining = revoke_helpers(home, recipe, founder, {*of_helpers.values()})
+        show_signed_helpers(remaining)
+        texts.append(to_text(remaining.signed, HELPERS_HEAD))
+    if chosen or start is not None:
+        sign_roster(rosters, founder, revoke=chosen, go_on_from=start)
+        _show_signed(rosters, None)
+        texts.append(to_text(rosters.signed))
+    if out is not None:
+        write_signed(out, *texts)
     if others := revoke_in_lineage(home, recipe, founder, chosen):
         names = ", ".join(other.swarm_id.hex()[:8] for other in others)
         echo(f"The revocation also holds in this run's other recipes: {names}.", err=True)
     if step is not None:
         _warn_of_successors(home, recipe)
-    echo(describe_learners(recipe, rosters))
-    if step is None:
+    if chosen:
+        echo(describe_learners(recipe, rosters))
+    if step is None and chosen:
         echo("Its versions stay. If they are bad, go back to a good one: --go-on-from STEP")
+    elif step is None:
+        echo(f"Its gradients stay in the model. To go back: {home.command} swarm roster --go-on-from STEP")
 
 
 def _warn_of_successors(home: Home, recipe: Recipe) -> None:
@@ -287,14 +329,8 @@ def _newest(rosters: Rosters) -> Roster:
 def _show_signed(rosters: Rosters, out: Path | None) -> None:
     """Say that a new roster is signed, and write it to `out`."""
     if out is not None:
-        _write(rosters, out)
+        write_signed(out, to_text(rosters.signed))
     echo(f"Signed roster {rosters.number}. While your node runs, it passes the roster on to the others.", err=True)
-
-
-def _write(rosters: Rosters, out: Path) -> None:
-    _newest(rosters)
-    out.write_text(to_text(rosters.signed) + "\n")
-    echo(f"Wrote {out}. On a node of the swarm: p2prl swarm roster {shlex.quote(out.name)}", err=True)
 
 
 def _manifest_id(home: Home, recipe: Recipe, step: str) -> bytes:

@@ -29,6 +29,7 @@ CHOICES = {  # key -> words, limits
     "h": ("half of the time: less heat and noise", {"share": "50%"}),
     "t": ("at most 2 GB of traffic a day", {"daily_traffic": "2GB"}),
 }
+OFFER = {"g": ("and offer to be a helper, who also computes gradients", {"helper": "yes"})}
 
 
 def announce_resource_use(
@@ -43,7 +44,8 @@ def announce_resource_use(
         plan = None
     echo(describe_use(recipe, settings, plan, pace, current), err=True)
     if may_ask and is_interactive():
-        chosen = ask(current)
+        has_trainer = (settings if plan is None else apply_plan(plan, settings)).node.role in ("full", "learner")
+        chosen = ask(current, may_offer=recipe.plans_sharing and has_trainer and not current.helper)
         if chosen != current:
             save_limits(home.limits_file, chosen)
             echo(f"The node works {describe_limits(chosen)}.", err=True)
@@ -77,6 +79,8 @@ def describe_use(
     rows = {"computes with": "nothing" if settings.node.role == "relay" else f"{device}, at up to full load"}
     if plan is None or pace is None:
         rows["memory and disk"] = "not known until the model is here"
+        if recipe.plans_sharing:
+            rows["as a helper"] = "more memory, and an upload for each step, which can be gigabytes a day"
     else:
         role = apply_plan(plan, settings).node.role
         footprint = worker_footprint(recipe, plan, pace, settings.storage.cache)
@@ -87,7 +91,10 @@ def describe_use(
             as_learner = learner_footprint(recipe, plan, pace, settings.storage.cache)
             rows["if it also trains"] = f"{as_learner}. It trains only if the founder chooses it"
             if plan.gradient_bytes:
-                rows["shared gradients"] = as_learner.sharing_text
+                rows["as a helper"] = (
+                    f"that memory for training, and up to {size(as_learner.daily_gradient_bytes)} more a day of uploads "
+                    "and disk writes. It helps only if you offer it and the founder accepts"
+                )
     model = "the model" if plan is None else f"{size(plan.model_bytes)} for the model"
     rows["traffic"] = "not known yet" if pace is None else f"{model}, then {daily_traffic(recipe, pace)}"
     rows["works"] = describe_limits(current)
@@ -97,9 +104,10 @@ def describe_use(
 
 
 def describe_limits(current: Limits) -> str:
-    rows = [row for row in report(current).limits if row.value and row.name != "battery"]
+    rows = [row for row in report(current).limits if row.value and row.name not in ("battery", "helper")]
     listed = ", ".join(f"{row.name.replace('_', '-')} {row.value}" for row in rows)
-    return f"within your limits: {listed}" if rows else "around the clock, until you pause or stop it"
+    when = f"within your limits: {listed}" if rows else "around the clock, until you pause or stop it"
+    return f"{when}. It offers to be a helper" if current.helper else when
 
 
 def is_interactive() -> bool:
@@ -110,10 +118,11 @@ def is_interactive() -> bool:
         return False
 
 
-def ask(current: Limits) -> Limits:
+def ask(current: Limits, *, may_offer: bool = False) -> Limits:
     """Return the limits that the user chooses, on top of those that are set."""
     # In WSL the node can't tell whether Windows is idle.
     choices = {key: choice for key, choice in CHOICES.items() if key != "i" or not wsl.wsl_version()}
+    choices |= OFFER if may_offer else {}
     lines = [f"  {key}      {words}" for key, (words, _) in choices.items()]
     while True:
         echo("\n".join(["When may it work?", "  Enter  as above", *lines, "  q      not at all: don't join"]), err=True)

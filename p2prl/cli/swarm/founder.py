@@ -4,11 +4,13 @@ A swarm's founder is the key that created it. The founder signs the roster: the 
 the model), each with an expiry date. Without a founder, every member may train unless the recipe lists the learners.
 """
 
+import shlex
 import time
 from pathlib import Path
 
 import click
 
+from p2prl.cli.render import echo
 from p2prl.core.roster import Rosters
 from p2prl.core.runs import find_run
 from p2prl.errors import ConfigError
@@ -24,6 +26,20 @@ DAYS_HELP = "How many days your signature stays valid."
 key_option = click.option("--key", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help=KEY_HELP)
 days_option = click.option("--days", type=click.IntRange(1, 3650), default=DAYS, show_default=True, help=DAYS_HELP)
 recipe_option = click.option("--recipe", "name", metavar="NAME", help="The swarm's recipe. Default: the last one run.")
+out_option = click.option(
+    "--out", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Write the signed list to this file."
+)
+
+
+def write_signed(out: Path, *texts: str) -> None:
+    """Write a roster, a list of helpers or both, for `p2prl swarm roster FILE`. Raises ConfigError."""
+    try:
+        out.write_text("".join(f"{text}\n" for text in texts))
+    except OSError as error:
+        raise ConfigError(
+            f"can't write {out}: {error.strerror}. Try another file: p2prl swarm roster --out FILE"
+        ) from None
+    echo(f"Wrote {out}. On a node of the swarm: p2prl swarm roster {shlex.quote(out.name)}", err=True)
 
 
 def find_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
@@ -47,10 +63,12 @@ def find_public_recipe(home: Home, name: str | None) -> tuple[Recipe, str]:
 
 
 def open_committee_clause(recipe: Recipe) -> str:
-    """Return a clause for "only learners can change the model" if any member may contribute gradients too, else ""."""
-    # The committee is the peers that compute a step's gradient together.
-    is_open = recipe.learner.committee > 1 and recipe.learner.members == "any"
-    return ", and any member that computes gradients for them" if is_open else ""
+    """Return a clause for "only learners can change the model" if others may contribute gradients too, else ""."""
+    if not recipe.plans_sharing:
+        return ""
+    if recipe.learner.members == "any":
+        return ", and any member that computes gradients for them"
+    return ", and helpers that the founder accepts" if recipe.learner.founder else ""
 
 
 def describe_learners(recipe: Recipe, rosters: Rosters, *, is_guest: bool = False) -> str:

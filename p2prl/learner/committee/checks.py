@@ -10,6 +10,7 @@ member passes.
                           in a public swarm                     among friends, any of whom may lead anyway
     checks look for       cheats and faulty machines            faulty machines
     a strike lasts until  the founder signs a new roster        a gradient matches
+                          (a helper's: until it is revoked)
     a barred member       gets no work                          is retried, and all its gradients are checked
     an outvoted leader    tells its owner                       also withdraws its strikes, and bars itself
 """

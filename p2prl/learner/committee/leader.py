@@ -36,6 +36,7 @@ REVIEW_S = 300.0  # A better candidate can replace a member this often.
 IDLE_S = 900.0  # A member drops in rank for each such span of steps to which it contributed nothing.
 NOTICE = "false_gradients"
 OWN_NOTICE = "own_gradients_differ"
+PARDON = "Any new roster of the founder lifts the bar"
 OWN_REMEDY = "check this machine's GPU, its driver and any overclocking; until then, run it with --role rollout"
 
 
@@ -128,21 +129,30 @@ class Committee:
         return tuple(struck[: STRIKES_PER_MEMBER * max(FORMER_MAX_COMMITTEE, context.recipe.learner.committee)])
 
     def _sync_strikes(self) -> None:
-        """Adopt the strikes in the head's manifest. A new roster clears all strikes."""
+        """Adopt the strikes in the head's manifest. A new roster clears them, but a helper's last until it is revoked."""
         context = self._context
         checks = self._checks
         if self._roster != context.rosters.number:
             self._roster = context.rosters.number
-            checks.strikes.clear()
+            checks.strikes = Counter(filter(self._is_helper, checks.strikes.elements()))
             checks.forget_comparisons()
         head = self._versions.manifest(self._versions.head_id)
-        published = head.strikes if head is not None and head.roster == self._roster else ()
+        published = (
+            [peer for peer in head.strikes if head.roster == self._roster or self._is_helper(peer)] if head else []
+        )
         if not self._leadership.leads:
             checks.strikes = Counter(published)
         elif self._versions.head.term != self._leadership.term:
             checks.strikes |= Counter(published)
+        if context.rosters.founder and context.recipe.learner.members == "roster":
+            revoked = [peer for peer in checks.strikes if not context.rosters.names(peer) and not self._is_helper(peer)]
+            for peer in revoked:
+                del checks.strikes[peer]
         # A leader that has barred itself steps down only once a manifest says so.
         self._leadership.distrust(checks.barred if context.me in published else checks.barred - {context.me})
+
+    def _is_helper(self, peer: str) -> bool:
+        return peer in self._context.helpers.accepted and not self._context.rosters.may_learn(peer)
 
     def _show_notices(self) -> None:
         log = self._context.log
@@ -150,20 +160,21 @@ class Committee:
         is_public = bool(self._context.rosters.founder)
         barred = self._checks.barred
         if me in barred or (self._checks.is_outvoted and (is_public or self._leadership.leads)):
-            fix = f"{OWN_REMEDY}. Any new roster of the founder lifts all bars" if is_public else OWN_REMEDY
+            pardon = "The founder lifts the bar by revoking and accepting it" if self._is_helper(me) else PARDON
+            fix = f"{OWN_REMEDY}. {pardon}" if is_public else OWN_REMEDY
             log.notice(OWN_NOTICE, "this machine's gradients differ from another learner's, so it may be faulty", fix)
         else:
             log.clear(OWN_NOTICE)
         others = barred - {me}
         if others and not is_public:  # Among friends, nothing clears the strikes of a member that has stopped training.
             others &= {peer for peer, info in self._peers.infos().items() if info.can_help} & self._peers.live()
-        if is_public and self._context.recipe.learner.members == "roster":  # The founder has revoked the rest.
-            others = {peer for peer in others if self._standing(peer) != "stranger"}
         if not others:
             log.clear(NOTICE)
             return
         names = " and ".join(map(friendly_name, sorted(others)[:3]))
-        if is_public:
+        if all(map(self._is_helper, others)):
+            fix = "the founder should revoke it with `p2prl swarm revoke`, and look at the scores since it was accepted"
+        elif is_public:
             fix = "the founder should revoke it, or pardon it with any new roster"
         else:
             fix = "check that machine's GPU and driver; if no third learner shares the steps, check the leader's too"

@@ -6,12 +6,11 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from p2prl.core.context import NodeContext
-from p2prl.errors import ConfigError
 from p2prl.network.addresses import is_public, peer_of
+from p2prl.node.status.helper_rows import founder_key_here
 from p2prl.peers.cards import MAX_ADDRESSES, Cards, read_card, swarm_card
 from p2prl.peers.meeting import consent
 from p2prl.runtime import codec
-from p2prl.runtime.identity import Identity
 
 CHECK_S = 20.0  # also before the first check, for the router to open a port
 NOTICE = "card_outdated"
@@ -58,11 +57,7 @@ def renew_card(context: NodeContext) -> bool:
     if listed is None or addresses == listed.card.addresses:
         context.log.clear(NOTICE)
         return False
-    try:
-        founder = Identity.load(context.home.founder)
-    except ConfigError:
-        founder = None
-    if founder is None or founder.peer_id != listed.founder:
+    if (founder := founder_key_here(context)) is None:
         fix = "the swarm's founder must sign a new one: p2prl swarm card"
         context.log.notice(NOTICE, "the swarm's card names this node at an address that it no longer has", fix)
         return False

@@ -66,6 +66,7 @@ def nodes_of(status: Status, peers: Sequence[PeerRow]) -> Nodes:
         peer_id=node.peer_id,
         name=node.name,
         role=role,
+        is_unneeded=status.is_resting,
         leader=status.swarm.role == "leader",
         run_groups=status.given.run_groups,
         run_share=status.given.run_groups / max(1, status.training.counted_groups),
@@ -153,7 +154,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
 
 
 def _member(node: PeerRow) -> tuple[str, str, str]:
-    role = "offline" if node.is_absent else role_name(node.role, node.leader)
+    role = "offline" if node.is_absent else role_name(node.role, node.leader, node.is_unneeded)
     return node.name, role, f"{node.run_groups:,} ({node.run_share or 0.0:.1%})"
 
 

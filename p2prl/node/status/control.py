@@ -18,6 +18,7 @@ from p2prl.node.report import examples_of, make_report
 from p2prl.node.run_rows import run_rows
 from p2prl.node.status import status as snapshot
 from p2prl.node.status.credit import Credits
+from p2prl.node.status.helper_rows import founder_key_here, helpers_report
 from p2prl.node.status.peer_rows import peer_rows
 from p2prl.node.status.usage import UsageMeter
 from p2prl.node.storage.stored_versions import read_versions
@@ -133,6 +134,17 @@ class Control:
         if set(keep) - context.members.known().keys():
             raise ConfigError("the members have changed meanwhile. Choose again who stays")
         context.members.replace_secret(context.identity, context.unix(), keep, remove)
+
+    def helpers(self) -> status.HelpersReport:
+        return helpers_report(self._stores)
+
+    def sign_helpers(self, accept: tuple[str, ...], revoke: tuple[str, ...]) -> None:
+        context = self._context
+        if (founder := founder_key_here(context)) is None:
+            raise ConfigError(
+                f"the founder's key is not in this home. Use: {context.home.command} swarm accept --key FILE"
+            )
+        context.helpers.sign(founder, context.unix(), accept, revoke)
 
     def weights(self) -> status.WeightsReport:
         report = snapshot.weights_report(self._stores)

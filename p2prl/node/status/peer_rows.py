@@ -74,6 +74,7 @@ def _row(stores: Stores, member: Member, live: Set[str], shares: Shares, team: T
         run_share=num_groups / num_counted if num_counted else None,
         our_run_share=stores.contributors.groups_of(context.me) / num_counted if num_counted else None,
         checked=probation_of(stores, peer) if info and info.role != "relay" else None,
+        is_unneeded=bool(info and info.is_unneeded),
     )
 
 

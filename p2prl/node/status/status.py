@@ -23,6 +23,7 @@ from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node.loops import Loops
 from p2prl.node.notices import contribution
 from p2prl.node.status.credit import Shares
+from p2prl.node.status.helper_rows import own_state
 from p2prl.node.status.peer_rows import probation_of
 from p2prl.node.status.teamwork import Teamwork
 from p2prl.node.stores import Stores
@@ -43,6 +44,8 @@ from p2prl.versions.disk_report import PendingDownload, VersionFiles, make_disk_
 def why_waiting(stores: Stores, code: str) -> str:
     """Say why a node generates no rollouts, and what it does instead; "" while it generates."""
     pause = stores.context.pause
+    if pause.is_resting and (no_leader := why_no_leader(stores)):
+        return no_leader
     if pause.current and code == pause.current.code:
         return pause.current.why
     if pause.reason or code not in WHY:
@@ -224,6 +227,7 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
         run_groups=stores.contributors.groups_of(stores.context.me),
         achievement=stores.achievement.text(),
         checked=probation_of(stores, stores.context.me) if stores.context.generates else None,
+        helper=own_state(stores.context),
         rank=stores.contributors.rank_of(stores.context.me),
         active_s=stores.contributors.active_s,
         today_bytes=stores.context.pause.facts.day_bytes,
@@ -231,7 +235,7 @@ def _contributed(stores: Stores, num_tokens: int) -> status.GivenStatus:
 
 
 def _rollout_use(stores: Stores) -> str:
-    """Return whether the swarm trains on this node's rollouts: "used", "unused", "pending", or "" if it generates none."""
+    """Return whether the swarm trains on this node's work: "used", "unused", "pending", or "" if it generates none."""
     context = stores.context
     if not context.generates or context.pause.reason:
         return ""
@@ -239,6 +243,8 @@ def _rollout_use(stores: Stores) -> str:
     if {*contribution.CODES, NO_LEARNER, NONE_IS_ABLE} & context.log.notices.keys():
         return "unused"
     outcomes = stores.groups.outbox.outcomes
+    if stores.groups.outbox.is_on_duty is False and not stores.groups.outbox.num_waiting():
+        return "used" if "gradients" in _teamwork(stores).work_of(context.me) else ""
     return "used" if outcomes.num_trained or outcomes.num_screened_out else "pending"
 
 

@@ -16,7 +16,7 @@ const PAGES = {
   training: { title: 'Training', view: training, reads: [] },
   report: { title: 'Report', view: report, reads: [] },
   runs: { title: 'Runs', view: runs, reads: [] },
-  peers: { title: 'Peers', view: peers, reads: ['peers', 'members'] },
+  peers: { title: 'Peers', view: peers, reads: ['peers', 'members', 'helpers'] },
   answers: { title: 'Answers', view: answers, reads: [] },
   weights: { title: 'Model', view: weights, reads: ['weights'] },
   logs: { title: 'Logs', view: logs, reads: [] },
@@ -39,6 +39,7 @@ const state = {
   figures: [],
   peers: [],
   members: null,
+  helpers: null,
   inviteText: '',
   steps: [],
   logs: [],
@@ -73,6 +74,7 @@ const state = {
   peerFilter: '',
   openPeer: '',
   revoking: null, // the members among whom the owner is choosing, or 'done'
+  choosing: null, // the helpers and offers among which the founder is choosing
   asked: { order: 'newest', step: '', beside: '', peer: '', task: '' },
   level: 'info',
   text: '',

@@ -31,6 +31,14 @@ export function limits(state, actions) {
     if (state.draggedPower === value) actions.show({ draggedPower: null });
   };
   const setBattery = (event) => set('battery', event.target.checked ? 'rest' : 'work');
+  const setHelper = (event) => set('helper', event.target.checked && 'yes');
+  const offer = html`
+    <label>
+      Offer to help with the training
+      <input type="checkbox" name="helper" .checked=${Boolean(rows.helper.value)} @change=${setHelper} />
+    </label>
+    <p class="dim">${rows.helper.note}</p>
+  `;
   return html`
     <section id="limits">
       <h2>Limits</h2>
@@ -46,6 +54,7 @@ export function limits(state, actions) {
         Pause on battery
         <input type="checkbox" .checked=${rows.battery.value !== 'work'} @change=${setBattery} />
       </label>
+      ${state.recipe?.learner.founder && state.recipe.learner.committee > 1 ? offer : nothing}
       ${refusal(state.mistake.limits)}
     </section>
   `;

@@ -23,7 +23,7 @@ import {
   sentence,
 } from './words.js';
 
-const COLOURS = { working: 'ok', waiting: 'ok', degraded: 'bad' };
+const COLOURS = { working: 'ok', waiting: 'ok', resting: 'ok', degraded: 'bad' };
 const ROLES = { learner: 'Ready to train the model.', relay: 'Connecting other nodes.' };
 const STATES = {
   starting: 'Loading the model.',
@@ -36,6 +36,10 @@ const USES = {
   used: ['ok', 'Your work is used.'],
   unused: ['bad', 'Your work is not being used.'],
   pending: ['dim', 'Your first results are on their way.'],
+};
+const HELPER = {
+  offered: 'You offer to do a part of the training. The founder has not accepted that yet.',
+  accepted: 'You are a helper: your computer does a part of the training when that is needed.',
 };
 const IPFS_QUESTION =
   "Search the public IPFS network? Computers of strangers there then see this machine's IP address. Your node goes on " +
@@ -61,7 +65,8 @@ export const overview = (state, actions) => html`
   ${activity(state, actions)}${otherSwarm(state, actions)}
 `;
 
-const lacksLeader = ({ swarm, state }) => Boolean(swarm.no_leader) && state.now === 'working';
+const rests = ({ now, reasons }) => now === 'paused' && reasons.includes('not_needed');
+const lacksLeader = ({ swarm, state }) => Boolean(swarm.no_leader) && (state.now === 'working' || rests(state));
 
 function doing({ node, swarm, state }) {
   if (lacksLeader({ swarm, state })) return sentence(swarm.no_leader);
@@ -74,6 +79,7 @@ function doing({ node, swarm, state }) {
 
 export function stateWord(status) {
   if (lacksLeader(status)) return 'no leader';
+  if (rests(status.state)) return 'resting';
   return status.state.is_idle ? 'waiting' : status.state.now;
 }
 
@@ -129,6 +135,7 @@ function header({ status, recipe, mistake, invite, inviteText }, { get, send, sh
       </p>
       ${recipe?.title ? html`<p id="task" class="dim">The swarm's task: ${recipe.title}</p>` : nothing}
       ${status.given.checked ? probation(...status.given.checked) : nothing}
+      ${status.given.helper ? html`<p id="helper" class="dim">${HELPER[status.given.helper]}</p>` : nothing}
       ${refusal(mistake.pause ?? mistake.resume)}${status.health.map(problem)}${invite ? invitation : nothing}
     </section>
   `;

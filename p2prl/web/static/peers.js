@@ -1,6 +1,7 @@
 // The peers view: who is online and who leads, and each node's connection, device, speed and contribution.
 import { html, nothing } from './vendor/lit-html.js';
 import { crowd } from './crowd.js';
+import { helpers } from './helpers.js';
 import { members } from './members.js';
 import { bytes, count, number, options, percent, row, seconds, short, table } from './words.js';
 
@@ -20,8 +21,8 @@ const ORDERS = {
 };
 
 /** As `role_name` in telemetry/status.py. */
-function roleOf({ role, leader }) {
-  if (role === 'resting') return 'paused';
+function roleOf({ role, leader, is_unneeded: isUnneeded }) {
+  if (role === 'resting') return isUnneeded ? 'resting' : 'paused';
   if (leader) return 'leader';
   return ['full', 'rollout'].includes(role) ? 'worker' : role;
 }
@@ -47,6 +48,7 @@ export function nodesOf({ status: { node, swarm, policy, given, state, rates, tr
     ...node,
     isOwn: true,
     role: state.now === 'paused' ? 'resting' : node.role,
+    is_unneeded: state.reasons.includes('not_needed'),
     leader: swarm.role === 'leader',
     version: policy.version,
     behind: policy.version ? policy.behind : null,
@@ -109,6 +111,7 @@ export function peers(state, actions) {
       ${tile('Median latency', seconds(medianLatency(state.peers)))}
       ${training.speed_up ? tile('Against the leader alone', `up to ${training.speed_up.toFixed(1)} times as fast`) : nothing}
     </div>
+    ${helpers(state, actions)}
     <section>
       <table id="peers">
         <thead>
@@ -226,7 +229,7 @@ function learners(work, nodes) {
   return rows.length
     ? html`
         <section>
-          <h2>Learners</h2>
+          <h2>Gradients</h2>
           ${table('learners', columns, rows)}
         </section>
       `

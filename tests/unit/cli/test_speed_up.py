@@ -102,7 +102,7 @@ def test_plan_says_that_a_public_swarms_volunteers_share_no_steps(founder, membe
     text = _speed_up_text(recipe.model_copy(update={"learner": learner}), four)
     assert 1 < four.unshared_factor < four.factor
     assert f"about {four.unshared_factor if is_told else four.factor:.1f} times" in text.strip().splitlines()[0]
-    assert ("swarm roster --add" in text) == is_told
+    assert ("swarm accept" in text) == is_told
 
 
 def test_the_status_asks_for_no_workers_shortly_before_the_end():

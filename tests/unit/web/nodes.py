@@ -291,6 +291,17 @@ class Node:
     def revoke(self, keep: tuple[str, ...], remove: tuple[str, ...]) -> None:
         self.asked.append((keep, remove))
 
+    def helpers(self) -> s.HelpersReport:
+        rows = (
+            s.HelperRow(peer_id=identity(1).peer_id, name="ann", state="barred", is_offering=True, run_groups=40),
+            s.HelperRow(peer_id=identity(2).peer_id, name=HOSTILE, state="offered", is_offering=True),
+            s.HelperRow(peer_id=identity(3).peer_id, name="carl", state="accepted", is_offering=True),
+        )
+        return s.HelpersReport(helpers=rows, has_key=True)
+
+    def sign_helpers(self, accept: tuple[str, ...], revoke: tuple[str, ...]) -> None:
+        self.asked.append((accept, revoke))
+
     async def join(self, swarm: str) -> None:
         if "@" not in swarm:
             raise ConfigError("no such swarm")

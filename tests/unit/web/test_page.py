@@ -233,6 +233,21 @@ async def test_the_owner_removes_a_member_in_the_peers_view(page):
         assert ((kept,), (removed,)) in node.node.asked
 
 
+@pytest.mark.slow
+async def test_the_founder_accepts_all_who_offer_and_revokes_a_barred_helper(page):
+    async with served() as node:
+        complaints = complaints_of(page)
+        await log_in(page, node)
+        await page.click("nav a[href='#peers']")
+        await page.get_by_role("button", name="Accept or revoke helpers").click()
+        await page.get_by_role("button", name="Tick all who are here").click()
+        await check_on_a_phone(page)
+        await page.get_by_role("button", name="Sign the list").click()
+        await expect(page.locator("#helpers form")).to_have_count(0)
+        barred, offered, _ = (row.peer_id for row in node.node.helpers().helpers)
+        assert ((offered,), (barred,)) in node.node.asked and complaints == []
+
+
 async def test_a_hundred_peers_fit_one_screen_of_a_phone(page):
     kinds = (
         [{"work": "rollouts and gradients"}] * 15

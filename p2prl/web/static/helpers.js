@@ -1,0 +1,62 @@
+// The part of the peers view in which the founder of a public swarm accepts and revokes helpers.
+import { html, nothing } from './vendor/lit-html.js';
+import { count, refusal } from './words.js';
+
+export function helpers({ helpers: report, choosing, mistake, status }, actions) {
+  const rows = report?.helpers ?? [];
+  if (!rows.length) return nothing;
+  const numOffers = rows.filter((row) => row.state === 'offered').length;
+  // The form keeps this list, so that nobody who offers while it is open is accepted unseen.
+  const button = report.has_key
+    ? html`<button @click=${() => actions.show({ choosing: rows })}>Accept or revoke helpers</button>`
+    : html`<p class="dim">That needs the founder's key. See: ${status.node.command} swarm helpers</p>`;
+  return html`
+    <section id="helpers">
+      <h2>Helpers</h2>
+      <p>Helpers do a part of the training. Accepted: ${rows.length - numOffers}. Offers that wait: ${numOffers}.</p>
+      ${choosing ? form(choosing, mistake, actions) : button}
+    </section>
+  `;
+}
+
+function form(rows, mistake, { send, show, reload }) {
+  const submit = async (event) => {
+    event.preventDefault();
+    const ticked = new FormData(event.target).getAll('helper');
+    const changed = (isTicked) =>
+      rows
+        .filter((row) => ticked.includes(row.peer_id) === isTicked && (row.state === 'offered') === isTicked)
+        .map((row) => row.peer_id);
+    if (await send('helpers', { accept: changed(true), revoke: changed(false) })) reload({ choosing: null });
+  };
+  const tickOnline = ({ target }) => {
+    for (const [place, box] of [...target.form.querySelectorAll('input')].entries()) {
+      box.checked = rows[place].is_offering && rows[place].state !== 'barred';
+    }
+  };
+  const choice = (row) => html`
+    <p>
+      <label>
+        <input type="checkbox" name="helper" value=${row.peer_id} ?checked=${row.state !== 'offered'} />
+        <span
+          >${row.name}
+          <span class=${row.state === 'barred' ? 'bad' : 'dim'}>
+            …${row.peer_id.slice(-8)}, ${row.state}${row.is_offering ? '' : ', away'}, ${count(row.run_groups, 'group')}
+          </span></span
+        >
+      </label>
+    </p>
+  `;
+  return html`
+    <p>Tick people whom you trust. A dishonest helper can bend the model, and anybody can take any name.</p>
+    <form @submit=${submit}>
+      <div>
+        ${rows.map(choice)}
+        <button class="primary">Sign the list</button>
+        <button type="button" @click=${tickOnline}>Tick all who are here</button>
+        <button type="button" @click=${() => show({ choosing: null })}>Cancel</button>
+      </div>
+    </form>
+    ${refusal(mistake.helpers)}
+  `;
+}

@@ -1,0 +1,92 @@
+"""Which volunteers the leader calls and releases."""
+
+import math
+from collections import Counter
+
+from p2prl.allocation import shifts
+from p2prl.allocation.shifts import MIN_ON_DUTY, NUM_FIRST_NEW, ROTATION_ROUNDS, Need, Shifts, Volunteer
+
+SHORT = Need(is_short=True, is_stretched=False, new_slots=4, waiting={})
+ENOUGH = SHORT._replace(is_short=False)
+
+
+def join(duty, names, network="", **facts):
+    usual = {"is_new": False, "has_progress": False, "is_on_duty": True, "is_idle": False, "is_member": False}
+    return [duty.ask(name, Volunteer(network or name, **usual | facts), math.inf) for name in names]
+
+
+def named(prefix, count):
+    return [f"{prefix}{number}" for number in range(count)]
+
+
+def rounds(duty, need, count):
+    for _ in range(count):
+        duty.next_round(need, 0.0)
+    return duty.on_duty()
+
+
+def test_only_the_first_few_of_a_crowd_begin_and_a_probation_under_way_goes_on():
+    duty = Shifts()
+    assert sum(join(duty, named("new", 100), is_new=True)) == NUM_FIRST_NEW
+    assert join(duty, ["half way"], is_new=True, has_progress=True) == [True]
+
+
+def test_idle_workers_are_released_down_to_a_reserve_and_busy_ones_stay():
+    duty = Shifts()
+    join(duty, named("idle", 40), is_idle=True)
+    assert len(rounds(duty, ENOUGH, 15)) == MIN_ON_DUTY
+    busy = Shifts()
+    join(busy, named("busy", 40))
+    assert len(rounds(busy, ENOUGH, 15)) == 40
+
+
+def test_a_shortage_calls_proven_workers_before_members_and_new_keys():
+    duty = Shifts()
+    join(duty, named("working", 4))
+    join(duty, named("member", 2), is_on_duty=False, is_member=True)
+    join(duty, named("resting", 3), is_on_duty=False)
+    assert {*rounds(duty, SHORT, 2)} == {*named("working", 4), *named("resting", 3)}
+    assert {*named("member", 2)} <= {*rounds(duty, SHORT, 2)}
+    assert {*named("member", 2)}.isdisjoint(rounds(duty, ENOUGH, 2))
+
+
+def test_nobody_is_called_for_a_shortage_while_most_workers_are_idle():
+    duty = Shifts()
+    join(duty, named("idle", 6), is_idle=True)
+    join(duty, named("resting", 6), is_on_duty=False)
+    assert rounds(duty, SHORT, 10) == named("idle", 6)
+
+
+def test_new_keys_are_called_only_while_their_share_of_a_batch_has_room():
+    duty = Shifts()
+    join(duty, named("new", 50), is_new=True)
+    full = SHORT._replace(waiting={"new0": 4})
+    assert len(rounds(duty, full, 20)) == NUM_FIRST_NEW
+    uncalled = SHORT._replace(waiting={"flood": 400})
+    assert len(rounds(duty, uncalled, 5)) > NUM_FIRST_NEW
+
+
+def test_everybody_gets_a_turn_in_a_swarm_that_needs_nobody():
+    duty = Shifts()
+    join(duty, named("working", 4))
+    join(duty, named("resting", 5), is_on_duty=False)
+    assert rounds(duty, ENOUGH, 5 * ROTATION_ROUNDS)[4:] == named("resting", 5)
+
+
+def test_many_keys_of_one_network_get_no_more_calls_than_one():
+    duty = Shifts()
+    join(duty, named("first", NUM_FIRST_NEW), is_new=True)
+    join(duty, named("flood", 5000), network="203.0.113.0/24", is_new=True)
+    join(duty, named("honest", 6), is_new=True)
+    assert duty.num_resting == shifts.MAX_IN_NETWORK + 6
+    called = rounds(duty, SHORT._replace(new_slots=100), 7)[NUM_FIRST_NEW:]
+    assert Counter(name.rstrip("0123456789") for name in called) == {"honest": 6, "flood": 1}
+
+
+def test_a_worker_that_stops_asking_is_replaced():
+    duty = Shifts()
+    for name in named("gone", MIN_ON_DUTY):
+        duty.ask(name, Volunteer(name, False, False, True, False, False), expires_at=60.0)
+    join(duty, named("resting", 9), is_on_duty=False)
+    duty.next_round(ENOUGH, 61.0)
+    assert duty.on_duty() == named("resting", MIN_ON_DUTY)

@@ -1,0 +1,83 @@
+"""Volunteers of a simulated public swarm rest while they are not needed, and come back when they are."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+
+from p2prl.allocation.shifts import MIN_ON_DUTY
+from p2prl.cli.render import status_text
+from p2prl.leadership import duty
+from p2prl.node import loops
+from p2prl.node.status.peer_rows import peer_rows
+from tests.sim.programs import health, scenario, versions_in
+from tests.sim.scenarios import Pace
+from tests.sim.swarm import play
+
+pytestmark = pytest.mark.slow
+PACE = Pace(step_s=10.0, generate_s=2.0)
+
+
+def crowd(**values):
+    return scenario(9, 1, PACE, groups_per_step=4, committee=1, num_bootstraps=1, **values)
+
+
+def resting(swarm):
+    return {node: life for node, life in swarm.lives.items() if life.context.pause.is_resting}
+
+
+def test_a_node_that_is_not_needed_unloads_follows_nothing_says_so_and_is_called_back():
+    async def program(swarm):
+        assert await swarm.until(lambda: len(resting(swarm)) == 8 - MIN_ON_DUTY, 900, 5.0)
+        await asyncio.sleep(35)
+        node, life = list(resting(swarm).items())[-1]
+        head = life.stores.versions.head
+        assert len(await versions_in(swarm, 60)) >= 5 and life.stores.versions.head == head and not life.engine.alive
+        assert "resting (the swarm has enough computers" in status_text(life.status(), datetime.now(UTC))
+        assert not health(swarm, node) and not life.stores.groups.outbox.counts.too_old
+        assert life.context.me in {row.peer_id for row in peer_rows(swarm.lives[0].stores) if row.is_unneeded}
+        sleepers = resting(swarm).keys()
+        for other in swarm.lives.keys() - {0, *sleepers}:
+            await swarm.kill(other)
+        left_at = swarm.now
+        assert await swarm.until(lambda: sleepers <= swarm.trained_by(left_at).keys(), 240, 5.0)
+        assert not any(health(swarm, each) for each in swarm.lives)
+
+    play(crowd(), program)
+
+
+def test_a_resting_node_says_that_the_founder_is_away_and_gets_the_last_version_of_the_run():
+    async def program(swarm):
+        assert await swarm.until(lambda: resting(swarm), 300, 5.0)
+        life = [*resting(swarm).values()][-1]
+        await swarm.kill(0)
+        await asyncio.sleep(60)
+        assert "no leader (the last leader, node 0," in status_text(life.status(), datetime.now(UTC))
+        swarm.start(0)
+        assert await swarm.until(
+            lambda: all(each.stores.versions.is_finished for each in swarm.lives.values()), 600, 5.0
+        )
+
+    play(crowd(knows_workers=False, last_version=12), program)
+
+
+def test_nobody_rests_under_a_leader_that_does_not_know_the_call(monkeypatch):
+    async def program(swarm):
+        await asyncio.sleep(3 * duty.ASK_S)
+        assert all(life.stores.groups.outbox.counts.groups for life in swarm.lives.values()) and not resting(swarm)
+
+    monkeypatch.setattr(loops, "DutyServer", lambda *parts: None)
+    play(crowd(knows_workers=False), program)
+
+
+def test_a_resting_node_that_the_founder_names_as_a_learner_wakes_and_takes_over():
+    async def program(swarm):
+        assert await swarm.until(lambda: resting(swarm), 300, 5.0)
+        node = [*resting(swarm)][-1]
+        swarm.name_learner(node)
+        assert await swarm.until(lambda: swarm.lives[node].stores.leadership.stands_by(), 120, 2.0)
+        await asyncio.sleep(30)
+        await swarm.kill(0)
+        assert await swarm.until(lambda: swarm.chain()[-1].node == node, 120, 2.0)
+
+    play(crowd(knows_workers=False), program)
