@@ -160,7 +160,7 @@ def measure(nodes: int, seconds: float, state: str, empty_bytes: int) -> Row:
     works, pace = state != "idle", STATES[state]
     scenario = Scenario(
         nodes, dies_at + (AFTER_DEATH_S + pace.step_s) * works, 1, NETWORK, events=(Kill(dies_at, LEADER),),
-        pace=pace, learning=LEARNING, num_learners=NUM_LEARNERS,
+        pace=pace, learning=LEARNING, num_learners=NUM_LEARNERS, lets_rest=False,
     )  # fmt: skip
     trace = run(scenario, watch)
     first, last = looks

@@ -23,6 +23,7 @@ from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.recipe.sections import IN_FLIGHT, LearnerSection
 from p2prl.records import Lease, Manifest
 from p2prl.trust.reputation import short_peer_hash
+from p2prl.trust.store import NEW_GROUPS
 
 THOUSANDTHS = 1000  # Leases carry quotas as integer thousandths.
 MIN_QUOTA = 1 / THOUSANDTHS
@@ -106,6 +107,11 @@ def on_probation(quota: float, num_checked: int) -> float:
     on one, it takes this key's groups first, so they must not be held back by the quota of all that still wait.
     """
     return max(quota, ON_PROBATION) if num_checked else min(quota, 1.0)
+
+
+def when_called(num_checked: int) -> float:
+    """Like `on_probation`, for a key that the leader has called. Those that have come furthest are checked first."""
+    return max(1.0, min(ON_PROBATION * num_checked, NEW_GROUPS - num_checked))
 
 
 def member_cap(member: str, speeds: Mapping[str, float], num_groups: int) -> float:

@@ -20,11 +20,12 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2prl.runtime.bounded import BoundedDict
+from p2prl.trust.store import NEW_GROUPS
 
 MAX_VOLUNTEERS = 4096
 MAX_IN_NETWORK = 16  # of the new keys that wait
 MIN_ON_DUTY = 4  # This many proven workers are never released, since a call takes a minute or two.
-NUM_FIRST_NEW = 3  # While no new key waits, this many may be on duty without a call.
+NUM_FIRST_NEW = 6  # Up to this many new keys are no crowd, and may all begin.
 CHANGE = 1 / 4  # One round calls this share of the workers on duty, or releases this share of the idle ones.
 ROTATION_ROUNDS = 30
 NUM_AWAITED = 2  # A new key that was called is expected to deliver this many groups for each step,
@@ -60,6 +61,7 @@ class _Entry:
     is_on_duty: bool
     expires_at: float
     since_round: int
+    floods: bool = False  # This new key sends more than it may. It is not called, and takes no other key's turn.
 
 
 class Shifts:
@@ -71,7 +73,7 @@ class Shifts:
 
     @property
     def num_resting(self) -> int:
-        return sum(not entry.is_on_duty for entry in self._entries.values())
+        return len(self._find(lambda entry: not entry.is_on_duty))
 
     def is_on_duty(self, peer: str) -> bool:
         return peer in self._entries and self._entries[peer].is_on_duty
@@ -97,13 +99,14 @@ class Shifts:
     def _may_begin(self, volunteer: Volunteer) -> bool:
         if not volunteer.is_new:
             return volunteer.is_on_duty
-        new = [entry for entry in self._entries.values() if entry.volunteer.is_new]
-        has_room = len(new) < NUM_FIRST_NEW and all(entry.is_on_duty for entry in new)
+        has_room = len(self._find(lambda entry: entry.volunteer.is_new)) < NUM_FIRST_NEW
         return has_room or (volunteer.is_on_duty and volunteer.has_progress)
 
     def next_round(self, need: Need, now: float) -> None:
         self._round += 1
         self._entries = {peer: entry for peer, entry in self._entries.items() if now < entry.expires_at}
+        for peer, entry in self._entries.items():
+            entry.floods = need.waiting.get(peer, 0) > (NEW_GROUPS if entry.is_on_duty else 1)
         working = self._find(lambda entry: entry.is_on_duty and not entry.volunteer.is_new)
         members = [peer for peer in working if self._entries[peer].volunteer.is_member]
         idle = [peer for peer in working if self._entries[peer].volunteer.is_idle and peer not in members]
@@ -117,7 +120,8 @@ class Shifts:
         elif not need.is_short:
             self._release(members or (idle if not wants_more else []), len(working) - MIN_ON_DUTY)
         new = self._find(lambda entry: entry.is_on_duty and entry.volunteer.is_new)
-        if (num_missing or members) and self._has_room(new, need):
+        is_crowd = len(self._find(lambda entry: entry.volunteer.is_new)) > NUM_FIRST_NEW
+        if not is_crowd or ((num_missing or members) and self._has_room(new, need)):
             self._call(lambda each: each.is_new)
         if self._round - self._rotated_round >= ROTATION_ROUNDS and self._call(lambda each: not each.is_member):
             self._rotated_round = self._round
@@ -154,4 +158,4 @@ class Shifts:
         entry.since_round = self._round
 
     def _find(self, holds: Callable[[_Entry], bool]) -> list[str]:
-        return [peer for peer, entry in self._entries.items() if holds(entry)]
+        return [peer for peer, entry in self._entries.items() if holds(entry) and not entry.floods]

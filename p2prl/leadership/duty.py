@@ -35,7 +35,6 @@ class DutyRequest(Wire, frozen=True):
 class Duty(Wire, frozen=True):
     generates: bool
     is_member: bool = False  # The caller has a place in the committee. Leases don't name helpers, to stay small.
-    is_new: bool = False
     ask_in_s: Annotated[float, Meta(ge=0, le=MAX_ASK_S)] = ASK_S
     # These nodes follow the versions too. Most of a node's other neighbours may be resting.
     neighbours: Annotated[tuple[PeerId, ...], Meta(max_length=NUM_NEIGHBOURS)] = ()
@@ -88,7 +87,6 @@ class DutyServer:
         duty = Duty(
             generates=generates,
             is_member=volunteer.is_member,
-            is_new=volunteer.is_new,
             ask_in_s=ASK_S if is_awake else resting_s,
             neighbours=self._neighbours_of(peer) if is_awake else (),
         )

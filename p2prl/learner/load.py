@@ -38,9 +38,14 @@ class LeaderLoad:
         return max(0.0, total_s - before_s)  # The total falls when a process ends.
 
     def find_bottleneck(
-        self, controller: Controller, trained: Sequence[Group], num_screened_out: int, num_learners: int
+        self,
+        controller: Controller,
+        trained: Sequence[Group],
+        num_screened_out: int,
+        num_learners: int,
+        num_resting: int,
     ) -> int:
-        """Return the code of the bottleneck. Call this once after each step."""
+        """Return the code of the bottleneck. Call this once after each step. While volunteers rest, no more are needed."""
         context = self._context
         learner = context.recipe.learner
         supply = controller.supply
@@ -58,13 +63,14 @@ class LeaderLoad:
             unscored=unscored,
             unpulled=unpulled,
             is_scoring_full=supply.affordable * NEARLY <= supply.batches_per_step or SLOW_NOTICE in context.log.notices,
-            can_select_more=supply.batches_per_step < min(ENOUGH_SCREENING, learner.max_screening)
+            can_select_more=not num_resting
+            and supply.batches_per_step < min(ENOUGH_SCREENING, learner.max_screening)
             and controller.useful_screening() > 1 + ENOUGH_SCREENING,
             uses_surplus=learner.max_screening > 1,
             ready=num_waiting / (len(trained) + num_screened_out) - 1,
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
             is_starved=supply.shortage_s > 0,
-            newcomers_wait=len(waiting) - num_waiting > 2 * controller.batch_size / NEWCOMER_ONE_IN,
+            newcomers_wait=num_resting > 0 or len(waiting) - num_waiting > 2 * controller.batch_size / NEWCOMER_ONE_IN,
         )
         return bottleneck.find(signals)

@@ -568,7 +568,9 @@ class LearnerLoop:
             context.measures.learned(report.num_tokens, report.wall_s)
         self._update_quota(selection, ages)
         num_learners = len({context.me, *(receipt.member for receipt in receipts)})
-        code = self._load.find_bottleneck(self._controller, step.groups, len(screened_out), num_learners)
+        code = self._load.find_bottleneck(
+            self._controller, step.groups, len(screened_out), num_learners, self.shifts.num_resting
+        )
         report.metrics[bottleneck.METRIC] = code
         report.metrics.update(self._leadership.quota().in_metrics())
         scaled = [rewards.normalised(group, step.reward_range) for group in unscreened]

@@ -90,8 +90,6 @@ class Resting:
         generates = answer is None or answer.generates
         is_member = answer is not None and answer.is_member
         outbox.set_duty(generates, is_called=answer is not None and answer.generates)
-        if answer is not None:
-            outbox.leader_classified(answer.is_new)
         stores.leadership.set_appointed(is_member)
         if generates or is_member:
             self._released = None

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from blake3 import blake3
 
-from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit, cap_from_versions, on_probation
+from p2prl.allocation.quota import InFlightSlots, Quota, RationCredit, cap_from_versions, on_probation, when_called
 from p2prl.allocation.sampling_limits import Grant, Limit, groups_to_begin
 from p2prl.allocation.supply import MIN_S
 from p2prl.allocation.window import SamplingWindow
@@ -251,8 +251,8 @@ class RolloutLoop:
         is_called = self._groups.outbox.is_called
         if num_checked is None:
             allowed = max(quota.new, 1.0) if is_called else quota.new
-        else:  # The leader calls as many new keys as it can check, so further groups of one would only wait.
-            allowed = on_probation(1.0 if is_called else quota.new, num_checked)
+        else:
+            allowed = when_called(num_checked) if is_called else on_probation(quota.new, num_checked)
         return min(allowed, self._context.recipe.learner.max_in_flight)
 
     def _proven_quota(self, quota: Quota) -> float:
@@ -355,8 +355,13 @@ class RolloutLoop:
     def _at_version_limit(self) -> bool:
         """Whether a running batch has used its maximum of policy versions.
 
-        Each costs an audit a forward pass and a weights file.
+        Each costs an audit a forward pass and a weights file. Every group of a probation is audited, so it has one version.
         """
+        is_on_probation = (
+            self._groups.outbox.is_called and self._context.trust.num_checked(self._context.me) is not None
+        )
+        if is_on_probation and self.is_generating:
+            return True
         began = min((self._loads_before[task] for task in self._generating if not task.done()), default=self._num_loads)
         return self._num_loads - began + 1 >= self._max_versions
 

@@ -178,7 +178,7 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
 def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_flood_valid_groups(
     memory_path: Path,
 ) -> None:
-    """The keys pass every check, and ignore their allowance."""
+    """The keys pass every check, and ignore their allowance and the leader's wish that they rest."""
     learning = Learning(groups_per_step=32, max_age=16, max_in_flight=16)
 
     async def attack() -> None:
@@ -187,6 +187,8 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_floo
             for number in range(3, 63):
                 flooder = siege.start(number)
                 flooder.stores.leadership.quota = lambda: Quota(math.inf, math.inf)
+                flooder.stores.groups.outbox.is_on_duty = True
+                flooder.stores.groups.outbox.set_duty = flooder.context.pause.rest = lambda *values, **options: None
                 flooder.context.trust.num_checked = lambda peer: None
             await asyncio.sleep(20)
             assert len(siege.life(0).stores.groups.to_train()) > 300

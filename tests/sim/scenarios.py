@@ -323,6 +323,7 @@ class Scenario(msgspec.Struct, frozen=True):
     cache_bytes: int = 0  # each node's `storage.cache`; 0: the default
     knows_workers: bool = True  # the learners start with a good reputation for every node
     polls_rarely: bool = False  # idle loops wake up less often, so that hours are affordable
+    lets_rest: bool = True  # Without it, all volunteers of a public swarm stay on duty, as under a leader before 0.9.0.
     has_owner: bool = True  # node 0 owns a swarm among friends, and the others have its invite
     shrinks_limits: bool = False  # see `long_run_limits.py`
     collapses: tuple[int, ...] = ()  # These steps break the model; see `scores.Collapsing`.

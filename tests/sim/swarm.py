@@ -121,6 +121,8 @@ def _constants(scenario: Scenario) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for name, period_s in RARE_POLLS.items() if scenario.polls_rarely else ():
             stack.enter_context(mock.patch(name, period_s))
+        if not scenario.lets_rest:
+            stack.enter_context(mock.patch("p2prl.node.loops.DutyServer"))
         if scenario.shrinks_limits:
             stack.enter_context(shrunk_limits())
         yield

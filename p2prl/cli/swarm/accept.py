@@ -5,18 +5,21 @@ from pathlib import Path
 
 import click
 
+from p2prl.api.client import Daemon, decode
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import device_text, echo, table
 from p2prl.cli.swarm.founder import find_public_recipe, key_option, out_option, recipe_option, write_signed
 from p2prl.core.helper_list import Helpers
-from p2prl.errors import ConfigError
+from p2prl.core.runs import last_run
+from p2prl.errors import ConfigError, NoDaemon
 from p2prl.leadership.make_roster import HELPERS_HEAD, to_text
-from p2prl.operations.members.acceptance import accept_helpers, find_helper, list_helpers
+from p2prl.operations.members.acceptance import accept_helpers, find_helper
 from p2prl.operations.members.signing import founder_key
-from p2prl.runtime.identity import is_peer_id
+from p2prl.recipe import Recipe
+from p2prl.runtime.identity import friendly_name, is_peer_id
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import counted, quote, truncate
-from p2prl.telemetry.status import HelperRow
+from p2prl.telemetry.status import HelperRow, HelpersReport
 
 MAX_NAME_CHARS = 20
 RISK = "A dishonest helper can bend the model, since its gradients are only spot-checked. Accept people whom you trust."
@@ -49,6 +52,18 @@ def helpers(ctx: click.Context, name: str | None, as_json: bool) -> None:
     else:
         command = f"p2prl swarm accept {' '.join(offers)} --recipe {recipe.name} --key FILE --out helpers.txt"
         echo(f"{RISK}\nThe founder accepts them all with this, on the computer that has the key:\n  {command}")
+
+
+def list_helpers(home: Home, recipe: Recipe) -> tuple[tuple[HelperRow, ...], bool]:
+    """Return the helpers and the offers, and whether this swarm's node is running. Only that knows of offers."""
+    running = last_run(home)
+    if running is not None and running[0].root_id == recipe.root_id:
+        try:
+            return decode(Daemon.find(home).get("/api/v1/helpers"), HelpersReport).helpers, True
+        except NoDaemon:
+            pass
+    accepted = sorted(Helpers(recipe, home).accepted)
+    return tuple(HelperRow(peer_id=peer, name=friendly_name(peer), state="accepted") for peer in accepted), False
 
 
 def _table(rows: Sequence[HelperRow], is_running: bool) -> str:

@@ -18,7 +18,7 @@ from p2prl import config
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.cli.swarm import friends
-from p2prl.cli.swarm.accept import accept, helpers, show_signed_helpers
+from p2prl.cli.swarm.accept import accept, helpers, list_helpers, show_signed_helpers
 from p2prl.cli.swarm.consent import describe_learner_use
 from p2prl.cli.swarm.founder import (
     DAY_S,
@@ -43,7 +43,7 @@ from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import ConfigError, PeerError, StoreError
 from p2prl.leadership.make_roster import HELPERS_HEAD, from_text, to_text
 from p2prl.node.storage.stored_versions import read_versions, versions_of
-from p2prl.operations.members.acceptance import find_helper, list_helpers, revoke_helpers
+from p2prl.operations.members.acceptance import find_helper, revoke_helpers
 from p2prl.operations.members.founding import (
     FoundingRequest,
     check_peers,

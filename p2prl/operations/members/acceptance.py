@@ -3,27 +3,13 @@
 import time
 from collections.abc import Collection, Sequence
 
-from p2prl.api.client import Daemon, decode
 from p2prl.core.helper_list import Helpers
-from p2prl.core.runs import last_run
-from p2prl.errors import ConfigError, NoDaemon
+from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import Identity, friendly_name, is_peer_id
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import quote
-from p2prl.telemetry.status import HelperRow, HelpersReport
-
-
-def list_helpers(home: Home, recipe: Recipe) -> tuple[tuple[HelperRow, ...], bool]:
-    """Return the helpers and the offers, and whether this swarm's node is running. Only that knows of offers."""
-    running = last_run(home)
-    if running is not None and running[0].root_id == recipe.root_id:
-        try:
-            return decode(Daemon.find(home).get("/api/v1/helpers"), HelpersReport).helpers, True
-        except NoDaemon:
-            pass
-    accepted = sorted(Helpers(recipe, home).accepted)
-    return tuple(HelperRow(peer_id=peer, name=friendly_name(peer), state="accepted") for peer in accepted), False
+from p2prl.telemetry.status import HelperRow
 
 
 def find_helper(rows: Sequence[HelperRow], typed: str) -> str | None:

@@ -83,6 +83,12 @@ def test_many_keys_of_one_network_get_no_more_calls_than_one():
     assert Counter(name.rstrip("0123456789") for name in called) == {"honest": 6, "flood": 1}
 
 
+def test_a_new_key_that_generates_without_a_call_takes_no_turn():
+    duty = Shifts()
+    join(duty, [*named("first", NUM_FIRST_NEW), "flood", "honest"], is_new=True)
+    assert rounds(duty, SHORT._replace(new_slots=100, waiting={"flood": 9}), 1)[-1] == "honest"
+
+
 def test_a_worker_that_stops_asking_is_replaced():
     duty = Shifts()
     for name in named("gone", MIN_ON_DUTY):

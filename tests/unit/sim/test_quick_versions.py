@@ -23,7 +23,9 @@ pytestmark = pytest.mark.slow
 def test_nodes_follow_quick_versions_between_leases_and_lose_no_group_with_the_leader() -> None:
     """Twelve nodes, so that some ask another one than the leader. Their manifests have short ids."""
     pace, learning = Pace(generate_s=2.0), Learning(groups_per_step=16, longest_wait_s=1.0)
-    scenario = Scenario(12, 55.0, 1, scale.NETWORK, (Kill(38.0, LEADER),), pace, learning, num_learners=2)
+    scenario = Scenario(
+        12, 55.0, 1, scale.NETWORK, (Kill(38.0, LEADER),), pace, learning, num_learners=2, lets_rest=False
+    )
     trace = run(scenario)
     assert broken(trace) == () and untrained(trace) == [] and moves_on(trace, 55.0)
     for node in range(2, 12):
@@ -71,7 +73,7 @@ def test_a_large_swarm_spares_its_leader_when_upstream_peers_fail(
     monkeypatch.setattr(follower, "FIRST_FAN_OUT", 1)
     monkeypatch.setattr(follower, "LARGE", 4)
     pace, learning = Pace(generate_s=2.0, step_s=4.0), Learning(groups_per_step=8, longest_wait_s=1.0)
-    trace = run(Scenario(16, 50.0, 1, scale.NETWORK, (), pace, learning, num_learners=2))
+    trace = run(Scenario(16, 50.0, 1, scale.NETWORK, (), pace, learning, num_learners=2, lets_rest=False))
     for node in range(2, 16):
         moves = [move.at for move in trace.heads if move.node == node and move.step]
         assert max(later - at for at, later in itertools.pairwise([*moves, 50.0])) < 15.0

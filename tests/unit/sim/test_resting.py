@@ -8,7 +8,6 @@ import pytest
 from p2prl.allocation.shifts import MIN_ON_DUTY
 from p2prl.cli.render import status_text
 from p2prl.leadership import duty
-from p2prl.node import loops
 from p2prl.node.status.peer_rows import peer_rows
 from tests.sim.programs import health, scenario, versions_in
 from tests.sim.scenarios import Pace
@@ -61,13 +60,12 @@ def test_a_resting_node_says_that_the_founder_is_away_and_gets_the_last_version_
     play(crowd(knows_workers=False, last_version=12), program)
 
 
-def test_nobody_rests_under_a_leader_that_does_not_know_the_call(monkeypatch):
+def test_nobody_rests_under_a_leader_that_does_not_know_the_call():
     async def program(swarm):
         await asyncio.sleep(3 * duty.ASK_S)
         assert all(life.stores.groups.outbox.counts.groups for life in swarm.lives.values()) and not resting(swarm)
 
-    monkeypatch.setattr(loops, "DutyServer", lambda *parts: None)
-    play(crowd(knows_workers=False), program)
+    play(crowd(knows_workers=False, lets_rest=False), program)
 
 
 def test_a_resting_node_that_the_founder_names_as_a_learner_wakes_and_takes_over():

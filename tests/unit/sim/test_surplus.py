@@ -198,7 +198,7 @@ def test_the_surplus_stops_growing_where_the_judge_or_the_leaders_link_does_not_
         assert swarm.lives[2].status().training.bottleneck == stage
 
     scenario = replace(SWARM, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, scorers=(0,)))
-    play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=400)}), program)
+    play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=300)}), program)
 
 
 @pytest.mark.slow
@@ -244,7 +244,7 @@ def test_no_surplus_is_asked_for_while_every_group_has_a_gradient(monkeypatch):
     monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.5)
 
     async def program(swarm: Swarm) -> None:
-        versions = await last_versions(swarm, 20, after=40)
+        versions = await last_versions(swarm, 20, after=65)
         assert sum(len(each.screened_out) for each in versions) < sum(len(each.group_ids) for each in versions) / 3
         assert "time to spare" in swarm.lives[0].status().training.advice
 
