@@ -22,7 +22,7 @@ MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
 MAX_DETAILS_BYTES = 24 * 2**10
 FORMER_MAX_COMMITTEE = 16  # Releases before 0.9.0 read no larger committee, and only its number of strikes.
-MAX_COMMITTEE = 64
+MAX_COMMITTEE = 48  # A lease that names its members must fit into a message of gossip.
 STRIKES_PER_MEMBER = 3
 MAX_STRIKES = STRIKES_PER_MEMBER * MAX_COMMITTEE
 MAX_HELPERS = 512  # Their list must fit into one call.
@@ -332,6 +332,8 @@ class HelperList(Wire, frozen=True):
 
     number: Annotated[int, Meta(ge=1, le=2**53)]
     helpers: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_HELPERS)]
+    # These were revoked last. Their offers are not accepted again in bulk.
+    revoked: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_HELPERS)] = ()
 
 
 class MemberList(Wire, frozen=True):
@@ -392,7 +394,7 @@ class VoteReply(Wire, frozen=True):
 
     vote: Annotated[bytes, Meta(max_length=1024)]
     reason: Name
-    lease: Annotated[bytes, Meta(max_length=2048)] = b""
+    lease: Annotated[bytes, Meta(max_length=1024)] = b""
 
 
 class Verdict(Wire, frozen=True):

@@ -55,7 +55,7 @@ class LoadSignals(NamedTuple):
     may_share: bool = False  # The recipe allows shared steps.
     is_shared: bool = False  # The last step was shared.
     is_starved: bool = False  # Workers have not caught up since the leader last waited for them.
-    newcomers_wait: bool = False  # Volunteers wait for a call, or more groups of new keys than the next batch can take.
+    newcomers_wait: bool = False  # New keys wait for a call, or more of their groups than the next batch can take.
 
 
 def find(signals: LoadSignals) -> int:

@@ -23,11 +23,14 @@ from p2prl.runtime.bounded import BoundedDict
 from p2prl.trust.store import NEW_GROUPS
 
 MAX_VOLUNTEERS = 4096
-MAX_IN_NETWORK = 16  # of the new keys that wait
+MAX_IN_NETWORK = 64  # The queue has room for this many new keys of one network.
 MIN_ON_DUTY = 4  # This many proven workers are never released, since a call takes a minute or two.
 NUM_FIRST_NEW = 6  # Up to this many new keys are no crowd, and may all begin.
 CHANGE = 1 / 4  # One round calls this share of the workers on duty, or releases this share of the idle ones.
 ROTATION_ROUNDS = 30
+PATIENT_ROUNDS = (
+    6  # After a shortage of this many rounds, volunteers are called even if the workers say that they are idle.
+)
 NUM_AWAITED = 2  # A new key that was called is expected to deliver this many groups for each step,
 STARTING_ROUNDS = 4  # for this long if none of them has passed yet,
 PROBATION_ROUNDS = 10  # and otherwise for this long.
@@ -61,6 +64,7 @@ class _Entry:
     is_on_duty: bool
     expires_at: float
     since_round: int
+    is_told: bool = True  # It has asked since its call.
     floods: bool = False  # This new key sends more than it may. It is not called, and takes no other key's turn.
 
 
@@ -70,10 +74,11 @@ class Shifts:
         self._served = BoundedDict[str, int](MAX_VOLUNTEERS)  # This has the round after each network's last call.
         self._round = 0
         self._rotated_round = 0
+        self._num_short = 0  # Groups have been short in this many rounds in a row.
 
     @property
-    def num_resting(self) -> int:
-        return len(self._find(lambda entry: not entry.is_on_duty))
+    def num_known(self) -> int:
+        return len(self._entries)
 
     def is_on_duty(self, peer: str) -> bool:
         return peer in self._entries and self._entries[peer].is_on_duty
@@ -81,50 +86,62 @@ class Shifts:
     def on_duty(self) -> list[str]:
         return self._find(lambda entry: entry.is_on_duty)
 
-    def ask(self, peer: str, volunteer: Volunteer, expires_at: float) -> bool:
-        """Return whether a volunteer should generate. It is forgotten unless it asks again before `expires_at`."""
+    def resting(self) -> list[Volunteer]:
+        return [self._entries[peer].volunteer for peer in self._find(lambda entry: not entry.is_on_duty)]
+
+    def ask(self, peer: str, volunteer: Volunteer, expires_at: float) -> bool | None:
+        """Return whether a volunteer should generate. It is forgotten unless it asks again before `expires_at`.
+
+        None means that the queue has no room for it. It then works within the quota, so that no flood can shut it out.
+        """
         if entry := self._entries.get(peer):
             entry.volunteer = volunteer
             entry.expires_at = expires_at
+            entry.since_round = entry.since_round if entry.is_told else self._round
+            entry.is_told = True
             return entry.is_on_duty
-        is_on_duty = self._may_begin(volunteer)
-        neighbours = (entry for entry in self._entries.values() if entry.volunteer.network == volunteer.network)
-        is_crowded = volunteer.is_new and sum(entry.volunteer.is_new for entry in neighbours) >= MAX_IN_NETWORK
-        if is_on_duty or not (is_crowded or len(self._entries) >= MAX_VOLUNTEERS):
-            self._entries[peer] = _Entry(volunteer, is_on_duty, expires_at, self._round)
+        new = [entry for entry in self._entries.values() if entry.volunteer.is_new]
+        is_crowded = sum(entry.volunteer.network == volunteer.network for entry in new) >= MAX_IN_NETWORK
+        if len(self._entries) >= MAX_VOLUNTEERS or (volunteer.is_new and is_crowded):
+            return None
+        has_room = volunteer.is_new and sum(not entry.floods for entry in new) < NUM_FIRST_NEW
+        is_on_duty = has_room or (volunteer.is_on_duty and (volunteer.has_progress or not volunteer.is_new))
+        self._entries[peer] = _Entry(volunteer, is_on_duty, expires_at, self._round)
         if is_on_duty:
             self._served[volunteer.network] = self._round + 1
         return is_on_duty
 
-    def _may_begin(self, volunteer: Volunteer) -> bool:
-        if not volunteer.is_new:
-            return volunteer.is_on_duty
-        has_room = len(self._find(lambda entry: entry.volunteer.is_new)) < NUM_FIRST_NEW
-        return has_room or (volunteer.is_on_duty and volunteer.has_progress)
-
     def next_round(self, need: Need, now: float) -> None:
         self._round += 1
+        self._num_short = self._num_short + 1 if need.is_short else 0
         self._entries = {peer: entry for peer, entry in self._entries.items() if now < entry.expires_at}
         for peer, entry in self._entries.items():
             entry.floods = need.waiting.get(peer, 0) > (NEW_GROUPS if entry.is_on_duty else 1)
+        lacks_workers = self._staff_with_proven(need)
+        new = self._find(lambda entry: entry.volunteer.is_new)
+        called = [peer for peer in new if self._entries[peer].is_on_duty]
+        if len(new) <= NUM_FIRST_NEW or (lacks_workers and self._has_room(called, need)):
+            self._call(lambda each: each.is_new)
+        if self._round - self._rotated_round >= ROTATION_ROUNDS and self._call(lambda each: not each.is_member):
+            self._rotated_round = self._round
+
+    def _staff_with_proven(self, need: Need) -> bool:
+        """Call or release proven volunteers, and return whether the swarm needs further ones."""
         working = self._find(lambda entry: entry.is_on_duty and not entry.volunteer.is_new)
         members = [peer for peer in working if self._entries[peer].volunteer.is_member]
         idle = [peer for peer in working if self._entries[peer].volunteer.is_idle and peer not in members]
-        wants_more = (need.is_short or need.is_stretched) and 2 * len(idle) <= len(working)
-        num_wanted = max(MIN_ON_DUTY - len(working), math.ceil(CHANGE * len(working)) if wants_more else 0)
+        is_busy = 2 * len(idle) <= len(working) or self._num_short > PATIENT_ROUNDS  # Workers can lie about that.
+        wants_more = (need.is_short or need.is_stretched) and is_busy
+        num_told = sum(self._entries[peer].is_told for peer in working)
+        num_wanted = max(MIN_ON_DUTY, num_told + (math.ceil(CHANGE * num_told) if wants_more else 0)) - len(working)
         num_missing = sum(
             not self._call(lambda each: not each.is_new and not each.is_member) for _ in range(num_wanted)
         )
         if num_missing and (need.is_short or len(working) < MIN_ON_DUTY):
             self._call(lambda each: not each.is_new)
         elif not need.is_short:
-            self._release(members or (idle if not wants_more else []), len(working) - MIN_ON_DUTY)
-        new = self._find(lambda entry: entry.is_on_duty and entry.volunteer.is_new)
-        is_crowd = len(self._find(lambda entry: entry.volunteer.is_new)) > NUM_FIRST_NEW
-        if not is_crowd or ((num_missing or members) and self._has_room(new, need)):
-            self._call(lambda each: each.is_new)
-        if self._round - self._rotated_round >= ROTATION_ROUNDS and self._call(lambda each: not each.is_member):
-            self._rotated_round = self._round
+            self._release(members or ([] if wants_more else idle), len(working) - MIN_ON_DUTY)
+        return bool(num_missing or members)
 
     def _has_room(self, new: list[str], need: Need) -> bool:
         """Whether a further new key's groups would soon be used. Those of keys that were called lately are on their way."""
@@ -132,7 +149,8 @@ class Shifts:
         return sum(max(need.waiting.get(peer, 0), NUM_AWAITED * (peer in recent)) for peer in new) < need.new_slots
 
     def _is_awaited(self, entry: _Entry) -> bool:
-        return self._round - entry.since_round < (PROBATION_ROUNDS if entry.volunteer.has_progress else STARTING_ROUNDS)
+        num_rounds = PROBATION_ROUNDS if entry.volunteer.has_progress else STARTING_ROUNDS
+        return not entry.is_told or self._round - entry.since_round < num_rounds
 
     def _call(self, is_suited: Callable[[Volunteer], bool]) -> bool:
         """Call one resting volunteer, from the network whose last call is longest ago. Return whether there was one."""
@@ -155,6 +173,7 @@ class Shifts:
     def _move(self, peer: str, *, is_on_duty: bool) -> None:
         entry = self._entries[peer] = self._entries.pop(peer)
         entry.is_on_duty = is_on_duty
+        entry.is_told = not is_on_duty
         entry.since_round = self._round
 
     def _find(self, holds: Callable[[_Entry], bool]) -> list[str]:

@@ -22,6 +22,8 @@ MOST_COUNTED = 0.9  # of the run's groups; below that, the table says what it co
 HELPER_TEXT = {
     "offered": "you offer to do a part of the training, and the founder has not accepted that yet",
     "accepted": "this node does a part of the training when that is needed",
+    "barred": "this node's part of the training failed its checks, so it only generates",
+    "revoked": "the founder no longer accepts this node's help with the training",
 }
 WORK_USE_TEXT = {"used": "is used", "unused": "is not used (see below)", "pending": "is not trained on yet"}
 REACHABILITY_TEXT = {"yes": "; others can reach it", "no": "; its port is closed to others"}

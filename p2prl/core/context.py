@@ -135,11 +135,16 @@ def make_context(
     members = Members(home, recipe.root_id) if recipe.invite_only else None
     rosters = Rosters(recipe, home.roster, clock, members)
     helpers = Helpers(recipe, home)
-
-    def is_named(peer: str) -> bool:
-        return rosters.may_learn(peer) or peer in helpers.accepted
-
-    trust = Trust(identity, recipe, clock, log, database, is_named=is_named, network_of=inner.network)
+    trust = Trust(
+        identity,
+        recipe,
+        clock,
+        log,
+        database,
+        may_learn=rosters.may_learn,
+        is_helper=helpers.is_trusted,
+        network_of=inner.network,
+    )
     transport = MeteredTransport(
         Gate(inner, members) if members else inner,
         clock,

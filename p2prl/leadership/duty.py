@@ -23,17 +23,18 @@ from p2prl.versions.store import Versions
 METHOD = "duty"
 ASK_S = 20.0  # between two calls of one volunteer, and the shortest round
 MAX_ASK_S = 600.0
-RESTING_CALLS_PER_S = 5.0  # In a large swarm, resting nodes ask less often, so that together they keep to this rate.
+RESTING_CALLS_PER_S = 10.0  # In a large swarm, resting nodes ask less often, so that together they keep to this rate.
 NUM_MISSED = 3  # A volunteer that has missed this many calls has left.
 
 
 class DutyRequest(Wire, frozen=True):
     is_on_duty: bool
     is_idle: bool  # It has lately had nothing to generate for most of the time.
+    can_generate: bool = True  # Otherwise it asks only for a place in the committee.
 
 
 class Duty(Wire, frozen=True):
-    generates: bool
+    generates: bool | None  # None leaves it to the quota.
     is_member: bool = False  # The caller has a place in the committee. Leases don't name helpers, to stay small.
     ask_in_s: Annotated[float, Meta(ge=0, le=MAX_ASK_S)] = ASK_S
     # These nodes follow the versions too. Most of a node's other neighbours may be resting.
@@ -69,7 +70,7 @@ class DutyServer:
             raise Unreachable("this node does not lead")
         self._peers.heard(peer)
         if self._versions.is_finished:  # Everybody gets the last version.
-            return codec.encode(Duty(generates=True, ask_in_s=MAX_ASK_S))
+            return codec.encode(Duty(generates=None, ask_in_s=MAX_ASK_S))
         self._begin_round_when_due()
         standing = context.trust.standing(peer)
         network = context.transport.network(peer)
@@ -81,8 +82,10 @@ class DutyServer:
             is_idle=request.is_idle,
             is_member=self._leadership.is_in_committee(peer),
         )
-        resting_s = min(max(ASK_S, self._shifts.num_resting / RESTING_CALLS_PER_S), MAX_ASK_S)
-        generates = self._shifts.ask(peer, volunteer, context.now() + NUM_MISSED * resting_s)
+        resting_s = min(max(ASK_S, self._shifts.num_known / RESTING_CALLS_PER_S), MAX_ASK_S)
+        generates = request.can_generate and self._shifts.ask(peer, volunteer, context.now() + NUM_MISSED * resting_s)
+        if generates is None:
+            return codec.encode(Duty(generates=None, is_member=volunteer.is_member, ask_in_s=MAX_ASK_S))
         is_awake = generates or volunteer.is_member
         duty = Duty(
             generates=generates,

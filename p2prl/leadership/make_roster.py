@@ -5,7 +5,6 @@ listed, so that its versions remain valid, until the founder rolls back to an ea
 """
 
 import base64
-import binascii
 from collections.abc import Collection
 
 from p2prl.errors import ConfigError
@@ -60,6 +59,6 @@ def from_text(text: str, head: str = HEAD) -> bytes:
     try:
         if text.strip().startswith(head):
             return base64.b64decode(text.strip().removeprefix(head), b"-_", validate=True)
-    except binascii.Error:
+    except ValueError:
         pass
     raise ConfigError(f"this is not a valid roster: it must be the whole text that begins with {head}")

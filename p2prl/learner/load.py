@@ -6,6 +6,7 @@ from statistics import fmean
 
 from p2prl.allocation import bottleneck
 from p2prl.allocation.controller import Controller
+from p2prl.allocation.shifts import Volunteer
 from p2prl.allocation.supply import SUPPLY_HISTORY
 from p2prl.core.context import NodeContext
 from p2prl.groups.reward_queue import SLOW_NOTICE
@@ -43,7 +44,7 @@ class LeaderLoad:
         trained: Sequence[Group],
         num_screened_out: int,
         num_learners: int,
-        num_resting: int,
+        resting: Sequence[Volunteer],
     ) -> int:
         """Return the code of the bottleneck. Call this once after each step. While volunteers rest, no more are needed."""
         context = self._context
@@ -63,7 +64,7 @@ class LeaderLoad:
             unscored=unscored,
             unpulled=unpulled,
             is_scoring_full=supply.affordable * NEARLY <= supply.batches_per_step or SLOW_NOTICE in context.log.notices,
-            can_select_more=not num_resting
+            can_select_more=not resting
             and supply.batches_per_step < min(ENOUGH_SCREENING, learner.max_screening)
             and controller.useful_screening() > 1 + ENOUGH_SCREENING,
             uses_surplus=learner.max_screening > 1,
@@ -71,6 +72,7 @@ class LeaderLoad:
             may_share=context.recipe.plans_sharing,
             is_shared=num_learners > 1,
             is_starved=supply.shortage_s > 0,
-            newcomers_wait=num_resting > 0 or len(waiting) - num_waiting > 2 * controller.batch_size / NEWCOMER_ONE_IN,
+            newcomers_wait=any(each.is_new for each in resting)
+            or len(waiting) - num_waiting > 2 * controller.batch_size / NEWCOMER_ONE_IN,
         )
         return bottleneck.find(signals)

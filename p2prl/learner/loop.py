@@ -569,7 +569,7 @@ class LearnerLoop:
         self._update_quota(selection, ages)
         num_learners = len({context.me, *(receipt.member for receipt in receipts)})
         code = self._load.find_bottleneck(
-            self._controller, step.groups, len(screened_out), num_learners, self.shifts.num_resting
+            self._controller, step.groups, len(screened_out), num_learners, self.shifts.resting()
         )
         report.metrics[bottleneck.METRIC] = code
         report.metrics.update(self._leadership.quota().in_metrics())

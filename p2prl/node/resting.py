@@ -21,6 +21,7 @@ POLL_S = 1.0
 FINISH_S = 600.0  # A released node rests after this time, even if groups of it still wait.
 NUM_JUDGED = 15  # A node counts as idle by the time of this many calls.
 IDLE_SHARE = 0.5
+UNDECIDED = Duty(generates=None)
 
 
 class Resting:
@@ -47,7 +48,7 @@ class Resting:
             leader = leadership.leader
             if context.rosters.may_learn(context.me):
                 if asked or self._stores.groups.outbox.is_on_duty is None:  # The roster has just named this node.
-                    self._follow(None)
+                    self._follow(UNDECIDED)
                 asked = ""
             elif leader and context.pause.is_available and (leader != asked or context.now() >= ask_at):
                 asked = leader
@@ -58,16 +59,20 @@ class Resting:
         """Ask the leader, act on its answer, and return the seconds until the next call."""
         context = self._context
         outbox = self._stores.groups.outbox
-        request = DutyRequest(is_on_duty=outbox.is_on_duty is not False, is_idle=self._is_idle())
+        request = DutyRequest(
+            is_on_duty=outbox.is_on_duty is not False,
+            is_idle=self._is_idle(),
+            can_generate=context.generates and not context.pause.disk_full,
+        )
         try:
             answer = codec.decode(await context.transport.call(leader, duty.METHOD, codec.encode(request)), Duty)
         except PeerError as error:
             if error.code == "unknown_method":
-                self._follow(None)
+                self._follow(UNDECIDED)
                 return duty.MAX_ASK_S
             context.log.blame(error, leader)
             if outbox.is_on_duty is None:  # A leader that is slow to answer must not keep a new node from working.
-                self._follow(None)
+                self._follow(UNDECIDED)
             return duty.ASK_S
         self._follow(answer)
         await self._visit(answer.neighbours)
@@ -83,15 +88,12 @@ class Resting:
         (began_at, before_s), (now, idle_s) = marks[0], marks[-1]
         return len(marks) == NUM_JUDGED and idle_s - before_s > IDLE_SHARE * (now - began_at)
 
-    def _follow(self, answer: Duty | None) -> None:
-        """Act on the leader's answer. Without one, the node works within the quota."""
+    def _follow(self, answer: Duty) -> None:
         stores = self._stores
-        outbox = stores.groups.outbox
-        generates = answer is None or answer.generates
-        is_member = answer is not None and answer.is_member
-        outbox.set_duty(generates, is_called=answer is not None and answer.generates)
-        stores.leadership.set_appointed(is_member)
-        if generates or is_member:
+        generates = answer.generates is not False
+        stores.groups.outbox.set_duty(generates, is_called=bool(answer.generates))
+        stores.leadership.set_appointed(answer.is_member)
+        if generates or answer.is_member:
             self._released = None
         else:
             self._released = self._released or (self._context.now(), stores.leadership.newest.step)

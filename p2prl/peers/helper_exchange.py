@@ -1,7 +1,9 @@
 """Spread the founder's list of helpers. Each reply to a ping has the number of the sender's list."""
 
+import contextlib
+
 from p2prl.core.context import NodeContext
-from p2prl.errors import BadRecord
+from p2prl.errors import BadRecord, StoreError
 
 METHOD = "helpers"
 
@@ -15,12 +17,14 @@ class HelperExchange:
         return self._context.helpers.signed
 
     async def compare(self, peer: str, number: int) -> None:
-        """Fetch the peer's list if `number` is that of a newer one. Raises PeerError or StoreError."""
+        """Fetch the peer's list if `number` is that of a newer one. Raises PeerError."""
         context = self._context
         helpers = context.helpers
         if not context.rosters.founder or number <= helpers.number:
             return
-        if helpers.take(await context.transport.call(peer, METHOD, b"", timeout_s=10.0)):
-            context.log.info("the founder has signed a new list of helpers", helpers=len(helpers.accepted))
+        data = await context.transport.call(peer, METHOD, b"", timeout_s=10.0)
+        with contextlib.suppress(StoreError):  # A full disk has a notice of its own.
+            if helpers.take(data):
+                context.log.info("the founder has signed a new list of helpers", helpers=len(helpers.accepted))
         if helpers.number < number:
             raise BadRecord("names a newer list of helpers than it has", peer=peer)

@@ -189,7 +189,8 @@ class RolloutLoop:
                 self.waiting = "others_are_fresher"
             if self._leadership.is_far_ahead():  # Our head is too stale for the leader.
                 self.waiting = "catching_up"
-            self.idle_s += IDLE_S
+            else:
+                self.idle_s += IDLE_S
             await asyncio.sleep(IDLE_S)
         # The first groups come before the first evaluation, since the learner is waiting for them.
         if self.num_tokens or not self._generating:

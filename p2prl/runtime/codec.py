@@ -21,7 +21,7 @@ ZERO_HASH = bytes(32)
 SIGNATURE_CONTEXT = b"/4\0"  # never changes: with another one, no other release could verify our records
 MAX_BYTES: dict[type, int] = {  # of a record, signed or plain
     records.Announcement: 1024,
-    records.Lease: 2048,
+    records.Lease: 1024,
     records.VoteRequest: 2048,
     records.Vote: 1024,
     records.VoteReply: 4096,

@@ -96,7 +96,7 @@ class HelperRow(Record, frozen=True, kw_only=True):
 
     peer_id: str = ""
     name: str = ""
-    state: str = ""  # "offered", "accepted", or "barred" after failed checks
+    state: str = ""  # "offered", "accepted", "barred" after failed checks, or "revoked"
     is_offering: bool = False  # It was heard lately, and its offer stands.
     accelerator_bytes: int | None = None
     run_groups: int = 0
@@ -167,7 +167,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     achievement: str = ""  # how the model has changed since this node joined, for display
     share_steps: int = 0  # how many steps `share` covers; 0 from a daemon before 0.6.0
     checked: tuple[int, int] | None = None  # a new node's groups that have passed audits, and how many must
-    helper: str = ""  # "offered" or "accepted", if its owner offers to compute gradients in a public swarm
+    helper: str = ""  # as `HelperRow.state`, if its owner offers to compute gradients in a public swarm
     rank: tuple[int, int] | None = None  # its place by `run_groups`, and the number of nodes that have any
     active_s: float = 0.0  # that it has been on and not paused, over all starts and recipes of this run
     today_bytes: int = 0  # sent and received

@@ -21,7 +21,7 @@ NEW_GROUPS = 10  # good rollout groups after which a key counts as proven instea
 
 
 class Trust:
-    """`is_named` tells whether a peer is a learner or a helper, and `network_of` gives a peer's IP network."""
+    """`may_learn` and `is_helper` tell whom the founder names, and `network_of` gives a peer's IP network."""
 
     def __init__(
         self,
@@ -31,7 +31,8 @@ class Trust:
         log: NodeLog,
         database: Database,
         *,
-        is_named: Callable[[str], bool],
+        may_learn: Callable[[str], bool],
+        is_helper: Callable[[str], bool],
         network_of: Callable[[str], str],
     ) -> None:
         self._me = identity.peer_id
@@ -39,7 +40,8 @@ class Trust:
         self._clock = clock
         self._log = log
         self._database = database
-        self._is_named = is_named
+        self._may_learn = may_learn
+        self._is_helper = is_helper
         self._network_of = network_of
         self._trained_key = swarm_key("trained_keys", recipe.root_id)
         saved = database.run("SELECT value FROM marks WHERE name = ?", (self._trained_key,))
@@ -88,7 +90,8 @@ class Trust:
         """
         is_audited = bool(self._recipe.learner.founder) and self._recipe.sampling.is_verifiable
         num_checked = self._trained.count(peer)
-        return num_checked if is_audited and num_checked < NEW_GROUPS and not self._is_named(peer) else None
+        is_exempt = self._may_learn(peer) or self._is_helper(peer)
+        return num_checked if is_audited and num_checked < NEW_GROUPS and not is_exempt else None
 
     def save_reputations(self) -> None:
         """Save the reputations that changed. Raises StoreError."""
@@ -107,9 +110,9 @@ class Standing:
 
     @property
     def is_stranger(self) -> bool:
-        """Another node of a public swarm that is neither a learner nor a helper."""
+        """Another node of a public swarm that is not one of its learners."""
         trust = self._trust
-        return bool(trust._recipe.learner.founder) and self._peer != trust._me and not trust._is_named(self._peer)
+        return bool(trust._recipe.learner.founder) and self._peer != trust._me and not trust._may_learn(self._peer)
 
     @property
     def is_quarantined(self) -> bool:
@@ -121,14 +124,14 @@ class Standing:
 
     @property
     def is_new(self) -> bool:
-        """A stranger with few good groups so far, or in quarantine. New keys share the network's limits.
+        """A stranger in quarantine, or one with few good groups that is no helper. New keys share the network's limits.
 
         With verifiable sampling, admission earns nothing: it accepts forged completions too, which only audits find.
         """
         if not self.is_stranger:
             return False
         trust = self._trust
-        num_good: float = trust._trained.count(self._peer)
+        num_good: float = NEW_GROUPS if trust._is_helper(self._peer) else trust._trained.count(self._peer)
         if not trust._recipe.sampling.is_verifiable:
             num_good = max(num_good, trust._reputations.num_good(self._peer, trust._clock.unix()))
         return num_good < NEW_GROUPS or self.is_quarantined

@@ -4,12 +4,15 @@ The numbers are those of the attacks in README.md.
 """
 
 import asyncio
+import errno
+import os
 from collections import Counter
 
 import pytest
 from msgspec.structs import replace
 
-from p2prl.errors import PeerError
+from p2prl.core import helper_list
+from p2prl.errors import PeerError, StoreError
 from p2prl.leadership import duty
 from p2prl.learner.committee.checks import BARRED_AT
 from p2prl.learner.committee.leader import NOTICE
@@ -19,7 +22,7 @@ from p2prl.runtime import codec
 from tests.attacks.siege import Siege, besieged, trains_on
 from tests.sim.life import identity_of
 from tests.sim.programs import health, scenario, versions_in
-from tests.sim.scenarios import Pace
+from tests.sim.scenarios import Continue, Pace
 from tests.sim.swarm import founder_of, play
 
 pytestmark = pytest.mark.slow
@@ -74,7 +77,7 @@ def members_of(swarm, versions):
     return {place.number for place in swarm.places if place.peer in members}
 
 
-def test_58_a_helper_that_forges_is_barred_until_it_is_revoked_whatever_the_roster_and_the_leader():
+def test_58_a_helper_that_forges_is_barred_until_it_is_revoked_under_any_roster_leader_and_recipe():
     async def program(swarm):
         offer(swarm, (2, 3))
         sign(swarm, accept=(2, 3))
@@ -88,8 +91,15 @@ def test_58_a_helper_that_forges_is_barred_until_it_is_revoked_whatever_the_rost
         later = await versions_in(swarm, 150)
         assert Counter(later[-1].manifest.strikes) == {forger: BARRED_AT}
         assert 2 in members_of(swarm, later) and 3 not in members_of(swarm, swarm.chain())
+        assert swarm.lives[3].status().given.helper == "barred"
+        await swarm.suffer(Continue(0))
+        await asyncio.sleep(150)
+        assert swarm.lives[swarm.leader()].context.recipe.is_successor
+        later = await versions_in(swarm, 100)
+        assert Counter(later[-1].manifest.strikes) == {forger: BARRED_AT} and 3 not in members_of(swarm, later)
         sign(swarm, revoke=(3,))
         assert not (await versions_in(swarm, 60))[-1].manifest.strikes and NOTICE not in health(swarm, swarm.leader())
+        assert swarm.lives[3].status().given.helper == "revoked"
 
     play(swarm_with_helpers(replace(PACE, liars=(3,)), num_learners=2), program)
 
@@ -138,3 +148,20 @@ def test_60_keys_that_wait_for_a_call_and_do_nothing_keep_no_newcomer_from_being
                 task.cancel()
 
     play(scenario(2, 1, groups_per_step=8, is_dictated=True, group_size=8, knows_workers=False), program)
+
+
+def test_a_leader_with_a_full_disk_obeys_a_revocation_and_no_loop_fails(monkeypatch):
+    async def program(swarm):
+        sign(swarm, accept=(2,))
+        founder = swarm.lives[1].context
+        assert await swarm.until(lambda: founder.helpers.number, 60)
+        monkeypatch.setattr(helper_list, "replace_file", on_full_disk)
+        with pytest.raises(StoreError):
+            founder.helpers.sign(founder_of(swarm.scenario.seed), founder.unix(), revoke=founder.helpers.accepted)
+        assert await swarm.until(lambda: not any(life.context.helpers.accepted for life in swarm.lives.values()), 60)
+        assert not any(health(swarm, node) for node in swarm.lives)
+
+    def on_full_disk(path, data):
+        raise StoreError(os.strerror(errno.ENOSPC))
+
+    play(swarm_with_helpers(), program)

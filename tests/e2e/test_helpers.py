@@ -77,7 +77,7 @@ def test_58_three_helpers_share_the_steps_of_eight_nodes_and_a_cheater_is_barred
     p2prl(founder.home, "swarm", "accept", "--all")
     founder.wait(lambda: states()[ids[cheater]] == "barred", "bar", PATIENCE_S)
     founder.wait(lambda: has_shared_step(founder.step() - 3), "step of three helpers", PATIENCE_S)
-    assert all(node.status()["given"]["helper"] == "accepted" for node in helpers)
+    founder.wait(lambda: all(node.status()["given"]["helper"] == "accepted" for node in helpers), "list at the helpers")
 
     step = founder.step()
     assert founder.end() == 0

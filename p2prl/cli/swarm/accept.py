@@ -11,7 +11,7 @@ from p2prl.cli.render import device_text, echo, table
 from p2prl.cli.swarm.founder import find_public_recipe, key_option, out_option, recipe_option, write_signed
 from p2prl.core.helper_list import Helpers
 from p2prl.core.runs import last_run
-from p2prl.errors import ConfigError, NoDaemon
+from p2prl.errors import ConfigError, P2prlError
 from p2prl.leadership.make_roster import HELPERS_HEAD, to_text
 from p2prl.operations.members.acceptance import accept_helpers, find_helper
 from p2prl.operations.members.signing import founder_key
@@ -42,7 +42,7 @@ def helpers(ctx: click.Context, name: str | None, as_json: bool) -> None:
     echo(_table(rows, is_running) if rows else "This swarm has no helpers.")
     offers = [row.peer_id for row in rows if row.state == "offered"]
     if not is_running:
-        echo("The swarm's node does not run here, so no offers are known.")
+        echo("The swarm's node does not answer here, so no offers are known.")
     elif not offers:
         echo("No further volunteer offers to help. They can with: p2prl limits --helper yes")
     elif home.founder.exists():
@@ -60,7 +60,7 @@ def list_helpers(home: Home, recipe: Recipe) -> tuple[tuple[HelperRow, ...], boo
     if running is not None and running[0].root_id == recipe.root_id:
         try:
             return decode(Daemon.find(home).get("/api/v1/helpers"), HelpersReport).helpers, True
-        except NoDaemon:
+        except P2prlError:  # A node that hangs must not keep the founder from revoking.
             pass
     accepted = sorted(Helpers(recipe, home).accepted)
     return tuple(HelperRow(peer_id=peer, name=friendly_name(peer), state="accepted") for peer in accepted), False
@@ -85,7 +85,9 @@ def _table(rows: Sequence[HelperRow], is_running: bool) -> str:
 
 @click.command()
 @click.argument("peers", nargs=-1, metavar="[PEER]...")
-@click.option("--all", "accepts_all", is_flag=True, help="Accept every volunteer who offers it now.")
+@click.option(
+    "--all", "accepts_all", is_flag=True, help="Accept every volunteer who offers it now, unless you revoked it."
+)
 @recipe_option
 @key_option
 @out_option

@@ -198,8 +198,12 @@ def _take_signed(home: Home, recipe: Recipe, rosters: Rosters, given: str) -> No
 
 
 def _take_helpers(known: Helpers, signed: bytes) -> None:
+    before = known.accepted
     verb = "Took a" if known.take(signed) else "This list is not newer than the"
     echo(f"{verb} list of {counted(len(known.accepted), 'helper')}.", err=True)
+    for change, peers in (("adds", known.accepted - before), ("drops", before - known.accepted)):
+        if peers:
+            echo(f"It {change} {', '.join(sorted(map(friendly_name, peers)))}.", err=True)
 
 
 def _take_roster(home: Home, rosters: Rosters, signed: bytes) -> None:
@@ -274,7 +278,7 @@ def revoke(
     rosters = open_rosters(home, recipe)
     listed = [learner.peer_id for learner in _newest(rosters).learners]
     chosen = [peer for peer in listed if peer in peers or friendly_name(peer) in peers]
-    accepted = [row for row in list_helpers(home, recipe)[0] if row.state != "offered"]
+    accepted = [row for row in list_helpers(home, recipe)[0] if row.state in ("accepted", "barred")]
     of_helpers = {typed: peer for typed in peers if (peer := find_helper(accepted, typed))}
     if missing := set(peers) - {*chosen, *map(friendly_name, chosen), *of_helpers}:
         known = ", ".join(f"{friendly_name(peer)} ({peer})" for peer in listed)

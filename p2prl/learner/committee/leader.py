@@ -17,7 +17,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import BadRecord, LearnerError
 from p2prl.leadership.rank import rank
 from p2prl.leadership.store import Leadership
-from p2prl.learner.committee.checks import GradientChecks, Standing
+from p2prl.learner.committee.checks import BARRED_AT, GradientChecks, Standing
 from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.peers.store import Peers
 from p2prl.records import FORMER_MAX_COMMITTEE, STRIKES_PER_MEMBER, Group, Hash, PartReceipt, PeerInfo
@@ -148,6 +148,8 @@ class Committee:
             revoked = [peer for peer in checks.strikes if not context.rosters.names(peer) and not self._is_helper(peer)]
             for peer in revoked:
                 del checks.strikes[peer]
+        context.helpers.bar({*filter(self._is_helper, checks.barred)})
+        checks.strikes |= Counter(dict.fromkeys(filter(self._is_helper, context.helpers.barred), BARRED_AT))
         # A leader that has barred itself steps down only once a manifest says so.
         self._leadership.distrust(checks.barred if context.me in published else checks.barred - {context.me})
 

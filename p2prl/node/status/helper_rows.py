@@ -1,11 +1,9 @@
 """Lists the helpers of a public swarm and the volunteers that offer to be one, for the founder's page and `p2prl swarm`."""
 
-from collections import Counter
-
 from p2prl.core.context import NodeContext
+from p2prl.core.helper_list import Helpers
 from p2prl.errors import ConfigError
 from p2prl.node.stores import Stores
-from p2prl.records import STRIKES_PER_MEMBER
 from p2prl.runtime.identity import Identity
 from p2prl.telemetry.status import HelperRow, HelpersReport
 
@@ -16,16 +14,13 @@ def helpers_report(stores: Stores) -> HelpersReport:
     infos = stores.peers.infos()
     present = stores.peers.probable()
     offering = {peer for peer in present & infos.keys() if infos[peer].offers_gradients}
-    head = stores.versions.manifest(stores.versions.head_id)
-    strikes = Counter(head.strikes if head else ())
     rows = []
     for peer in sorted(context.helpers.accepted | {peer for peer in offering if not context.rosters.may_learn(peer)}):
-        state = "accepted" if peer in context.helpers.accepted else "offered"
         rows.append(
             HelperRow(
                 peer_id=peer,
                 name=stores.peers.name_of(peer),
-                state="barred" if state == "accepted" and strikes[peer] >= STRIKES_PER_MEMBER else state,
+                state=_state(context.helpers, peer),
                 is_offering=peer in offering,
                 accelerator_bytes=infos[peer].accelerator_bytes if peer in infos else None,
                 run_groups=stores.contributors.groups_of(peer),
@@ -44,7 +39,13 @@ def founder_key_here(context: NodeContext) -> Identity | None:
 
 
 def own_state(context: NodeContext) -> str:
-    """Return "accepted" if this node is a helper, "offered" if it waits to be one, and else ""."""
+    """Return this node's `HelperRow.state`, or "" if it offers nothing."""
     if not context.offers_gradients or context.rosters.may_learn(context.me):
         return ""
-    return "accepted" if context.me in context.helpers.accepted else "offered"
+    return _state(context.helpers, context.me)
+
+
+def _state(helpers: Helpers, peer: str) -> str:
+    if peer in helpers.accepted:
+        return "barred" if peer in helpers.barred else "accepted"
+    return "revoked" if peer in helpers.revoked else "offered"

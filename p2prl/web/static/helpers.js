@@ -2,6 +2,8 @@
 import { html, nothing } from './vendor/lit-html.js';
 import { count, refusal } from './words.js';
 
+const isListed = ({ state }) => ['accepted', 'barred'].includes(state);
+
 export function helpers({ helpers: report, choosing, mistake, status }, actions) {
   const rows = report?.helpers ?? [];
   if (!rows.length) return nothing;
@@ -13,7 +15,9 @@ export function helpers({ helpers: report, choosing, mistake, status }, actions)
   return html`
     <section id="helpers">
       <h2>Helpers</h2>
-      <p>Helpers do a part of the training. Accepted: ${rows.length - numOffers}. Offers that wait: ${numOffers}.</p>
+      <p>
+        Helpers do a part of the training. Accepted: ${rows.filter(isListed).length}. Offers that wait: ${numOffers}.
+      </p>
       ${choosing ? form(choosing, mistake, actions) : button}
     </section>
   `;
@@ -25,19 +29,19 @@ function form(rows, mistake, { send, show, reload }) {
     const ticked = new FormData(event.target).getAll('helper');
     const changed = (isTicked) =>
       rows
-        .filter((row) => ticked.includes(row.peer_id) === isTicked && (row.state === 'offered') === isTicked)
+        .filter((row) => ticked.includes(row.peer_id) === isTicked && isListed(row) !== isTicked)
         .map((row) => row.peer_id);
     if (await send('helpers', { accept: changed(true), revoke: changed(false) })) reload({ choosing: null });
   };
-  const tickOnline = ({ target }) => {
+  const tickOffers = ({ target }) => {
     for (const [place, box] of [...target.form.querySelectorAll('input')].entries()) {
-      box.checked = rows[place].is_offering && rows[place].state !== 'barred';
+      box.checked ||= rows[place].state === 'offered';
     }
   };
   const choice = (row) => html`
     <p>
       <label>
-        <input type="checkbox" name="helper" value=${row.peer_id} ?checked=${row.state !== 'offered'} />
+        <input type="checkbox" name="helper" value=${row.peer_id} ?checked=${isListed(row)} />
         <span
           >${row.name}
           <span class=${row.state === 'barred' ? 'bad' : 'dim'}>
@@ -53,7 +57,7 @@ function form(rows, mistake, { send, show, reload }) {
       <div>
         ${rows.map(choice)}
         <button class="primary">Sign the list</button>
-        <button type="button" @click=${tickOnline}>Tick all who are here</button>
+        <button type="button" @click=${tickOffers}>Tick all offers</button>
         <button type="button" @click=${() => show({ choosing: null })}>Cancel</button>
       </div>
     </form>

@@ -40,6 +40,8 @@ const USES = {
 const HELPER = {
   offered: 'You offer to do a part of the training. The founder has not accepted that yet.',
   accepted: 'You are a helper: your computer does a part of the training when that is needed.',
+  barred: 'Your part of the training failed its checks, so your computer only generates.',
+  revoked: 'The founder no longer accepts your help with the training.',
 };
 const IPFS_QUESTION =
   "Search the public IPFS network? Computers of strangers there then see this machine's IP address. Your node goes on " +

@@ -22,6 +22,8 @@ def named(prefix, count):
 def rounds(duty, need, count):
     for _ in range(count):
         duty.next_round(need, 0.0)
+        for peer, entry in duty._entries.items():
+            duty.ask(peer, entry.volunteer, entry.expires_at)
     return duty.on_duty()
 
 
@@ -50,11 +52,21 @@ def test_a_shortage_calls_proven_workers_before_members_and_new_keys():
     assert {*named("member", 2)}.isdisjoint(rounds(duty, ENOUGH, 2))
 
 
-def test_nobody_is_called_for_a_shortage_while_most_workers_are_idle():
+def test_workers_that_say_they_are_idle_delay_a_call_only_for_a_while():
     duty = Shifts()
     join(duty, named("idle", 6), is_idle=True)
     join(duty, named("resting", 6), is_on_duty=False)
-    assert rounds(duty, SHORT, 10) == named("idle", 6)
+    assert rounds(duty, SHORT, shifts.PATIENT_ROUNDS) == named("idle", 6)
+    assert len(rounds(duty, SHORT, 3)) == 12
+
+
+def test_no_more_are_called_until_those_before_have_heard_of_their_call():
+    duty = Shifts()
+    join(duty, named("working", 8))
+    join(duty, named("resting", 2000), is_on_duty=False)
+    for _ in range(20):
+        duty.next_round(SHORT, 0.0)
+    assert len(duty.on_duty()) == 10
 
 
 def test_new_keys_are_called_only_while_their_share_of_a_batch_has_room():
@@ -78,7 +90,8 @@ def test_many_keys_of_one_network_get_no_more_calls_than_one():
     join(duty, named("first", NUM_FIRST_NEW), is_new=True)
     join(duty, named("flood", 5000), network="203.0.113.0/24", is_new=True)
     join(duty, named("honest", 6), is_new=True)
-    assert duty.num_resting == shifts.MAX_IN_NETWORK + 6
+    assert len(duty.resting()) == shifts.MAX_IN_NETWORK + 6
+    assert join(duty, ["neighbour"], network="203.0.113.0/24", is_new=True) == [None]
     called = rounds(duty, SHORT._replace(new_slots=100), 7)[NUM_FIRST_NEW:]
     assert Counter(name.rstrip("0123456789") for name in called) == {"honest": 6, "flood": 1}
 

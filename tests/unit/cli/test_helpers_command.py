@@ -8,7 +8,9 @@ import pytest
 from p2prl import recipe
 from p2prl.cli.swarm import accept, commands
 from p2prl.core.helper_list import Helpers
-from p2prl.records import MAX_HELPERS
+from p2prl.network.transport import MAX_CALL_BYTES
+from p2prl.records import MAX_HELPERS, HelperList
+from p2prl.runtime import codec
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import HelperRow
@@ -39,7 +41,8 @@ def test_helpers_are_accepted_and_revoked_without_a_new_roster(tmp_path):
     assert {row["peer_id"]: row["state"] for row in listed} == {ANN: "accepted", BOB: "accepted"}
     p2prl(root, "revoke", factories.identity(1).name, *SUMS)
     assert helpers_of(root).accepted == {BOB} and rosters_of(root, "sums").number == 1
-    assert not rosters_of(root, "sums").may_learn(BOB)
+    assert not rosters_of(root, "sums").may_learn(BOB) and helpers_of(root).revoked == (ANN,)
+    assert "not a valid" in p2prl(root, "roster", "p2prl-helpers:…", *SUMS, fails=True).output
 
 
 def test_offers_are_accepted_by_name_or_all_at_once_but_a_shared_name_is_refused(tmp_path, monkeypatch):
@@ -99,6 +102,10 @@ def test_the_longest_list_fits_into_a_call_and_a_longer_one_is_refused(tmp_path)
     p2prl(root, "accept", *crowd[1:], *SUMS)
     assert "Revoke some" in p2prl(root, "accept", crowd[0], *SUMS, fails=True).output
     assert len(helpers_of(root).accepted) == MAX_HELPERS
+    longest = HelperList(2**53, tuple(crowd[1:]), tuple(crowd[1:]))
+    assert len(codec.sign_record(longest, factories.identity(1), bytes(32))) < min(
+        codec.limit_of(HelperList), MAX_CALL_BYTES
+    )
 
 
 def test_a_swarm_without_a_committee_says_how_to_get_one(tmp_path):
