@@ -16,7 +16,7 @@ from p2prl.leadership.store import Leadership
 from p2prl.network.addresses import LAN
 from p2prl.peers.neighbours import NUM_NEIGHBOURS
 from p2prl.peers.store import Peers
-from p2prl.records import PeerId, Wire
+from p2prl.records import Count, PeerId, Wire
 from p2prl.runtime import codec
 from p2prl.versions.store import Versions
 
@@ -39,6 +39,7 @@ class Duty(Wire, frozen=True):
     ask_in_s: Annotated[float, Meta(ge=0, le=MAX_ASK_S)] = ASK_S
     # These nodes follow the versions too. Most of a node's other neighbours may be resting.
     neighbours: Annotated[tuple[PeerId, ...], Meta(max_length=NUM_NEIGHBOURS)] = ()
+    helpers: Count = 0  # This is the number of the leader's list. Few workers ping a learner, so it would not spread.
 
 
 class DutyServer:
@@ -92,6 +93,7 @@ class DutyServer:
             is_member=volunteer.is_member,
             ask_in_s=ASK_S if is_awake else resting_s,
             neighbours=self._neighbours_of(peer) if is_awake else (),
+            helpers=context.helpers.number,
         )
         return codec.encode(duty)
 

@@ -75,7 +75,7 @@ class Resting:
                 self._follow(UNDECIDED)
             return duty.ASK_S
         self._follow(answer)
-        await self._visit(answer.neighbours)
+        await self._visit((*answer.neighbours, *[leader] * (answer.helpers > context.helpers.number)))
         return max(answer.ask_in_s, duty.ASK_S)
 
     def _is_idle(self) -> bool:

@@ -356,12 +356,13 @@ class RolloutLoop:
     def _at_version_limit(self) -> bool:
         """Whether a running batch has used its maximum of policy versions.
 
-        Each costs an audit a forward pass and a weights file. Every group of a probation is audited, so it has one version.
+        Each costs an audit a forward pass and a weights file. A volunteer's first groups are all audited, so they have one version.
         """
-        is_on_probation = (
-            self._groups.outbox.is_called and self._context.trust.num_checked(self._context.me) is not None
-        )
-        if is_on_probation and self.is_generating:
+        if (
+            self._groups.outbox.is_called
+            and self.is_generating
+            and self._context.trust.is_audited_in_full(self._context.me)
+        ):
             return True
         began = min((self._loads_before[task] for task in self._generating if not task.done()), default=self._num_loads)
         return self._num_loads - began + 1 >= self._max_versions

@@ -83,15 +83,18 @@ class Trust:
                 "INSERT OR REPLACE INTO marks VALUES (?, ?)", (self._trained_key, self._trained.to_bytes())
             )
 
+    def is_audited_in_full(self, peer: str) -> bool:
+        """Whether a key has had so few groups trained on that each is still audited, as a helper's are too."""
+        is_audited = bool(self._recipe.learner.founder) and self._recipe.sampling.is_verifiable
+        return is_audited and self._trained.count(peer) < NEW_GROUPS
+
     def num_checked(self, peer: str) -> int | None:
         """Return how many of its NEW_GROUPS a key has had audited and trained on, or None if it is not on that probation.
 
         Every node counts this from the manifests, also for its own key.
         """
-        is_audited = bool(self._recipe.learner.founder) and self._recipe.sampling.is_verifiable
-        num_checked = self._trained.count(peer)
         is_exempt = self._may_learn(peer) or self._is_helper(peer)
-        return num_checked if is_audited and num_checked < NEW_GROUPS and not is_exempt else None
+        return self._trained.count(peer) if self.is_audited_in_full(peer) and not is_exempt else None
 
     def save_reputations(self) -> None:
         """Save the reputations that changed. Raises StoreError."""

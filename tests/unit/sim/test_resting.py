@@ -11,7 +11,7 @@ from p2prl.leadership import duty
 from p2prl.node.status.peer_rows import peer_rows
 from tests.sim.programs import health, scenario, versions_in
 from tests.sim.scenarios import Pace
-from tests.sim.swarm import play
+from tests.sim.swarm import founder_of, play
 
 pytestmark = pytest.mark.slow
 PACE = Pace(step_s=10.0, generate_s=2.0)
@@ -79,3 +79,13 @@ def test_a_resting_node_that_the_founder_names_as_a_learner_wakes_and_takes_over
         assert await swarm.until(lambda: swarm.chain()[-1].node == node, 120, 2.0)
 
     play(crowd(knows_workers=False), program)
+
+
+def test_the_list_of_helpers_reaches_workers_whose_neighbours_are_all_workers():
+    async def program(swarm):
+        await asyncio.sleep(120)
+        founder = swarm.lives[0].context
+        founder.helpers.sign(founder_of(swarm.scenario.seed), founder.unix(), accept=[swarm.places[8].peer])
+        assert await swarm.until(lambda: all(life.context.helpers.accepted for life in swarm.lives.values()), 60)
+
+    play(crowd(), program)
