@@ -160,7 +160,10 @@ def _new_first(ordered: list[Entry]) -> list[Entry]:
     """Return the groups of new workers, by their probation's progress or else one of each in turn, and then all others."""
     rounds = defaultdict[str, Iterator[int]](itertools.count)
     new = [entry for entry in ordered if entry.is_new]
-    new.sort(key=lambda entry: (-entry.num_checked, next(rounds[entry.maker]), entry.queued))
+    # Keys with equal progress don't take turns, since they would all stay level, and be proven late together.
+    new.sort(
+        key=lambda entry: (-entry.num_checked, 0 if entry.num_checked else next(rounds[entry.maker]), entry.queued)
+    )
     return [*new, *(entry for entry in ordered if not entry.is_new)]
 
 

@@ -356,7 +356,7 @@ class RolloutLoop:
     def _at_version_limit(self) -> bool:
         """Whether a running batch has used its maximum of policy versions.
 
-        Each costs an audit a forward pass and a weights file. A volunteer's first groups are all audited, so they have one version.
+        Each costs an audit a forward pass and a weights file. So groups that are all audited have only one.
         """
         if (
             self._groups.outbox.is_called
