@@ -22,6 +22,7 @@ from p2prl.groups import exchange, reward_queue, samples, verdicts
 from p2prl.groups import exchange as digests
 from p2prl.groups.admission import REASONS
 from p2prl.groups.episodes import records as rounds
+from p2prl.leadership import duty
 from p2prl.learner import audits, handover
 from p2prl.network.libp2p.ipfs import visits
 from p2prl.node.notices import losses
@@ -62,6 +63,7 @@ def wire_records() -> list[type[msgspec.Struct]]:
         records,
         gate,
         handover,
+        duty,
         losses,
         cards,
         peers_loop,

@@ -97,7 +97,7 @@ def test_58_three_helpers_share_the_steps_of_eight_nodes_and_a_cheater_is_barred
     assert not [node.log for node in (founder, *volunteers) if "Traceback" in node.log]
 
 
-@pytest.mark.needs("ss")
+@pytest.mark.needs("ip")
 def test_a_resting_node_moves_less_than_100_megabytes_a_day(make_node, tmp_path):
     founder, invite = found(make_node, tmp_path, {}, launcher=(sys.executable, "-c", CALLS_NOBODY))
     p2prl(founder.home, "limits", "--share", "10%")

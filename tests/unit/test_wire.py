@@ -15,6 +15,7 @@ from p2prl.evaluation.loops.cross_check import Opinion
 from p2prl.records import (
     Announcement,
     GroupHeader,
+    HelperList,
     HostedRound,
     Lease,
     MemberList,
@@ -47,6 +48,7 @@ def signed() -> dict[str, msgspec.Struct]:
         "Card": factories.card(),
         "ChainCheckpoint": ChainCheckpoint(bytes(range(32)), 64, bytes(32)),
         "Group": factories.group(0, 7),
+        "HelperList": HelperList(1_800_000_000, (other,), (me,)),
         "HostedRound": HostedRound(bytes(range(32)), replies=((5, 6), ()), num_calls=3, prompt_text="2+2?"),
         "Lease": Lease(3, me, 17, version(5), bytes(range(32)), 900, 160),
         "Manifest": factories.manifest(),
