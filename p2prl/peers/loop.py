@@ -201,7 +201,9 @@ class PeersLoop:
 
     def _has_neighbours(self) -> bool:
         """Whether this node needs no further peers. A voter must meet every other voter."""
-        return not self._context.rosters.may_learn(self._context.me) and len(self._greeted) >= neighbours.NUM_NEIGHBOURS
+        context = self._context
+        num_wanted = neighbours.num_wanted(context.pause.is_resting)
+        return not context.rosters.may_learn(context.me) and len(self._greeted) >= num_wanted
 
     async def dial(self) -> None:
         """Try every known address; `reports` say what became of each."""
@@ -357,7 +359,8 @@ class PeersLoop:
         else:
             others = connected | known - live
             learners = frozenset(context.rosters.learners())
-            greeted = neighbours.to_call(self._greeted, live, others, self._round, self._random, learners)
+            num_wanted = neighbours.num_wanted(context.pause.is_resting)
+            greeted = neighbours.to_call(self._greeted, live, others, self._round, self._random, learners, num_wanted)
         if "clock_skew" in context.log.notices and self._round % REMEASURE_EVERY == 0:
             # The wrong clock may be a peer's, which is right or gone by now, and which no round calls.
             greeted = (*greeted, *[*self._offsets, *self._peers.others()][:1])

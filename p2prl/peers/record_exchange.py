@@ -95,7 +95,8 @@ class RecordExchange:
             return min(self._read_pause_s, READ_S)
         if context.rosters.may_learn(context.me):
             return self._read_pause_s
-        min_factor = SETTLED_FACTOR if len(self._peers.live()) >= neighbours.NUM_NEIGHBOURS else 1.0
+        is_settled = len(self._peers.live()) >= neighbours.num_wanted(context.pause.is_resting)
+        min_factor = SETTLED_FACTOR if is_settled else 1.0
         # Position * members estimates our rank: the further from being listed, the rarer the reads.
         return self._read_pause_s * max(min_factor, _hash_position(context.me) * self._peers.num_members() / MAX_LISTED)
 

@@ -1,6 +1,6 @@
 import random
 
-from p2prl.peers.neighbours import NUM_NEIGHBOURS, PING_EVERY, to_call
+from p2prl.peers.neighbours import NUM_NEIGHBOURS, PING_EVERY, num_wanted, to_call
 
 PEERS = frozenset(f"peer {number}" for number in range(1000))
 
@@ -41,3 +41,15 @@ def test_learners_that_were_lost_are_called_again_where_others_are_few_or_gone()
     gone = {*sorted(PEERS)[: 2 * NUM_NEIGHBOURS]}
     called = {peer for number in range(30) for peer in to_call({}, set(), gone | learners, number, source, learners)}
     assert learners <= called
+
+
+def test_a_resting_node_keeps_fewer_neighbours_and_calls_each_as_often():
+    met = dict.fromkeys(sorted(PEERS)[:NUM_NEIGHBOURS], True)
+    rounds = range(NUM_NEIGHBOURS * PING_EVERY)
+    num_kept = num_wanted(is_resting=True)
+    calls = [
+        peer
+        for number in rounds
+        for peer in to_call(met, {*met}, PEERS, number, random.Random(1), num_neighbours=num_kept)
+    ]
+    assert calls == [*met][:num_kept] and num_kept < num_wanted(is_resting=False)
