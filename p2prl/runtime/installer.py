@@ -38,6 +38,10 @@ OLDEST_MACOS = 14  # for which the pinned torch has wheels
 ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
 GYM = "reasoning-gym"
 COMPILED = "pycosat"  # PyPI has it as source only. reasoning-gym requires it, but uses it for one puzzle
+VLLM = "vllm"
+# These are installed without one of their requirements. vLLM 0.32 bounds transformers by the release of its own day, but
+# passes our tests with the pinned one.
+LEFT_OUT = {GYM: COMPILED, VLLM: "transformers"}
 PIP = (sys.executable, "-P", "-m", "pip", "--disable-pip-version-check")
 PIP_SOURCES = re.compile(r"\.(index-url|extra-index-url|find-links|no-index)=")
 BASE_CHECK = "import p2prl.network.libp2p.transport, torch, transformers"  # `import hivemind` fails with newer torch
@@ -179,13 +183,16 @@ def install(extras: Sequence[str]) -> None:
         if build and (index or installed_version("torch")):
             source = ["--index-url", index] if index else []
             deps_flags = [] if build == "rocm" else ["--no-deps"]  # only its own index has what ROCm's torch needs
-            installer.install("torch", *deps_flags, *source, _pin("torch"), replace=bool(installed_version("torch")))
+            pin = _pin("torch") + ("+cpu" if build == "cpu" and not index else "")  # PyPI's own is for NVIDIA
+            installer.install("torch", *deps_flags, *source, pin, replace=bool(installed_version("torch")))
             requirements.append("torch")
-        # Install reasoning-gym's dependencies ourselves, to leave out the one that needs a compiler.
-        if gym := next((spec for spec in requirements if _name(spec) == GYM), None):
-            installer.install(GYM, "--no-deps", gym)
-            requirements.remove(gym)
-            requirements += [spec for spec in _requires(GYM) if "extra ==" not in spec and _name(spec) != COMPILED]
+        for package in [spec for spec in requirements if _name(spec) in LEFT_OUT]:
+            name = _name(package)
+            installer.install(name, *lock, "--no-deps", package)
+            requirements.remove(package)
+            requirements += [
+                spec for spec in _requires(name) if "extra ==" not in spec and _name(spec) != LEFT_OUT[name]
+            ]
         if CHECKOUT or requirements:
             installer.install(
                 "the required packages", *lock, *(["-e", str(CHECKOUT)] if CHECKOUT else []), *requirements
@@ -237,12 +244,18 @@ def has_compiler() -> bool:
 
 
 def choose_torch(extras: Sequence[str]) -> tuple[str, str]:
-    """Return the build of torch to install, "" to keep the one that is there; and its index, "" for PyPI."""
+    """Return the build of torch to install, "" to keep the one that is there; and its index, "" for PyPI.
+
+    A checkout follows a new pin in the build that it has. Left to the lock alone, it would get PyPI's, which is for NVIDIA.
+    """
     installed = installed_version("torch")
-    if "amd" in extras:
-        return "" if "rocm" in installed else "rocm", os.environ.get("ROCM_INDEX") or ROCM_INDEX
+    is_outdated = CHECKOUT is not None and f"torch=={installed.partition('+')[0]}" != _pin("torch")
     if {"vllm", "nvidia"} & set(extras):
         return "" if installed and "cpu" not in installed and "rocm" not in installed else "cuda", ""
+    if "amd" in extras or "rocm" in installed:
+        return "" if "rocm" in installed and not is_outdated else "rocm", os.environ.get("ROCM_INDEX") or ROCM_INDEX
+    if "cpu" in installed and is_outdated:
+        return "cpu", CPU_INDEX if _is_reachable(f"{CPU_INDEX}/torch/") else ""
     if installed:
         return "", ""
     if platform.system() != "Linux":

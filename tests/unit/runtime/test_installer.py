@@ -21,6 +21,8 @@ from p2prl.runtime.program import install_command
 
 ROOT = Path(__file__).parents[3]
 REAL_RUN = subprocess.run
+REAL_REQUIRES = installer._requires
+VLLM_REQUIRES = ["transformers<5.0", "einops", "av; extra == 'audio'"]
 
 
 class Machine:
@@ -45,6 +47,7 @@ class Machine:
         patch.setattr(installer, "has_compiler", lambda: False)
         patch.setattr(installer, "nvidia_smi", lambda: "nvidia-smi")
         patch.setattr(installer, "installed_version", lambda name: self.packages.get(name, ""))
+        patch.setattr(installer, "_requires", lambda name: VLLM_REQUIRES if name == "vllm" else REAL_REQUIRES(name))
         patch.setattr(installer, "_find_uv", lambda: self.uv)
         patch.setattr(installer, "_is_reachable", lambda _: self.reaches_torch)
 
@@ -118,6 +121,42 @@ def test_a_gpus_torch_replaces_the_one_for_cpus(machine: Machine, extra: str, so
     machine.packages["torch"] = "2.13.0+cpu"
     assert installer.main(extra) == 0
     assert any("--force-reinstall" in line and f"{source} torch==" in line for line in machine.commands)
+
+
+@pytest.mark.parametrize(
+    ("build", "reaches_torch", "wanted"),
+    [
+        ("+cpu", True, f"{installer.CPU_INDEX} PIN"),
+        ("+cpu", False, "--no-deps PIN+cpu"),
+        ("+rocm7.1", True, f"{installer.ROCM_INDEX} PIN"),
+    ],
+)
+def test_a_new_pin_keeps_the_build_of_torch(machine: Machine, build: str, reaches_torch: bool, wanted: str) -> None:
+    pin = installer._pin("torch")
+    machine.card = "GPU 0: T4"
+    machine.reaches_torch = reaches_torch
+    machine.packages["torch"] = f"2.10.0{build}"
+    assert installer.main("plots") == 0
+    assert any(line.endswith(wanted.replace("PIN", pin)) for line in machine.commands)
+    machine.commands.clear()
+    machine.packages["torch"] = pin.partition("==")[2] + build
+    assert installer.main("plots") == 0
+    assert not any("torch" in line.split()[-1] for line in machine.commands)
+
+
+def test_pypis_torch_follows_the_lock(machine: Machine) -> None:
+    machine.packages["torch"] = "2.10.0"
+    assert installer.main("plots") == 0
+    assert installer._pin("torch") in machine.lock.splitlines()
+    assert not any("--index-url" in line for line in machine.commands)
+
+
+def test_vllm_gets_the_pinned_transformers_despite_its_own_bound(machine: Machine) -> None:
+    assert installer.main("vllm") == 0
+    *_, alone, rest = machine.commands
+    assert "--no-deps vllm" in alone
+    assert "einops" in rest and "<5.0" not in rest and "audio" not in rest
+    assert installer._pin("transformers") in machine.lock.splitlines()
 
 
 def test_a_small_disk_or_another_platform_is_refused_before_any_download(machine: Machine, capsys, monkeypatch) -> None:
