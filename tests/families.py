@@ -30,6 +30,10 @@ DELTA_NET = {
 }  # fmt: skip
 SECTIONS = {"rope_type": "default", "rope_theta": 1e4, "mrope_interleaved": True}
 QWEN3_5 = DELTA_NET | TIED | {"rope_parameters": SECTIONS | {"partial_rotary_factor": 0.25, "mrope_section": [2, 1, 1]}}
+# The indexer keeps 16 tokens, fewer than the prompts have. It has its real 16 heads: each scores 0 for half of the blocks,
+# so with few heads blocks tie, and the shape of the batch decides between them.
+QWEN4 = QWEN3_5 | {"indexer_n_heads": 16, "indexer_head_dim": 32, "indexer_budget": 16, "hc_lowrank": 8}
+LFM3 = {"layer_types": ["conv", "sliding_attention", "full_attention"], "num_hidden_layers": 3, "sliding_window": 6}
 GEMMA3 = WINDOWS | {"query_pre_attn_scalar": 32}
 GEMMA4 = {
     "sliding_window": 6, "layer_types": WINDOWS["layer_types"] * 2, "num_hidden_layers": 4, "num_kv_shared_layers": 2,
@@ -65,7 +69,7 @@ class Family:
     @property
     def is_packed(self):
         """Whether the trainer packs sequences and the engine batches continuously. gpt-oss has attention sinks."""
-        return self.model_type not in ("gpt_oss", "mamba", "qwen3_5_text") and self.kind != HYBRID
+        return self.model_type not in ("gpt_oss", "mamba", "qwen3_5_text", "qwen4_text") and self.kind != HYBRID
 
     @property
     def name(self):
@@ -100,11 +104,21 @@ FAMILIES = {
             DELTA_NET | ROUTING | {"num_experts": 4, "shared_expert_intermediate_size": 32}, shares_prompts=False,
         ),
         Family("LFM2", HYBRID, "lfm2", {"layer_types": ["conv", "full_attention"], "block_multiple_of": 32}),
+        Family("LFM3", HYBRID, "lfm3", LFM3),
+        Family("Qwen4", HYBRID, "qwen4_text", QWEN4, shares_prompts=False),
+        Family(
+            "Qwen4 MoE", HYBRID, "qwen4_moe_text",
+            QWEN4 | ROUTING | {"num_experts": 4, "shared_expert_intermediate_size": 32}, shares_prompts=False,
+        ),
         Family("Granite 4", HYBRID, "granitemoehybrid", GRANITE4),
         Family("Mamba", "state space", "mamba", {"state_size": 8, "intermediate_size": None}, shares_prompts=False),
         Family(
             "Qwen3.5 with vision", MULTIMODAL, "qwen3_5_text", QWEN3_5, shares_prompts=False,
             outer="qwen3_5", tower=QWEN_TOWER, outer_settings=TIED,
+        ),
+        Family(
+            "Qwen4 with vision", MULTIMODAL, "qwen4_text", QWEN4, shares_prompts=False,
+            outer="qwen4", tower=QWEN_TOWER, outer_settings=TIED,
         ),
         Family(
             "Qwen3-VL", MULTIMODAL, "qwen3_vl_text", {"rope_parameters": SECTIONS | {"mrope_section": [6, 5, 5]}},
@@ -166,7 +180,10 @@ def write(family, folder, template=CHAT):
 
 def load(family, folder):
     """Load a checkpoint with plain transformers, and insist that it has all of the model and nothing else."""
-    model, report = auto_class(family).from_pretrained(folder, dtype=torch.float32, output_loading_info=True)
+    settings = {"attn_logit_softcapping": None} if family.model_type == "gemma2" else {}  # as p2prl runs it
+    model, report = auto_class(family).from_pretrained(
+        folder, dtype=torch.float32, output_loading_info=True, **settings
+    )
     assert not any(report.values()), report
     return model.eval()
 

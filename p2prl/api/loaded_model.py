@@ -79,7 +79,7 @@ def _write_weights(model: Any, folder: Path, is_dithered: bool) -> None:
 
     is_quantised = getattr(model.config, "quantization_config", None) is not None
     if not hasattr(model, "merge_and_unload"):
-        if is_quantised and not model._hf_peft_config_loaded:
+        if is_quantised and not getattr(model, "peft_config", None):
             raise ConfigError(
                 "the model is quantised, which can't be trained. Pass its original's name, ending in #nf4"
             )

@@ -17,6 +17,7 @@ from p2prl.errors import ConfigError, P2prlError
 from p2prl.models import architecture, hub
 from p2prl.models.hub import ADAPTER_WEIGHTS
 from p2prl.models.load import any_room, parse_source, write_generation_config
+from p2prl.models.written_configs import cap_version
 from p2prl.runtime.failure import Failure
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
@@ -56,6 +57,7 @@ def save_model(model: Any, folder: Path) -> None:
     finally:
         model.generation_config = generation
     write_generation_config(generation, folder)
+    cap_version(folder)
 
 
 def _tokenizer(adapter: Path, base: Path) -> Any:

@@ -5,6 +5,7 @@ and transformers; the module itself does not.
 """
 
 import copy
+import inspect
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -13,6 +14,8 @@ from typing import Any
 
 from p2prl.errors import ConfigError
 from p2prl.runtime.text import quote
+
+CACHE_NAMES = ("cache", "past_key_values", "cache_params")  # The first has replaced the others in newer releases.
 
 
 def read_config(folder: Path, name: str) -> Any:
@@ -52,9 +55,11 @@ def auto_class(config: Any) -> Any:
     """Return the auto class that loads a model for writing text; None if there is none."""
     import transformers
 
+    from p2prl.models.attention import leave_scores_uncapped
     from p2prl.models.kernels import choose_kernels_by_tensor
 
     choose_kernels_by_tensor()
+    leave_scores_uncapped(config)
     if type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         return transformers.AutoModelForCausalLM
     if type(config) in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
@@ -82,6 +87,12 @@ def without_weights(config: Any, dtype: Any) -> Any:
 
     with register_module_parameter_registration_hook(to_meta):
         return auto_class(config).from_config(copy.deepcopy(config), dtype=dtype).eval()
+
+
+def cache_argument(module: Any, cache: Any) -> dict[str, Any]:
+    """Return the keyword argument that gives a model its KV cache; none if it takes no cache."""
+    parameters = inspect.signature(module.forward).parameters
+    return next(({name: cache} for name in CACHE_NAMES if name in parameters), {})
 
 
 def is_multimodal(config: Any) -> bool:

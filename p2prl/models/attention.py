@@ -11,9 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2prl.models.transformers_internals import Internal, allow_sdpa
 from p2prl.runtime.accelerator import has_flash_kernel
 
 MAX_FLASH_HEAD = 256  # The flash kernel refuses larger heads, which Gemma 4 has.
+CAPPED_FAMILIES = {"gemma2": "Gemma2PreTrainedModel", "vaultgemma": "VaultGemmaPreTrainedModel"}
 
 
 @cache
@@ -23,15 +25,39 @@ def keep_attention_fused() -> None:
     Also switch off cuDNN's attention, which torch prefers on an H100. It builds a plan for every new length, and each
     decoding step has one.
     """
-    from transformers.integrations import sdpa_attention
-
     torch.backends.cuda.enable_cudnn_sdp(False)
-    wants_groups = sdpa_attention.use_gqa_in_sdpa
+    wants_groups = Internal.GROUPED_QUERIES.find()
 
     def use_groups(attention_mask: Tensor | None, key: Tensor, *more: Any) -> bool:
         return wants_groups(attention_mask, key, *more) and (not key.is_cuda or _has_flash(key.dtype))
 
-    sdpa_attention.use_gqa_in_sdpa = use_groups
+    if wants_groups is not None:
+        Internal.GROUPED_QUERIES.replace(use_groups)
+
+
+def leave_scores_uncapped(config: Any) -> None:
+    """Run Gemma 2 on fused attention, which can't cap the attention scores, with every release of transformers.
+
+    Its older releases do that by themselves, and newer ones apply the cap in unfused attention. But all nodes of a swarm
+    must compute the same log-probs.
+    """
+    import transformers
+
+    if family := CAPPED_FAMILIES.get(config.get_text_config().model_type):
+        allow_sdpa(getattr(transformers, family))
+        _ignore_softcap()
+
+
+@cache
+def _ignore_softcap() -> None:
+    from transformers import AttentionInterface
+
+    fused = AttentionInterface()["sdpa"]
+
+    def forward(*args: Any, softcap: float | None = None, **kwargs: Any) -> Any:
+        return fused(*args, **kwargs)
+
+    AttentionInterface.register("sdpa", forward)
 
 
 def fuses_grouped_queries(key: Tensor, *, is_masked: bool) -> bool:

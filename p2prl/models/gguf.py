@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from p2prl.errors import ConfigError
+from p2prl.models.transformers_internals import Internal
 from p2prl.runtime.program import install_command
 from p2prl.runtime.text import quote
 
@@ -92,8 +93,10 @@ def convert(gguf: Path, folder: Path, progress: Callable[[str], None]) -> Any:
         ) from error
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
-    from transformers.modeling_gguf_pytorch_utils import load_gguf_checkpoint
 
+    load_gguf_checkpoint = Internal.GGUF_READER.find()
+    if load_gguf_checkpoint is None:
+        raise ConfigError("this release of transformers can't convert GGUF models; use the model's safetensors files")
     progress("reading the GGUF file")
     options: dict[str, Any] = {"gguf_file": gguf.name, "local_files_only": True}
     try:

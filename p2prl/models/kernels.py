@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from p2prl.models.tensor_cores import has_tensor_cores
+from p2prl.models.transformers_internals import Internal
 
 Function = Callable[..., Any]
 
@@ -20,19 +21,20 @@ Function = Callable[..., Any]
 def choose_kernels_by_tensor() -> None:
     """Wrap the decorator by which models name their kernels. Call this before a model's code is imported."""
     from transformers import integrations
-    from transformers.integrations import hub_kernels
 
-    with_kernel = hub_kernels.use_kernel_func_from_hub_with_fallback
+    with_kernel = Internal.KERNEL_DECORATOR.find()
+    if with_kernel is None:
+        return
 
     def with_choice(name: str, *args: Any, **kwargs: Any) -> Function:
         def decorate(plain: Function) -> Any:
             chosen: Any = _either(with_kernel(name, *args, **kwargs)(plain), plain)
-            return hub_kernels.use_kernel_forward_from_hub(name)(chosen)
+            return integrations.use_kernel_forward_from_hub(name)(chosen)
 
         return decorate
 
-    for module in (integrations, hub_kernels):
-        setattr(module, with_kernel.__name__, with_choice)
+    Internal.KERNEL_DECORATOR.replace(with_choice)
+    setattr(integrations, Internal.KERNEL_DECORATOR.attribute, with_choice)  # Models import it from there.
 
 
 def _either(kernel: Function, plain: Function) -> Function:

@@ -30,6 +30,8 @@ from p2prl.models.chat.char_tokenizer import VOCAB_SIZE, CharTokenizer
 from p2prl.models.chat.chat_template import TemplateOptions
 from p2prl.models.chat.tokenizer import FolderTokenizer, Tokenizer
 from p2prl.models.state import open_state, state_hash
+from p2prl.models.transformers_internals import kept_in_float32
+from p2prl.models.written_configs import cap_version
 from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:
@@ -319,6 +321,8 @@ def _convert(
                     shutil.copyfile(raw / name, staged / name)
         else:
             module = _convert_folder(Path(target), staged, progress)
+        if kind != "hf":
+            cap_version(staged)
         if source.endswith(ROUNDED):
             round_matrices(module)
         progress("writing the weights in bf16")
@@ -380,27 +384,20 @@ def _read_folder(folder: Path, name: str) -> "torch.nn.Module":
 
     _stay_offline()
     skeleton = architecture.skeleton(folder, name)
-    with as_config_error(name), _unrounded_buffers(skeleton):
-        model, report = _from_folder(folder, torch.bfloat16, output_loading_info=True)
+    buffers = [key for key, buffer in architecture.stored_buffers(skeleton).items() if buffer.is_floating_point()]
+    with as_config_error(name), kept_in_float32(type(skeleton), buffers) as are_buffers_exact:
+        dtype = torch.bfloat16 if are_buffers_exact else torch.float32
+        model, report = _from_folder(folder, dtype, output_loading_info=True)
+    if not are_buffers_exact:
+        model.config.dtype = torch.bfloat16
+        for parameter in model.parameters():
+            parameter.data = parameter.data.bfloat16()
     if missing := sorted(set(report["missing_keys"]) & dict(model.named_parameters()).keys()):
         raise ConfigError(
             f"{name} has no weights for {missing[0]} and {len(missing) - 1} more of a {type(model).__name__}; "
             "use the checkpoint of a whole causal language model"
         )
     return model
-
-
-@contextmanager
-def _unrounded_buffers(skeleton: Any) -> Iterator[None]:
-    """Within, models of this class load their stored buffers in float32, whatever dtype their parameters get."""
-    model_class = type(skeleton)
-    original = model_class._keep_in_fp32_modules_strict
-    buffers = [name for name, buffer in architecture.stored_buffers(skeleton).items() if buffer.is_floating_point()]
-    model_class._keep_in_fp32_modules_strict = [*(original or ()), *buffers]
-    try:
-        yield
-    finally:
-        model_class._keep_in_fp32_modules_strict = original
 
 
 def _from_folder(folder: Path, dtype: "torch.dtype", **options: bool) -> Any:

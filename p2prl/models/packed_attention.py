@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
 from p2prl.models.attention import fuses_grouped_queries
+from p2prl.models.transformers_internals import attention_name
 
 SLIDING = "sliding_attention"
 LAYER_TYPES = {"full_attention", SLIDING}
@@ -35,11 +36,11 @@ class PackedAttention(Protocol):
 def may_pack(module: Any) -> bool:
     """Whether the model's config allows packing. A short probe can't see chunks or sparse attention over long texts."""
     config = module.config.get_text_config()
+    layer_types = getattr(config, "layer_types", None) or getattr(config, "layers_block_type", None) or ()
     return (
-        config._attn_implementation == "sdpa"
-        and module._supports_attention_backend
-        and not module._is_stateful
-        and set(getattr(config, "layer_types", None) or ()) <= LAYER_TYPES
+        attention_name(config) == "sdpa"
+        and module.is_backend_compatible()
+        and set(layer_types) <= LAYER_TYPES
         and not getattr(config, "attention_chunk_size", None)
         and {"position_ids", "logits_to_keep"} <= inspect.signature(module.forward).parameters.keys()
     )
@@ -101,14 +102,15 @@ def _describe(layer: Any, arguments: dict[str, Any]) -> AttentionLayer:
 def _install() -> None:
     """Wrap transformers' SDPA attention. Calls that bring no `packed_attention` pass through unchanged."""
     from transformers import AttentionInterface
-    from transformers.integrations.sdpa_attention import sdpa_attention_forward
+
+    plain = AttentionInterface()["sdpa"]
 
     def forward(
         layer: Any, query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any
     ) -> tuple[Tensor, None]:
         packed: PackedAttention | None = kwargs.get("packed_attention")
         if packed is None:
-            return sdpa_attention_forward(layer, query, key, value, *args, **kwargs)
+            return plain(layer, query, key, value, *args, **kwargs)
         by_token = (tensor.squeeze(0).transpose(0, 1).to(value.dtype) for tensor in (query, key, value))
         return packed(_describe(layer, kwargs), *by_token).contiguous()[None], None
 

@@ -24,8 +24,9 @@ from p2prl.founder_code import consent
 from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
-from p2prl.models.load import ROUNDED, is_pinned_folder
+from p2prl.models.load import ROUNDED, is_pinned_folder, model_folder
 from p2prl.models.shape import find_shape
+from p2prl.models.written_configs import differ_only_by_writer
 from p2prl.operations.checks import trial
 from p2prl.operations.checks.agent_check import AgentRefused
 from p2prl.operations.checks.first_look import FirstLook, first_look
@@ -336,9 +337,10 @@ def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Repo
 
 
 def _keep_model_path(home: Home, document: TOMLDocument, request: RecipeRequest) -> None:
-    """Name a model's folder as an earlier recipe of this name did, so that a move makes no other swarm.
+    """Name a model's folder as an earlier recipe of this name did, so that a move or an update makes no other swarm.
 
-    The path is part of the swarm's id, though nodes find the model by the hash that follows it.
+    The path is part of the swarm's id, though nodes find the model by the hash that follows it. That hash covers
+    the config as transformers wrote it.
     """
     model = recipe_of(document, str(request.path)).model
     if not is_pinned_folder(model.source):
@@ -346,9 +348,16 @@ def _keep_model_path(home: Home, document: TOMLDocument, request: RecipeRequest)
     known = [recipe for recipe, _ in stored_recipes(home)]
     with suppress(ConfigError):
         known += [recipes.load(request.replaces)] if request.replaces else []
-    same = [each.model.source for each in known if each.name == request.name and each.model.files == model.files]
-    if same and model.source not in same and is_pinned_folder(same[0]):
-        set_values(document, {"model.source": same[0]})
+    folder = model_folder(model.source, home.models)
+    earlier = [each.model for each in known if each.name == request.name and is_pinned_folder(each.model.source)]
+    same = [each for each in earlier if each.files == model.files]
+    same += [
+        each
+        for each in earlier
+        if each.hash == model.hash and differ_only_by_writer(folder, model_folder(each.source, home.models))
+    ]
+    if same and model.source not in [each.source for each in same]:
+        set_values(document, {"model.source": same[0].source, "model.files": same[0].files})
 
 
 def _admission_key(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> bytes:

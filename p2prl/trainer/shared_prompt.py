@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2prl.models.architecture import cache_argument
+
 _MIN_COLUMNS = 16  # A prompt with fewer tokens is not worth sharing.
 _MIN_SAVING = 0.25  # If it saves a smaller share of all tokens, the second pass does not pay.
 # The KV cache takes this share of a token's memory, and each completion copies its prompt's cache.
@@ -62,6 +64,7 @@ def run_prompts(module: torch.nn.Module, distinct: Tensor, number: Tensor) -> tu
 
     model: Any = module
     cache: Any = DynamicCache(config=model.config)
-    result = model(input_ids=distinct, past_key_values=cache, use_cache=True, logits_to_keep=number[:1] * 0).logits
+    past = cache_argument(model, cache)
+    result = model(input_ids=distinct, use_cache=True, logits_to_keep=number[:1] * 0, **past).logits
     cache.reorder_cache(number)
     return cache, result[:0].sum()

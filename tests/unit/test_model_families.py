@@ -124,7 +124,7 @@ def check_gradient(case, policy, step):
     ours = dict(zip(policy.shapes, policy.take_gradient(), strict=True))
     plain_logprobs(case.plain, step).sum().backward()
     theirs = {name: each.grad for name, each in case.plain.named_parameters() if each.grad is not None}
-    if case.family.name == "qwen3_5":  # transformers' causal model of this family is the text part alone
+    if case.family.name in ("qwen3_5", "qwen4"):  # transformers' causal model of this family is the text part alone
         theirs = {name.replace("language_model.", ""): gradient for name, gradient in theirs.items()}
     difference = torch.cat([(ours[name] - gradient).flatten() for name, gradient in theirs.items()])
     assert difference.norm() < EXACT * torch.cat([each.flatten() for each in theirs.values()]).norm()
@@ -193,8 +193,12 @@ def with_marks(family):
     return pytest.param(family, id=family.name, marks=[pytest.mark.long] * is_rare)
 
 
+# An adapter of a multimodal family has each tensor under two names, and a model reads only one of them.
+@pytest.mark.filterwarnings("ignore:Found unexpected adapter keys")
 @pytest.mark.parametrize("family", [*map(with_marks, families.FAMILIES.values())])
 def test_a_family_matches_plain_transformers(family, tmp_path):
+    if family.model_type not in transformers.CONFIG_MAPPING:
+        pytest.skip(f"{family.title} is newer than this release of transformers")
     case = SimpleNamespace(family=family, work=tmp_path, cache=tmp_path / "cache")
     case.folder = families.write(family, tmp_path / "model")
     case.source = f"folder:{case.folder}"

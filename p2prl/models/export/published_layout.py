@@ -18,6 +18,7 @@ from torch import Tensor
 from p2prl.models.architecture import renamed, stored_buffers, text_layers, text_prefixes
 from p2prl.models.state import Payload
 from p2prl.models.tensors import DTYPES, exact_payload, map_state, tensor_of
+from p2prl.models.transformers_internals import Internal
 
 _LAYER = re.compile(r".*?\.\d+\.")  # conversions join tensors only within a layer
 
@@ -79,9 +80,8 @@ def with_towers(
 
 
 def _reverted(skeleton: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    from transformers.core_model_loading import revert_weight_conversion
-
-    return revert_weight_conversion(skeleton, tensors)
+    revert = Internal.REVERT_CONVERSION.find()
+    return revert(skeleton, tensors) if revert else tensors
 
 
 def _mapped(paths: Iterable[Path]) -> dict[str, Tensor]:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 from transformers import DynamicCache
 
+from p2prl.models.architecture import cache_argument
 from p2prl.rollout.decoding.decoder import Decoder, Heartbeat, to_device
 
 
@@ -21,6 +22,7 @@ class PaddedDecoder(Decoder):
         self._pad_id = pad_id
         self._prefill_tokens = prefill_tokens
         self._cache = DynamicCache(config=module.config) if caches else None
+        self._cache_argument = cache_argument(module, self._cache)
         self._arguments = inspect.signature(module.forward).parameters.keys()
         self._mask = torch.empty(0)  # [S, T]: 0 for padding
         self._is_padded = False
@@ -49,14 +51,13 @@ class PaddedDecoder(Decoder):
     def _forward(self, ids: Tensor, mask: Tensor) -> Tensor:
         optional = {
             "position_ids": (mask.cumsum(1)[:, -ids.shape[1] :] - 1).clamp(min=0),
-            "past_key_values": self._cache,
-            "cache_params": self._cache,  # State-space models take the cache under this name.
             "logits_to_keep": 1,
         }
         output = self._module(
             input_ids=ids,
             attention_mask=mask if self._is_padded else None,
             use_cache=self._cache is not None,
+            **self._cache_argument,
             **{name: value for name, value in optional.items() if name in self._arguments},
         )
         return output.logits[:, -1]

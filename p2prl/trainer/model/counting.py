@@ -6,7 +6,6 @@ import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import msgspec
 import torch
@@ -14,13 +13,13 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._pytree import tree_leaves
 from transformers import GradientCheckpointingLayer
-from transformers.initialization import no_init_weights
 
 from p2prl.engines import WIDE
-from p2prl.models.architecture import auto_class, read_config, text_layers
+from p2prl.models.architecture import CACHE_NAMES, auto_class, read_config, text_layers
 from p2prl.models.counts import Counts, Saved
 from p2prl.models.packed_attention import AttentionLayer, may_pack, packed_logits
 from p2prl.models.quantised import quantisable_layers
+from p2prl.models.transformers_internals import Internal, attention_name, replaced
 from p2prl.trainer.model.layers import narrow, temporary_scratch
 
 MAX_CPU_S = 180  # Most models take a tenth of this, but one that loops over its tokens would take far longer.
@@ -35,9 +34,10 @@ def _by_one_expert(input: Tensor, weight: Tensor, offs: Tensor) -> Tensor:
         return input.to(weight.dtype) @ weight[0]
 
 
-@patch("transformers.integrations.moe._grouped_mm", _by_one_expert)
+@replaced(Internal.EXPERTS_PRODUCT, _by_one_expert)
 def count(config: Any) -> Counts:
     config.get_text_config().final_logit_softcapping = None  # `LmHead` applies it to chunks.
+    no_init_weights = Internal.NO_INITIALISATION.find() or contextlib.nullcontext
     with FakeTensorMode(allow_non_fake_inputs=True), no_init_weights(), temporary_scratch():
         module = auto_class(config).from_config(config, dtype=torch.float32).eval()
         module.tie_weights()
@@ -53,7 +53,7 @@ def count(config: Any) -> Counts:
             state_bytes=state_bytes,
             is_packed=may_pack(module),
             saved={kind: {dtype: _saved(module, kind, dtype) for dtype in WIDE} for kind in ("lora", "full")},
-            is_quadratic=bool(cache_values) and module.config.get_text_config()._attn_implementation == "eager",
+            is_quadratic=bool(cache_values) and attention_name(module.config.get_text_config()) == "eager",
         )
 
 
@@ -74,7 +74,7 @@ def _slot_values(module: Any) -> int:
 def _padded_cache(module: Any) -> tuple[int, int]:
     """Return the values of a token and the bytes of a sequence's states, in transformers' own cache."""
     output = module(input_ids=torch.zeros(1, 1, dtype=torch.long), use_cache=True)
-    cache = output.get("past_key_values", output.get("cache_params"))
+    cache = next(output[name] for name in CACHE_NAMES if name in output)
 
     def tensors(*names: str) -> list[Tensor]:
         found = tree_leaves([vars(layer).get(name) for layer in cache.layers for name in names])

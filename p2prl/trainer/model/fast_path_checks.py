@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from p2prl.errors import ConfigError
-from p2prl.models.architecture import text_layers
+from p2prl.models.architecture import cache_argument, text_layers
 from p2prl.models.load import load_module, prepare
 from p2prl.models.reference import PlainModel, completion_logprobs
 from p2prl.runtime.failure import is_out_of_memory
@@ -75,7 +75,7 @@ def _packed_logits(module: nn.Module, ids: Tensor, prefix_len: int) -> Tensor:
 
 def _logits_after_cached_prompt(module: nn.Module, ids: Tensor, prefix_len: int) -> Tensor:
     cache, _ = run_prompts(module, ids[:1, :prefix_len], ids.new_zeros(len(ids)))
-    return module(input_ids=ids[:, prefix_len:-1], past_key_values=cache, use_cache=True).logits
+    return module(input_ids=ids[:, prefix_len:-1], use_cache=True, **cache_argument(module, cache)).logits
 
 
 def _compare_with_whole_rows(fast_path: Callable[[nn.Module, Tensor, int], Tensor], module: Any) -> str:

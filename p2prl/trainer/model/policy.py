@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from p2prl.errors import BadRecord
+from p2prl.models.architecture import cache_argument
 from p2prl.models.load import ROUNDED, prepare
 from p2prl.models.lora_rule import Lora, lora_of
 from p2prl.models.packed_attention import may_pack
@@ -360,9 +361,9 @@ class Policy:
         begin = first - 1 if shared else 0
         if self.shares_prompts and any(self.ranks.all_gather(bool(shared))):  # All processes run equally many passes.
             cache, zero = run_prompts(self.module, *(shared or (ids[:1, :1], rows[:1] * 0)))
-        past = {"past_key_values": cache, "use_cache": True} if shared else {"use_cache": False}
+        past = cache_argument(self.module, cache) if shared else {}
         wanted = torch.arange(first - 1, last, device=ids.device) - begin
-        states = self.module(input_ids=ids[:, begin:last], logits_to_keep=wanted, **past).logits
+        states = self.module(input_ids=ids[:, begin:last], logits_to_keep=wanted, use_cache=bool(shared), **past).logits
         return (states + zero if self.ranks.count > 1 else states)[rows, positions - first]
 
     def zero_gradient(self) -> None:

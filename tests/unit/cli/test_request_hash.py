@@ -1,5 +1,6 @@
 """A request finds the recipe that it wrote before, whatever the defaults are now, unless it or its contents have changed."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from p2prl import recipe as recipes
 from p2prl.cli.swarm.join import remember_run
+from p2prl.models import load
 from p2prl.operations.new_recipe import RecipeRequest
 from p2prl.operations.request_hash import hash_options
 from p2prl.recipe import presets
@@ -80,6 +82,21 @@ def test_a_model_counts_by_its_contents(found):
     assert write("--model", "folder:moved")[0].swarm_id == founded.swarm_id
     Path("moved/chat_template.jinja").write_text(families.CHAT + "Now: ")
     assert write("--model", "folder:moved")[0].learner.max_age == 99
+
+
+@pytest.mark.usefixtures("prepare_in_process")
+def test_a_model_stays_the_same_when_another_transformers_writes_its_config(found, monkeypatch):
+    def edit_config(folder, **values):
+        path = folder / "config.json"
+        path.write_text(json.dumps(json.loads(path.read_text()) | values))
+
+    folder = families.write(families.FAMILIES["llama"], Path("model").absolute())
+    with monkeypatch.context() as older:
+        older.setattr(load, "cap_version", lambda staged: edit_config(staged, transformers_version="5.15.0", dropped=1))
+        founded = found("--model", "folder:model")
+    assert write("--model", "folder:model")[0].swarm_id == founded.swarm_id
+    edit_config(folder, rms_norm_eps=0.01)
+    assert write("--model", "folder:model")[0].model.files != founded.model.files
 
 
 def test_a_trl_config_is_hashed_without_its_output_folder_and_with_keys_of_any_type(tmp_path):

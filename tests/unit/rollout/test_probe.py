@@ -7,6 +7,7 @@ from transformers import DynamicCache
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError, EngineError, P2prlError
 from p2prl.models import reference
+from p2prl.models.architecture import CACHE_NAMES
 from p2prl.models.load import prepare
 from p2prl.operations.checks.model_probe import ModelProbe
 from p2prl.planning.engine import Plan
@@ -53,7 +54,7 @@ def ignore_the_mask(module):
 
 def forget_the_cache(module):
     use_its_own_attention(module)
-    fresh = lambda _, args, named: (args, named | {"past_key_values": DynamicCache()})  # noqa: E731
+    fresh = lambda _, args, named: (args, named | {name: DynamicCache() for name in CACHE_NAMES if name in named})  # noqa: E731
     module.register_forward_pre_hook(fresh, with_kwargs=True)
 
 

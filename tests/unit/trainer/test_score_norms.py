@@ -7,6 +7,7 @@ import torch
 import transformers
 from torch import nn
 
+from p2prl.trainer.model.layers import checkpoint_layers
 from p2prl.trainer.model.score_norms import ScoreNorms, ScoreNormWarning
 
 SMALL = {"hidden_size": 24, "intermediate_size": 40, "num_hidden_layers": 2, "num_attention_heads": 4, "vocab_size": 31}
@@ -145,8 +146,7 @@ def test_frozen_parameters_are_left_out() -> None:
 def test_gradient_checkpointing_changes_nothing() -> None:
     module = make("llama_tied")
     norms, _ = by_autograd(module, scorer(module, *draw()))
-    module.gradient_checkpointing_enable({"use_reentrant": False})
-    module.train()
+    checkpoint_layers(module)
     found = ScoreNorms(module).run(scorer(module, *draw()))
     assert found.fallback == ""
     torch.testing.assert_close(found.norms, norms)
