@@ -326,6 +326,8 @@ class EngineClient:
         )
         self.busy_s += _now() - max(began, self._replied_at)  # Requests may overlap.
         self._replied_at = _now()
+        if isinstance(reply, messages.Generated) and reply.num_answers:
+            self.ready = msgspec.structs.replace(self.ready, num_answers=reply.num_answers)
         return reply
 
     def failed(self, error: P2prlError) -> bool:

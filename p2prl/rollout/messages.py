@@ -129,13 +129,17 @@ class Asleep(msgspec.Struct, frozen=True, tag=True):
 
 
 class Generated(msgspec.Struct, frozen=True, tag=True):
-    """The reply to `Generate`, laid out like `engine.Drawn`. `num_tokens` and `wall_s` cover the whole request."""
+    """The reply to `Generate`, laid out like `engine.Drawn`. `num_tokens` and `wall_s` cover the whole request.
+
+    `num_answers` replaces that of `Ready`, unless it is 0.
+    """
 
     id: int
     completions: tuple[tuple[Completion, ...], ...]
     versions: tuple[Version, ...]
     num_tokens: int
     wall_s: float
+    num_answers: int = 0
 
 
 class Outdated(msgspec.Struct, frozen=True, tag=True):
@@ -164,6 +168,6 @@ Request = Setup | Load | Sleep | Generate | Probe | Stop
 Reply = Planned | Ready | Loaded | Asleep | Generated | Outdated | Probed | Beat | Failed
 
 
-def generated(id: int, drawn: Drawn, wall_s: float) -> Generated:
+def generated(id: int, drawn: Drawn, wall_s: float, num_answers: int = 0) -> Generated:
     num_tokens = sum(len(completion.token_ids) for completions in drawn.completions for completion in completions)
-    return Generated(id, tuple(map(tuple, drawn.completions)), drawn.versions, num_tokens, wall_s)
+    return Generated(id, tuple(map(tuple, drawn.completions)), drawn.versions, num_tokens, wall_s, num_answers)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import psutil
 import pytest
@@ -67,7 +68,7 @@ class Engine:
     async def draw(
         self, version: Version, seed: int, sampling: Sampling, prompts: tuple[Tokens, ...] = PROMPTS
     ) -> messages.Generated | messages.Outdated:
-        numbers = numbers_of(seed) if self.setup.dictated and prompts is PROMPTS else ()
+        numbers = numbers_of(seed) if self.setup.dictated and len(prompts) == len(PROMPTS) else ()
         return await self.child.request(
             lambda number: messages.Generate(number, version, prompts, 4, sampling, seed, numbers), timeout_s=PATIENCE_S
         )
@@ -121,11 +122,15 @@ def fresh(module: torch.nn.Module, prompt: tuple[int, ...], answer: Completion, 
 
 
 def check_numbers(
-    modules: dict[Version, torch.nn.Module], generated: messages.Generated, sampling: Sampling, seed: int
+    modules: dict[Version, torch.nn.Module],
+    generated: messages.Generated,
+    sampling: Sampling,
+    seed: int,
+    prompts: tuple[Tokens, ...] = PROMPTS,
 ) -> None:
     """Each token is the one that its number gives under the version it is stamped with."""
     for row in range(4 * len(PROMPTS)):
-        prompt, answer = PROMPTS[row // 4], generated.completions[row // 4][row % 4]
+        prompt, answer = prompts[row // 4], generated.completions[row // 4][row % 4]
         ids = torch.tensor(answer.token_ids)
         versions = [part.version for part in answer.segments for _ in range(part.num_tokens)]
         likely = {place: fresh(modules[generated.versions[place]], prompt, answer, sampling) for place in set(versions)}
@@ -215,6 +220,44 @@ async def test_weights_change_in_mid_answer_and_nothing_is_lost(engine: Engine, 
         await engine.load(tmp_path / "other", base)
     assert isinstance(await engine.draw(two, 3, filtered), messages.Generated)
     await ends_without_a_trace(engine, wait_gone)
+
+
+async def test_an_overflow_of_the_cache_loses_no_completion_and_shortens_none(model: Path, tmp_path: Path) -> None:
+    """Short completions teach the engine to admit six groups at once, and then come completions of all lengths."""
+    engine = Engine(model, dictated=True)
+    paths = versions(engine, tmp_path)
+    base, later, _ = paths
+    modules = {version: engine.module(path) for version, path in paths.items()}
+    stop_ids = (1, int(modules[base](torch.tensor([PROMPTS[0]])).logits[0, -1].argmax()))
+    prompts = tuple(prompt[:100] for prompt in MANY_PROMPTS[:3])
+    block = 128
+    num_blocks = 24
+    mixed = Sampling(4.0, 1.0, 0, 600)
+    sizes = {"max_new_tokens": mixed.max_new_tokens, "max_batch_tokens": (num_blocks + 1) * block}
+    ready = await engine.child.start(msgspec.structs.replace(engine.setup, stop_ids=stop_ids, **sizes), timeout_s=600)
+    try:
+        await engine.load(paths[base], base)
+        taught = await engine.draw(base, 0, Sampling(1.0, 1.0, 1, mixed.max_new_tokens), PROMPTS[:1] * 32)
+        assert isinstance(taught, messages.Generated)
+        assert ready.num_answers == 4 and taught.num_answers >= 24
+        drawing = [asyncio.create_task(engine.draw(base, seed, mixed, prompts)) for seed in range(2)]
+        await asyncio.sleep(0)
+        await engine.load(paths[later], later)
+        lengths = []
+        for seed, generated in enumerate(await asyncio.gather(*drawing)):
+            assert isinstance(generated, messages.Generated)
+            assert [len(group) for group in generated.completions] == [4, 4, 4]
+            check(modules, generated, mixed, prompts)
+            check_numbers(modules, generated, mixed, seed, prompts)
+            for completion in (each for group in generated.completions for each in group):
+                *earlier, last = completion.token_ids
+                assert set(stop_ids).isdisjoint(earlier)
+                assert last in stop_ids or len(completion.token_ids) == mixed.max_new_tokens
+                lengths.append(len(prompts[0]) + len(earlier))
+        wanted = max(blocks * sum(length > (blocks - 1) * block for length in lengths) for blocks in range(1, 6))
+        assert wanted > num_blocks, "the cache did not overflow: this shows nothing"
+    finally:
+        await engine.child.stop()
 
 
 async def ends_without_a_trace(engine: Engine, wait_gone) -> None:

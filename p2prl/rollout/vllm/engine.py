@@ -1,17 +1,15 @@
 """Generation with vLLM: many completions at once, in processes of its own (`AsyncLLM`, no HTTP server).
 
-A group is handed to vLLM once the KV cache has room for all its completions at full length, so that nothing waits or
-is preempted there. Weights change in mid-completion: generation is paused with its requests kept and the cache cleared, the
-weights are read in place, then generation goes on and makes keys and values again from the new weights.
+`admission` decides when a group begins. Weights change in mid-completion: generation is paused with its requests kept and
+the cache cleared, the weights are read in place, then generation goes on and makes keys and values again from them.
 """
 
 import asyncio
 import contextlib
-from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, Coroutine, Iterable, Sequence
+from contextlib import aclosing
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 import psutil
 from blake3 import blake3
@@ -22,88 +20,9 @@ from p2prl.models.stop_strings import StopStrings
 from p2prl.planning.engine import MIN_PROMPT, STATE_COPIES, Plan
 from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Stamps, check_request, make_completion, numbers_of_row
+from p2prl.rollout.vllm.admission import CacheLayout, Slot, Slots, UsualLength
 from p2prl.rollout.vllm.settings import Randomness, engine_args, sampling_params
 from p2prl.rollout.vllm.weights import Folders
-
-
-class Slot:
-    """A running group's reservation. Call `started` when each of its completions gets its first token."""
-
-    def __init__(self, num_completions: int, changed: Callable[[], None]) -> None:
-        self.num_unstarted = num_completions
-        self._changed = changed
-
-    def started(self) -> None:
-        self.num_unstarted -= 1
-        self._changed()
-
-
-class Slots:
-    """Admission control for groups, by KV cache positions and by number of completions.
-
-    No group starts during a weight update. An update waits until every running completion has its first token, so that all
-    completions of a group start under the same version.
-    """
-
-    def __init__(self, num_positions: int, num_completions: int) -> None:
-        self.num_positions = num_positions
-        self.num_completions = num_completions
-        self._free_positions = num_positions
-        self._free_completions = num_completions
-        self._queue: deque[object] = deque()
-        self._working: dict[Slot, None] = {}
-        self._num_pausing = 0
-        self._changed = asyncio.Event()
-
-    @asynccontextmanager
-    async def take(self, num_positions: int, num_completions: int) -> AsyncIterator[Slot]:
-        """Wait for room, in the order of the calls."""
-        assert num_positions <= self.num_positions and num_completions <= self.num_completions, "it never fits"
-        ticket = object()
-        self._queue.append(ticket)
-        try:
-            await self._until(
-                lambda: (
-                    self._queue[0] is ticket
-                    and not self._num_pausing
-                    and self._free_positions >= num_positions
-                    and self._free_completions >= num_completions
-                )
-            )
-        finally:
-            self._queue.remove(ticket)
-            self._notify()
-        slot = Slot(num_completions, self._notify)
-        self._working[slot] = None
-        self._free_positions -= num_positions
-        self._free_completions -= num_completions
-        try:
-            yield slot
-        finally:
-            del self._working[slot]
-            self._free_positions += num_positions
-            self._free_completions += num_completions
-            self._notify()
-
-    @asynccontextmanager
-    async def pause(self) -> AsyncIterator[None]:
-        """Inside, no group begins, and each completion in flight has its first token."""
-        self._num_pausing += 1
-        try:
-            await self._until(lambda: all(slot.num_unstarted == 0 for slot in self._working))
-            yield
-        finally:
-            self._num_pausing -= 1
-            self._notify()
-
-    def _notify(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
-
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            await self._changed.wait()
-
 
 MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # This many completions may be in flight at once.
 LOGITS_BYTES = 4 * 2**20  # One completion needs four float32 copies of the logits, for a vocabulary of 256k.
@@ -127,18 +46,6 @@ def max_sequences(plan: Plan) -> int:
     while plan.state_tokens and max_num_seqs * (plan.state_tokens // STATE_COPIES + MAX_PADDING) > plan.batch_tokens:
         max_num_seqs //= 2
     return max_num_seqs
-
-
-class CacheLayout(NamedTuple):
-    block: int
-    state_tokens: int
-    shares_prompts: bool  # Only plain attention is sure to keep all of a prompt's blocks for its other completions.
-
-    def positions(self, num_prompt: int, num_completions: int, max_new_tokens: int) -> int:
-        """Return the positions that a group needs, in whole blocks. Each completion runs the prompt's last token itself."""
-        shared = (num_prompt - 1) // self.block if self.shares_prompts else 0
-        own = -(-(num_prompt + max_new_tokens + self.state_tokens) // self.block) - shared
-        return (shared + num_completions * own) * self.block
 
 
 class VllmEngine:
@@ -170,6 +77,7 @@ class VllmEngine:
         self._verifiable = verifiable
         self.context: int = llm.vllm_config.model_config.max_model_len
         self._layout = layout
+        self._usual_length = UsualLength()
         self._versions_by_request: dict[int, list[Version]] = {}
         self._loading = asyncio.Lock()
         self._ended = asyncio.Event()
@@ -224,8 +132,8 @@ class VllmEngine:
         self._llm.shutdown(timeout=0)
 
     def max_completions(self, max_new_tokens: int) -> int:
-        """Return how many completions of short prompts are in flight at once."""
-        length = max_new_tokens + MIN_PROMPT + self._layout.state_tokens
+        """Return how many completions of short prompts are in flight at once, at the lengths that occur now."""
+        length = self._usual_length.of(max_new_tokens) + MIN_PROMPT + self._layout.state_tokens
         return max(1, min(self._slots.num_completions, self._slots.num_positions // length))
 
     async def load(self, weights: Path, version: Version) -> None:
@@ -340,7 +248,9 @@ class VllmEngine:
         row_randomness: Sequence[Randomness],
     ) -> list[Completion]:
         """Return the group's completions, or none where another version was loaded before there was room."""
-        positions = self._layout.positions(len(prompt), len(row_randomness), sampling.max_new_tokens)
+        positions = self._layout.positions(
+            len(prompt), len(row_randomness), self._usual_length.of(sampling.max_new_tokens)
+        )
         async with self._slots.take(positions, len(row_randomness)) as slot:
             if self.version != versions[0]:
                 return []
@@ -348,7 +258,9 @@ class VllmEngine:
                 self._complete(f"{name}-{number}", versions, prompt, sampling, randomness, slot)
                 for number, randomness in enumerate(row_randomness)
             )
-            return await _gather(completions)
+            group = await _gather(completions)
+            self._usual_length.add([len(completion.token_ids) for completion in group], sampling.max_new_tokens)
+            return group
 
     async def _complete(
         self,

@@ -169,7 +169,8 @@ class Server:
                     return messages.Outdated(id, engine.version)
                 started = time.monotonic()
                 sampled = await engine.generate(version, prompts, num_completions, sampling, seed, numbers)
-                return messages.generated(id, sampled, time.monotonic() - started)
+                capacity = engine.max_completions(sampling.max_new_tokens)
+                return messages.generated(id, sampled, time.monotonic() - started, capacity)
             case Probe(id, _, version) if (prober := self.prober) is not None:
                 sampled = await engine.generate(version, prober.prompts, NUM_COMPLETIONS, prober.sampling, seed=0)
                 return messages.Probed(id, await asyncio.to_thread(prober.gap, request, sampled.completions))

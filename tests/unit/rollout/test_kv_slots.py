@@ -5,7 +5,7 @@ import asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.rollout.vllm.engine import Slots
+from p2prl.rollout.vllm.admission import Slots
 
 WORK = st.lists(st.tuples(st.integers(1, 10), st.integers(1, 4), st.integers(0, 3), st.integers(0, 5)), max_size=12)
 

@@ -5,7 +5,8 @@ from pathlib import Path
 
 from p2prl.engines import BUILT_IN
 from p2prl.planning.engine import Machine, Model, Plan, Wish, decide
-from p2prl.rollout.vllm.engine import CacheLayout, max_sequences
+from p2prl.rollout.vllm.admission import CacheLayout
+from p2prl.rollout.vllm.engine import max_sequences
 from p2prl.rollout.vllm.settings import KEPT_COMPILED, prune_compiled
 from p2prl.rollout.vllm.weights import scratch_folder
 
