@@ -33,7 +33,10 @@ _DEVICE_FAULTS = (
 )
 # torch, cuBLAS, cuDNN, HIP, vLLM and other packages' engines raise plain errors, which only their wording tells apart.
 _FOREIGN_WORDS = {
-    FailureKind.OUT_OF_MEMORY: ("allocate memory", "out of memory", "_alloc_failed", "outofmemory", "bad_alloc"),
+    FailureKind.OUT_OF_MEMORY: (
+        *("allocate memory", "out of memory", "_alloc_failed", "outofmemory", "bad_alloc"),
+        *("free memory on device", "available memory on node"),  # vLLM checks these at its start.
+    ),
     FailureKind.UNEXPLAINED: ("enginecore encountered an issue", "engine core initialization failed"),
     FailureKind.DEVICE: ("cuda", *_DEVICE_FAULTS),
 }

@@ -23,6 +23,7 @@ from p2prl.rollout import messages
 from p2prl.rollout.decoding.sampling import filtered_logprobs
 from p2prl.rollout.engine import numbers_of_row
 from p2prl.runtime.children import Child
+from p2prl.runtime.failure import FailureKind, kind_of
 from tests import tiny_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("vllm"), pytest.mark.timeout(900)]
@@ -258,6 +259,39 @@ async def test_an_overflow_of_the_cache_loses_no_completion_and_shortens_none(mo
         assert wanted > num_blocks, "the cache did not overflow: this shows nothing"
     finally:
         await engine.child.stop()
+
+
+FAILING_WORKER = """
+import sys
+
+if "--multiprocessing-fork" in sys.orig_argv:  # vLLM has spawned this process
+    import subprocess, torch
+    from vllm.v1.worker import worker_base
+
+    def fail(*_):
+        {fault}
+
+    worker_base.WorkerWrapperBase.init_device = fail
+"""
+FULL_DEVICE = (
+    "from types import SimpleNamespace as Of; from vllm.v1.worker.utils import request_memory; "
+    "request_memory(Of(free_memory=1, total_memory=2**30, device_='cuda:0'), Of(gpu_memory_utilization=0.5))"
+)
+
+
+@pytest.mark.parametrize(
+    ("fault", "named", "kind"),
+    [
+        pytest.param("subprocess.run(['no-such-compiler'])", "no-such-compiler", FailureKind.OTHER, id="compiler"),
+        pytest.param(FULL_DEVICE, "cuda:0", FailureKind.OUT_OF_MEMORY, id="memory", marks=pytest.mark.long),
+    ],
+)
+async def test_a_failed_start_names_its_cause(model: Path, tmp_path: Path, fault: str, named: str, kind: FailureKind):
+    (tmp_path / "sitecustomize.py").write_text(FAILING_WORKER.format(fault=fault))
+    child = Child("p2prl.rollout.engine_process", (), messages.Reply, environ={"PYTHONPATH": str(tmp_path)})
+    with pytest.raises(P2prlError, match=named) as caught:
+        await child.start(Engine(model).setup, timeout_s=600)
+    assert kind_of(caught.value) is kind
 
 
 async def ends_without_a_trace(engine: Engine, wait_gone) -> None:

@@ -21,8 +21,10 @@ from p2prl.planning.engine import MIN_PROMPT, STATE_COPIES, Plan
 from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Stamps, check_request, make_completion, numbers_of_row
 from p2prl.rollout.vllm.admission import CacheLayout, Slot, Slots, UsualLength
+from p2prl.rollout.vllm.first_error import take_first_error
 from p2prl.rollout.vllm.settings import Randomness, engine_args, sampling_params
 from p2prl.rollout.vllm.weights import Folders
+from p2prl.runtime.failure import is_device_error
 
 MAX_COMPLETIONS = {"cpu": 64, "cuda": 512}  # This many completions may be in flight at once.
 LOGITS_BYTES = 4 * 2**20  # One completion needs four float32 copies of the logits, for a vocabulary of 256k.
@@ -106,10 +108,7 @@ class VllmEngine:
         try:
             llm = AsyncLLM.from_engine_args(args)
         except (RuntimeError, ValueError) as error:
-            raise EngineError(
-                f"vLLM does not start with this model: {str(error)[:300]}; what it said is in logs/children.log. "
-                "Set rollout.engine to auto or transformers"
-            ) from error
+            raise start_failure(error, take_first_error()) from None
         cache = llm.vllm_config.cache_config
         num_positions = ((cache.num_gpu_blocks or 1) - 1) * cache.block_size  # One block is vLLM's own.
         name = f"vllm {vllm_version} {plan.device} {plan.dtype}"
@@ -292,9 +291,8 @@ class VllmEngine:
                     if hit_stop_string:
                         break
         except EngineDeadError as error:
-            raise EngineDead(
-                f"vLLM's processes ended: {str(error)[:300]}; what they said is in logs/children.log"
-            ) from None
+            reason = f"{take_first_error()} {str(error)[:300]}".strip()
+            raise EngineDead(f"vLLM's processes ended: {reason}; what they said is in logs/children.log") from None
         except (EngineGenerateError, ValueError) as error:
             raise EngineError(f"vLLM can't complete a prompt of {len(prompt)} tokens: {str(error)[:300]}") from error
         if not hit_stop_string and reason not in ("stop", "length"):
@@ -326,6 +324,17 @@ class VllmEngine:
 def completion_seed(seed: int, number: int) -> int:
     """Return the seed of a prompt's completion `number`."""
     return (seed + number) * SEED_STRIDE % 2**63
+
+
+def start_failure(error: Exception, cause: str) -> EngineError:
+    """`cause`: what vLLM's own processes logged, if anything. It decides whether a later start may find more memory."""
+    # A full card makes its libraries fail in many ways, so after those vLLM's own words stay, which count as a shortage.
+    is_open = not cause or is_device_error(RuntimeError(cause))
+    reason = f"{cause} {str(error)[:300]}".strip() if is_open else cause
+    return EngineError(
+        f"vLLM does not start with this model: {reason}; what it said is in logs/children.log. "
+        "Set rollout.engine to auto or transformers"
+    )
 
 
 class EngineDead(EngineError):

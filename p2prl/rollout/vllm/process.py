@@ -21,6 +21,7 @@ from p2prl.rollout import messages
 from p2prl.rollout.messages import Generate, Load, Probe, Request, Setup, Sleep, Stop
 from p2prl.rollout.probe import NUM_COMPLETIONS, Prober
 from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
+from p2prl.rollout.vllm.first_error import keep_first_error
 from p2prl.rollout.vllm.settings import prune_compiled, set_environment
 from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
 from p2prl.runtime.children import NO_MEMORY
@@ -41,6 +42,7 @@ def run(
     set_environment(setup.threads, Path(setup.models_cache), plan.device)
     prune_compiled(Path(setup.models_cache))
     with scratch_folder(Path(setup.models_cache), files.hash.hex()[:16]) as scratch:
+        keep_first_error(scratch)
         code = asyncio.run(
             _run(
                 sock,
