@@ -22,6 +22,7 @@ from p2prl.records import Completion, Sampling, Version
 from p2prl.rollout.engine import MAX_VERSIONS, Drawn, Stamps, check_request, make_completion, numbers_of_row
 from p2prl.rollout.vllm.admission import CacheLayout, Slot, Slots, UsualLength
 from p2prl.rollout.vllm.first_error import take_first_error
+from p2prl.rollout.vllm.internals import has_queued_outputs
 from p2prl.rollout.vllm.settings import Randomness, engine_args, sampling_params
 from p2prl.rollout.vllm.weights import Folders
 from p2prl.runtime.failure import is_device_error
@@ -181,7 +182,7 @@ class VllmEngine:
     async def _drain_outputs(self) -> None:
         """Wait until all tokens sampled before the pause are consumed, since they get the version that is current then."""
         before = -1
-        while before != self.num_tokens or not self._llm.engine_core.outputs_queue.empty():
+        while before != self.num_tokens or has_queued_outputs(self._llm):
             before = self.num_tokens
             for _ in range(10):  # Let outputs travel from vLLM's queue through its collector to `_complete`.
                 await asyncio.sleep(0)

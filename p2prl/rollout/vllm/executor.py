@@ -8,6 +8,7 @@ import ctypes
 import multiprocessing
 import os
 import signal
+from typing import Any
 
 from vllm.v1.executor.uniproc_executor import UniProcExecutor  # pyright: ignore[reportMissingImports]
 
@@ -15,9 +16,9 @@ PR_SET_PDEATHSIG = 1  # The value is from linux/prctl.h.
 
 
 class OneProcess(UniProcExecutor):
-    def _init_executor(self) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         end_with_parent()
-        super()._init_executor()
+        super().__init__(*args, **kwargs)
 
 
 def end_with_parent() -> None:

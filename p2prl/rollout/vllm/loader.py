@@ -13,6 +13,7 @@ from vllm.model_executor.model_loader.default_loader import DefaultModelLoader  
 from vllm.platforms import current_platform  # pyright: ignore[reportMissingImports]
 
 from p2prl.models.architecture import renamed
+from p2prl.rollout.vllm.internals import forget_expert_kernels
 from p2prl.rollout.vllm.weights import LOAD_FORMAT, version_tensors
 
 
@@ -37,7 +38,7 @@ class VersionLoader(DefaultModelLoader):
 
     def get_all_weights(self, model_config: Any, model: Any) -> Generator[tuple[str, Any], None, None]:
         if current_platform.is_cpu():
-            _forget_expert_kernels(model)
+            forget_expert_kernels(model)
         layers = {name.rpartition(".")[2] for name, _ in model.named_modules(remove_duplicate=False)}
         stored = super().get_all_weights(model_config, model)
         # With LoRA adapters merged in, and tied weights repeated.
@@ -46,15 +47,3 @@ class VersionLoader(DefaultModelLoader):
                 continue  # vLLM's model has no output layer of its own, and uses the embeddings.
             if (new_name := renamed(name, self._prefixes)) is not None:
                 yield new_name, tensor
-
-
-def _forget_expert_kernels(model: Any) -> None:
-    """Have vLLM set up its mixture-of-experts kernels again.
-
-    The CPU kernel reads experts in a packed layout, and vLLM packs them only when it sets the kernel up. After a reload
-    the kernel would read unpacked weights as packed ones.
-    """
-    for layer in model.modules():
-        method: Any = getattr(layer, "quant_method", None)
-        if getattr(method, "moe_kernel", None) is not None:
-            method.moe_kernel = None

@@ -15,8 +15,6 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 from torch import Tensor
-from vllm.v1.sample.logits_processor import LogitsProcessor  # pyright: ignore[reportMissingImports]
-from vllm.v1.sample.logits_processor.builtin import process_dict_updates  # pyright: ignore[reportMissingImports]
 from vllm.v1.worker.gpu.sample.logits_processor import (  # pyright: ignore[reportMissingImports]
     LogitsProcessor as NewLogitsProcessor,
 )
@@ -25,6 +23,7 @@ from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
 from p2prl.rollout.decoding.sampling import filtered_logprobs
+from p2prl.rollout.vllm.internals import follow_rows, older_processor
 
 MAX_ROWS = 64  # This many rows of logits are processed at once, which bounds the memory.
 NAME = "p2prl"  # This is our key in `SamplingParams.extra_args`.
@@ -49,7 +48,7 @@ class SamplingState(NamedTuple):
     token_ids: list[int]  # These are the tokens sampled so far. The newer runner gives none.
 
 
-class VerifiableSampling(LogitsProcessor, NewLogitsProcessor):
+class VerifiableSampling(older_processor(), NewLogitsProcessor):
     def __init__(self, *_: object) -> None:
         self._states: dict[int, SamplingState] = {}  # The key is the row, or the newer runner's slot.
 
@@ -58,7 +57,7 @@ class VerifiableSampling(LogitsProcessor, NewLogitsProcessor):
 
     def update_state(self, batch_update: Any) -> None:
         """Follow the older runner's rows."""
-        process_dict_updates(self._states, batch_update, lambda params, _, sampled: _state_of(params, sampled))
+        follow_rows(self._states, batch_update, lambda params, _, sampled: _state_of(params, sampled))
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
         """Follow the newer runner's slots."""

@@ -3,6 +3,8 @@
 tests/e2e/test_vllm.py has the older one, in vLLM itself.
 """
 
+import runpy
+import sys
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,6 +17,16 @@ from p2prl.records import Sampling
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("vllm")]
 PLAIN, FILTERED = Sampling(1.0, 1.0, 0, 6), Sampling(0.7, 0.9, 5, 6)
+
+
+def test_a_release_without_the_older_runner_takes_the_processor(monkeypatch) -> None:
+    from vllm.v1.worker.gpu.sample.logits_processor import LogitsProcessor  # pyright: ignore[reportMissingImports]
+
+    from p2prl.rollout.vllm import internals, sampling
+
+    monkeypatch.setitem(sys.modules, internals.OLDER_RUNNER, None)
+    processor = runpy.run_path(sampling.__file__)["VerifiableSampling"](None, None)
+    assert isinstance(processor, LogitsProcessor)
 
 
 def test_each_row_has_the_token_of_its_answers_next_number_and_its_logprob() -> None:

@@ -1,0 +1,25 @@
+# The tests of families and engines with the newest releases of the libraries, and with the oldest that are allowed.
+name: libraries
+on:
+  schedule:
+    - cron: "29 5 * * 1"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        age: [newest, oldest]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: bin/setup-venv tasks,dev
+      - run: bin/test-libraries ${{ matrix.age }}
+        env:
+          PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
