@@ -23,7 +23,8 @@ COPY pyproject.toml README.md LICENSE ./
 COPY bin/setup-venv bin/
 COPY configs configs
 COPY p2prl p2prl
-RUN UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1 bin/setup-venv "$EXTRAS,$MORE_EXTRAS" \
+# The node's user can't write bytecode here, and with PYTHONDONTWRITEBYTECODE the installer compiles all of it.
+RUN PYTHONDONTWRITEBYTECODE=1 UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1 bin/setup-venv "$EXTRAS,$MORE_EXTRAS" \
     && .venv/bin/python -m compileall -q p2prl \
     && useradd --uid 1000 --create-home --home-dir /data p2prl
 

@@ -106,6 +106,9 @@ class Installer:
 
     uv does not read pip's settings, so pip does the work where these name a mirror or a folder of wheels. Neither leaves
     packages in the user's cache, where they would outlast p2prl, unless UV_CACHE_DIR or PIP_CACHE_DIR names one.
+
+    Python compiles a module at its first import, and a node imports a small share of all. So bytecode is compiled here
+    only where Python is told not to keep any.
     """
 
     def __init__(self, *, prefers_pip: bool) -> None:
@@ -122,7 +125,8 @@ class Installer:
         """`what` names the packages for the user. Raises P2prlError."""
         title = f"installing {what}"
         if self._uv:
-            command = [self._uv, "pip", "install", "--compile-bytecode", "--python", sys.executable]
+            command = [self._uv, "pip", "install", "--python", sys.executable]
+            command += ["--compile-bytecode"] if sys.dont_write_bytecode else []
             command += [] if "UV_CACHE_DIR" in os.environ else ["--cache-dir", str(UV_CACHE)]
             if self.log.run(title, [*command, *(["--reinstall"] if replace else []), *arguments]):
                 return
@@ -134,7 +138,8 @@ class Installer:
 
     def _run_pip(self, title: str, *arguments: str) -> bool:
         cache = [] if "PIP_CACHE_DIR" in os.environ else ["--no-cache-dir"]
-        command = [*PIP, "install", "--no-warn-conflicts", "--no-warn-script-location", *cache, *arguments]
+        bytecode = [] if sys.dont_write_bytecode else ["--no-compile"]
+        command = [*PIP, "install", "--no-warn-conflicts", "--no-warn-script-location", *cache, *bytecode, *arguments]
         return self.log.run(title, command)
 
 

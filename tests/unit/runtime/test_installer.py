@@ -83,6 +83,17 @@ def test_no_package_stays_in_the_users_cache_unless_they_name_one(machine: Machi
     assert installer.main("data") == 0 and flag not in machine.commands[-1]
 
 
+@pytest.mark.parametrize("uv", [None, "uv"])
+@pytest.mark.parametrize("keeps_bytecode", [True, False])
+def test_bytecode_is_left_to_the_first_import_if_python_keeps_it(machine: Machine, monkeypatch, uv, keeps_bytecode):
+    machine.uv = uv
+    monkeypatch.setattr(sys, "dont_write_bytecode", not keeps_bytecode)
+    assert installer.main("data") == 0
+    command = machine.commands[-1]
+    compiles = "--compile-bytecode" in command if uv else "--no-compile" not in command
+    assert compiles != keeps_bytecode
+
+
 def test_a_second_installation_waits_for_the_first(machine: Machine, monkeypatch) -> None:
     said = queue.Queue()
     monkeypatch.setattr(installer, "say", said.put)
