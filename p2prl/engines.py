@@ -57,7 +57,7 @@ class EngineKind(msgspec.Struct, frozen=True, kw_only=True):
 TRANSFORMERS = EngineKind(
     name="transformers",
     make="p2prl.rollout.transformers_engine:open_engine",
-    on={"cpu": Needs(GIB // 2, "float32"), "cuda": Needs(GIB, "bfloat16"), "mps": Needs(GIB, "float32")},
+    on={"cpu": Needs(GIB // 2, "float32"), "cuda": Needs(GIB, "bfloat16"), "mps": Needs(GIB, "bfloat16")},
     precisions=tuple(PRECISIONS),
     takes_numbers=True,
 )

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from p2prl.models.transformers_internals import Internal, allow_sdpa
-from p2prl.runtime.accelerator import has_flash_kernel
+from p2prl.runtime.accelerator import allow_amd_attention, has_flash_kernel
 
 MAX_FLASH_HEAD = 256  # The flash kernel refuses larger heads, which Gemma 4 has.
 CAPPED_FAMILIES = {"gemma2": "Gemma2PreTrainedModel", "vaultgemma": "VaultGemmaPreTrainedModel"}
@@ -25,6 +25,7 @@ def keep_attention_fused() -> None:
     Also switch off cuDNN's attention, which torch prefers on an H100. It builds a plan for every new length, and each
     decoding step has one.
     """
+    allow_amd_attention()
     torch.backends.cuda.enable_cudnn_sdp(False)
     wants_groups = Internal.GROUPED_QUERIES.find()
 

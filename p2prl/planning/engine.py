@@ -197,6 +197,8 @@ def _fastest_dtype(kind: EngineKind, wish: Wish, machine: Machine, model: Model)
         admitted = [dtype for dtype in machine.cpu_dtypes if dtype in wish.precisions]
         return min(admitted, key=PRECISIONS.__getitem__, default="bfloat16")
     dtype = kind.on[machine.device].dtype
+    if machine.device == "mps" and dtype not in wish.precisions:
+        return "float32"
     return "float32" if dtype in WIDE and dtype not in machine.dtypes else dtype
 
 

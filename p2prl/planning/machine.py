@@ -9,6 +9,7 @@ leader holds the optimiser.
 """
 
 import math
+import platform
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -104,6 +105,7 @@ class Hardware(msgspec.Struct, frozen=True):
     """`machine`: the engine's device and its free memory. `ram_bytes`: usable RAM. `threads`: per child process.
 
     `num_gpus`: how many GPUs the learner shards across. `has_memory_files`: whether versions can be kept in RAM.
+    `has_apple_gpu`: whether the engine takes Apple's GPU instead of `machine`'s CPU, in the same memory.
     """
 
     machine: Machine
@@ -111,6 +113,7 @@ class Hardware(msgspec.Struct, frozen=True):
     threads: int = 1
     num_gpus: int = 1
     has_memory_files: bool = True
+    has_apple_gpu: bool = False
 
     def with_free(self, free_bytes: int) -> "Hardware":
         return msgspec.structs.replace(self, machine=msgspec.structs.replace(self.machine, free_bytes=free_bytes))
@@ -217,7 +220,8 @@ def total_memory(cgroup: Path = CGROUP) -> int:
 def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
     """Plan for this machine."""
     engine = config.rollout
-    hardware = measure_machine(config)
+    is_apple = (platform.system(), platform.machine()) == ("Darwin", "arm64")
+    hardware = msgspec.structs.replace(measure_machine(config), has_apple_gpu=is_apple)
     wish = Wish(
         engine=engine.engine,
         dtype=engine.dtype,
@@ -407,8 +411,9 @@ def _keep_base(
 
 def _fit_engine(wish: Wish, model: Model, hardware: Hardware) -> tuple[Plan, str]:
     """Return the engine's plan, and "" or why none can run."""
+    machine = msgspec.structs.replace(hardware.machine, device="mps") if hardware.has_apple_gpu else hardware.machine
     try:
-        return decide(wish, hardware.machine, model), ""
+        return decide(wish, machine, model), ""
     except ConfigError as error:
         return Plan(), str(error)
 
@@ -544,7 +549,7 @@ def _sampling_s(recipe: Recipe, shape: Shape, engine: Plan, hardware: Hardware) 
     memory_bound_s = (engine.weights_bytes + dequantised_bytes + cache_bytes) / speed.bytes_per_s
     compute_bound_s = 2 * shape.num_active * num_rows / engine.num_gpus / speed.flops
     host_s = HOST_S * shape.num_layers if engine.engine == TRANSFORMERS.name else 0.0
-    if engine.device == "cpu":  # which does one thing after the other
+    if hardware.machine.device == "cpu":  # It does one thing after the other, and stands in for Apple's GPU.
         step_s = memory_bound_s + compute_bound_s / CPU_SHARE + host_s
     else:
         step_s = max(max(memory_bound_s, compute_bound_s) / SAMPLING_SHARE, host_s)

@@ -83,6 +83,10 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
     """Load the model as planned, with the weights of its source."""
     torch.set_num_threads(setup.threads)
     keep_attention_fused()
+    if (
+        plan.device == "mps"
+    ):  # By default, torch keeps freed buffers until the Mac swaps. At this bound it releases them.
+        torch.mps.set_per_process_memory_fraction(min(1.0, plan.free_bytes / torch.mps.recommended_max_memory()))
     cache = Path(setup.models_cache)
     is_float32 = plan.dtype == "float32"
     module = load_mapped(setup.source, cache) if is_float32 else load_module(setup.source, cache, torch.bfloat16)
@@ -197,6 +201,8 @@ class TransformersEngine(Engine):
         """Forget what was computed from the weights."""
         vars(self._head).pop(FLOAT32_WEIGHT, None)
         self._batch.drop_cache()
+        if self._device.type == "mps":  # The trainer computes in the same memory.
+            torch.mps.empty_cache()
 
     def max_completions(self, max_new_tokens: int) -> int:
         num_slots = self._room().num_slots(max_new_tokens + MIN_PROMPT)

@@ -18,6 +18,7 @@ from p2prl.runtime.wsl import wsl_version
 
 ROOT = Path("/")
 VISIBLE = "CUDA_VISIBLE_DEVICES"
+AMD_ATTENTION = "TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL"
 PROBE_S = 180.0  # torch's first import from a slow disk
 BFLOAT16_FROM = 80  # NVIDIA's compute capability 8.0, the RTX 30 series
 CPU_BFLOAT16_FLAGS = {"avx512_bf16", "amx_bf16"}
@@ -50,6 +51,7 @@ def query_gpus(max_gpus: int | None = None) -> Report:
     """Query the first `max_gpus` GPUs in this process, which keeps some memory allocated on each afterwards."""
     import torch
 
+    allow_amd_attention()
     hip = torch.version.hip
     build = f"ROCm {hip}" if hip else f"CUDA {torch.version.cuda}" if torch.version.cuda else ""
     try:
@@ -71,6 +73,17 @@ def query_gpus(max_gpus: int | None = None) -> Report:
         except RuntimeError as error:
             gpus.append(gpu._replace(error=_first_line(error)))
     return Report(torch=torch.__version__, build=build, gpus=tuple(gpus))
+
+
+def allow_amd_attention() -> None:
+    """Let torch use fused attention on the AMD cards for which it calls that experimental, unless the user forbids it.
+
+    torch reads the variable once, when it first chooses an attention kernel.
+    """
+    import torch
+
+    if torch.version.hip:
+        os.environ.setdefault(AMD_ATTENTION, "1")
 
 
 @cache

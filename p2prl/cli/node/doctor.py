@@ -25,7 +25,7 @@ from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
 from p2prl.errors import ConfigError, NoDaemon, P2prlError
 from p2prl.runtime import wsl
-from p2prl.runtime.accelerator import Report, hinted_vendor, probe, why_gpu_unused
+from p2prl.runtime.accelerator import AMD_ATTENTION, Report, hinted_vendor, probe, why_gpu_unused
 from p2prl.runtime.installer import has_compiler
 from p2prl.runtime.paths import Home
 from p2prl.runtime.program import install_command
@@ -113,8 +113,8 @@ def assess_gpu(report: Report, vendor: str, *, has_vllm: bool, has_compiler: boo
         text = f"{gpu.name}; {loss} without a C compiler and Python's headers"
         return warn(text, "On Debian and Ubuntu: sudo apt install gcc python3-dev")
     if not gpu.fuses_attention:
-        text = f"{gpu.name}; torch has no fused attention for it, so long completions take more memory than planned"
-        return warn(text, "On the RX 7000 and 9000 series, set TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL=1")
+        text = f"{gpu.name}; torch has no fused attention for it, so it is slower and takes more memory than planned"
+        return warn(text, f"The RX 7000 and 9000 series have it, unless {AMD_ATTENTION} is 0")
     if gpu.free_bytes < gpu.total_bytes / 2:
         text = f"{gpu.name}; {gpu.free_bytes / 1e9:.1f} of {gpu.total_bytes / 1e9:.1f} GB are free"
         lister = "Windows' Task Manager" if wsl.wsl_version() else "rocm-smi" if vendor == "amd" else "nvidia-smi"

@@ -116,6 +116,8 @@ def plan_text(plan: "MachinePlan") -> str:
     engine = plan.engine
     learner = plan.learner_memory
     device = "the CPU" if machine.device == "cpu" else "a GPU"
+    if plan.hardware.has_apple_gpu:
+        device = "Apple's GPU and CPU"
     if plan.hardware.num_gpus > 1:
         device = f"{plan.hardware.num_gpus} GPUs, each"
     where = f"{device} with {size(machine.free_bytes)} free"

@@ -1,7 +1,10 @@
+import os
+
 import pytest
 
 from p2prl.cli.node.doctor import assess_gpu
-from p2prl.runtime.accelerator import query_gpus
+from p2prl.models.attention import keep_attention_fused
+from p2prl.runtime.accelerator import AMD_ATTENTION, query_gpus
 from tests.pretended_cards import GTX_1080, OLD_DRIVER, RTX_4090, T4, pretend_cards
 
 
@@ -36,5 +39,15 @@ def test_an_amd_card_without_fused_attention_is_named(monkeypatch) -> None:
         monkeypatch, RTX_4090._replace(name="RX 7800")
     )  # whose tensors are the CPU's, which has no such kernel
     monkeypatch.setattr("torch.version.hip", "7.2")
+    monkeypatch.setenv(AMD_ATTENTION, "0")
     found = assess_gpu(query_gpus(), "amd", has_vllm=False, has_compiler=True)
     assert "no fused attention" in found.message and "AOTRITON" in found.fix
+
+
+@pytest.mark.parametrize("start", [query_gpus, keep_attention_fused.__wrapped__], ids=["probe", "engine or trainer"])
+@pytest.mark.parametrize(("hip", "given", "wanted"), [("7.2", None, "1"), ("7.2", "0", "0"), (None, None, None)])
+def test_amds_fused_attention_is_allowed_unless_the_user_forbids_it(monkeypatch, start, hip, given, wanted) -> None:
+    monkeypatch.setattr(os, "environ", {AMD_ATTENTION: given} if given else {})
+    monkeypatch.setattr("torch.version.hip", hip)
+    start()
+    assert os.environ.get(AMD_ATTENTION) == wanted

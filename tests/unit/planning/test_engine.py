@@ -26,7 +26,7 @@ APPLE = Machine("mps", 22 * GIB, BOTH)
         (GPU, SMOLLM, "vllm", "bfloat16"),
         (GPU, BUILTIN, "transformers", "bfloat16"),
         (Machine("cuda", 22 * GIB, PLAIN), SMOLLM, "transformers", "bfloat16"),
-        (APPLE, SMOLLM, "transformers", "float32"),
+        (APPLE, SMOLLM, "transformers", "bfloat16"),
     ],
 )
 def test_auto_takes_what_is_there(machine: Machine, model: Model, engine: str, dtype: str) -> None:
@@ -34,6 +34,10 @@ def test_auto_takes_what_is_there(machine: Machine, model: Model, engine: str, d
     assert (plan.engine, plan.device, plan.dtype) == (engine, machine.device, dtype)
     assert plan.context <= model.max_positions
     assert engine in str(plan) and "GiB" in str(plan)
+
+
+def test_a_mac_serves_a_recipe_that_takes_only_float32() -> None:
+    assert decide(Wish(precisions=("float32",)), APPLE, SMOLLM).dtype == "float32"
 
 
 def test_what_was_asked_for_is_taken_or_refused() -> None:

@@ -2,13 +2,19 @@ from pathlib import Path
 
 import psutil
 import pytest
+import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks.gpu.gpu_check import Shape, make_model
+from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
 from p2prl.models.load import ModelFiles, prepare
+from p2prl.models.shape import MODELS
 from p2prl.models.tensors import write_state
-from p2prl.planning.hardware import describe, free_memory, measure
+from p2prl.operations.defaults.typical_recipe import typical_recipe
+from p2prl.planning.engine import Plan, Wish, decide
+from p2prl.planning.hardware import describe, free_memory, measure, model_of
+from p2prl.planning.machine import plan_node
 from p2prl.records import Sampling, Version
 from p2prl.rollout.engine_process import make_engine, prepare_plan
 from p2prl.rollout.messages import Setup
@@ -58,6 +64,42 @@ def test_apples_gpu_is_taken_where_torch_has_it(monkeypatch: pytest.MonkeyPatch)
     assert measure().device == "mps" and measure("cpu").device == "cpu"
     with pytest.raises(ConfigError, match="is gone"):
         measure("cuda")
+
+
+@pytest.mark.parametrize(("free_gb", "dtype"), [(6, ""), (10, "int8"), (12, "bfloat16"), (20, "bfloat16")])
+def test_on_a_mac_the_plan_is_the_engines(monkeypatch: pytest.MonkeyPatch, free_gb: int, dtype: str) -> None:
+    monkeypatch.setattr("platform.system", lambda: "Darwin")
+    monkeypatch.setattr("platform.machine", lambda: "arm64")
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    monkeypatch.setattr("torch.backends.mps.is_available", lambda: True)
+    monkeypatch.setattr("p2prl.planning.machine.total_memory", lambda: 32 * 10**9)
+    for module in ("hardware", "machine"):
+        monkeypatch.setattr(f"p2prl.planning.{module}.free_memory", lambda: free_gb * 10**9)
+    shape = MODELS["Qwen3 1.7B"]
+    recipe = typical_recipe(shape, {"sampling.max_new_tokens": 1024})
+    wish = Wish(max_new_tokens=1024, precisions=recipe.sampling.precisions)
+    plan = plan_node(NodeConfig(), recipe, shape)
+    assert plan.engine.dtype == dtype
+    assert not plan.resting.total, "engine and learner don't take turns"
+    if dtype:
+        assert plan.engine == decide(wish, measure(), model_of(shape))
+    else:
+        with pytest.raises(ConfigError) as refused:
+            decide(wish, measure(), model_of(shape))
+        assert str(refused.value) == plan.no_engine
+
+
+def test_on_a_mac_the_engine_bounds_torchs_memory_and_returns_its_buffers(monkeypatch, tmp_path: Path) -> None:
+    calls = []
+    monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12 * 10**9)
+    monkeypatch.setattr(torch.mps, "set_per_process_memory_fraction", calls.append)
+    monkeypatch.setattr(torch.mps, "empty_cache", lambda: calls.append("emptied"))
+    monkeypatch.setattr("p2prl.rollout.module_weights.ModuleWeights.move", lambda *_: None)
+    plan = Plan("transformers", "mps", "bfloat16", batch_tokens=64, free_bytes=9 * 10**9)
+    setup = Setup("builtin:addition", str(tmp_path), (), 0, threads=torch.get_num_threads())
+    files = prepare(setup.source, tmp_path, print)
+    make_engine(setup, plan).load(files.weights, Version(0, 0, files.hash))
+    assert calls == [0.75, "emptied"]
 
 
 @pytest.mark.slow
