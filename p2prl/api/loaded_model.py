@@ -74,12 +74,21 @@ def _write_tokenizer(tokenizer: Any, origin: str, folder: Path) -> None:
     tokenizer.save_pretrained(folder)
 
 
+def _has_adapter(model: Any) -> bool:
+    """Whether transformers itself has loaded an adapter into the model."""
+    try:
+        model.active_adapters()
+    except ValueError:
+        return False
+    return True
+
+
 def _write_weights(model: Any, folder: Path, is_dithered: bool) -> None:
     import torch
 
     is_quantised = getattr(model.config, "quantization_config", None) is not None
     if not hasattr(model, "merge_and_unload"):
-        if is_quantised and not getattr(model, "peft_config", None):
+        if is_quantised and not _has_adapter(model):
             raise ConfigError(
                 "the model is quantised, which can't be trained. Pass its original's name, ending in #nf4"
             )

@@ -5,10 +5,12 @@ tokens of prompts, so here the clock always shows `TEMPLATE_DATE`.
 """
 
 import contextlib
+import json
 import re
+import string
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 from p2prl.errors import ConfigError
@@ -125,12 +127,13 @@ class ChatTemplate:
 
         is_begun = messages[-1]["role"] == "assistant"
         try:
+            source = self._tokenizer.get_chat_template(tools=list(tools) or None)
             return self._tokenizer.apply_chat_template(
                 [dict(message) for message in messages],
                 add_generation_prompt=not is_begun,
                 continue_final_message=is_begun,
                 tokenize=False,
-                strftime_now=_fixed_strftime,
+                chat_template=_fixed_date() + source if "strftime_now" in source else source,
                 **self.options | ({"tools": list(tools)} if tools else {}),
             )
         except (TemplateError, TypeError, ValueError) as error:
@@ -169,6 +172,15 @@ def fold_system(messages: Sequence[Message]) -> list[Message]:
     return [{"role": "user", "content": as_text(system)}, *others]
 
 
-def _fixed_strftime(pattern: str) -> str:
-    in_english = re.sub("%.", lambda match: _DATE_WORDS.get(match[0], match[0]), pattern)
-    return TEMPLATE_DATE.strftime(in_english)
+@cache
+def _fixed_date() -> str:
+    """Return a line of Jinja that defines `strftime_now` for `TEMPLATE_DATE`. transformers passes a template no function."""
+    directives = (f"%{flag}{letter}" for flag in ("", "-", "_", "0", "^") for letter in string.ascii_letters)
+    values = {each: _DATE_WORDS.get(each) or TEMPLATE_DATE.strftime(each) for each in directives}
+    known = {directive: value for directive, value in values.items() if "%" not in value}
+    return (
+        "{% macro strftime_now(format) %}{% for part in format.split('%%') %}{% set date = namespace(text=part) %}"
+        "{% for directive, value in " + json.dumps(known) + ".items() %}"
+        "{% set date.text = date.text.replace(directive, value) %}{% endfor %}"
+        "{{ date.text }}{{ '' if loop.last else '%' }}{% endfor %}{% endmacro %}\n"
+    )

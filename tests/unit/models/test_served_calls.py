@@ -1,5 +1,6 @@
 """The parser of `transformers serve` reads from an export's turns the calls that its training read."""
 
+import inspect
 import json
 
 import pytest
@@ -42,7 +43,9 @@ class Served:
         turn = tokenizer.encode(text + self._end, add_special_tokens=False)
         content, thought, calls = serving.parse_assistant_message(tokenizer, None, turn, prompt)
         parser = serving.build_response_parser(tokenizer, None, prompt)
-        events = [event for token in turn for event in parser.feed(tokenizer.decode(token))] + parser.finalize()[1]
+        takes_ids = "tokenizer" in inspect.signature(type(parser)).parameters  # Older releases stream text.
+        pieces = [[token] if takes_ids else tokenizer.decode(token) for token in turn]
+        events = [event for piece in pieces for event in parser.feed(piece)] + parser.finalize()[1]
         chunks = serving.response_events_to_chunks(events)
         assert [each for each in chunks if not isinstance(each, str)] == (calls or [])
         assert "".join(each for each in chunks if type(each) is str).strip() == content

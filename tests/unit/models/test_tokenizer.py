@@ -129,9 +129,16 @@ def test_messages_that_a_template_refuses_are_a_config_error(tmp_path):
         made(tmp_path, ONE_MESSAGE).encode_prompt(FEW_SHOT)
 
 
-def test_templates_see_a_fixed_date(tmp_path):
-    tokenizer = made(tmp_path, "{{ strftime_now('%A %d %b %Y %H:%M %%b') }}")
-    assert tokenizer.template.render([{"role": "user", "content": "one"}]) == "Thursday 01 Jan 2026 00:00 %b"
+@pytest.mark.parametrize(
+    ("template", "text"),
+    [
+        ("{{ strftime_now('%A %d %b %Y %H:%M %%b') }}", "Thursday 01 Jan 2026 00:00 %b"),
+        ("\n{{ strftime_now('%B %-d, %F') + '.' }}", "\nJanuary 1, 2026-01-01."),
+        ("  {% if strftime_now is defined %}{{ strftime_now('%Y') | int - 1 }}{% endif %}", "2025"),
+    ],
+)
+def test_templates_see_a_fixed_date(tmp_path, template, text):
+    assert made(tmp_path, template).template.render([{"role": "user", "content": "one"}]) == text
 
 
 def test_template_options_change_the_prompt_and_the_hash(tmp_path):
