@@ -33,7 +33,7 @@ class Timer(TrainerCallback):
 
 def main(plan, scratch):
     if not find_spec("trl"):
-        raise ImportError("trl is not installed: pip install trl==1.20.0, or name another Python with --trl-python")
+        raise ImportError("trl is not installed: pip install trl==1.21.0, or name another Python with --trl-python")
     trl = importlib.import_module("trl")
     options = plan["options"]
     torch.set_num_threads(1)

@@ -52,12 +52,11 @@ def test_gradient_checkpointing_changes_no_gradient(policy, recipe, tools, tmp_p
     rows = collate(tools.make_step(policy, 3, 1), 64)
     other = Policy.load(saving, tmp_path / "models")
     runs = []
-    for layer in other.module.modules():
-        if getattr(layer, "gradient_checkpointing", False):
-            layer.register_forward_pre_hook(lambda *_: runs.append(1))
-        assert not (isinstance(layer, torch.nn.Dropout) and layer.training)
+    for layer in other.module.model.layers:
+        layer.self_attn.register_forward_pre_hook(lambda *_: runs.append(1))
+    assert not any(isinstance(layer, torch.nn.Dropout) and layer.training for layer in other.module.modules())
     part, wanted = compute_gradient(other, rows, saving), compute_gradient(policy, rows, plain)
-    assert len(runs) > 2 * len(other.module.model.layers)  # each ran again in the backward pass
+    assert len(runs) >= 2 * len(other.module.model.layers)  # each ran again in the backward pass
     assert part.faults == ()
     for mine, theirs in zip(part.gradient, wanted.gradient, strict=True):
         torch.testing.assert_close(mine, theirs, rtol=1e-4, atol=1e-5)
