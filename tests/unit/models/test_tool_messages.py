@@ -20,6 +20,9 @@ class Tokenizer:
     def __init__(self, before, inside):
         self.source = before + "{% for message in messages %}{{ message.content }}" + inside + "{% endfor %}"
 
+    def get_chat_template(self, tools=None):
+        return ""
+
     def apply_chat_template(self, messages, **variables):
         return jinja2.Template(self.source).render(messages=messages, **variables)
 
