@@ -59,6 +59,7 @@ import which.
 """
 
 import importlib
+import warnings
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -71,6 +72,9 @@ if TYPE_CHECKING:
     from p2prl.telemetry.status import RunRow, Status
 
 __version__ = "0.9.0"
+
+# The installer leaves packages to be compiled at their first import, and users can't fix what Python then warns of.
+warnings.filterwarnings("ignore", category=SyntaxWarning, module=r".*[/\\]site-packages[/\\]")
 
 _EXPORTED = {  # imported at their first use, so that child processes and quick commands don't pay for them
     "p2prl.api.node": ("Node", "attach", "runs", "start"),

@@ -83,9 +83,8 @@ def open_engine(setup: Setup, plan: Plan) -> Engine:
     """Load the model as planned, with the weights of its source."""
     torch.set_num_threads(setup.threads)
     keep_attention_fused()
-    if (
-        plan.device == "mps"
-    ):  # By default, torch keeps freed buffers until the Mac swaps. At this bound it releases them.
+    if plan.device == "mps":
+        # By default, torch keeps freed buffers until the Mac swaps. At this bound it releases them.
         torch.mps.set_per_process_memory_fraction(min(1.0, plan.free_bytes / torch.mps.recommended_max_memory()))
     cache = Path(setup.models_cache)
     is_float32 = plan.dtype == "float32"

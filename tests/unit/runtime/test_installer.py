@@ -289,3 +289,12 @@ gym.load("zebra_puzzles", {}, [])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "arithmetic" in done.stdout and done.stderr.strip().endswith("--install puzzles")
+
+
+@pytest.mark.parametrize(("folder", "warns"), [("site-packages", False), ("rewards", True)])
+def test_the_first_import_warns_only_of_the_users_own_source(tmp_path: Path, folder: str, warns: bool) -> None:
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / "sloppy.py").write_text("is_one = len(__name__) is 1\n")
+    script = f"import sys, p2prl; sys.path.append({str(tmp_path / folder)!r}); import sloppy"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert (SyntaxWarning.__name__ in done.stderr) == warns

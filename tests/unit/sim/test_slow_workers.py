@@ -79,7 +79,8 @@ def test_a_slow_batch_takes_few_versions_and_spreads_them(monkeypatch: pytest.Mo
         assert 3 <= len(during) < MAX_AUDITED_VERSIONS and during[-1] - during[0] > 30
 
     pace = Pace(step_s=2.0)
-    play(replace(TWO, pace=pace, paces={1: replace(pace, generate_s=60.0)}), program)
+    # A newcomer that the leader has called would keep one version for its whole batch.
+    play(replace(TWO, pace=pace, paces={1: replace(pace, generate_s=60.0)}, lets_rest=False), program)
 
 
 @pytest.mark.slow
