@@ -24,7 +24,7 @@ from p2prl.core.supervisor import end_tasks
 from p2prl.records import Group
 from p2prl.trainer import protocol
 from p2prl.versions.chain.credit import groups_by_learner
-from tests.sim import cards, swarm
+from tests.sim import cards, scripted_engine, swarm
 from tests.sim.memory_transport import Conditions, Link
 from tests.sim.scenarios import Event, Join, Kill, Learning, Pace, Scenario
 from tests.sim.scripted_ports import FORWARD_SHARE
@@ -66,6 +66,8 @@ SCALED = {
     "p2prl.versions.transfer.transfer.TICK_S": 1 / FASTER,
 }
 LEARNER_POLL_S = 0.1  # A helper looks for a new version this often. That is FASTER times too seldom, to save CPU time.
+# The simulated cards, and the 4090 alone, take a gradient's time for every group. So nearly every group must have one.
+CHANCE_OF_REWARD = 0.5
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -208,6 +210,7 @@ def simulate(
         stack.enter_context(mock.patch.object(cards.CardLearner, "_audit_s", audit_s))
         stack.enter_context(mock.patch.object(cards.CardLearner, "takes_s", timed))
         stack.enter_context(mock.patch.object(cards, "NUM_TICKS", 8))
+        stack.enter_context(mock.patch.object(scripted_engine, "quality", lambda step: CHANCE_OF_REWARD))
         stack.enter_context(mock.patch.dict(swarm.RARE_POLLS, RARE_S | {"p2prl.learner.loop.POLL_S": LEARNER_POLL_S}))
         for name, factor in SCALED.items():
             module, _, constant = name.rpartition(".")
