@@ -210,7 +210,7 @@ def simulate(
         stack.enter_context(mock.patch.object(cards.CardLearner, "_audit_s", audit_s))
         stack.enter_context(mock.patch.object(cards.CardLearner, "takes_s", timed))
         stack.enter_context(mock.patch.object(cards, "NUM_TICKS", 8))
-        stack.enter_context(mock.patch.object(scripted_engine, "quality", lambda step: CHANCE_OF_REWARD))
+        stack.enter_context(mock.patch.object(scripted_engine, "quality", new=lambda step: CHANCE_OF_REWARD))
         stack.enter_context(mock.patch.dict(swarm.RARE_POLLS, RARE_S | {"p2prl.learner.loop.POLL_S": LEARNER_POLL_S}))
         for name, factor in SCALED.items():
             module, _, constant = name.rpartition(".")

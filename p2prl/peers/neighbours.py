@@ -10,7 +10,7 @@ from collections.abc import Collection, Set
 
 NUM_NEIGHBOURS = 6  # of a worker; learners, which vote in leader elections, all ping each other
 PING_EVERY = 2  # rounds between two pings, so each neighbour gets one every 24 s
-NUM_WHILE_RESTING = 2  # A resting node only stays in touch. The leader names neighbours when it calls the node back.
+NUM_WHILE_RESTING = 1  # A resting node only stays in touch. The leader names neighbours when it calls the node back.
 MAX_CANDIDATES = 3  # possible new neighbours that are tried in one round
 
 
