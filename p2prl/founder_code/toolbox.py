@@ -17,7 +17,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
-from unittest.mock import patch
 
 from p2prl.errors import ConfigError
 from p2prl.founder_code.calling import RewardFunctions, accepted, attempt, describe
@@ -26,6 +25,7 @@ from p2prl.founder_code.messages import Call, Called, CallResults, Open, Opened,
 from p2prl.founder_code.openenv_session import OpenEnvSession
 from p2prl.founder_code.session_guard import SessionGuard
 from p2prl.founder_code.tool_calls import ToolCall, as_text, describe_failure, run_calls, tool_message
+from p2prl.founder_code.tool_schema import tool_schema
 
 MAX_OBSERVATION_CHARACTERS = 2**17
 USER_REPLY = "get_user_reply"  # this method and the next attribute of an instance count from revision 2 on
@@ -250,11 +250,7 @@ def is_exhausted(error: object) -> bool:
 
 
 def _schema(tool: Tool) -> dict[str, Any]:
-    from transformers.utils import chat_template_utils
-
-    # It would import torch only to recognise audio arguments, which costs each process seconds and hundreds of megabytes.
-    with patch.object(chat_template_utils, "is_torch_available", lambda: False, create=True):
-        schema = attempt(chat_template_utils.get_json_schema, tool)
+    schema = attempt(tool_schema, tool)
     if isinstance(schema, BaseException):
         raise ConfigError(
             f"{getattr(tool, '__name__', tool)} can't be a tool: {str(schema).rstrip('.!')}. Give it type hints and a "
