@@ -16,6 +16,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -61,6 +62,7 @@ class _Receipt(msgspec.Struct, frozen=True):
     origin: str  # for a folder: a hash of its files' names, sizes and times
     hash: str
     has_buffers: bool = False  # known to hold the model's stored buffers, which releases before 0.3.0 left out
+    writer: str = ""  # the release of transformers that converted it, if that is known
 
 
 def any_room(needs: Sequence[hub.Need]) -> None:
@@ -150,8 +152,21 @@ def pin_folder(source: str, cache: Path, files: ModelFiles, files_hash: str) -> 
     folder = model_folder(pinned, cache)
     with FileLock(cache / f".{folder.name}.lock"):
         if _cached(folder, _origin(pinned), lambda _: None) is None:
-            _commit_to_cache(files.folder, folder, _origin(pinned), files.hash, has_buffers=True)
+            writer = _writer(files.folder)
+            _commit_to_cache(files.folder, folder, _origin(pinned), files.hash, has_buffers=True, writer=writer)
     return pinned
+
+
+def have_same_writer(first: Path, second: Path) -> bool:
+    """Whether one release of transformers is known to have converted both of these folders in the cache."""
+    return _writer(first) == _writer(second) != ""
+
+
+def _writer(folder: Path) -> str:
+    try:
+        return msgspec.json.decode((folder / RECEIPT_NAME).read_bytes(), type=_Receipt).writer
+    except (OSError, msgspec.MsgspecError):
+        return ""
 
 
 def _origin(source: str) -> str:
@@ -327,16 +342,18 @@ def _convert(
             round_matrices(module)
         progress("writing the weights in bf16")
         digest = write_state(module, staged / WEIGHTS_NAME)
-        _commit_to_cache(staged, folder, origin, digest, has_buffers=True)
+        _commit_to_cache(staged, folder, origin, digest, has_buffers=True, writer=version("transformers"))
     finally:
         shutil.rmtree(raw, ignore_errors=True)
         shutil.rmtree(staged, ignore_errors=True)
     return ModelFiles(folder, folder / WEIGHTS_NAME, digest)
 
 
-def _commit_to_cache(staged: Path, folder: Path, origin: str, digest: bytes, *, has_buffers: bool) -> None:
+def _commit_to_cache(
+    staged: Path, folder: Path, origin: str, digest: bytes, *, has_buffers: bool, writer: str = ""
+) -> None:
     (staged / RECEIPT_NAME).write_bytes(
-        msgspec.json.encode(_Receipt(_CONVERSION_FORMAT, origin, digest.hex(), has_buffers))
+        msgspec.json.encode(_Receipt(_CONVERSION_FORMAT, origin, digest.hex(), has_buffers, writer))
     )
     shutil.rmtree(folder, ignore_errors=True)
     staged.rename(folder)

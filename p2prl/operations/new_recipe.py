@@ -24,7 +24,7 @@ from p2prl.founder_code import consent
 from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
-from p2prl.models.load import ROUNDED, is_pinned_folder, model_folder
+from p2prl.models.load import ROUNDED, have_same_writer, is_pinned_folder, model_folder
 from p2prl.models.shape import find_shape
 from p2prl.models.written_configs import differ_only_by_writer
 from p2prl.operations.checks import trial
@@ -351,11 +351,10 @@ def _keep_model_path(home: Home, document: TOMLDocument, request: RecipeRequest)
     folder = model_folder(model.source, home.models)
     earlier = [each.model for each in known if each.name == request.name and is_pinned_folder(each.model.source)]
     same = [each for each in earlier if each.files == model.files]
-    same += [
-        each
-        for each in earlier
-        if each.hash == model.hash and differ_only_by_writer(folder, model_folder(each.source, home.models))
-    ]
+    for each in earlier:
+        other = model_folder(each.source, home.models)
+        if each.hash == model.hash and not have_same_writer(folder, other) and differ_only_by_writer(folder, other):
+            same.append(each)
     if same and model.source not in [each.source for each in same]:
         set_values(document, {"model.source": same[0].source, "model.files": same[0].files})
 

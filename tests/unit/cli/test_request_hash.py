@@ -86,17 +86,35 @@ def test_a_model_counts_by_its_contents(found):
 
 @pytest.mark.usefixtures("prepare_in_process")
 def test_a_model_stays_the_same_when_another_transformers_writes_its_config(found, monkeypatch):
-    def edit_config(folder, **values):
-        path = folder / "config.json"
-        path.write_text(json.dumps(json.loads(path.read_text()) | values))
+    def write_as_older(staged):
+        edit_config(staged, without="mlp_bias", transformers_version="5.15.0", dropped=1)
 
     folder = families.write(families.FAMILIES["llama"], Path("model").absolute())
     with monkeypatch.context() as older:
-        older.setattr(load, "cap_version", lambda staged: edit_config(staged, transformers_version="5.15.0", dropped=1))
+        older.setattr(load, "cap_version", write_as_older)
+        older.setattr(load, "version", lambda _: "5.15.0")
         founded = found("--model", "folder:model")
     assert write("--model", "folder:model")[0].swarm_id == founded.swarm_id
-    edit_config(folder, rms_norm_eps=0.01)
+    edit_config(folder, sliding_window=16)
     assert write("--model", "folder:model")[0].model.files != founded.model.files
+    edit_config(folder, without="sliding_window", rms_norm_eps=0.01)
+    assert write("--model", "folder:model")[0].model.files != founded.model.files
+
+
+@pytest.mark.usefixtures("prepare_in_process")
+def test_a_key_that_the_user_removes_from_a_config_makes_another_model(found):
+    folder = families.write(families.FAMILIES["llama"], Path("model").absolute())
+    edit_config(folder, sliding_window=16)
+    founded = found("--model", "folder:model")
+    edit_config(folder, without="sliding_window")
+    assert write("--model", "folder:model")[0].model.files != founded.model.files
+
+
+def edit_config(folder, without="", **values):
+    path = folder / "config.json"
+    config = json.loads(path.read_text()) | values
+    config.pop(without, None)
+    path.write_text(json.dumps(config))
 
 
 def test_a_trl_config_is_hashed_without_its_output_folder_and_with_keys_of_any_type(tmp_path):
