@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from p2prl.errors import ConfigError
 from p2prl.models.chat.chat_template import TemplateRefused
 from p2prl.models.chat.tokenizer import FolderTokenizer
+from p2prl.models.chat.tool_arguments import typed_arguments
 from p2prl.models.chat.tool_messages import as_plain_chat, split_tools
 
 Message = dict[str, Any]
@@ -174,12 +175,13 @@ def _parse(text: str, template: dict[str, Any], prefix: str, tools: Sequence[Any
 
     try:
         message: Message = {"role": "assistant", "content": ""}
-        message |= parse_response(text, template, prefix=prefix, tools=[*tools])
+        message |= parse_response(text, template, prefix=prefix)
         for call in message.get("tool_calls", ()):
-            if not isinstance(call["function"]["name"], str):
+            function = call["function"]
+            if not isinstance(function["name"], str):
                 return None
-            if call["function"].get("arguments") is None:
-                call["function"]["arguments"] = {}
+            arguments = function.get("arguments")
+            function["arguments"] = {} if arguments is None else typed_arguments(function["name"], arguments, tools)
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     return message if _is_shallow(message, MAX_DEPTH) else None

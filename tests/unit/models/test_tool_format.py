@@ -74,3 +74,27 @@ def test_rewards_of_a_single_turn_get_its_calls_and_its_whole_text(tmp_path):
         [{"role": "assistant", "content": texts[0], "tool_calls": CALLS}],
         [{"role": "assistant", "content": texts[1]}],
     ]
+
+
+@pytest.mark.parametrize(
+    ("schema", "given", "expected"),
+    [
+        ({"type": "integer"}, "3", 3),
+        ({"type": "integer"}, "3.0", "3.0"),
+        ({"type": ["integer", "string"]}, "007", 7),
+        ({"type": ["string", "boolean"]}, " True", True),
+        ({"type": "number"}, "1e3", 1000),
+        ({"type": "number"}, "3.0", 3.0),
+        ({"type": "number"}, "inf", "inf"),
+        ({"type": "string", "nullable": True}, "None", None),
+        ({"anyOf": [{"type": "object"}, {"type": "array"}]}, "[1]", [1]),
+        ({"type": "integer"}, ["1", "a"], [1, "a"]),
+        ({"type": "array", "items": {"type": "integer"}}, ["1"], ["1"]),
+    ],
+)
+def test_arguments_get_the_types_that_transformers_5_19_gave_them(tmp_path, schema, given, expected):
+    tokenizer = tokenizer_with(tmp_path, TEMPLATE)
+    tools = [{"type": "function", "function": {"name": "f", "parameters": {"properties": {"x": schema}}}}]
+    turn = tokenizer.encode_plain(f"<tool_call>{json.dumps({'name': 'f', 'arguments': {'x': given}})}</tool_call>")
+    (parsed,) = ToolFormat(tokenizer).parse(turn, [], tools).message["tool_calls"]
+    assert repr(parsed["function"]["arguments"]) == repr({"x": expected})
