@@ -27,6 +27,12 @@ _DATE_WORDS = {"%a": "Thu", "%A": "Thursday", "%b": "Jan", "%B": "January", "%p"
 _SYSTEM_MARK = "p2prl-system"  # a test message, looked for in the rendered text
 _SWITCHES = ("enable_thinking", "thinking")
 _OPEN_THOUGHT = re.compile(r"(<think>|\[THINK\])(?!\s*(</think>|\[/THINK\]))")  # an empty thought turns thinking off
+# Some releases of transformers drop a message's keys that hold None, and copy a thought from one of these keys to others.
+# So such messages also go in by a variable. The last content stays transformers' own, which marks the end of a begun answer.
+_THOUGHT_KEYS = frozenset({"reasoning", "reasoning_content", "thinking"})
+_RESTORE_MESSAGES = (
+    "{% set messages = p2prl_messages[:-1] + [dict(p2prl_messages[-1], content=messages[-1].get('content'))] %}\n"
+)
 
 
 class ChatTemplate:
@@ -128,13 +134,18 @@ class ChatTemplate:
         is_begun = messages[-1]["role"] == "assistant"
         try:
             source = self._tokenizer.get_chat_template(tools=list(tools) or None)
+            chat = [dict(message) for message in messages]
+            variables = self.options | ({"tools": list(tools)} if tools else {})
+            if any(None in message.values() or message.keys() & _THOUGHT_KEYS for message in chat):
+                source = _RESTORE_MESSAGES + source
+                variables["p2prl_messages"] = chat
             return self._tokenizer.apply_chat_template(
-                [dict(message) for message in messages],
+                chat,
                 add_generation_prompt=not is_begun,
                 continue_final_message=is_begun,
                 tokenize=False,
                 chat_template=_fixed_date() + source if "strftime_now" in source else source,
-                **self.options | ({"tools": list(tools)} if tools else {}),
+                **variables,
             )
         except (TemplateError, TypeError, ValueError) as error:
             raise TemplateRefused(str(error)[:300]) from None
