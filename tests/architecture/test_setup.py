@@ -126,3 +126,14 @@ def test_lock_drops_markers_and_refuses_two_versions_of_a_package(checkout, seco
     assert (checkout / "asked").read_text().endswith("--upgrade-package torch\n")
     assert (checkout / "configs/constraints.txt").read_text() == f"numpy==1.0\n{second_pin}\n"
     assert ("numpy" in done.stderr) == bool(exit_code)
+
+
+@pytest.mark.parametrize(("main_bound", "exit_code"), [("<5.28", 0), ("<5.29", 1), ("", 1)])
+def test_lock_refuses_two_upper_bounds_on_transformers(checkout, main_bound, exit_code):
+    shutil.copy(ROOT / "bin/lock", checkout / "bin/lock")
+    bounds = f'  "transformers>=5.15{main_bound and ","}{main_bound}",\nvllm = ["vllm", "transformers>=5.16.1,<5.28"]\n'
+    (checkout / "pyproject.toml").write_text(bounds)
+    (checkout / ".venv/bin").mkdir(parents=True)
+    script(checkout / ".venv/bin/uv", "")
+    done = subprocess.run([checkout / "bin/lock"], capture_output=True, text=True, check=False)
+    assert (done.returncode, "same upper bound" in done.stderr) == (exit_code, bool(exit_code))
