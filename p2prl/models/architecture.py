@@ -147,4 +147,8 @@ def as_config_error(name: str) -> Iterator[None]:
     except (ConfigError, MemoryError):
         raise
     except Exception as error:  # model code raises errors of every kind
+        if isinstance(error, json.JSONDecodeError) and error.doc.startswith("\ufeff"):
+            raise ConfigError(
+                f"can't load {name}: a JSON file begins with a byte order mark; save it as UTF-8 without a BOM"
+            ) from error
         raise ConfigError(f"can't load {name}: {str(error)[:300]}; check that its files are whole") from error

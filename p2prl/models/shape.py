@@ -278,7 +278,7 @@ def _resolved(config: Any) -> dict[str, Any]:
 
 def _read(folder: Path, name: str) -> dict[str, Any]:
     try:
-        config = json.loads((folder / "config.json").read_text("utf-8"))
+        config = json.loads((folder / "config.json").read_text("utf-8-sig"))
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(f"can't read the config of {name}: {str(error)[:200]}") from None
     if not isinstance(config, dict):

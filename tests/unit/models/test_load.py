@@ -185,3 +185,9 @@ def test_a_model_in_bfloat16_maps_its_file(tmp_path: Path) -> None:
     mapped = [range(*(int(end, 16) for end in line.split()[0].split("-"))) for line in lines]
     for weight in module.parameters():
         assert any(weight.data_ptr() in addresses for addresses in mapped)
+
+
+def test_a_config_with_a_byte_order_mark_is_refused_with_the_remedy(tmp_path):
+    (tmp_path / "config.json").write_text('{"model_type": "llama"}', "utf-8-sig")
+    with pytest.raises(ConfigError, match="save it as UTF-8 without a BOM"):
+        prepare(f"folder:{tmp_path}", tmp_path / "cache", print)
