@@ -25,12 +25,11 @@ def choose_kernels_by_tensor() -> None:
     with_kernel = Internal.KERNEL_DECORATOR.find()
     if with_kernel is None:
         return
-    from transformers.integrations.hub_kernels import use_kernel_forward_from_hub
 
     def with_choice(name: str, *args: Any, **kwargs: Any) -> Function:
         def decorate(plain: Function) -> Any:
             chosen: Any = _either(with_kernel(name, *args, **kwargs)(plain), plain)
-            return use_kernel_forward_from_hub(name)(chosen)
+            return integrations.use_kernel_forward_from_hub(name)(chosen)  # pyright: ignore[reportPrivateImportUsage]
 
         return decorate
 
