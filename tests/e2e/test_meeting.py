@@ -18,6 +18,7 @@ from p2prl.api.client import Daemon
 from p2prl.peers.invites import SECRET_MARK, Invite, invite_text, parse_invite
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
+from tests import released_libraries
 from tests.e2e.conftest import Running
 from tests.e2e.internet.world import KUBO_HOSTS, Line, Site, World
 from tests.factories import identity
@@ -168,7 +169,13 @@ def test_a_member_on_the_last_release_takes_the_invite_and_contacts_no_ipfs_node
     with zipfile.ZipFile(Path(__file__).parents[1] / "releases" / "p2prl-0.4.0-py3-none-any.whl") as wheel:
         wheel.extractall(tmp_path / "wheel")
     unset = (f"-u{name}" for name in ("P2PRL_SWARM__IPFS_BOOTSTRAP", "P2PRL_SWARM__HOST", fork_server.SOCKET))
-    program = ("env", *unset, "PYTHONSAFEPATH=1", f"PYTHONPATH={tmp_path / 'wheel'}", *P2PRL)
+    program = (
+        "env",
+        *unset,
+        "PYTHONSAFEPATH=1",
+        f"PYTHONPATH={tmp_path / 'wheel'}:{released_libraries.folder()}",
+        *P2PRL,
+    )
     old = member(world.neighbour(founder.site))
     with capture(world, old.site, tmp_path / "old", TO_IPFS) as packets:
         old.run(founder.invite(), "--role", "rollout", program=program, host="0.0.0.0").wait_until_trained()

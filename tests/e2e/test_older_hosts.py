@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2prl.runtime import fork_server
-from tests import families
+from tests import families, released_libraries
 
 pytestmark = pytest.mark.slow
 WHEEL = Path(__file__).parents[1] / "releases" / "p2prl-0.4.0-py3-none-any.whl"
@@ -76,7 +76,7 @@ def test_both_releases_host_the_same_episodes(tmp_path):
     with zipfile.ZipFile(WHEEL) as wheel:
         wheel.extractall(tmp_path / "wheel")
     ours = {name: value for name, value in os.environ.items() if name not in (fork_server.SOCKET, "P2PRL_INSTALLER")}
-    older = ours | {"PYTHONPATH": str(tmp_path / "wheel")}
+    older = ours | {"PYTHONPATH": f"{tmp_path / 'wheel'}:{released_libraries.folder()}"}
     families.write(families.Family("", "", "llama", {"max_position_embeddings": 2048}), tmp_path / "model")
     (tmp_path / "game.py").write_text(GAME)
     options = "--model folder:model --environment game.py --reward game.py --no-try --no-trust-code"

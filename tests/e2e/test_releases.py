@@ -1,7 +1,7 @@
 """Nodes of this release and of an earlier one train one swarm, and take over from each other.
 
 `tests/releases` keeps the wheel of each earlier release, made by `pip wheel --no-deps -w tests/releases .` at its commit.
-They run on the dependencies of this checkout.
+They run on the transformers of 0.8.0, and otherwise on the dependencies of this checkout.
 """
 
 import json
@@ -20,6 +20,7 @@ from p2prl.cli.demo.command import with_committee
 from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
+from tests import released_libraries
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
 WHEELS = {wheel.name.split("-")[1]: wheel for wheel in (Path(__file__).parents[1] / "releases").glob("*.whl")}
@@ -67,7 +68,7 @@ def launcher_of(version: str, tmp_path: Path) -> tuple[str, ...]:
         "-uP2PRL_INSTALLER",
         f"-u{fork_server.SOCKET}",
         "PYTHONSAFEPATH=1",
-        f"PYTHONPATH={tmp_path / 'wheel'}",
+        f"PYTHONPATH={tmp_path / 'wheel'}:{released_libraries.folder()}",
         sys.executable,
         "-m",
         "p2prl",

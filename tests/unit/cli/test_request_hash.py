@@ -87,12 +87,12 @@ def test_a_model_counts_by_its_contents(found):
 @pytest.mark.usefixtures("prepare_in_process")
 def test_a_model_stays_the_same_when_another_transformers_writes_its_config(found, monkeypatch):
     def write_as_older(staged):
-        edit_config(staged, without="mlp_bias", transformers_version="5.15.0", dropped=1)
+        edit_config(staged, without="mlp_bias", transformers_version="5.14.0", dropped=1)
 
     folder = families.write(families.FAMILIES["llama"], Path("model").absolute())
     with monkeypatch.context() as older:
         older.setattr(load, "cap_version", write_as_older)
-        older.setattr(load, "version", lambda _: "5.15.0")
+        older.setattr(load, "version", lambda _: "5.14.0")
         founded = found("--model", "folder:model")
     assert write("--model", "folder:model")[0].swarm_id == founded.swarm_id
     edit_config(folder, sliding_window=16)

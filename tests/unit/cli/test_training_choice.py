@@ -203,7 +203,7 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     lora = {"training": "lora", "learning_rate": 2e-3, "max_step_kl": 10, "warmup_steps": 4, "part_share": 1.0}
     lora["lora"] = FOR_HUB.learner.lora.model_copy(update={"rank": 4})
     assert (made.learner, made.sampling) == (
-        FOR_HUB.learner.model_copy(update=lora | {"surplus": 4, "committee": 16, "batch_growth": 4}),
+        FOR_HUB.learner.model_copy(update=lora | {"surplus": 4, "committee": 48, "batch_growth": 4}),
         FOR_HUB.sampling,
     )
     smaller = ("--from", str(tmp_path / "mine.toml"), "--set", "learner.groups_per_step=2")
