@@ -66,8 +66,6 @@ SCALED = {
     "p2prl.versions.transfer.transfer.TICK_S": 1 / FASTER,
 }
 LEARNER_POLL_S = 0.1  # A helper looks for a new version this often. That is FASTER times too seldom, to save CPU time.
-# The simulated cards, and the 4090 alone, take a gradient's time for every group. So nearly every group must have one.
-CHANCE_OF_REWARD = 0.5
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -135,6 +133,11 @@ def scenario_of(num_volunteers: int, minutes: int, seed: int) -> Scenario:
         up=int(CASE.up_mbit * bytes_per_mbit),
         links=dict.fromkeys(range(num_nodes), Link(down=sharing.DOWN_MBIT * bytes_per_mbit)),
     )
+
+
+def chance_of_reward(step: int) -> float:
+    """The simulated cards, and the 4090 alone, take a gradient's time for every group. So nearly all must have one."""
+    return 0.5
 
 
 def audit_s(learner: cards.CardLearner, groups: Sequence[Group]) -> float:
@@ -210,7 +213,7 @@ def simulate(
         stack.enter_context(mock.patch.object(cards.CardLearner, "_audit_s", audit_s))
         stack.enter_context(mock.patch.object(cards.CardLearner, "takes_s", timed))
         stack.enter_context(mock.patch.object(cards, "NUM_TICKS", 8))
-        stack.enter_context(mock.patch.object(scripted_engine, "quality", new=lambda step: CHANCE_OF_REWARD))
+        stack.enter_context(mock.patch.object(scripted_engine, "quality", chance_of_reward))
         stack.enter_context(mock.patch.dict(swarm.RARE_POLLS, RARE_S | {"p2prl.learner.loop.POLL_S": LEARNER_POLL_S}))
         for name, factor in SCALED.items():
             module, _, constant = name.rpartition(".")
