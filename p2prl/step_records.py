@@ -32,8 +32,16 @@ REWARD_REACH = 2.0
 RESTORED_STEP = "restored_step"
 # This counts the recipe's groups so far that did not fit into a leader's memory. Versions before the first one lack it.
 OVERSIZED_GROUPS = "oversized_groups"
+DEMONSTRATIONS = "demonstrations"  # Only a warm start has this metric, which counts the rows that it was trained on.
 MAX_FUTILE_RECOVERIES = 3
 MAX_HALVINGS = 10
+
+
+class Episode(msgspec.Struct, frozen=True, array_like=True):
+    """A demonstration as tokens. Its `parts` are the policy's turns, and between them the replies that it was given."""
+
+    prompt_ids: tuple[int, ...]
+    parts: tuple[tuple[int, ...], ...]
 
 
 def functions_in(bits: float, functions: Sequence[str]) -> frozenset[str]:

@@ -10,6 +10,7 @@ import shutil
 import sys
 import tempfile
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +22,8 @@ from p2prl.config import NodeConfig, RolloutSection
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.groups import rewards
 from p2prl.learner.committee.leader import unit_of
+from p2prl.learner.demonstrations import encode_demonstrations
+from p2prl.learner.warm_start import imitation_requests
 from p2prl.node.startup.base_model import prepare_base
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, greedy, standalone_rollouts
 from p2prl.planning.machine import usual_gradient_bytes
@@ -79,7 +82,8 @@ class Lockstep:
         self.environment = EnvironmentWithCode(recipe, home, log, config.reward)
         self._engine = engine_child(1, log)
         self.rollouts = StandaloneRollouts(recipe, home, config, self._engine, self.environment, say)
-        self._greedy = standalone_rollouts(greedy(recipe), home, config, say, log)  # started at its first use
+        self._rollouts_of = partial(standalone_rollouts, home=home, config=config, say=say, child_log=log)
+        self._greedy = self._rollouts_of(greedy(recipe))  # started at its first use
         self._sampler = Sampler(self.rollouts.engine, self.environment, recipe)
         environ = child_environ(1) | protocol.ENVIRON
         self._trainer = Child("p2prl.trainer.process", (), protocol.Reply, environ=environ, stderr=log)
@@ -114,6 +118,18 @@ class Lockstep:
         if self.head != self.base:
             self.head = self.base
             await self.load()
+
+    async def warm_start(self, seed):
+        """Make version 1 from the demonstrations of the trainer's recipe. Call `start_trainer` first."""
+        recipe = self._trained.model_copy(update={"attempt": seed + 1})
+        encoded = await encode_demonstrations(recipe, self.home, self.environment)
+        episodes = [each.episode for each in encoded if each.episode]
+        path = self._memory.create(Path(self.base.path).stat().st_size) or self._folder / "warm start"
+        with self._stage("warm start"):
+            for request in imitation_requests(recipe, episodes, self.base.version, 1, path):
+                reply = await self._trainer.request(request, timeout_s=TIMEOUT_S)
+        self.head = DeltaBase(reply.version, str(path))
+        await self.load()
 
     async def restart_trainer(self):
         """Go on from the head's weights alone, as a learner without a checkpoint does."""
@@ -275,7 +291,17 @@ class Lockstep:
 
     async def held_out(self, num_prompts, num_samples):
         """Return the head's scored completions of held-out prompts. With 0 samples, they are greedy."""
-        rollouts = self.rollouts if num_samples else self._greedy
+        return await self._held_out(self.rollouts if num_samples else self._greedy, num_prompts, num_samples)
+
+    async def on_other_rows(self, recipe):
+        """Return the head's scored greedy completions of all test rows of a recipe with the same model."""
+        rollouts = self._rollouts_of(greedy(recipe))
+        try:
+            return await self._held_out(rollouts, sys.maxsize, 0)
+        finally:
+            await rollouts.stop()
+
+    async def _held_out(self, rollouts, num_prompts, num_samples):
         if not rollouts.engine.alive:
             self._stack.push_async_callback(rollouts.stop)
             await rollouts.start()

@@ -5,6 +5,7 @@ import itertools
 import math
 import platform
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean, median
@@ -24,8 +25,10 @@ from p2prl.cli.code_consent import consent_option
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.operations.consent import require_consent
+from p2prl.operations.reporter import Reporter
+from p2prl.operations.runs.other_test_set import with_test_set
 
-LINE_KEYS = ("latency_s", "up_mbit")
+OWN_KEYS = {"latency_s": float, "up_mbit": float, "staleness": int}
 PLAIN_WORDS = {  # for the labels of a plot
     r"^alone": "1 machine",
     r"committee=1\b": "no shared training",
@@ -39,23 +42,24 @@ class Arm(NamedTuple):
     changes: tuple[str, ...] = ()
     latency_s: float = 0.0
     up_mbit: float = 0.0
+    staleness: int = 0
 
     @classmethod
     def parse(cls, text: str) -> "Arm":
-        """Read MACHINES:KEY=VALUE:..., where the keys are the recipe's, or LINE_KEYS."""
+        """Read MACHINES:KEY=VALUE:..., where the keys are the recipe's, or OWN_KEYS."""
         machines, *changes = text.split(":")
         if machines not in (ALONE, TRL) and not (machines.isdecimal() and int(machines)):
             raise ConfigError(f"{machines!r} is not {ALONE}, {TRL} or a number of workers")
         values = dict(change.partition("=")[::2] for change in changes)
-        of_recipe = tuple(sorted(change for change in changes if change.partition("=")[0] not in LINE_KEYS))
+        of_recipe = tuple(sorted(change for change in changes if change.partition("=")[0] not in OWN_KEYS))
         try:
-            return cls(machines, of_recipe, *(float(values.get(key, 0)) for key in LINE_KEYS))
+            return cls(machines, of_recipe, *(kind(values.get(key, 0)) for key, kind in OWN_KEYS.items()))
         except ValueError:
-            raise ConfigError(f"in {text!r}, {' and '.join(LINE_KEYS)} must be numbers") from None
+            raise ConfigError(f"in {text!r}, {', '.join(OWN_KEYS)} must be numbers") from None
 
     @classmethod
     def of(cls, run: Run) -> "Arm":
-        return cls(run.machines, tuple(sorted(run.changes)), run.latency_s, run.up_mbit)
+        return cls(run.machines, tuple(sorted(run.changes)), run.latency_s, run.up_mbit, run.staleness)
 
     @property
     def label(self) -> str:
@@ -72,8 +76,9 @@ class Arm(NamedTuple):
         names = {ALONE: "alone", TRL: "TRL alone", "1": "1 worker"}
         latency = [f"latency {self.latency_s:g} s"] if self.latency_s else []
         uplink = [f"{self.up_mbit:g} Mbit/s"] if self.up_mbit else []
+        stale = [f"staleness {self.staleness}"] if self.staleness else []
         changes = (change.partition(".")[2] for change in self.changes)
-        return ", ".join([names.get(self.machines, f"{self.machines} workers"), *changes, *latency, *uplink])
+        return ", ".join([names.get(self.machines, f"{self.machines} workers"), *changes, *latency, *uplink, *stale])
 
 
 @benchmark
@@ -83,10 +88,10 @@ class Arm(NamedTuple):
     default="alone,trl,1,4,8,32",
     show_default=True,
     help="Each is alone, trl or a number of workers, followed by any :KEY=VALUE of the recipe, :latency_s=SECONDS "
-    "or :up_mbit=UPLINK. The first is the reference.",
+    "or :up_mbit=UPLINK, or for a lone machine :staleness=STEPS. The first is the reference.",
 )
 @click.option("--seed", "seeds", default=[0], multiple=True, show_default=True, help="May be given several times.")
-@click.option("--steps", default=48, show_default=True, type=click.IntRange(1), help="Of each new run.")
+@click.option("--steps", default=48, show_default=True, type=click.IntRange(0), help="Of each new run.")
 @click.option("--target-step", default=48, show_default=True, help="The reference's reward then is the target.")
 @click.option(
     "--target", "targets", multiple=True, type=float, help="Rewards to time instead. Runs end at the highest."
@@ -100,6 +105,7 @@ class Arm(NamedTuple):
 )
 @click.option("--prompts", default=96, show_default=True, type=click.IntRange(1), help="Held-out prompts to evaluate.")
 @click.option("--samples", default=1, show_default=True, type=click.IntRange(0), help="For each of them; 0: greedy.")
+@click.option("--also", "others", multiple=True, metavar="DATA", help="A further test set for each run's last version.")
 @click.option("--raw", type=click.Path(path_type=Path), required=True, help="Runs to reuse; new ones are added.")
 @click.option("--finished", is_flag=True, help="Only show the runs that the file has.")
 @click.option("--plot", type=click.Path(path_type=Path), help="Draw held-out reward against time into this image.")
@@ -115,6 +121,7 @@ def speed_up(
     every: int,
     prompts: int,
     samples: int,
+    others: Sequence[str],
     raw: Path,
     finished: bool,
     plot: Path | None,
@@ -125,6 +132,8 @@ def speed_up(
     All work is real, and time is virtual: each machine has one core, and work takes its measured CPU time. Saved runs are
     recognised by the recipe's name, the arm and the seed; the newest counts. An arm changes only the keys that it names,
     so a fixed rate also needs learner.max_step_kl=0. A machine alone has no surplus.
+
+    Steps and seconds count from the recipe's warm start, if it has one. The seed chooses the order of its demonstrations.
     """
     chosen, text = recipes.find(recipe, (report.home.recipes,))
     variants = {
@@ -132,6 +141,10 @@ def speed_up(
     }
     if not every and (not targets or any(arm.machines == TRL for arm in variants)):
         raise ConfigError("--every 0 needs a --target, and does not work with trl")
+    if chosen.warm_start.hash and any(arm.machines == TRL for arm in variants):
+        raise ConfigError(
+            "trl can't begin with a warm start. Export that version, and write a recipe with it as the model"
+        )
     saved = {(Arm.of(run), run.seed): run for run in read_lines(raw, Run) if run.task == chosen.name}
     wanted = [(arm, seed) for seed in seeds for arm in variants]
     schedule = Schedule(steps, every, prompts, samples, max(targets, default=math.inf))
@@ -157,6 +170,10 @@ def speed_up(
                 else:
                     train = speed_up_run.train
                 await train(node, variants[arm], run, schedule, report.say)
+                for data in others:
+                    other = with_test_set(report.home, (chosen, text), data, None, {}, Reporter())
+                    groups = await node.on_other_rows(other)
+                    run.other_rewards[Path(data).stem] = round(fmean(fmean(group.rewards) for group in groups), 4)
                 add_line(raw, run)
                 saved[arm, seed] = run
 
@@ -252,19 +269,38 @@ def _show_targets(report: Report, runs: dict[Arm, list[Run]], targets: Sequence[
                     "target": target,
                     "name": str(arm),
                     "time_s_by_seed": by_seed,
+                    "groups_by_seed": [
+                        time_s and run.groups_until(time_s) for run, time_s in zip(runs[arm], by_seed, strict=True)
+                    ],
                     "speed_up": factor if is_known else None,
                 }
             )
+    ends = {str(arm): _rewards_at_ends(of_arm) for arm, of_arm in runs.items()}
     if report.as_json:
-        report.print_json({"targets": rows})
+        report.print_json({"targets": rows, "rewards": ends})
         return
     for row in rows:
         speed = f"{row['speed_up']:.1f} times as fast" if row["speed_up"] else "no comparison"
-        click.echo(f"to {row['target']:g}, {row['name']}: {speed} (seconds by seed: {_by_seed(row)})")
+        by_seed = f"seconds by seed: {_by_seed(row)}; groups: {_by_seed(row, 'groups_by_seed')}"
+        click.echo(f"to {row['target']:g}, {row['name']}: {speed} ({by_seed})")
+    for name, rewards in ends.items():
+        listed = (f"{kind} {median(each):.3f} ({min(each):.3f} to {max(each):.3f})" for kind, each in rewards.items())
+        click.echo(f"held-out rewards of {name}: {', '.join(listed)}")
 
 
-def _by_seed(row: dict[str, Any]) -> str:
-    return ", ".join("never" if time_s is None else f"{time_s:.0f}" for time_s in row["time_s_by_seed"])
+def _rewards_at_ends(runs: Sequence[Run]) -> dict[str, list[float]]:
+    rewards = defaultdict[str, list[float]](list)
+    for run in runs:
+        base = {} if run.base_reward is None else {"base model": run.base_reward}
+        for kind, reward in (
+            base | {"start": run.held_out[0].reward, "end": run.held_out[-1].reward} | run.other_rewards
+        ).items():
+            rewards[kind].append(reward)
+    return rewards
+
+
+def _by_seed(row: dict[str, Any], key: str = "time_s_by_seed") -> str:
+    return ", ".join("never" if value is None else f"{value:.0f}" for value in row[key])
 
 
 def _text(row: dict[str, Any]) -> str:

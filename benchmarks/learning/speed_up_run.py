@@ -4,6 +4,7 @@ A lone machine generates, trains and publishes in turn. `virtual_swarm.py` has t
 """
 
 import math
+from collections import deque
 from statistics import fmean
 from typing import NamedTuple
 
@@ -14,6 +15,7 @@ from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
 from benchmarks.learning.virtual_swarm import VirtualSwarm
 from p2prl.recipe import Recipe
+from p2prl.records import Group
 
 NUM_SAMPLES = 8  # completions that a run keeps for reading
 METRICS = (
@@ -52,6 +54,10 @@ class Run(msgspec.Struct):
     cpu: str = ""  # the model of the processor, if it was recorded
     up_mbit: float = 0.0  # of each machine; 0: transfers take no time
     version_s: list[float] = []  # when each version was made, in a run that is timed by its training rewards
+    staleness: int = 0  # of a lone machine's groups
+    base_reward: float | None = None  # before the warm start, from which such a run's steps and seconds count
+    warm_start_s: float = 0.0
+    other_rewards: dict[str, float] = {}  # of the last version, by further test set
 
     @property
     def curve(self) -> list[Point]:
@@ -59,6 +65,14 @@ class Run(msgspec.Struct):
             return self.held_out
         by_step = (self.metrics[name] for name in ("reward_mean", "batch", "age_mean"))
         return [self.held_out[0], *smoothed_rewards(self.version_s, *by_step)]
+
+    def groups_until(self, time_s: float) -> int:
+        """Return how many groups were trained on by this time."""
+        points = [(0.0, 0), *((each.time_s, each.step) for each in self.held_out)]
+        times, steps = (
+            (self.version_s, range(1, len(self.version_s) + 1)) if self.version_s else zip(*points, strict=True)
+        )
+        return round(sum(self.metrics.get("batch", [])[: round(numpy.interp(time_s, times, steps))]))
 
 
 def smoothed_rewards(
@@ -105,14 +119,23 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
     """Train from version 0, and fill in the run."""
     node.recipe = recipe
     await node.start_trainer(recipe)
+    if recipe.warm_start.hash:
+        node.cpu_s.clear()
+        await node.warm_start(run.seed)
+        run.warm_start_s = round(node.cpu_s["warm start"], 1)
+        run.base_reward = run.held_out.pop().reward
+        await evaluate(node, run, schedule, 0, 0.0, say)
     node.cpu_s.clear()
     swarm = (
         None if run.machines == ALONE else VirtualSwarm(node, int(run.machines), run.seed, run.latency_s, run.up_mbit)
     )
     size = recipe.learner.groups_per_step
+    batches = deque[list[Group]]()
     for step in range(1, schedule.num_steps + 1):
         if swarm is None:
-            metrics = await node.train(await node.generate(range(step * size, (step + 1) * size), run.seed))
+            for later in range(step + len(batches), min(step + run.staleness, schedule.num_steps) + 1):
+                batches.append(await node.generate(range(later * size, (later + 1) * size), run.seed))
+            metrics = await node.train(batches.popleft())
             metrics["batch"] = size
             await node.load()
         else:

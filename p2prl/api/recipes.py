@@ -40,6 +40,7 @@ def make_recipe(
     tokenizer: Any = None,
     train: Data | None = None,
     test: Data | None = None,
+    demonstrations: Data | None = None,
     rewards: RewardFunction | Sequence[RewardFunction | str] | PathLike = (),
     reward_weights: Sequence[float] | None = None,
     reward_files: PathLike | Sequence[PathLike] = (),
@@ -71,6 +72,8 @@ def make_recipe(
         chat_template: a Jinja template or its file, in place of the model's own.
         train: rows with a prompt, such as a `datasets.Dataset` or a list of dicts; or what `recipe new --data` takes.
         test: rows that are never trained on. By default the data's own test split, or a tenth.
+        demonstrations: rows with a prompt and a completion, or with messages, as TRL's `SFTTrainer` takes them; a file; or
+            `column:NAME` of `train`. Version 1 is then a supervised warm start on them.
         rewards: what TRL takes as `reward_funcs`, which is written to `name`_rewards.py; or a file, as `rewards.py:f,g`.
             Without any, a built-in grader compares completions with the rows' reference answers.
         reward_files: files and folders that the rewards read. Every member of the swarm gets them.
@@ -128,6 +131,9 @@ def make_recipe(
             environment=None if train is None else _data_file(train, staged / f"{name}.jsonl", drops_images),
             params=toml_value({key: value for key, value in (params or {}).items() if value is not None}),
             test="" if test is None else _data_file(test, staged / "test.jsonl", drops_images),
+            demonstrations=None
+            if demonstrations is None
+            else _data_file(demonstrations, staged / "demonstrations.jsonl"),
             system=system,
             reward=code.reward,
             tools=code.tools,

@@ -14,7 +14,7 @@ import click
 
 from p2prl.runtime.program import with_program_name
 from p2prl.runtime.text import counted, escape, truncate
-from p2prl.telemetry.progress import best_text, held_out_text, pace_text, progress_text
+from p2prl.telemetry.progress import best_text, held_out_text, pace_text, progress_text, warm_start_text
 from p2prl.telemetry.status import GivenStatus, PeerRow, Status, role_name
 
 MAX_CELL_CHARS = 64
@@ -161,6 +161,7 @@ def status_text(status: Status, now: datetime, watts: float = 0.0) -> str:
                  + (f", a change of {size(delta)}" if (delta := training.last.get("delta_bytes", 0)) > 0 else ""),
         "training": f"{counted(training.step, 'step')}, {counted(training.num_groups, 'group')}{since}; "
                     f"{counted(training.buffered, 'more group')} waiting" + next_step,
+        "imitating": warm_start_text(training),
         "run": training.last_version
                and progress_text(training.step, training.expected_last_version or training.last_version, training.step_s),
         "reward": ", ".join(f"{reward(value)} {when}" for value, when in rewards if value is not None) or "none yet",

@@ -4,7 +4,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from p2prl.environments.messages import Ready, ScoringItem, ScoringResult, TurnItem
+from p2prl.environments.messages import (
+    DemonstrationRules,
+    EncodedDemonstration,
+    Ready,
+    ScoringItem,
+    ScoringResult,
+    TurnItem,
+)
 from p2prl.founder_code.episodes import Episodes
 from p2prl.founder_code.totals import GroupScores
 from p2prl.records import Group, Prompt
@@ -46,6 +53,9 @@ class EnvironmentPort(Protocol):
     async def score_items(self, items: tuple[ScoringItem, ...]) -> tuple[ScoringResult, ...]: ...
     async def run_reward_code(self, item: ScoringItem) -> GroupScores: ...
     async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Episodes: ...
+    async def encode_demonstrations(
+        self, lines: Sequence[bytes], rules: DemonstrationRules
+    ) -> tuple[EncodedDemonstration, ...]: ...
     async def stop(self) -> None: ...
 
 

@@ -25,6 +25,7 @@ from p2prl.data import canonical, images
 from p2prl.data.assertions import read_assertions, source_of_tests
 from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SPLIT, SYSTEM, TOOLS
 from p2prl.data.chats import Turn, from_json, read_chat, read_tools, with_system_role
+from p2prl.data.demonstrations import task_of
 from p2prl.data.files import TEST, TRAIN, VALIDATION, DataFile, split_of
 from p2prl.data.guesses import Guess, Guesses
 from p2prl.data.layout import ANSWERS, PROMPTS, first_column, known_columns, recognise, unnested, with_derived
@@ -75,6 +76,7 @@ class ConvertOptions:
     images: str = ""  # one of `images.MODES`
     is_revised: bool = True  # False for recipes of revision 1, whose split, images and columns follow older rules
     earlier: Path | None = None  # the canonical file of the run that is continued, which may be missing
+    demonstrated: frozenset[str] = frozenset()  # The run's warm start has trained on these tasks; see `task_of`.
 
 
 @dataclass
@@ -336,7 +338,8 @@ class _Conversion:
         elif digest in self._test_tasks:
             counts["leaked"] += 1
             return
-        split = split or self._side_of(task, digest)
+        is_demonstrated = self._options.demonstrated and task_of(messages) in self._options.demonstrated
+        split = split or (TRAIN if is_demonstrated and digest not in self._sides else self._side_of(task, digest))
         if answers := self._references(row):
             columns[REFERENCE] = answers
         if layout.system and not is_empty(system := lookup(columns, layout.system)):

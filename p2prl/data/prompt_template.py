@@ -6,7 +6,7 @@ these rules by a grader revision number. `where` names a row in error messages.
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from string import ascii_uppercase
 from typing import Any
 
@@ -138,3 +138,10 @@ def transcript(messages: list[Message]) -> str:
     if len(messages) == 1:
         return messages[0]["content"]
     return "\n".join(f"{message['role']}: {message['content']}" for message in messages)
+
+
+def with_preamble(preamble: Sequence[Message], messages: list[Message]) -> list[Message]:
+    """Put the recipe's few-shot turns after the system prompt: the recipe's, else the row's."""
+    own_system = [message for message in messages[:1] if message["role"] == "system"]
+    has_system = bool(preamble) and preamble[0]["role"] == "system"
+    return [*([] if has_system else own_system), *preamble, *messages[len(own_system) :]]

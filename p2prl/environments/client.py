@@ -14,6 +14,8 @@ import msgspec
 
 from p2prl.environments.isolation.confinement import environ
 from p2prl.environments.messages import (
+    DemonstrationRules,
+    EncodedDemonstration,
     Opening,
     Preview,
     ReadTurn,
@@ -37,6 +39,7 @@ from p2prl.runtime.children import Child, ChildDied
 from p2prl.runtime.paths import Home
 
 TIMEOUT_S = 60.0
+INDEXING_S = 900.0  # The first request for demonstrations reads all test rows.
 T = TypeVar("T")
 ITEMS_AT_ONCE = 8  # prompts or turns of one request; each request has the whole timeout
 
@@ -45,7 +48,7 @@ class EnvironmentClient:
     """Prompts and the task's own rewards. `founder_code.environment` adds the rest of `ports.EnvironmentPort`."""
 
     def __init__(self, recipe: Recipe, home: Home, stderr: IO[bytes] | None = None) -> None:
-        spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+        spec = recipe_spec(recipe, data_folders(home.data_folders(recipe.swarm_id)))
         self._spec = spec
         self._eval_completions = recipe.eval.completions
         # The process may still score a group for a task that was cancelled.
@@ -93,6 +96,12 @@ class EnvironmentClient:
 
     async def encode_results(self, results: Sequence[ToolResults]) -> tuple[tuple[int, ...], ...]:
         return (await self._request(to_encode=tuple(results))).given
+
+    async def encode_demonstrations(
+        self, lines: Sequence[bytes], rules: DemonstrationRules
+    ) -> tuple[EncodedDemonstration, ...]:
+        reply, _ = await self._timed(INDEXING_S, demonstrations=(tuple(lines), rules))
+        return reply.demonstrations
 
     async def prompts(self, indices: Sequence[int]) -> tuple[Prompt, ...]:
         prompts: list[Prompt] = []

@@ -11,6 +11,7 @@ import msgspec
 
 from p2prl.environments.conversation import turn_lengths
 from p2prl.records import Completion, Group, Hash, Prompt
+from p2prl.step_records import Episode
 
 
 class ScoringItem(msgspec.Struct, frozen=True, array_like=True):
@@ -85,6 +86,7 @@ class RewardInput(msgspec.Struct, frozen=True):
     chats_json: str = "[]"  # each completion as a list of messages, where it has more than its text
     num_rows: int | None = None  # that are trained on; None for a generator or a mixture
     is_padded: bool = True  # Reward functions get a smaller group filled up with copies.
+    tools_json: str = "[]"  # the schemas that the row itself offers
 
 
 class Opening(msgspec.Struct, frozen=True):
@@ -126,6 +128,27 @@ class Preview(msgspec.Struct, frozen=True):
     too_long: tuple[str, ...] = ()  # prompts, which workers skip
 
 
+class DemonstrationRules(msgspec.Struct, frozen=True):
+    """What the process needs for demonstrations, beyond its `Spec`."""
+
+    max_new_tokens: int
+    context: int
+    stop: tuple[str, ...] = ()
+    evaluated: tuple[int, ...] = ()  # the test prompts of environments that generate theirs
+    has_tools: bool = False
+    tools_json: str = "[]"  # the schemas of the recipe's tools
+    rewrites_prompts: bool = False  # An environment or an agent makes the prompt of a row.
+    agent_system_json: str = ""  # With an agent, this lists its system message, if it has one.
+
+
+class EncodedDemonstration(msgspec.Struct, frozen=True):
+    """`index` is that of the training prompt with the same task. Without an `episode`, `fault` says why."""
+
+    episode: Episode | None = None
+    index: int | None = None
+    fault: str = ""
+
+
 class Request(msgspec.Struct, frozen=True):
     id: int
     indices: tuple[int, ...] = ()  # of prompts to build
@@ -139,6 +162,7 @@ class Request(msgspec.Struct, frozen=True):
     references: tuple[int, ...] = ()  # The reference answers of these prompts come in `texts`.
     to_read: tuple[TurnToRead, ...] = ()
     to_encode: tuple[ToolResults, ...] = ()  # answered in `given`
+    demonstrations: tuple[tuple[bytes, ...], DemonstrationRules] | None = None  # lines of their file
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
@@ -150,6 +174,7 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     reward_inputs: tuple[RewardInput, ...] = ()
     preview: Preview | None = None
     read: tuple[ReadTurn, ...] = ()
+    demonstrations: tuple[EncodedDemonstration, ...] = ()
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):

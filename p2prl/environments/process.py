@@ -118,6 +118,9 @@ def handle(scorer: Scorer, request: Request) -> Result | Failed:
             ),
             reward_inputs=tuple(map(scorer.reward_input, request.to_score)),
             preview=request.preview and scorer.preview(*request.preview),
+            demonstrations=tuple(
+                scorer.demonstrations.encode_all(*request.demonstrations) if request.demonstrations else ()
+            ),
         )
     except (RewardFailed, ConfigError) as error:
         return Failed(str(error), request.id)

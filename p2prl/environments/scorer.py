@@ -11,12 +11,14 @@ import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol
+from functools import cached_property
+from typing import Any, Protocol, cast
 
 import msgspec
 
-from p2prl.data.prompt_template import Message, transcript
+from p2prl.data.prompt_template import Message, transcript, with_preamble
 from p2prl.environments.conversation import ONE_TURN, TurnRules, TurnTokens, split_turns
+from p2prl.environments.demonstrations import DemonstrationEncoder, TaskIndex
 from p2prl.environments.display import too_long_text
 from p2prl.environments.isolation.limits import Guard, Guarded, RanTooLong, RewardFailed
 from p2prl.environments.messages import (
@@ -35,6 +37,7 @@ from p2prl.environments.protocol import SETS_FROM, Environment
 from p2prl.environments.spec import Spec
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.chat.thoughts import THINK_OPEN, ThoughtMarks
+from p2prl.models.chat.tokenizer import Tokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.chat.tool_messages import split_tools, uses_tools
 from p2prl.records import Prompt
@@ -137,6 +140,12 @@ class Scorer:
         self._tool_format = tool_format
         self._thoughts = thoughts  # None where only <think> marks a thought
 
+    @cached_property
+    def demonstrations(self) -> DemonstrationEncoder:
+        tasks = TaskIndex(self._environment.environment, self._guard)
+        tokenizer = cast(Tokenizer, self._tokenizer)
+        return DemonstrationEncoder(tasks, tokenizer, self._tool_format, self._rules, self._prompts.preamble)
+
     def prompt(self, index: int) -> Prompt:
         """Raises RewardFailed if the environment can't make the prompt, ConfigError if the model can't read it."""
         row_messages = self._messages(index)
@@ -179,6 +188,7 @@ class Scorer:
             completion_ids=item.completions,
             chats_json=json.dumps(self._with_calls(item, json.dumps(tools))),
             num_rows=period_of(self._environment.environment),
+            tools_json=json.dumps(tools),
         )
 
     def _with_calls(self, item: ScoringItem, tools_json: str) -> list[list[dict[str, Any]]]:
@@ -359,13 +369,6 @@ class Scorer:
             if not all(self._stops.matches_finish_reason(turn, how) for turn, how in ends):
                 return position
         return -1
-
-
-def with_preamble(preamble: Sequence[Message], messages: list[Message]) -> list[Message]:
-    """Put the recipe's few-shot turns after the system prompt: the recipe's, else the row's."""
-    own_system = [message for message in messages[:1] if message["role"] == "system"]
-    has_system = bool(preamble) and preamble[0]["role"] == "system"
-    return [*([] if has_system else own_system), *preamble, *messages[len(own_system) :]]
 
 
 def _clean(text: str) -> str:

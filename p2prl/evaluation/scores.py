@@ -12,6 +12,7 @@ next leader unnoticed. The scores of a learner whose judge differs are not compa
 import heapq
 import math
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import NamedTuple
 
 from p2prl.records import Hash, Version
@@ -22,6 +23,14 @@ MAX_STANDARD_ERRORS = 3.0  # standard errors that two scores may differ by
 SLACK = 0.05  # extra tolerance, since a standard error from few prompts is itself noisy
 REMEMBERED = 8  # versions in each table
 CROSS_CHECK_EVERY = 2  # The other learners check one in this many of the evaluated versions.
+
+
+class Due(Enum):
+    """Of each of these kinds, only the newest version waits for its evaluation."""
+
+    PERIODIC = auto()
+    EXTRA = auto()  # a former leader's last version, or one that was postponed
+    WARM_START = auto()
 
 
 class Measurement(NamedTuple):
@@ -49,15 +58,21 @@ class Scored(NamedTuple):
 class Scores:
     """Every `every`th version is due; 0: none. The mean weights of `average` versions up to it are scored, too."""
 
-    def __init__(self, every: int, num_prompts: int = 1, average: int = 1, start: int = 0, end: int = 0) -> None:
-        """`start` is the step of the chain's base, and `end` that of the recipe's last version. Both are due as well."""
+    def __init__(
+        self, every: int, num_prompts: int = 1, average: int = 1, start: int = 0, end: int = 0, warm_start: int = 0
+    ) -> None:
+        """`start` is the step of the chain's base, and `end` that of the recipe's last version. Both are due as well.
+
+        So is the version of a `warm_start`, and no later one replaces it.
+        """
+        self._warm_start = warm_start
         self._ends = (start, end)
         self._average = average
         self._recent = list[Version]()  # recent versions that weight averaging will need
         self.every = every
         # The largest standard error of a mean of rewards in [0, 1].
         self._max_error = 0.5 / math.sqrt(max(1, num_prompts))
-        self._due: dict[bool, Head] = {}  # True: the newest periodic version; False: a former leader's last one
+        self._due: dict[Due, Head] = {}
         self.is_scored_here = False  # whether this node scores versions now
         self.is_disputed = False  # whether any validator suspects the newest versions
         self.preferred: Version | None = None  # meanwhile, the newest one that such a validator has confirmed
@@ -77,7 +92,7 @@ class Scores:
     @property
     def kept(self) -> tuple[Hash, ...]:
         """Hashes of the weights to keep: those that due evaluations need, and the preferred version's."""
-        due = [head.version for is_periodic, head in self._due.items() if self.is_scored_here or not is_periodic]
+        due = [head.version for kind, head in self._due.items() if self.is_scored_here or kind is Due.EXTRA]
         if self.is_scored_here and self._recent:
             next_step = (self._recent[-1].step // self.every + 1) * self.every
             due += [
@@ -98,12 +113,13 @@ class Scores:
 
     def postpone(self) -> None:
         """Keep the due version of the periodic schedule from being replaced by the next one."""
-        if True in self._due:
-            self._due[False] = self._due.pop(True)
+        if Due.PERIODIC in self._due:
+            self._due[Due.EXTRA] = self._due.pop(Due.PERIODIC)
 
     def repeat(self, head: Head) -> None:
         """Make a version of the periodic schedule due again."""
-        self._due[True] = head
+        is_warm_start = 0 < head.version.step == self._warm_start
+        self._due[Due.WARM_START if is_warm_start else Due.PERIODIC] = head
 
     def end_at(self, step: int) -> None:
         """Take the step of the run's last version, which comes earlier where grown batches have used up its rows."""
@@ -111,7 +127,7 @@ class Scores:
 
     def is_last(self, version: Version) -> bool:
         """Whether a version is off the periodic schedule, so that it can only be due as a former leader's last one."""
-        return bool(version.step % self.every) and version.step not in self._ends
+        return bool(version.step % self.every) and version.step not in (*self._ends, self._warm_start)
 
     def needs_cross_check(self, version: Version) -> bool:
         """Whether a learner should score this version: half of those that are due, and all while any is suspect."""
@@ -123,10 +139,10 @@ class Scores:
         if self.every and self._average > 1 and -head.version.step % self.every < self._average:
             earlier = [version for version in self._recent if version.step < head.version.step]
             self._recent = [*earlier, head.version][-2 * self._average :]
-        if self.every and parent and parent.learner not in ("", head.learner) and parent.version.step % self.every:
-            self._due[False] = parent
+        if self.every and parent and parent.learner not in ("", head.learner) and self.is_last(parent.version):
+            self._due[Due.EXTRA] = parent
         if self.every and not self.is_last(head.version):
-            self._due[True] = head
+            self.repeat(head)
         if self.every:
             self.on_move(head.version)
 
@@ -164,6 +180,8 @@ class Scores:
 
     def measured(self, head: Head, evaluation: Measurement, private: Measurement | None = None) -> None:
         """Record this node's scores of another learner's version, on the held-out prompts and on its private ones."""
+        if evaluation.step < self._warm_start:
+            return  # Poor demonstrations may lower the score, which is no fault of the leader.
         if private is not None:
             self._private[private.step] = private
             self._best_private = max(self._best_private, self._assured(private))

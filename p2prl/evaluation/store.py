@@ -6,6 +6,7 @@ manifests that this node publishes.
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 
 from p2prl.core.context import NodeContext
 from p2prl.errors import StoreError
@@ -48,7 +49,14 @@ class EvaluationStore:
         section = context.recipe.eval
         start = versions.base.step
         end = self._last_step()
-        self.scores = Scores(section.every if section.prompts else 0, section.prompts, section.average, start, end)
+        self.scores = Scores(
+            section.every if section.prompts else 0,
+            section.prompts,
+            section.average,
+            start,
+            end,
+            context.recipe.warm_start_step,
+        )
         self.scores.has_other_judge = self._judges.differs
         self.scores.trusts_level = self._trusts_own_level
         self.scores.moved(Head(ZERO_HASH, versions.base, ""))
@@ -70,11 +78,28 @@ class EvaluationStore:
         last = max(self.history.scores, default=-1)
         if last > (self.results.newest.step if self.results.newest else start):
             self.results.newest = Evaluation(last, self.history.scores[last])
+        self.keeps_warm_start = context.can_learn
+        if (
+            (warm_start := self.warm_start())
+            and self.scores.every
+            and warm_start.version.step not in self.history.scores
+        ):
+            self.scores.repeat(warm_start)  # The node was stopped before it had scored that.
         versions.subscribe(self._head_moved)
         versions.set_hooks(pins=self._pins, metrics=self._metrics, details=self._new_details)
 
     def _last_step(self) -> int:
         return self._versions.head.step if self._versions.is_finished else self._context.recipe.learner.last_version
+
+    def warm_start(self) -> Head | None:
+        """Return the head's ancestor that this recipe's demonstrations have made, if it is known."""
+        step = self._context.recipe.warm_start_step
+        if self._versions.base.step < step <= self._recorded_to:
+            with suppress(StoreError):
+                row = self.table.get(step)
+                if row.source == Source.VERIFIED and row.record.version:
+                    return Head(row.record.manifest_id, row.record.version, "")
+        return None
 
     def doubt(self) -> Doubt:
         """Return why the run's deciding score can't be trusted, by the head's manifest and this node's own evidence."""
@@ -223,13 +248,22 @@ class EvaluationStore:
     def _pins(self) -> Pins:
         scores = self.scores
         agreed_id = scores.agreed.head.manifest_id if scores.agreed else None
+        kept = self.warm_start() if self.keeps_warm_start else None
+        warm_start = [kept.version] if kept else []
         return Pins(
             states=scores.kept,
             preferred=scores.preferred,
             manifest_id=agreed_id,
-            recoverable=tuple(filter(None, (*(best.version for best in self.unsaved_best), scores.preferred))),
-            lasting=tuple(
-                best.version for best in self.unsaved_best if best.reward != UNSCORED or best.version == self._spared
+            recoverable=tuple(
+                filter(None, (*(best.version for best in self.unsaved_best), scores.preferred, *warm_start))
+            ),
+            lasting=(
+                *(
+                    best.version
+                    for best in self.unsaved_best
+                    if best.reward != UNSCORED or best.version == self._spared
+                ),
+                *warm_start,
             ),
         )
 

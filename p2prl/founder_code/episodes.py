@@ -134,12 +134,12 @@ class LocalEpisodes:
         self.outcome: Outcome | None = None
         self._chat = chat
         self._tools = tools
-        self._opening = opening
+        self.opening = opening
         self._step = step
         self._has_user = has_user
         self._endings = [""] * len(transcript.parts)  # what ends each episode, unless it gets a reply
         self._failure = ""
-        self._messages: list[list[dict[str, Any]]] = [[] for _ in transcript.parts]
+        self.messages: list[list[dict[str, Any]]] = [[] for _ in transcript.parts]
         self._num_calls = 0
         self._num_failed_calls = 0
 
@@ -186,11 +186,11 @@ class LocalEpisodes:
         """Return the new messages that the tools or the environment's user get, as JSON by episode."""
         transcript = self.transcript
         last_parts = ([transcript.prompt.token_ids, *transcript.parts[number]][-2:] for number in transcript.active)
-        turns = [TurnToRead(turn, before, self._opening.tools_json) for before, turn in last_parts]
+        turns = [TurnToRead(turn, before, self.opening.tools_json) for before, turn in last_parts]
         due = {}
         for number, turn in zip(transcript.active, await self._chat.read_turns(turns), strict=True):
             message = json.loads(turn.message_json)
-            self._messages[number].append(message)
+            self.messages[number].append(message)
             if turn.is_malformed:
                 self._num_calls += 1
                 self._num_failed_calls += 1
@@ -222,7 +222,7 @@ class LocalEpisodes:
             fits = bool(reply) and transcript.may_go_on(number, reply)
             self._count_calls(each, fits)
             if fits:
-                self._messages[number] += each.messages
+                self.messages[number] += each.messages
             if each.is_done:
                 self._endings[number] = endings.ENVIRONMENT
             elif fits:
@@ -246,9 +246,9 @@ class LocalEpisodes:
         return await self._tools.score(
             replace(
                 group,
-                messages=tuple(self._opening.added_to(group.messages)),
+                messages=tuple(self.opening.added_to(group.messages)),
                 completion_ids=item.completions,
-                chats_json=json.dumps(self._messages),
+                chats_json=json.dumps(self.messages),
                 step=self._step,
                 is_retry=True,  # there is no later try, so one failing completion must not cost the others their rewards
             )

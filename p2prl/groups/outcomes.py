@@ -11,7 +11,7 @@ from statistics import fmean, median, median_low
 TRAINED = ""  # an outcome; the others are reasons for giving a group up
 SCREENED_OUT = "screened_out"  # the group lost in screening, which counts as used and not as wasted
 PASSED_OVER = "passed_over"  # the leader had the group in time, and it grew too old there
-UNDONE = "undone"  # The group was sampled before a recovery from a collapse, which says nothing about its worker.
+UNDONE = "undone"  # The group was sampled before a warm start or a recovery, which says nothing about its worker.
 QUEUE_S = "queue_s"  # in a manifest's metrics: the mean time from the admission of its groups to its publication
 REMEMBERED = 16  # outcomes kept
 NUM_TIMINGS = 32  # timing samples kept

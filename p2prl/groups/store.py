@@ -80,7 +80,7 @@ class Groups:
         self._table.save(group, header, signed, state, self._context.unix())
         self.pulls.own(group.maker, header, self._context.now())
         self.mean_lengths[group_id] = mean_length_of(group)
-        if header.version.step < self._versions.recoveries_so_far.last_step:
+        if header.version.step < self._versions.restart_step:
             self.drop([group_id], UNDONE)
         self._logged_bytes += ROW_BYTES + len(signed)
         self.ready.set()
@@ -284,8 +284,8 @@ class Groups:
         self._mark_trained(move.returned, move.trained)
         self._screened_out(move.screened_out)
         self.mean_lengths = {each: self.mean_lengths[each] for each in self.still_waiting(self.mean_lengths)}
-        if move.fork_step < (recovery_step := self._versions.recoveries_so_far.last_step) or move.returned:
-            self.drop([row.id for row in self._table.to_train() if row.version.step < recovery_step], UNDONE)
+        if move.fork_step < (restart_step := self._versions.restart_step) or move.returned:
+            self.drop([row.id for row in self._table.to_train() if row.version.step < restart_step], UNDONE)
 
     def _mark_trained(self, returned: Sequence[Hash], trained: Sequence[Hash]) -> None:
         """Mark the groups of the head's new versions as trained; groups of an abandoned branch wait again."""

@@ -12,7 +12,7 @@ Its worker is blamed only if the trainer failed on its data, and not for lack of
 import asyncio
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -51,6 +51,7 @@ from p2prl.learner.standby import Standby
 from p2prl.learner.step_metrics import reward_metrics, rollout_metrics
 from p2prl.learner.suspects import Suspects
 from p2prl.learner.trainer_client import TrainerClient
+from p2prl.learner.warm_start import WarmStart
 from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.peers.store import Peers
 from p2prl.records import Group, Hash, PartReceipt
@@ -91,7 +92,9 @@ class LearnerLoop:
         load: LeaderLoad,
         peers: Peers,
         recovery: CollapseRecovery,
+        warm_start: WarmStart,
     ) -> None:
+        self._warm_start = warm_start
         self._recovery = recovery
         self._context = context
         self._load = load
@@ -267,8 +270,11 @@ class LearnerLoop:
                 passed = await self._audit(await self._without_oversized(batch), self._audit_seed())
                 if passed.keys().isdisjoint(ids):
                     return
-                async with self._recovery.restoring() as restoration:
-                    await self._step(passed, selection, restoration)
+                if self._context.recipe.awaits_warm_start(self._batches.parent.step):
+                    await self._make_warm_start({each: passed[each] for each in ids if each in passed})
+                else:
+                    async with self._recovery.restoring() as restoration:
+                        await self._step(passed, selection, restoration)
             self._batches.last_step_at = self._context.now()
             return
         quota = self._leadership.quota()
@@ -395,6 +401,24 @@ class LearnerLoop:
             unless_published.pop_all()
         await self._after_step(made)
 
+    async def _make_warm_start(self, batch: dict[Hash, Group]) -> None:
+        """Its manifest lists this batch, as every manifest must. Their rewards show what the model earned before."""
+        versions = self._versions
+        step = self._unit_of(batch)
+        snapshot = versions.files.stage(versions.max_bytes)
+        with contextlib.ExitStack() as unless_published:
+            unless_published.callback(versions.files.unstage, snapshot)
+            unless_published.callback(self._trainer.forget_weights)
+            report = await self._warm_start.make(step.parent, snapshot)
+            if report is None or not self._trainer.holds_head:
+                return
+            report.metrics.update(self._leadership.quota().in_metrics())
+            made = MadeStep(step, report, _trained_groups(step, step.groups), unscreened=())
+            self._publisher.begin(made, partial(self._on_publication_end, made))
+            unless_published.pop_all()
+        await self._publisher.wait()  # The next batch must not be chosen from the groups that this version drops.
+        self._interrupt()
+
     async def _after_step(self, made: MadeStep) -> None:
         step = made.step
         report = made.report
@@ -474,7 +498,7 @@ class LearnerLoop:
             snapshot=str(snapshot),
             copied=self._standby.in_memory,
             is_summed=is_summed,
-            recovery_step=self._versions.recoveries_so_far.last_step,
+            recovery_step=self._versions.restart_step,
             restored=restored,
         )
         reply = await self._trainer.request(train)
@@ -551,15 +575,7 @@ class LearnerLoop:
     ) -> MadeStep:
         """Return the step for the publisher. `unscreened` is the batch before screening, with unbiased rewards."""
         context = self._context
-        trained = [
-            TrainedGroup(
-                id=group_id,
-                reward_mean=reward_mean(sampled),
-                num_answers=len(sampled.trajectories),
-                maker=group.maker,
-            )
-            for group_id, group, sampled in zip(step.group_ids, step.groups, unscreened, strict=True)
-        ]
+        trained = _trained_groups(step, unscreened)
         screened_out = [group_id for group_id in selection.screened_out if not self.audit_queue.is_due(group_id)]
         ages = [group_ages[0] for group_ages in step.ages]
         self._finish_metrics(report, step, unscreened, was_screened=bool(selection.displaced))
@@ -609,3 +625,12 @@ class LearnerLoop:
         elif context.now() >= self._progress_due_at:
             self._progress_due_at = context.now() + PROGRESS_LOG_INTERVAL_S
             context.log.info("trained a new version", step=self._versions.head.step)
+
+
+def _trained_groups(step: StepInput, unscreened: Sequence[Group]) -> list[TrainedGroup]:
+    return [
+        TrainedGroup(
+            id=group_id, reward_mean=reward_mean(sampled), num_answers=len(sampled.trajectories), maker=group.maker
+        )
+        for group_id, group, sampled in zip(step.group_ids, step.groups, unscreened, strict=True)
+    ]

@@ -89,7 +89,7 @@ class TrainerClient:
         head_id = versions.head_id
         head = versions.head
         path = str(versions.state_path(head))
-        recovery_step = versions.recoveries_so_far.last_step
+        recovery_step = versions.restart_step
         with versions.reading(head):
             await self.request(lambda number: protocol.Follow(number, path, head, recovery_step))
         self._loaded_id = head_id

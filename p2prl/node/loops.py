@@ -37,6 +37,7 @@ from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
 from p2prl.learner.trainer_client import TrainerClient
+from p2prl.learner.warm_start import WarmStart
 from p2prl.node.notices.branch_notices import BranchNotices
 from p2prl.node.notices.contribution import Contribution
 from p2prl.node.notices.losses import Losses
@@ -243,6 +244,7 @@ class Loops:
         committee = Committee(context, peers, versions, leadership, suspicion)
         standby = Standby(context, versions, leadership)
         process = self._ports.trainer
+        trainer = TrainerClient(context, versions, process, self._threads, self._gpu_lock)
         self.learner = LearnerLoop(
             context,
             versions,
@@ -253,12 +255,13 @@ class Loops:
             committee,
             member,
             standby,
-            TrainerClient(context, versions, process, self._threads, self._gpu_lock),
+            trainer,
             self._threads,
             self._gpu_lock,
             LeaderLoad(context, groups, lambda: self._ports.environment.cpu_s / self._threads),
             peers,
             self._recovery,
+            WarmStart(context, leadership, self._ports.environment, trainer),
         )
         self.supervisor.start("train", partial(self._run_unless_paused, self.learner.run, process))
         if context.rosters.founder:

@@ -1,5 +1,6 @@
 """Reports on a run from its home, whether its node runs or not. It blocks, so it is not for the event loop."""
 
+import dataclasses
 import math
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,16 +13,21 @@ from p2prl.errors import StoreError
 from p2prl.evaluation import ranking
 from p2prl.evaluation.details import TOTAL, set_column
 from p2prl.evaluation.diagnosis import ABOUT_THE_MODEL, diagnose, trends
+from p2prl.evaluation.diagnosis.advice import WITH_DEMONSTRATIONS
 from p2prl.evaluation.diagnosis.facts import FactReader, RunFacts
 from p2prl.evaluation.paired import Difference, difference, mean_of
 from p2prl.evaluation.reward_code import assumed_absolute
 from p2prl.groups.eval_samples import Evaluated, paired_groups, read_evaluated
 from p2prl.node.storage.stored_versions import StoredVersions
 from p2prl.runtime.program import with_program_name
-from p2prl.telemetry.report import Example, Finding, LabelRow, Report, SampleCompletion, ScoreChange
+from p2prl.telemetry.report import Example, Finding, LabelRow, Report, SampleCompletion, ScoreChange, WarmStartResult
 
 NUM_EXAMPLES = 3
 DETECTABLE_ERRORS = 2.8  # A true change of this size passes two standard errors four times in five.
+NOTHING_EARNED = (
+    "No completion has earned a reward so far, so nothing is learned. Check with `p2prl answers` that the reward would "
+    f"recognise a right answer. If it would, teach the model solved examples with `{WITH_DEMONSTRATIONS}`."
+)
 _VERDICTS = {
     "improved": "The score has improved",
     "worse": "The score has become worse",
@@ -60,17 +66,45 @@ def make_report(versions: StoredVersions) -> Report:
         is_finished=versions.is_finished,
         measure=ranking.score_name(recipe),
         findings=_findings(run),
-        labels=_labels(run),
+        labels=_labels(run.after_warm_start()),
         examples=examples_of(_sample_pairs(versions, run)),
     )
     with suppress(StoreError):  # No version here has a score.
         step, score = versions.best()
         report = replace(report, best_step=step, best_score=score, best_warnings=tuple(versions.best_warnings()))
-    return _with_verdict(report, run)
+    report = _with_verdict(replace(report, warm_start=_warm_start(run)), run.after_warm_start())
+    if report.warm_start is None:
+        return report
+    return replace(report, summary=f"{_warm_start_text(report.warm_start)}\n{report.summary}")
+
+
+def _warm_start(run: RunFacts) -> WarmStartResult | None:
+    step = run.recipe.warm_start_step
+    if not 0 < step <= run.last_step:
+        return None
+    around = {each: run.scores[each] for each in (step - 1, step) if each in run.scores}
+    following = [each for each in run.steps if step < each.number <= step + trends.STEP_WINDOWS[0]]
+    num_equal = sum(each.get("equal_reward_groups") for each in following)
+    return WarmStartResult(
+        step=step,
+        change=_held_out_changes(dataclasses.replace(run, scores=around))[0] if len(around) == 2 else None,
+        varying=1 - num_equal / sum(each.num_groups for each in following) if following else None,
+    )
+
+
+def _warm_start_text(result: WarmStartResult) -> str:
+    text = f"Version {result.step} is a warm start on demonstrations"
+    if change := result.change:
+        text += f", which took the {change.measure} from {change.before:.3f} to {change.after:.3f}"
+    if result.varying is not None:
+        text += f". The rewards of {result.varying:.0%} of its groups varied"
+    return f"{text}."
 
 
 def _with_verdict(report: Report, run: RunFacts) -> Report:
     steps = [step for step in run.steps if "reward" in step.metrics]
+    if steps and not any(each.code == "standstill" for each in report.findings) and _has_earned_nothing(run):
+        return replace(report, summary=with_program_name(NOTHING_EARNED))
     sign = 1
     if len(run.scores) > 1:
         changes = _held_out_changes(run)
@@ -100,6 +134,12 @@ def _with_verdict(report: Report, run: RunFacts) -> Report:
     if verdict != "worse" and any(each.code in ABOUT_THE_MODEL for each in report.findings):
         summary += " But something is wrong with the model, as the findings say."
     return replace(report, verdict=verdict, summary=summary, changes=tuple(changes))
+
+
+def _has_earned_nothing(run: RunFacts) -> bool:
+    """A finding would say so only after many groups, but a founder may stop and ask much sooner."""
+    is_flat = all(not step.get("reward") and step.get("equal_reward_groups") >= step.num_groups for step in run.steps)
+    return is_flat and not any(score.reward for score in run.scores.values()) and not run.only_compares
 
 
 def _held_out_changes(run: RunFacts) -> list[ScoreChange]:

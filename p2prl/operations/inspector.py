@@ -52,7 +52,7 @@ def ask_inspector(home: Home, question: msgspec.Struct, kind: type[T]) -> T:
 
 
 def check_environment(home: Home, recipe: Recipe) -> CheckReply:
-    spec = recipe_spec(recipe, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+    spec = recipe_spec(recipe, data_folders(home.data_folders(recipe.swarm_id)))
     # Only the training environment is checked, not the extra evaluation `sets`.
     question = inspection.CheckQuestion(msgspec.structs.replace(spec, sets=()), recipe.sampling.max_new_tokens)
     return ask_inspector(home, question, inspection.CheckReply)

@@ -3,6 +3,7 @@
 Child processes find the model's hash and the environment's version, and try the objective.
 """
 
+import asyncio
 import os
 import re
 from collections.abc import Mapping
@@ -27,8 +28,10 @@ from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.load import ROUNDED, have_same_writer, is_pinned_folder, model_folder
 from p2prl.models.shape import find_shape
 from p2prl.models.written_configs import differ_only_by_writer
+from p2prl.node.startup.base_model import prepare_base
 from p2prl.operations.checks import trial
 from p2prl.operations.checks.agent_check import AgentRefused
+from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.checks.first_look import FirstLook, first_look
 from p2prl.operations.checks.objective_check import check_changed_objective
 from p2prl.operations.defaults import trl_differences
@@ -65,6 +68,7 @@ from p2prl.operations.defaults.trl_rewards import choose_rewards
 from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
 from p2prl.operations.inputs.adapter import find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
+from p2prl.operations.inputs.demonstrations import keep_demonstrations, set_demonstrations
 from p2prl.operations.inputs.model_checks import (
     cached_model,
     check_source,
@@ -104,6 +108,7 @@ class RecipeRequest(CodeRequest):
     environment: str | Task | None = None
     params: Settings = field(default_factory=dict)
     test: str = ""
+    demonstrations: str | None = None  # a data set, or column:NAME
     num_shots: int = 0
     system: str | None = None
     trust_code: bool | None = None
@@ -148,6 +153,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _set_presets(document, origin, request, reporter)
     if task is not None:
         _set_task(home, document, origin, request, task, reporter)
+    set_demonstrations(home, document, request.demonstrations, request.params, reporter)
     _set_settings(document, request, reporter)
     if request.agent and not origin.has_tools and task is not None and task.reward is not None:
         _suit_turns(home, document, request, Habits(task.reward.bundle))
@@ -218,7 +224,12 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if recipe.swarm_id == origin.swarm_id:
         reporter.note(f"It has the settings of the recipe {origin.name}: nodes that know that one show its name.")
     shows_data = task is not None and task.is_data and bool(model or cached_model(home, recipe.model.source))
-    calls_reward = task is not None and _may_call_reward(home, recipe, request, reporter)
+    has_new_task = task is not None or bool(request.demonstrations)
+    runs_code = has_new_task and _may_call_reward(home, recipe, request, reporter)
+    calls_reward = task is not None and runs_code
+    if recipe.warm_start.hash:
+        keep_demonstrations(home, origin)
+        _check_demonstrations(home, recipe, request, reporter, runs_code)
     look = None
     if shows_data or calls_reward:
         try:
@@ -229,6 +240,20 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         except P2prlError as error:
             reporter.warn(str(error))
     return NewRecipe(recipe=recipe, fit=fitting, look=look)
+
+
+def _check_demonstrations(
+    home: Home, recipe: Recipe, request: RecipeRequest, reporter: Reporter, runs_code: bool
+) -> None:
+    """A recipe whose warm start can't be made is taken back."""
+    try:
+        asyncio.run(prepare_base(recipe, home))
+        check_demonstrations(home, recipe, reporter, runs_code=runs_code, source=request.demonstrations)
+    except ConfigError:
+        request.path.unlink()
+        raise
+    except P2prlError as error:
+        reporter.warn(f"The demonstrations were not checked: {error}")
 
 
 def _own_settings(request: RecipeRequest, reporter: Reporter) -> Settings:

@@ -19,13 +19,16 @@ from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home, replace_file
 
 NO_SETTINGS = frozenset({"path", "replaces", "is_draft", "trust_code", "options_hash"})
-BY_CONTENTS = frozenset({"origin", "model", "base_model", "chat_template", "environment", "test", "reward_source"})
+BY_CONTENTS = frozenset(
+    {"origin", "model", "base_model", "chat_template", "environment", "test", "demonstrations", "reward_source"}
+)
 TRL_OUTPUTS = frozenset({"output_dir", "logging_dir", "run_name"})  # Scripts often put the time into these.
 CONTENTS: dict[str, Any] = {
     "revision": True,
     "model": {"hash", "files", "chat_template"},
     "environment": {"name", "version", "params", "mix", "system", "examples"},
     "reward": True,
+    "warm_start": {"hash"},
     "tools": {"functions", "environment", "agent"},
 }
 

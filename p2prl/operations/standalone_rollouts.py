@@ -12,7 +12,7 @@ import signal
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import IO
+from typing import IO, TextIO
 
 import msgspec
 
@@ -32,6 +32,7 @@ from p2prl.founder_code.episodes import Outcome
 from p2prl.models.hub import is_adapter
 from p2prl.node.startup.base_model import prepare_base, prepare_model
 from p2prl.operations.exported_adapter import read_adapter
+from p2prl.operations.teacher import DemonstrationWriter, prompt_order
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe
 from p2prl.records import Prompt, Version
@@ -60,6 +61,7 @@ class StandaloneRollouts:
         self._recipe = recipe
         self._home = home
         self._environment = environment
+        self._writer: DemonstrationWriter | None = None
         self._say = say
         self.engine = EngineClient(engine, home, config, recipe, child_threads(config), self)
         self._sampler = Sampler(self.engine, environment, recipe, self._on_skip, self._on_lost)
@@ -140,17 +142,37 @@ class StandaloneRollouts:
         """Let reward code see the step of an evaluation in `sample` too, so that a function with a warm-up pays."""
         self._sampler = self._sampler.at_step(conditions.reward_step(self._recipe))
 
+    def write_demonstrations(self, file: TextIO, threshold: float) -> DemonstrationWriter:
+        """Let `sample` take each prompt once at most, and write those with a completion that reaches the `threshold`."""
+        assert isinstance(self._environment, EnvironmentWithCode)
+        self.fix_reward_step()
+        self._writer = DemonstrationWriter(self._recipe, self._environment, file, threshold)
+        return self._writer
+
     async def sample(self, count: int, seed: int, num_groups: int = 1) -> AsyncIterator[DecodedGroup]:
         """Yield `num_groups` groups for each of `count` training prompts in order, as they come."""
         # No batch has been timed, so assume that one takes 1 s.
         batch_size, at_once = batch_limits(self.engine.ready, num_groups * self._recipe.sampling.group_size, 1.0)
         slots = asyncio.Semaphore(at_once)
+        ready = self._environment.ready
+        assert ready is not None, "start comes before sample"
+        worker = f"generate {seed}"
+        if self._writer is not None:
+            indices = prompt_order(ready.period or ready.num_prompts, count, seed)
+        else:  # These are the same prompts for any weights.
+            base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
+            starts = (range(first, min(first + batch_size, count)) for first in range(0, count, batch_size))
+            indices = [
+                each.prompt_index
+                for counters in starts
+                for each in next_batch(worker, base, counters, ready.num_prompts)
+            ]
 
         async def batch(first: int) -> list[DecodedGroup]:
             async with slots:
-                return await self._sample(range(first, min(first + batch_size, count)), f"generate {seed}", num_groups)
+                return await self._sample(indices[first : first + batch_size], first, worker, num_groups)
 
-        tasks = [asyncio.create_task(batch(first)) for first in range(0, count, batch_size)]
+        tasks = [asyncio.create_task(batch(first)) for first in range(0, len(indices), batch_size)]
         try:
             for task in tasks:
                 for decoded in await task:
@@ -158,33 +180,33 @@ class StandaloneRollouts:
         finally:
             await end_tasks(tasks)
 
-    async def _sample(self, counters: Sequence[int], worker: str, num_groups: int) -> list[DecodedGroup]:
-        """Generate groups for each counter. When a request for several counters fails, each is requested alone."""
-        ready = self._environment.ready
-        base = Version(0, 0, bytes.fromhex(self._recipe.model.hash))
-        assert ready is not None, "start comes before sample"
-        choices = next_batch(worker, base, counters, ready.num_prompts)  # the same prompts for any weights
-        indices = [choice.prompt_index for choice in choices for _ in range(num_groups)]
+    async def _sample(self, prompts: Sequence[int], first: int, worker: str, num_groups: int) -> list[DecodedGroup]:
+        """Generate groups for prompts, whose counters begin at `first`. If that fails, each is requested alone."""
+        indices = [index for index in prompts for _ in range(num_groups)]
         group_size = self._recipe.sampling.group_size
-        seed = call_seed(worker, counters[0])
         try:
-            return await self._decode_all(await complete(self._sampler, indices, group_size, seed))
+            return await self._decode_all(await complete(self._sampler, indices, group_size, call_seed(worker, first)))
         except P2prlError as error:
             if not self.engine.alive or isinstance(error, RewardCodeRefused):
                 raise
-            if len(counters) > 1:
+            if len(prompts) > 1:
                 return [
-                    decoded for counter in counters for decoded in await self._sample([counter], worker, num_groups)
+                    decoded
+                    for counter, index in enumerate(prompts, first)
+                    for decoded in await self._sample([index], counter, worker, num_groups)
                 ]
-            (choice,) = choices
             text = ""
             with contextlib.suppress(P2prlError):
-                text = (await self._environment.prompts([choice.prompt_index]))[0].text
-            return [DecodedGroup(choice.prompt_index, text, error=str(error))]
+                text = (await self._environment.prompts(prompts))[0].text
+            return [DecodedGroup(prompts[0], text, error=str(error))]
 
     async def _decode_all(self, batches: Sequence[SampledBatch]) -> list[DecodedGroup]:
         """Return the groups with their rewards, then the prompts that were skipped meanwhile."""
-        decoded = [await self._decoded(*pair) for batch in batches for pair in batch.groups]
+        pairs = [pair for batch in batches for pair in batch.groups]
+        decoded = [await self._decoded(*pair) for pair in pairs]
+        if self._writer is not None:
+            for (group, _), shown in zip(pairs, decoded, strict=True):
+                await self._writer.consider(group, shown)
         decoded += self._skipped
         self._skipped = []
         return decoded

@@ -30,6 +30,7 @@ from p2prl.founder_code.consent import stored_consent
 from p2prl.node.node import known_addresses, try_reward_code
 from p2prl.node.startup.inheritance import carry_optimiser, link_weights, optimiser_change
 from p2prl.node.storage.stored_versions import StoredVersions, versions_of
+from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.checks.objective_check import check_changed_objective
 from p2prl.operations.consent import settle_consent
 from p2prl.operations.defaults.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
@@ -39,9 +40,10 @@ from p2prl.operations.defaults.protections import lost_recovery
 from p2prl.operations.defaults.stages import inherit_brake, inherit_evaluations, inherit_training
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inputs.data_source import DataSource
+from p2prl.operations.inputs.demonstrations import has_warm_start, set_demonstrations, settle_warm_start
 from p2prl.operations.inputs.model_checks import require_room
 from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
-from p2prl.operations.inputs.stored_rows import num_trained_test_rows
+from p2prl.operations.inputs.stored_rows import demonstrated_tasks, num_trained_test_rows
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.lost_training import why_behind, why_not_best
 from p2prl.operations.members.removal import Removal
@@ -71,6 +73,7 @@ class ContinueRequest:
     settings: Settings = field(default_factory=dict)
     environment: str = ""
     test: str = ""
+    demonstrations: str | None = None
     params: Settings = field(default_factory=dict)
     step: int | None = None
     best: bool = False
@@ -104,6 +107,11 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     parent, parent_text = _run_to_continue(home, request, reporter)
     lineage = Lineage(parent, home)
     document = _edited_document(home, parent, parent_text, request, reporter)
+    if parent.warm_start.hash or "warm_start" in document:
+        start = _first_step(versions_of(home, parent, parent_text), document, request, Reporter())
+        needs_warm_start = settle_warm_start(home, document, parent, start, reporter)
+    else:
+        needs_warm_start = False
     if request.epochs is not None:
         step = _first_step(versions_of(home, parent, parent_text), document, request, reporter)
         set_epochs(home.of(parent.swarm_id), document, request.epochs, reporter, step)
@@ -128,6 +136,10 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         _confirm_start(versions_of(home, parent, parent_text), document, request, reporter)
     if not request.is_dry:
         _check_runs_here(home, parent, draft, request.trust_code, reporter)
+        if needs_warm_start:
+            runs_code = draft.has_reward_code and bool(stored_consent(home, draft.reward.hash))
+            candidate = _with_files_of(parent, draft)
+            check_demonstrations(home, candidate, reporter, runs_code=runs_code, source=request.demonstrations)
 
     versions = versions_of(home, parent, parent_text)  # read late, since a running node keeps adding versions
     if signed:
@@ -351,7 +363,8 @@ def _edited_document(
         set_values(document, {"learner.batch_growth": 1})
     # These settings come last, since they may refer to a function that the reward file has gained.
     late = {key: value for key, value in request.settings.items() if key.startswith(("reward", BEST_BY))}
-    set_values(document, {key: value for key, value in request.settings.items() if key not in late})
+    of_warm_start = {key: value for key, value in request.settings.items() if key.startswith("warm_start")}
+    set_values(document, {key: value for key, value in request.settings.items() if key not in late | of_warm_start})
     if BEST_BY in late:
         set_values(document, {BEST_BY: ""})  # The file may have lost the earlier one.
     if folder is not None and before.has_reward_code:
@@ -359,7 +372,9 @@ def _edited_document(
         renew_reward_code(home, document, parent, folder, reporter, is_dry=request.is_dry, best_by=best_by)
     set_values(document, late)
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
-    renew_data(home, document, folder, given, reporter)
+    renew_data(home, document, folder, given, reporter, demonstrated_tasks(home, parent))
+    set_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    set_values(document, of_warm_start)
     if not request.is_dry:  # A dry run stores no new code to read.
         recheck_reward_code(home, document, parent, request.settings, reporter)
     for origin in (before, parent):
@@ -421,11 +436,17 @@ def _settings(home: Home) -> NodeConfig:
     return config.load(home.config_file, os.environ)[0]
 
 
+def _with_files_of(parent: Recipe, draft: Recipe) -> Recipe:
+    """Data files from peers are kept by swarm, so the draft is tried under its parent's id."""
+    candidate = draft.model_copy()
+    vars(candidate)["swarm_id"] = parent.swarm_id
+    return candidate
+
+
 def _check_runs_here(home: Home, parent: Recipe, draft: Recipe, trust_code: bool | None, reporter: Reporter) -> None:
     """Test every changed part locally, since a successor that fails to start would stop every member."""
     require_room(home, draft)
-    candidate = draft.model_copy()
-    vars(candidate)["swarm_id"] = parent.swarm_id  # data files from peers are kept by swarm
+    candidate = _with_files_of(parent, draft)
     if draft.objective != parent.objective:
         changed = {f"objective.{key}" for key, value in draft.objective if value != getattr(parent.objective, key)}
         check_changed_objective(candidate, changed, reporter)
@@ -462,6 +483,8 @@ def _start_from(
         section["recoveries"] = count
     if saved_steps:
         section["saved_steps"] = saved_steps
+    if has_warm_start(parent, recipe_of(document, "the successor"), step):
+        section["warm_start"] = parent.warm_start_step
     staged = home.start.parent / f".{os.getpid()}"
     try:
         if step:

@@ -38,6 +38,7 @@ from p2prl.recipe.sections import (
     RewardSection,
     SamplingSection,
     ToolsSection,
+    WarmStartSection,
     WeightsSection,
 )
 from p2prl.recipe.trl_settings import ADVICE
@@ -101,6 +102,7 @@ class Recipe(Section):
     environment: EnvironmentSection
     reward: RewardSection = RewardSection()
     tools: ToolsSection = ToolsSection()
+    warm_start: WarmStartSection = WarmStartSection()
     sampling: SamplingSection = SamplingSection()
     objective: ObjectiveSection = ObjectiveSection()
     learner: LearnerSection = LearnerSection()
@@ -220,6 +222,15 @@ class Recipe(Section):
     def start(self) -> Version:
         """The version that this swarm's training starts from: the base model, or a successor's inherited weights."""
         return Version(term=0, step=self.parent.step, hash=bytes.fromhex(self.parent.hash or self.model.hash))
+
+    @property
+    def warm_start_step(self) -> int:
+        """The version that the demonstrations make, under this recipe or an earlier one; 0 without demonstrations."""
+        return (self.parent.warm_start or self.parent.step + 1) if self.warm_start.hash else 0
+
+    def awaits_warm_start(self, step: int) -> bool:
+        """Whether the version after that of `step` is the warm start."""
+        return step + 1 == self.warm_start_step
 
     @property
     def has_reward_code(self) -> bool:

@@ -225,6 +225,25 @@ class ToolsSection(Section):
         return bool(self.agent or self.environment) and self.revision > 1
 
 
+class WarmStartSection(Section):
+    """Supervised training on demonstrations, which makes the first version. `recipe new --demonstrations` writes this."""
+
+    hash: HexHash = ""
+    """The hash of the demonstrations, which members get from their peers."""
+    epochs: Annotated[int, Field(ge=0, le=100)] = 0
+    """Passes over the demonstrations; 0: up to three for fewer than 96, and otherwise one."""
+    batch_size: Annotated[int, Field(ge=0, le=256)] = 0
+    """Demonstrations in each supervised step; 0: a thirty-second of them, between 1 and 8."""
+    learning_rate: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    """The highest rate of those steps; 0: 1e-3 for LoRA and 2e-5 for all weights, or `learner.learning_rate` if higher."""
+
+    @model_validator(mode="after")
+    def _has_demonstrations(self) -> "WarmStartSection":
+        if not self.hash and (self.epochs or self.batch_size or self.learning_rate):
+            raise ValueError("it has no demonstrations; name them with --demonstrations FILE")
+        return self
+
+
 class SamplingSection(Section):
     group_size: Annotated[int, Field(ge=2, le=256)] = 8
     """How many completions are sampled for each prompt."""
@@ -526,10 +545,17 @@ class ParentSection(Section):
     """How many collapses the run had undone, each of which halves the learning rate. Giving another rate resets this."""
     saved_steps: Annotated[int, Field(ge=0, le=2**40)] = 0
     """With `learner.counts_rows`, the steps that grown batches had saved until that version."""
+    warm_start: Annotated[int, Field(ge=0, le=2**40)] = 0
+    """The earlier version that [warm_start] has made, so that it is not repeated; 0: it is still to be made."""
 
     @model_validator(mode="after")
     def _is_complete(self) -> "ParentSection":
         are_set = {bool(value) for value in (self.swarm, self.root, self.generation, self.hash, self.origin)}
-        if len(are_set) > 1 or bool(self.step) != bool(self.files) or (self.step and not self.swarm):
+        if (
+            len(are_set) > 1
+            or bool(self.step) != bool(self.files)
+            or (self.step and not self.swarm)
+            or self.warm_start > self.step
+        ):
             raise ValueError("it is incomplete; remove it, and let `p2prl recipe continue` write it")
         return self

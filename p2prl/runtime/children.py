@@ -70,6 +70,7 @@ ACTIVITIES = {  # for messages, by the type of a request
     "Follow": "loading weights",
     "Probe": "running its probe, which may compile the model",
     "Generate": "generating",
+    "Imitate": "training on demonstrations",
     "Sleep": "freeing the GPU",
     "Checkpoint": "writing a checkpoint",
 }

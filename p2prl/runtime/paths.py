@@ -112,6 +112,10 @@ class Home:
         """Data files of the swarm's recipe that came from peers."""
         return self.weights / "data" / self.swarm
 
+    def data_folders(self, swarm: bytes) -> tuple[Path, Path]:
+        """Return where a swarm's data files may be."""
+        return self.of(swarm).data, self.datasets
+
     @property
     def last_recipe(self) -> Path:
         """The recipe that `p2prl run` used last."""

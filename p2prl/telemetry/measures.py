@@ -14,7 +14,7 @@ from p2prl.runtime.paths import Home
 from p2prl.step_records import StepReport
 from p2prl.telemetry import figures
 from p2prl.telemetry.metrics import LOOPS, STAGES, WEIGHTS_FAILURES, Metrics
-from p2prl.telemetry.status import Status
+from p2prl.telemetry.status import Status, WarmStartProgress
 
 
 class Measures:
@@ -26,6 +26,7 @@ class Measures:
         self.rollout_speed = 0  # tokens a second in the last minute
         self.best_rollout_speed = 0.0  # the highest that the engine has reached
         self.step_began_at: float | None = None  # while this node computes a training step
+        self.warm_start: WarmStartProgress | None = None  # while this node makes one
         self.failed_call = ""  # describes the last call of a tool that failed on this node
 
     def refresh(self, status: Status, traffic: Traffic, buffered: int, capacity: int) -> None:

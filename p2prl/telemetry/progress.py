@@ -29,6 +29,16 @@ def _rough(duration_s: float) -> str:
     return f"{max(1.0, duration_s):.0f} s"
 
 
+def warm_start_text(training: TrainingStatus) -> str:
+    if (progress := training.warm_start) is None:
+        return ""
+    text = f"the leader trains version {training.warm_start_step} on demonstrations"
+    if progress.loss is None or progress.time_left_s is None:
+        return f"{text}, once it has its first rollouts"
+    left = _rough(progress.time_left_s)
+    return f"{text}: step {progress.step} of {progress.num_steps}, loss {progress.loss:.3g}, about {left} left"
+
+
 def held_out_text(training: TrainingStatus, start_step: int) -> str:
     """Return the newest evaluation with its parts, beside that of the recipe's first version, or ""."""
     if training.eval_reward is None:
@@ -36,8 +46,13 @@ def held_out_text(training: TrainingStatus, start_step: int) -> str:
     error = f" +- {training.eval_error:.2g}" if training.eval_error else ""
     parts = [f"{training.eval_reward:.3f}{error} at version {training.eval_version}"]
     is_first = training.eval_version == str(start_step)
-    if training.eval_base is not None and not is_first:
-        parts[0] += f" (from {training.eval_base:.3f} at version {start_step})"
+    earlier = [] if training.eval_base is None or is_first else [f"{training.eval_base:.3f} at version {start_step}"]
+    if training.eval_version == str(training.warm_start_step or None):
+        parts[0] += ", the warm start"
+    elif training.eval_warm_start is not None:
+        earlier.append(f"{training.eval_warm_start:.3f} after the warm start")
+    if earlier:
+        parts[0] += f" (from {', and '.join(earlier)})"
     if training.eval_unscored:
         parts.append(f"without {training.eval_unscored:.0%} that could not be scored")
     if training.eval_average is not None:

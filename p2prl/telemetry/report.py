@@ -46,6 +46,14 @@ class Example(msgspec.Struct, frozen=True, kw_only=True):
     after: SampleCompletion
 
 
+class WarmStartResult(msgspec.Struct, frozen=True, kw_only=True):
+    """`varying` is the share of groups with unequal rewards in the next steps. Only these give a gradient."""
+
+    step: int
+    change: ScoreChange | None = None
+    varying: float | None = None
+
+
 class Report(msgspec.Struct, frozen=True, kw_only=True):
     """`verdict` is improved, worse, unclear or unknown, by the first of `changes`. `summary` says that in words."""
 
@@ -63,3 +71,4 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     findings: tuple[Finding, ...] = ()
     labels: tuple[LabelRow, ...] = ()
     examples: tuple[Example, ...] = ()
+    warm_start: WarmStartResult | None = None  # `changes` then begin at its version

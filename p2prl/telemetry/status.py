@@ -173,6 +173,15 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     today_bytes: int = 0  # sent and received
 
 
+class WarmStartProgress(Record, frozen=True, kw_only=True):
+    """The supervised steps of a warm start. Only the leader knows them, so `num_steps` is 0 on other nodes."""
+
+    step: int = 0
+    num_steps: int = 0
+    loss: float | None = None  # the cross-entropy of a token in the last steps
+    time_left_s: float | None = None
+
+
 class TrainingStatus(Record, frozen=True, kw_only=True):
     step: int = 0
     next_s: float | None = None  # time that this node has spent on the step in progress
@@ -209,6 +218,9 @@ class TrainingStatus(Record, frozen=True, kw_only=True):
     step_speed_up: float | None = None  # the same in steps instead of rollouts; lower where the batch has grown
     expected_last_version: int = 0  # below last_version where grown batches use up the run's rows sooner
     own_work: str = ""  # as `PeerRow.work`, of this node
+    warm_start: WarmStartProgress | None = None  # while the next version is a warm start
+    warm_start_step: int = 0  # the version that demonstrations make; 0: the recipe has none
+    eval_warm_start: float | None = None  # eval_reward of that version, from which reinforcement learning starts
 
 
 class TrafficStatus(Record, frozen=True, kw_only=True):

@@ -152,7 +152,9 @@ def serve(pipe: BlockingPipe[protocol.Request], setup: protocol.Setup, others: O
             others.check_replies(reply)
         pipe.send(reply)
         # The next step would have to fault all of its memory in again, which takes a sixth of a small one.
-        is_in_step = isinstance(request, protocol.OnGroups) or (has_computed and isinstance(request, protocol.Follow))
+        is_in_step = isinstance(request, protocol.OnGroups | protocol.Imitate) or (
+            has_computed and isinstance(request, protocol.Follow)
+        )
         has_computed = isinstance(request, protocol.Compute)
         if not (is_in_step and select.select([pipe], [], [], IDLE_S)[0]):
             trim_heap()

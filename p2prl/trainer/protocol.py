@@ -14,7 +14,7 @@ from blake3 import blake3
 from p2prl.learning_signal import EqualRewards
 from p2prl.records import Hash, Name, Version
 from p2prl.runtime.failure import FailureKind
-from p2prl.step_records import DeltaBase, StepInput, StepReport
+from p2prl.step_records import DeltaBase, Episode, StepInput, StepReport
 
 # Of the trainer process: glibc reuses the memory of freed tensors, since page faults would take a third of a step on a CPU.
 # From version 2.35, it also asks for huge pages. torch's own switch for those aligns each tensor, which wastes memory.
@@ -89,6 +89,21 @@ class Train(msgspec.Struct, frozen=True, tag=True):
     is_summed: bool = False
     recovery_step: int = 0
     restored: DeltaBase | None = None
+
+
+class Imitate(msgspec.Struct, frozen=True, tag=True):
+    """Make supervised step `number` of a warm start. Step 0 begins at the loaded version, which must be `parent`.
+
+    The last step names a `snapshot` for the new weights, and leaves a new optimiser. Until then the trainer holds no version.
+    """
+
+    id: int
+    parent: Version
+    term: int
+    number: int
+    episodes: tuple[Episode, ...]
+    rate: float
+    snapshot: str = ""
 
 
 class Add(msgspec.Struct, frozen=True, tag=True):
@@ -183,6 +198,14 @@ class Trained(msgspec.Struct, frozen=True, tag=True):
     notes: tuple[Note, ...] = ()
 
 
+class Imitated(msgspec.Struct, frozen=True, tag=True):
+    """`loss` is the mean cross-entropy of a token before the step. Only the last step gives a `version`."""
+
+    id: int
+    loss: float
+    version: Version | None = None
+
+
 class Audited(msgspec.Struct, frozen=True, tag=True):
     """Each completion's log-likelihood ratio of forged to honest, by group. Other weights replaced `missing` versions."""
 
@@ -245,7 +268,7 @@ class Beat(msgspec.Struct, frozen=True, tag=True):
 class Failed(msgspec.Struct, frozen=True, tag=True):
     """The request with this id (-1: the start) failed; the process ends only after a failed start.
 
-    It changed nothing, except that a `Follow` is needed after a step whose weights could not be written.
+    It changed nothing, except that a `Follow` is needed after a step whose weights could not be written, or in a warm start.
     """
 
     id: int
@@ -254,12 +277,13 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 
 OnGroups = Train | Add | Compute | Check | Audit
-Request = Setup | Follow | OnGroups | Checkpoint | EndTurn | Stop
+Request = Setup | Follow | OnGroups | Imitate | Checkpoint | EndTurn | Stop
 Reply = (
     Ready
     | Followed
     | TurnEnded
     | Trained
+    | Imitated
     | UntrainableBatch
     | Added
     | Computed

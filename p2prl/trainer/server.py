@@ -47,6 +47,7 @@ class RequestServer(ABC):
     def __init__(self, vocab_size: int) -> None:
         self._vocab_size = vocab_size
         self._summed_ids: tuple[Hash, ...] = ()
+        self._num_imitated = 0  # the steps of the warm start under way
 
     def handle(self, request: protocol.Request) -> protocol.Reply:
         """Serve a request, or raise an error that `reply_to` turns into a reply."""
@@ -57,12 +58,18 @@ class RequestServer(ABC):
             self._validate(request.step if isinstance(request, protocol.Train | protocol.Audit) else request.unit)
         match request:
             case protocol.Follow(id, path, version, recovery_step):
+                self._num_imitated = 0
                 return protocol.Followed(id, version, tuple(self._load_version(Path(path), version, recovery_step)))
             case protocol.Train():
                 if request.is_summed and request.step.group_ids != self._summed_ids:
                     raise LearnerError("the summed gradient is of other groups than the step")
                 self._summed_ids = ()
                 return self._train(request)
+            case protocol.Imitate():
+                self._validate_warm_start(request)
+                reply = self._imitate(request)
+                self._num_imitated = 0 if request.snapshot else request.number + 1
+                return reply
             case protocol.Add(id, unit, _, max_norm):
                 norm = self._add(unit, max_norm)
                 if not unit.parts or norm <= max_norm:
@@ -91,6 +98,13 @@ class RequestServer(ABC):
         if bad := [group_id for group, group_id in pairs if not is_in_vocabulary(group, self._vocab_size)]:
             raise BadGroups(bad, self._vocab_size)
 
+    def _validate_warm_start(self, request: protocol.Imitate) -> None:
+        if request.number != self._num_imitated or (not request.number and request.parent != self.version):
+            raise LearnerError(f"the trainer is not at step {request.number} of a warm start from {request.parent}")
+        tokens = (token for each in request.episodes for part in (each.prompt_ids, *each.parts) for token in part)
+        if not all(0 <= token < self._vocab_size for token in tokens):
+            raise LearnerError(f"a demonstration has token ids outside the model's vocabulary of {self._vocab_size}")
+
     @property
     @abstractmethod
     def version(self) -> Version:
@@ -102,6 +116,8 @@ class RequestServer(ABC):
     def _load_version(self, path: Path, version: Version, recovery_step: int) -> list[protocol.Note]: ...
     @abstractmethod
     def _train(self, request: protocol.Train) -> protocol.Trained: ...
+    @abstractmethod
+    def _imitate(self, request: protocol.Imitate) -> protocol.Imitated: ...
     @abstractmethod
     def _add(self, unit: StepInput, max_norm: float) -> float: ...
     @abstractmethod

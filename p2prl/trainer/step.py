@@ -42,7 +42,6 @@ from p2prl.trainer.model.layers import accumulating_in_place
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.model.score_norms import ScoreNorms
 from p2prl.trainer.objective_options import equal_rewards_of, recipe_objective
-from p2prl.trainer.optimiser import slices_of
 from p2prl.trainer.score_step import Pass, scored_step
 from p2prl.trainer.steering import allowed_rate
 from p2prl.trainer.step_size import (
@@ -215,9 +214,7 @@ def apply_gradient(
     if partial_grad.num_completions:
         rho_on = usable_rho_on(rho_on or rho)
     divisor = partial_grad.divisor(per)
-    slices = chain.from_iterable(map(slices_of, partial_grad.gradient))
-    norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
-    norm = math.hypot(*policy.ranks.all_gather(math.hypot(*norms))) / divisor
+    norm = policy.gradient_norm(partial_grad.gradient) / divisor
     solved_from = section.solved_from(partial_grad.maxima.get("reward_max", 0.0))
     facts = BatchFacts(
         num_groups=partial_grad.num_groups,

@@ -3,8 +3,9 @@
 Learners can share a step: each computes the partial gradient of a work unit (some of the groups), and the leader merges
 them. Fresh means on-policy, and `rho_on` is the effective sample size ratio of fresh data.
 
-Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit. The exception
-is a step whose weights can't be written: the policy then has no version until it follows one, and keeps its optimiser.
+Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit. The
+exceptions are a warm start, and a step whose weights can't be written: the policy then has no version until it
+follows one.
 """
 
 import contextlib
@@ -40,7 +41,7 @@ from p2prl.runtime.codec import ZERO_HASH
 from p2prl.runtime.failure import is_device_error, is_out_of_memory
 from p2prl.runtime.memory_files import held_open
 from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
-from p2prl.trainer import checkpoint, divergence, protocol, steering
+from p2prl.trainer import checkpoint, divergence, protocol, steering, warm_start
 from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.collate import Rows, collate
 from p2prl.trainer.fresh_ess import measure_rho_on
@@ -258,10 +259,7 @@ class Trainer(RequestServer):
         restored = [] if is_warm else self._restore_moments(request.recovery_step, request.copied)
         timestamps.append(time.perf_counter())
         with contextlib.ExitStack() as stack:
-            snapshot = Path(request.snapshot)
-            with self.ranks.sharing_errors():
-                if not self.ranks.number:
-                    snapshot = stack.enter_context(held_open(snapshot))
+            snapshot = self._open_snapshot(request.snapshot, stack)
             stack.enter_context(policy.on_compute_device())
             partial_grad, result = self._step(rows, request, snapshot, timestamps)
             if request.restored is not None:
@@ -321,6 +319,32 @@ class Trainer(RequestServer):
         self._window = divergence.Window()
         return replace(discarded, metrics=discarded.metrics | {"lr": 0.0, "skipped": 0.0}, skipped="")
 
+    def _imitate(self, request: protocol.Imitate) -> protocol.Imitated:
+        policy = self._policy
+        rows = warm_start.collate_episodes(request.episodes)
+        self._before_change()
+        policy.version = Version(request.term, request.parent.step + 1, ZERO_HASH)
+        if not request.number:
+            self._parents.clear()
+            self._window = divergence.Window()
+            policy.reset_optimiser(**warm_start.OPTIMISER)
+        with policy.on_compute_device():
+            loss, gradient = self._retry_on_oom(partial(self._within_limit, warm_start.likelihood_gradient, rows))
+            warm_start.apply_clipped(policy, gradient, request.rate)
+            if not request.snapshot:
+                return protocol.Imitated(request.id, loss)
+            policy.reset_optimiser()
+            with contextlib.ExitStack() as stack:
+                snapshot = self._open_snapshot(request.snapshot, stack)
+                with self.ranks.sharing_errors():
+                    self._reserve(snapshot)
+                policy.version = Version(request.term, request.parent.step + 1, self._write_snapshot(snapshot))
+        return protocol.Imitated(request.id, loss, policy.version)
+
+    def _open_snapshot(self, path: str, stack: contextlib.ExitStack) -> Path:
+        with self.ranks.sharing_errors():
+            return Path(path) if self.ranks.number else stack.enter_context(held_open(Path(path)))
+
     def _measure_movement(self, rows: Rows) -> tuple[divergence.Window, steering.Movement | None]:
         if not steering.is_measured(self._recipe, self._policy.version.step):
             return divergence.Window(), None
@@ -351,19 +375,19 @@ class Trainer(RequestServer):
         return policy.ranks.from_rank_zero(state_hash)
 
     def _gradient(self, rows: Rows) -> PartialGradient:
-        partial_grad = self._retry_on_oom(partial(self._gradient_within_limit, rows))
+        partial_grad = self._retry_on_oom(partial(self._within_limit, compute_gradient, rows))
         self.micro_batch_size.worked()
         return partial_grad
 
-    def _gradient_within_limit(self, rows: Rows, recipe: Recipe) -> PartialGradient:
+    def _within_limit(self, compute: Callable[[Policy, Rows, Recipe], T], rows: Rows, recipe: Recipe) -> T:
         policy = self._policy
         longest = rows.ids.shape[1]
         best = max(self._best_tokens, longest) if self._has_memory_limit else self._best_tokens
         num_tokens = checkpointed_tokens(recipe.learner.micro_batch_tokens, best, longest)
         if not num_tokens or not policy.may_checkpoint:
-            return compute_gradient(policy, rows, recipe)
+            return compute(policy, rows, recipe)
         with policy.checkpointing():
-            return compute_gradient(policy, rows, _with_micro_batches(recipe, num_tokens))
+            return compute(policy, rows, _with_micro_batches(recipe, num_tokens))
 
     def _whole_gradient(self, rows: Rows) -> PartialGradient:
         """Return the partial gradient of some rows; of several processes only the first gets its tensors."""

@@ -250,6 +250,12 @@ class Versions:
         metrics = head.metrics if head and recipe.undoes_collapses else {}
         return Recoveries.of(metrics, self.head.step, recipe.parent.recoveries)
 
+    @property
+    def restart_step(self) -> int:
+        """The step of the last warm start or recovery. Groups and optimiser states from before it are of no use."""
+        warm_start = self._context.recipe.warm_start_step
+        return max(self.recoveries_so_far.last_step, warm_start if warm_start <= self.head.step else 0)
+
     def age_of(self, version: Version) -> int | None:
         """Return the staleness of `version`, in versions: a lower bound if it was pruned, None if it is unknown."""
         age = self.tree.age(self.head_id, version)

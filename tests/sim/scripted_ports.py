@@ -106,6 +106,8 @@ class ScriptedChild:
         if isinstance(request, learning.Train | learning.Compute | learning.Checkpoint) and self.is_disk_bad():
             raise P2prlError("can't write to the disk")
         self._check_alive()
+        if isinstance(request, learning.Imitate) and "memory" in self.own_faults:
+            raise OutOfMemory(f"{OWN_FAULT}: {NO_MEMORY}")
         if isinstance(request, learning.OnGroups):
             if "memory" in self.own_faults:
                 raise OutOfMemory(f"{OWN_FAULT}: {NO_MEMORY}")
@@ -236,6 +238,8 @@ class LearnerScript(RequestServer):
             size, probes = len(request.unit.group_ids), isinstance(request, learning.Check) and bool(request.before)
             forward = probes * min(size, 2) / 3  # of two groups under the version before, as in bfloat16
             return self._group_s * (size + forward)
+        if isinstance(request, learning.Imitate):
+            return self._pace.step_s
         if isinstance(request, learning.Audit):
             return self._audit_s(request.step.groups)
         return self._step_s(request.step) if isinstance(request, learning.Train) else self._pace.follow_s
@@ -270,7 +274,10 @@ class LearnerScript(RequestServer):
         return Recipe.model_validate_json(self._recipe_json)
 
     def begin(self, request: learning.Request) -> Callable[[], learning.Reply]:
-        if isinstance(request, learning.Train | learning.Add | learning.Compute) and self._gpu.engine_awake:
+        if (
+            isinstance(request, learning.Train | learning.Add | learning.Compute | learning.Imitate)
+            and self._gpu.engine_awake
+        ):
             raise P2prlError("the engine has the GPU")
         if isinstance(request, learning.Checkpoint):  # later requests run beside it
             return self.begin_checkpoint(request)
@@ -309,6 +316,16 @@ class LearnerScript(RequestServer):
                 report.metrics["wrong_gradients"] = 1.0
         self._held = report.version
         return learning.Trained(request.id, report)
+
+    def _imitate(self, request: learning.Imitate) -> learning.Imitated:
+        self._check_finite()
+        self._num_steps = 0
+        self._weights = weights_of(
+            self._weights, request.parent, request.term, [msgspec.msgpack.encode(request.episodes)]
+        )
+        state_hash = write_version(Path(request.snapshot), self._weights, fill_state) if request.snapshot else _WRONG
+        self._held = Version(request.term, request.parent.step + 1, state_hash)
+        return learning.Imitated(request.id, 1 / (1 + request.number), self._held if request.snapshot else None)
 
     def _add(self, unit: StepInput, max_norm: float) -> float:
         _check_parts(unit)
@@ -518,6 +535,9 @@ class ScriptedEnvironment:
             return unscored(len(item.completions), 1, "f raised OSError: 503")
         values = [(self.pays(reward),) for reward in self._grader.check(item).rewards]
         return combine(values, [""] * len(values), [1.0])
+
+    async def encode_demonstrations(self, lines, rules):
+        return tuple(self._scorer.demonstrations.encode_all(lines, rules))
 
     async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Any:
         raise P2prlError("this recipe has no tools; see `scripted_tools`")

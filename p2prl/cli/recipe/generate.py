@@ -2,12 +2,14 @@
 
 import asyncio
 import os
+import shlex
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 import msgspec
@@ -18,7 +20,7 @@ from p2prl.cli.options import choose_recipe, home_of, json_command, print_json, 
 from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, P2prlError
-from p2prl.runtime.text import escape
+from p2prl.runtime.text import counted, escape
 
 if TYPE_CHECKING:
     from p2prl.environments.display import DecodedGroup
@@ -31,9 +33,7 @@ Show = Callable[["DecodedGroup", int], None]
 
 @click.command()
 @click.argument("recipe")
-@click.option(
-    "--count", default=4, show_default=True, type=click.IntRange(1, 1000), help="The number of prompts to show."
-)
+@click.option("--count", default=4, show_default=True, type=click.IntRange(1, 20_000), help="The number of prompts.")
 @click.option(
     "--engine", type=click.Choice(engines.names()), help="The engine to use. Default: the one in config.toml."
 )
@@ -42,6 +42,19 @@ Show = Callable[["DecodedGroup", int], None]
 )
 @click.option("--weights", type=click.Path(path_type=Path), metavar="DIR", help="A folder that p2prl export wrote.")
 @click.option("--greedy", "is_greedy", is_flag=True, help="Answer without randomness: one completion per prompt.")
+@click.option(
+    "--demonstrations-out",
+    "out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write each prompt's best completion into this new file, for `recipe new --demonstrations`.",
+)
+@click.option(
+    "--pass-at",
+    "threshold",
+    type=float,
+    help="The reward that such a completion must reach. Default: 1 from each reward function, with its weight.",
+)
 @consent_option
 @json_command
 def generate(
@@ -53,6 +66,8 @@ def generate(
     seed: int,
     weights: Path | None,
     is_greedy: bool,
+    out: Path | None,
+    threshold: float | None,
     trust_code: bool | None,
 ) -> None:
     """Sample completions of some of RECIPE's training prompts here, and show their rewards.
@@ -63,8 +78,11 @@ def generate(
     from p2prl.environments.display import readable
     from p2prl.operations.consent import require_consent
     from p2prl.operations.standalone_rollouts import greedy, require_rewards, sample_groups, standalone_rollouts
+    from p2prl.operations.teacher import full_reward
     from p2prl.runtime.children import open_log
 
+    if threshold is not None and out is None:
+        raise click.UsageError("--pass-at belongs to --demonstrations-out FILE. Write both", ctx)
     home = home_of(ctx)
     started = time.monotonic()
     chosen, _ = choose_recipe(home, recipe)
@@ -78,13 +96,22 @@ def generate(
         echo(f"[{time.monotonic() - started:4.0f} s] {text}", err=True)
 
     in_json = wants_json(ctx, as_json)
-    show = (lambda group, number: say(f"prompt {number} of {count}")) if in_json else numbered_printer(ctx.color, count)
-    with open_log(home) as child_log:
+    writer = None
+
+    def count_prompts(group: "DecodedGroup", number: int) -> None:
+        say(f"prompt {number} of {count}" + (f", {writer.num_written} kept" if writer else ""))
+
+    show = count_prompts if in_json or out else numbered_printer(ctx.color, count)
+    threshold = full_reward(chosen) if threshold is None else threshold
+    with open_log(home) as child_log, _new_file(out) if out else nullcontext() as file:
         rollouts = standalone_rollouts(greedy(chosen) if is_greedy else chosen, home, settings, say, child_log, chosen)
+        writer = file and rollouts.write_demonstrations(file, threshold)
         groups = asyncio.run(
             sample_groups(rollouts, count, seed, weights, lambda group, number: show(readable(group, chosen), number))
         )
     report = summary(chosen, rollouts, groups, seed)
+    if writer:
+        report["num_demonstrations"] = writer.num_written
     if in_json:
         print_json(report)
     else:
@@ -92,6 +119,31 @@ def generate(
     if not report["num_answered"]:
         raise P2prlError("no prompt got a completion; the reasons are above")
     require_rewards(groups)
+    if writer and not writer.num_written:
+        raise P2prlError(
+            f"no finished completion reached a reward of {threshold:g}, so nothing was written. Take a stronger model, "
+            "give it examples in its prompt, or lower --pass-at"
+        )
+    if writer and not in_json:
+        echo(f"Wrote {counted(writer.num_written, 'demonstration')}. To train on them, give `recipe new` this option:")
+        echo(f"  --demonstrations {shlex.quote(str(out))}")
+
+
+@contextmanager
+def _new_file(path: Path) -> Iterator[TextIO]:
+    """Never overwrite hours of a teacher's work, and leave no empty file behind."""
+    if path.suffix != ".jsonl":
+        raise ConfigError(f"demonstrations are written as JSON Lines, so name the file like {path.stem}.jsonl")
+    try:
+        file = path.open("x", encoding="utf-8", errors="replace")
+    except OSError as error:
+        raise ConfigError(f"can't write {path}: {error.strerror}. Choose another file") from None
+    try:
+        with file:
+            yield file
+    finally:
+        if path.exists() and not path.stat().st_size:
+            path.unlink()
 
 
 def summary(

@@ -24,7 +24,7 @@ from p2prl.recipe import Recipe
 
 OPTION_GROUPS = {
     "Model": "--model --base-model --chat-template --template-option",
-    "Prompts": "--data --test --system --shots --param",
+    "Prompts": "--data --test --demonstrations --system --shots --param",
     "Rewards": "--reward --reward-files --reward-weights --reward-model --trust-code",
     "Tools and agents": "--tools --environment-factory --agent",
     "Training": "--from --trl-config --epochs --cards --set --try",
@@ -74,6 +74,11 @@ class _WithGroups(click.Command):
 )
 @click.option(
     "--test", default="", metavar="DATA", help="The test set, never trained on. Default: the data's own, or a tenth."
+)
+@click.option(
+    "--demonstrations",
+    metavar="DATA",
+    help="Solved examples, which the model imitates before it learns from rewards: a data file, or column:NAME of --data.",
 )
 @click.option(
     "--reward",
@@ -139,7 +144,7 @@ def new(
     template_options: tuple[str, ...], test: str, reward: str | None, reward_weights: str,
     reward_models: tuple[str, ...], reward_files: tuple[str, ...], system: str | None, shots: int,
     base_model: str | None, chat_template: str | None, trust_code: bool | None, tools: str | None, factory: str | None,
-    epochs: float | None, trl_config: str | None, agent: str | None,
+    epochs: float | None, trl_config: str | None, agent: str | None, demonstrations: str | None,
 ) -> None:  # fmt: skip
     """Write a new recipe. In a terminal, without options, it asks for all that it needs.
 
@@ -150,7 +155,7 @@ def new(
       p2prl recipe new letters --from smollm2-sums --env letter_counting
     """
     arguments = (name, origin, model, environment, gpus, test, reward, system, *params, *overrides, *template_options)
-    arguments += (base_model, chat_template, tools, factory, trl_config, agent)
+    arguments += (base_model, chat_template, tools, factory, trl_config, agent, demonstrations)
     if any("\ud800" <= char <= "\udfff" for word in arguments for char in word or ""):
         raise ConfigError("an argument holds bytes that are not UTF-8 text, which no recipe can hold; type it again")
     task: Task | None = None
@@ -173,6 +178,7 @@ def new(
         environment=task or environment,
         params=parse_params(params),
         test=test,
+        demonstrations=demonstrations,
         num_shots=shots,
         system=system,
         reward=reward,

@@ -25,6 +25,7 @@ from p2prl.runtime.releases import is_older
 @click.option("--set", "overrides", multiple=True, metavar="SECTION.KEY=VALUE", help="Change a value of the recipe.")
 @click.option("--data", "--env", "environment", default="", metavar="DATA", help="Other prompts, as in `recipe new`.")
 @click.option("--test", default="", metavar="DATA", help="Another test set.")
+@click.option("--demonstrations", metavar="DATA", help="Solved examples, on which the next version is trained.")
 @click.option("--epochs", type=float, metavar="N", help="Train for so many more passes over the training rows.")
 @click.option("--param", "params", multiple=True, metavar="KEY=VALUE", help="Change how the data is read or graded.")
 @click.option(
@@ -47,7 +48,7 @@ from p2prl.runtime.releases import is_older
 def continue_(
     ctx: click.Context, edited: str | None, step: int | None, best: bool, overrides: tuple[str, ...], origin: str,
     key: Path | None, trust_code: bool | None, dry_run: bool, as_json: bool, environment: str, test: str,
-    params: tuple[str, ...], epochs: float | None, yes: bool,
+    params: tuple[str, ...], epochs: float | None, yes: bool, demonstrations: str | None,
 ) -> None:  # fmt: skip
     """Go on training with an edited recipe, from the trained weights and with the same members.
 
@@ -69,6 +70,7 @@ def continue_(
         settings=parse_params(overrides),
         environment=environment,
         test=test,
+        demonstrations=demonstrations,
         params=parse_params(params),
         step=step,
         best=best,

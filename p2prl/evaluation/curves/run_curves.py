@@ -26,7 +26,11 @@ class Stage(NamedTuple):
     last: int
 
     def history(self, needed: Iterable[int] = ()) -> History:
-        return self.table.history(self.recipe.start.step, self.last, len(self.recipe.eval.sets), needed)
+        recipe = self.recipe
+        around_warm_start = (
+            [recipe.start.step, recipe.warm_start_step] if recipe.awaits_warm_start(recipe.start.step) else []
+        )
+        return self.table.history(recipe.start.step, self.last, len(recipe.eval.sets), [*needed, *around_warm_start])
 
 
 def earlier_stages(lineage: Lineage, table_of: Callable[[Recipe], CurveTable]) -> list[Stage]:

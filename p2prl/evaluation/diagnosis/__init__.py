@@ -6,6 +6,7 @@ keeps what they showed: see `evaluation/answers.py` and `evaluation/symptoms.py`
 
 from p2prl.evaluation.diagnosis import completions, episodes, levels, rewards, signal
 from p2prl.evaluation.diagnosis.facts import RunFacts
+from p2prl.evaluation.diagnosis.warm_start import harmful_warm_start
 from p2prl.telemetry.report import Finding
 
 # These findings describe a version's weights, and the others how its training goes.
@@ -33,6 +34,7 @@ def diagnose(run: RunFacts) -> list[Finding]:
     """Return what is wrong with the run at its last step, with causes first."""
     run = run.without_undone()
     checks = (*rewards.CHECKS, *completions.CHECKS, *episodes.CHECKS, *signal.CHECKS, *levels.CHECKS)
-    found = [finding for check in checks for finding in check(run)]
+    learning = run.after_warm_start()
+    found = [*harmful_warm_start(run), *(finding for check in checks for finding in check(learning))]
     explained = {code for finding in found for code in _EXPLAINS.get(finding.code, ())}
     return [finding for finding in found if finding.code not in explained]

@@ -10,6 +10,7 @@ from p2prl.telemetry.report import Finding
 
 EARLY_STEPS = 20
 SHORT_TOKENS = 8
+WITH_DEMONSTRATIONS = "p2prl recipe continue --demonstrations FILE"
 
 
 def finding(code: str, first_step: int, message: str, fix: str, command: str) -> Finding:
@@ -37,7 +38,7 @@ def go_on(run: RunFacts, *settings: str, start: str = "") -> str:
 def before(run: RunFacts, first_step: int) -> str:
     """Return the option for a version from before a fault. Of the older versions, only the recipe's first is sure to stay."""
     step = first_step - EARLY_STEPS
-    start = run.recipe.start.step
+    start = max(run.recipe.start.step, run.recipe.warm_start_step)
     return f"--version {max(start, step) if run.last_step - step < run.recipe.learner.max_age else start}"
 
 

@@ -110,7 +110,7 @@ def _lost_labels(run: RunFacts) -> Iterator[Finding]:
             f"the model is almost never right where the answer is {listed}. It gives {quote(favourite.label)} in "
             f"{favourite.given:.0%} of its completions",
             "it learns an answer only after trying it, which can take hundreds of steps. The founder can train longer, "
-            "let it explore more with {}, or explain those answers in the prompt",
+            "let it explore more with {}, or show it those answers with --demonstrations",
             go_on(run, *more_entropy(run)),
         )
 

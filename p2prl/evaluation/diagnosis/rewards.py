@@ -136,9 +136,8 @@ def _traded_functions(run: RunFacts) -> Iterator[Finding]:
     if not traded:
         return
     name, fall = next(iter(traded.items()))
-    start = (
-        "--best" if is_held_out and fall.peak_step else f"--version {run.recipe.start.step if fall.peak_step else 0}"
-    )
+    first = max(run.recipe.start.step, run.recipe.warm_start_step) if fall.peak_step else 0
+    start = "--best" if is_held_out and fall.peak_step else f"--version {first}"
     listed = ",".join(f"{weight:.3g}" for weight in weights.values())
     prompts = "held-out" if is_held_out else "training"
     yield finding(

@@ -5,7 +5,7 @@ from itertools import pairwise, takewhile
 from statistics import fmean
 
 from p2prl.evaluation.details import TOTAL
-from p2prl.evaluation.diagnosis.advice import finding, go_on, more_entropy, more_room
+from p2prl.evaluation.diagnosis.advice import WITH_DEMONSTRATIONS, finding, go_on, more_entropy, more_room
 from p2prl.evaluation.diagnosis.completions import CUT, MIN_GROUPS
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts, Step
 from p2prl.evaluation.diagnosis.trends import first_above, mean, training_change
@@ -68,18 +68,21 @@ def _standstill(run: RunFacts) -> Iterator[Finding]:
     message = "nothing is learned: all completions of a prompt get the same reward"
     fix = "take easier tasks with {}, or larger groups, or a model that sometimes solves them"
     command = "p2prl recipe continue --data FILE"
+    has_earned_nothing = is_from_start and not any(step.get("reward") for step in equal)
     if _is_mostly_cut(run):
         fix = "most of them are cut off: the founder can give them more room with {}, or set sampling.stop"
+        if has_earned_nothing:
+            fix += f". If a right answer would fit, teach the model solved examples with `{WITH_DEMONSTRATIONS}`"
         command = more_room(run)
     elif run.training_doubt(TOTAL).comparing:
         fix = TIES_FIX
         command = "p2prl answers"
-    elif is_from_start and not any(step.get("reward") for step in equal):
+    elif has_earned_nothing:
         message = f"nothing is learned: in {num_groups:.0f} groups, every completion has had a reward of 0"
         fix = (
-            "read some with {}, to check that the reward would recognise a right answer. A new recipe can show the model "
-            "solved examples with --shots, or start from a fine-tuned adapter with --model. Easier tasks, a stronger model "
-            "or a reward for partial success help too"
+            "read some with {}, to check that the reward would recognise a right answer. If it would, teach the model "
+            f"{'more' if run.recipe.warm_start.hash else 'a few dozen'} solved examples with `{WITH_DEMONSTRATIONS}`. "
+            "Easier tasks, a stronger model or a reward for partial success help too"
         )
         command = "p2prl answers"
     elif last.get("solved_groups") > last.num_groups / 2:
@@ -120,7 +123,10 @@ def _little_signal(run: RunFacts) -> Iterator[Finding]:
         fix = "most tasks are solved, so the founder can stop here, or take harder ones with {}"
         command = "p2prl recipe continue --data FILE"
     else:
-        fix = "the founder can let the model explore with {}, or take easier tasks or a larger sampling.group_size"
+        fix = (
+            "the founder can let the model explore with {}, teach it with --demonstrations, or take easier tasks or a "
+            "larger sampling.group_size"
+        )
         command = go_on(run, *more_entropy(run))
     message = f"{share:.0%} of the groups teach nothing, because all their completions get the same reward"
     yield finding("little_signal", first_above(run.steps, _equal_share, MOST), message, fix, command)

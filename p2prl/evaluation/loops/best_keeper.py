@@ -20,6 +20,7 @@ class BestKeeper:
         self._versions = versions
         self._store = store
         self._seen: object = None
+        store.keeps_warm_start |= self.is_founders_node
 
     @property
     def is_founders_node(self) -> bool:

@@ -74,13 +74,13 @@ class CollapseRecovery:
     def _suspicion(self) -> Target | None:
         recipe = self._context.recipe
         versions = self._versions
-        scores = self._store.history.reliable()
+        scores = {step: each for step, each in self._store.history.reliable().items() if step >= recipe.warm_start_step}
         values = {step: collapse.deciding_value(recipe, score) for step, score in scores.items()}
         peak = max(values, key=values.__getitem__, default=None)
         self.lacks_best = False
         if peak is None or self._store.doubt():
             return None
-        first, *_ = self._store.comparable.values()
+        first = self._first_score()
         latest = self._latest_scores(after=max(peak, versions.recoveries_so_far.last_step))
 
         def has_lasted(count: int) -> bool:
@@ -91,7 +91,8 @@ class CollapseRecovery:
             self._next_check_step = 0
             return None
         kept = find_best(self._context.home.states)
-        candidates = filter(None, (kept and kept.version, versions.base))
+        warm_start = self._store.warm_start()
+        candidates = filter(None, (kept and kept.version, warm_start and warm_start.version, versions.base))
         here = [version for version in candidates if version.step in values and self._is_ancestor(version)]
         best = max(here, key=lambda version: values[version.step], default=None)
         gain = values[peak] - collapse.deciding_value(recipe, first)
@@ -101,6 +102,11 @@ class CollapseRecovery:
         is_due = versions.head.step >= self._next_check_step and self._confirmed is None
         may_restore = versions.recoveries_so_far.allows(values[best.step])
         return Target(best, values[best.step], versions.head_id) if is_due and may_restore else None
+
+    def _first_score(self) -> Score:
+        """The gain of a warm start is no part of what a collapse can lose, and no recovery undoes it."""
+        first_step = self._context.recipe.warm_start_step
+        return next(score for step, score in self._store.comparable.items() if step >= first_step)
 
     def _latest_scores(self, after: int) -> list[Score]:
         """The store's own history is only a sample, whose last two scores may be far apart."""
@@ -113,7 +119,7 @@ class CollapseRecovery:
         """The best version comes first: a judge that returns between the two scores then favours the head."""
         recipe = self._context.recipe
         head = self._versions.head
-        first, *_ = self._store.comparable.values()
+        first = self._first_score()
         self._next_check_step = head.step + self._pause * recipe.eval.every
         self._pause = min(2 * self._pause, MAX_PAUSE)
         with self._versions.reading(head, target.version):

@@ -37,7 +37,7 @@ class AgentEpisodes(LocalEpisodes):
         waiting = {number: each for number, each in results.items() if not each.is_done}
         due = {number: each for number, each in waiting.items() if transcript.may_go_on(number)}
         for number in results.keys() - due.keys():
-            self._num_calls += len(self._messages[number][-1].get("tool_calls", ()))
+            self._num_calls += len(self.messages[number][-1].get("tool_calls", ()))
             self._endings[number] = self._ending(number, is_waiting=number in waiting)
             if failure := results[number].agent_failure:
                 self._note_failure(number, failure)
@@ -65,12 +65,12 @@ class AgentEpisodes(LocalEpisodes):
 
     @property
     def _offers_tools(self) -> bool:
-        return self._opening.tools_json != "[]"
+        return self.opening.tools_json != "[]"
 
     async def _last_turn(self, number: int) -> AgentTurn:
         prompt = self.transcript.prompt
         *earlier, turn = self.transcript.parts[number]
-        messages = self._messages[number]
+        messages = self.messages[number]
         if messages[-1].get("tool_calls") and not self._offers_tools:  # such an agent reads calls from the text itself
             messages[-1] = {"role": "assistant", "content": await self._text_of(turn)}
         elif self._section.thoughts == "in_text":
@@ -91,7 +91,7 @@ class AgentEpisodes(LocalEpisodes):
             return endings.MAX_NEW_TOKENS
         if is_waiting:
             return endings.MAX_TURNS
-        is_answer = self._offers_tools and not self._messages[number][-1].get("tool_calls")
+        is_answer = self._offers_tools and not self.messages[number][-1].get("tool_calls")
         return self._endings[number] if is_answer else endings.AGENT
 
     def _note_failure(self, number: int, failure: AgentFailure) -> None:

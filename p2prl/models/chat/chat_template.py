@@ -75,6 +75,10 @@ class ChatTemplate:
             messages = fold_system(messages)
         return self._apply(messages, tools)
 
+    def render_finished(self, messages: Sequence[Message], tools: Sequence[Any] = ()) -> str:
+        """Return a conversation that ends with the assistant's whole turn."""
+        return self._apply(messages, tools, is_finished=True)
+
     @cached_property
     def has_system_role(self) -> bool:
         """False where the template refuses a system message (Gemma 2) or silently leaves it out."""
@@ -102,7 +106,7 @@ class ChatTemplate:
             (name for name in _SWITCHES if self._render_probe({name: True}) != self._render_probe({name: False})), ""
         )
 
-    @property
+    @cached_property
     def thinks(self) -> bool:
         """Whether the model reasons before it replies, with these options, as far as its template shows."""
         if self.thinking_switch:
@@ -128,7 +132,7 @@ class ChatTemplate:
     def _render_probe(self, options: TemplateOptions) -> str:
         return ChatTemplate(self._tokenizer, self.options | dict(options)).render(as_messages("?"))
 
-    def _apply(self, messages: Sequence[Message], tools: Sequence[Any] = ()) -> str:
+    def _apply(self, messages: Sequence[Message], tools: Sequence[Any] = (), *, is_finished: bool = False) -> str:
         from jinja2 import TemplateError
 
         is_begun = messages[-1]["role"] == "assistant"
@@ -142,7 +146,7 @@ class ChatTemplate:
             return self._tokenizer.apply_chat_template(
                 chat,
                 add_generation_prompt=not is_begun,
-                continue_final_message=is_begun,
+                continue_final_message=is_begun and not is_finished,
                 tokenize=False,
                 chat_template=_fixed_date() + source if "strftime_now" in source else source,
                 **variables,

@@ -78,7 +78,7 @@ class FolderTokenizer:
         self._tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         self._options = dict(template_options or {})
         variables = dict(self._options)  # see `ModelSection.tokenizer_options`
-        self._keeps_text = variables.pop(EXACT_TEXT, False)
+        self.keeps_text = variables.pop(EXACT_TEXT, False)
         more_ends = self.special_ids(variables.pop(END_TOKENS, ())).values()
         self._tokenizer.chat_template = variables.pop("chat_template", self._tokenizer.chat_template)
         self.template = ChatTemplate(self._tokenizer, variables) if self._tokenizer.chat_template else None
@@ -88,14 +88,15 @@ class FolderTokenizer:
         self._size = len(self._tokenizer)
         self.stop_ids: tuple[int, ...] = tuple(sorted({*_stop_ids(folder, self._tokenizer), *more_ends}))
         self._ends: list[str] = self._tokenizer.convert_ids_to_tokens(list(self.stop_ids))
+        self.end_id: int = self._tokenizer.eos_token_id or self.stop_ids[0]  # It ends a plain text.
         pad_id = self._tokenizer.pad_token_id
         self.pad_id: int = self.stop_ids[0] if pad_id is None else pad_id
         self.hash: bytes = self._fingerprint(folder)
 
     def encode_prompt(self, text: Prompt) -> list[int]:
-        if self._keeps_text and not isinstance(text, str) and len(text) == 1 and "tools" in text[0]:
+        if self.keeps_text and not isinstance(text, str) and len(text) == 1 and "tools" in text[0]:
             text = text[0]["content"]  # an exact prompt shows its tools itself
-        if self._keeps_text and isinstance(text, str):
+        if self.keeps_text and isinstance(text, str):
             ids = self.encode_plain(text)
             has_bos = ids[:1] == [self._tokenizer.bos_token_id]
             return ids if has_bos else self.encode_text(text)
@@ -105,7 +106,7 @@ class FolderTokenizer:
 
     def prompt_text(self, messages: Sequence[Message]) -> str:
         """Return what `encode_prompt` encodes, with the start token of a plain text."""
-        if self.template is not None and not self._keeps_text:
+        if self.template is not None and not self.keeps_text:
             return self.template.render(messages)
         has_bos = self.encode_text("?")[:1] == [self._tokenizer.bos_token_id]
         return (self._tokenizer.bos_token if has_bos else "") + as_text(messages)

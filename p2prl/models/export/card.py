@@ -62,6 +62,9 @@ class Training(msgspec.Struct, frozen=True):
     since: int = 0  # the version at which rewards or data last changed; earlier rewards can't be compared
     prompts: str = ""  # how they were given to the model
     functions: dict[str, tuple[float, float | None]] = {}  # `eval_reward` and `eval_base` of each reward function
+    warm_start: int = 0  # the version that supervised training made; 0: none
+    demonstrations: str = ""  # their hash
+    eval_warm_start: float | None = None
 
 
 class ExportInfo(msgspec.Struct, frozen=True):
@@ -104,6 +107,8 @@ def training_summary(
         since=since,
         changes=(),
         functions={},
+        warm_start=0,
+        eval_warm_start=None,
         **{name: without_local_paths(text) for name, text in recipe.items()},
     )
 

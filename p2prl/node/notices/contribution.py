@@ -19,6 +19,7 @@ from p2prl.leadership.store import NO_LEARNER, NONE_IS_ABLE
 from p2prl.node.stores import Stores
 from p2prl.records import Hash
 from p2prl.runtime.text import quote
+from p2prl.step_records import DEMONSTRATIONS
 
 POLL_S = 2.0
 BEHIND_S = 20.0  # grace period for being too far behind, as every node is when it joins
@@ -67,6 +68,7 @@ class Facts(NamedTuple):
     since_new_version_s: float = 0.0  # since it got a new version
     is_leader_failing: bool = False  # at a learner's duties, by its own account
     is_new: bool = False  # The leader has not yet checked enough of its groups.
+    awaits_warm_start: bool = False
 
 
 def find(facts: Facts) -> dict[str, Problem]:
@@ -101,6 +103,8 @@ def _explain_wait(facts: Facts) -> Problem:
     since = f"no group of this node is known to be trained on for {facts.waiting_s / 60:.0f} minutes"
     if facts.behind and facts.since_new_version_s > facts.patience_s:
         return Problem(f"{since}: it is {facts.behind} versions behind, and gets no newer one", SLOW_CONNECTION)
+    if facts.awaits_warm_start and not facts.is_leader_failing:
+        return Problem(f"{since}: the warm start is not finished", "nothing; the leader's status shows its progress")
     if facts.since_new_version_s > facts.patience_s:
         cause = "the leader's machine keeps failing" if facts.is_leader_failing else "the swarm makes no new version"
         return Problem(f"{since}: {cause}", "the leader's owner should run `p2prl doctor`")
@@ -200,6 +204,7 @@ class Contribution:
             since_new_version_s=now - self._head_changed_at,
             is_leader_failing=self._is_leader_failing(),
             is_new=stores.context.trust.num_checked(stores.context.me) is not None,
+            awaits_warm_start=stores.context.recipe.awaits_warm_start(stores.leadership.newest.step),
         )
 
     def _is_leader_failing(self) -> bool:
@@ -208,7 +213,7 @@ class Contribution:
 
     def _patience_s(self) -> float:
         versions = self._stores.versions
-        if (head := versions.manifest(versions.head_id)) is None:
+        if (head := versions.manifest(versions.head_id)) is None or DEMONSTRATIONS in head.metrics:
             return PATIENCE_S if self._is_leader_failing() else FIRST_VERSION_S
         version_s = head.metrics.get("wall_s", 0.0) + self._stores.context.recipe.learner.longest_wait_s
         return max(PATIENCE_S, PATIENCE_VERSIONS * version_s)

@@ -1,6 +1,6 @@
 """Download the files that a recipe names by hash from peers, before the node starts, so that an invite is enough to join.
 
-These are data and reward files, the base model, and the initial weights of a successor (a recipe that continues a run).
+These are data, demonstrations and reward files, the base model, and the initial weights of a successor.
 
 Invariants: a file is kept only when its content has the recipe's hash. The user's own files are never changed, even one
 with the same name. No peer can stall a download by sending slowly while another one has the file.
@@ -21,6 +21,7 @@ from typing import TypeVar
 from blake3 import blake3
 
 from p2prl.core.supervisor import end_tasks
+from p2prl.data import demonstrations
 from p2prl.data.rows import DATA_ENDINGS, data_hash, find_data
 from p2prl.errors import (
     BadRecord,
@@ -71,6 +72,12 @@ def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]
     """Yield name, hash and local path of each data file. A folder of files is not sent, and a file elsewhere is private."""
     if recipe.has_reward_code:  # workers pass it on too, as bytes
         yield stored_name(recipe.reward.hash), recipe.reward.hash, stored_file(recipe, home)
+    if (digest := recipe.warm_start.hash) and not recipe.parent.warm_start:
+        yield (
+            demonstrations.file_name(digest),
+            digest,
+            demonstrations.find_file(digest, home.data_folders(recipe.swarm_id)),
+        )
     for task in (*recipe.environment.members, *recipe.eval.sets):
         name = task.name.removeprefix(DATASET_PREFIX)
         expected_hash = str(task.params.get("hash", ""))
@@ -79,7 +86,7 @@ def _files(recipe: Recipe, home: Home) -> Iterator[tuple[str, str, Path | None]]
         if not name.isprintable() or not re.fullmatch("[0-9a-f]{64}", expected_hash):
             continue
         try:
-            path = find_data(name, data_folders((home.of(recipe.swarm_id).data, home.datasets)))
+            path = find_data(name, data_folders(home.data_folders(recipe.swarm_id)))
             yield name, expected_hash, path if data_hash(path) == expected_hash else None
         except ConfigError:  # there is none
             yield name, expected_hash, None

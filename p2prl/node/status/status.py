@@ -263,6 +263,7 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
     at_start = stores.evaluation.history.reliable().get(recipe.start.step)
     functions_now = evaluation.score.functions if evaluation else {}
     functions_before = at_start.functions if at_start else {}
+    warmed = stores.evaluation.comparable.get(recipe.warm_start_step) if recipe.warm_start_step else None
     team = _teamwork(stores)
     growth = team.batch_growth(recipe.learner)
     progress = recipe.progress(stores.versions.head.step, stores.versions.num_groups)
@@ -306,7 +307,15 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
         speed_up=team.speed_up if step_s else None,
         step_speed_up=team.speed_up / growth if step_s and team.speed_up else None,
         own_work=team.work_of(stores.context.me),
+        warm_start=_warm_start(stores),
+        warm_start_step=recipe.warm_start_step,
+        eval_warm_start=warmed.reward if warmed else None,
     )
+
+
+def _warm_start(stores: Stores) -> status.WarmStartProgress | None:
+    is_next = stores.context.recipe.awaits_warm_start(stores.leadership.newest.step)
+    return (stores.context.measures.warm_start or status.WarmStartProgress()) if is_next else None
 
 
 def _teamwork(stores: Stores) -> Teamwork:

@@ -155,6 +155,8 @@ class StoredVersions:
         if step > self.head.step:
             raise ConfigError(f"there is no version {step}: the newest here is {self.head.step}")
         by_step = {manifest.version.step: manifest.version for manifest in self.chain}
+        if step not in by_step and step == self.recipe.warm_start_step and (kept := self._kept_warm_start()):
+            return kept
         if step not in by_step:
             raise ConfigError(f"version {step} is older than what this node keeps. See what is here: p2prl weights")
         return by_step[step]
@@ -273,7 +275,8 @@ class StoredVersions:
         states = _hashes_in(self.home.states) | {self.base.hash}
         deltas = self._deltas()
         steps = [self.base.step]
-        for version in (manifest.version for manifest in self.chain):
+        kept = filter(None, [] if self.recipe.warm_start_step in self.ids else [self._kept_warm_start()])
+        for version in (*kept, *(manifest.version for manifest in self.chain)):
             if cheapest_path(version, deltas, states) is not None:
                 steps.append(version.step)
                 states.add(version.hash)  # ends the search for its children here
@@ -290,6 +293,12 @@ class StoredVersions:
         """Return a kept version that may be off the chain. It is exported only by its step, and never as the best."""
         kept = find_kept(self.home.states) if self.fork_step is None else []
         return self.curve_table.unconfirmed(best for best in kept if best.version.step <= self.head.step)
+
+    def _kept_warm_start(self) -> Version | None:
+        """Return the version of this recipe's warm start, if its full weights are here."""
+        step = self.recipe.warm_start_step
+        version = self.curve_table.get(step).record.version if self.base.step < step <= self.head.step else None
+        return version if version and content_path(self.home.states, version.hash).is_file() else None
 
     def _kept_at(self, step: int) -> Best | None:
         kept = (self.kept_best(), self.unconfirmed_best())

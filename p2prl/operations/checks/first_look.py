@@ -18,6 +18,7 @@ from p2prl.founder_code.totals import ABSTAINED, detail
 from p2prl.models.shape import find_shape
 from p2prl.node.startup.base_model import prepare_base
 from p2prl.operations.checks.agent_check import check_agent
+from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.consent import require_consent
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inspector import read_preview
@@ -77,6 +78,8 @@ def look_at_recipe(home: Home, name: str, trust_code: bool | None, reporter: Rep
     for note in source.notes if source else ():
         reporter.warn(note)
     asyncio.run(prepare_base(recipe, home))
+    if recipe.awaits_warm_start(recipe.start.step):
+        check_demonstrations(home, recipe, reporter, runs_code=calls_reward)
     return first_look(home, recipe, reporter, calls_reward=calls_reward)
 
 

@@ -44,6 +44,7 @@ MANY_CUT = 0.05  # share of truncated completions above which the length limit i
 PROPOSED_KEYS = frozenset(
     {"sampling.group_size", "sampling.max_new_tokens", "learner.learning_rate", "learner.max_step_kl"}
 )
+TEACH = "A few dozen solved examples can get it started: write the recipe again with --demonstrations FILE."
 NUM_TASKS = 64
 MIN_TASKS = 4
 LOWEST_SHARE = 1 / 30  # in revision 1, larger models scale the rate down, but not below this fraction
@@ -79,7 +80,7 @@ class Trial(NamedTuple):
 
     @property
     def can_learn(self) -> bool:
-        return max(self.shares.values()) >= WEAK
+        return bool(self.recipe.warm_start.hash) or max(self.shares.values()) >= WEAK
 
 
 def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
@@ -100,7 +101,9 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
         )
     score = score_of(sampled, recipe.reward.functions)
     shares = {size: signal_share(groups, size) for size in SIZES}
-    proposals = propose(recipe, groups, shares, find_shape(recipe.model.source, home.models).size)
+    # A warm start changes both the rewards and the lengths, so the base model says nothing about the settings.
+    is_judged = not recipe.warm_start.hash
+    proposals = propose(recipe, groups, shares, find_shape(recipe.model.source, home.models).size) if is_judged else []
     if request.writes:
         write_into(Path(request.recipe), changes(recipe, proposals))
     exploits = reward_exploits(home, recipe)
@@ -110,10 +113,10 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
         num_tasks=len(groups),
         shares=shares,
         verdict=verdict_on(recipe, score, groups, shares) + caveat,
-        cut=cut_share(recipe, groups),
+        cut=cut_share(recipe, groups) if is_judged else 0.0,
         proposals=proposals,
         score=score,
-        warnings=exploits + flat_function_warnings(sampled, recipe.reward.functions),
+        warnings=exploits + (flat_function_warnings(sampled, recipe.reward.functions) if is_judged else []),
     )
 
 
@@ -164,13 +167,17 @@ def verdict_on(
     )
     summary = f"The model's mean reward is {score.reward:.2f} +- {score.error:.2g}" + (f" ({parts})" if parts else "")
     summary += f". In groups of {SIZES[-1]} completions, rewards differed for {best:.0%} of {len(groups)} prompts."
+    if recipe.warm_start.hash:
+        return (
+            f"{summary} That is the model before its warm start. `p2prl report` will show what the demonstrations add."
+        )
     goals = [recipe.eval.best_by] if recipe.eval.best_by else recipe.reward.functions
     goals = [name for name in goals if not is_penalty(recipe, name)]
     values = {name: {each.rewards.get(name) or 0.0 for group in groups for each in group} for name in goals}
     if unearned := [name for name, seen in values.items() if len(seen) == 1 and max(seen) <= 0]:
         summary += f" No completion earned anything from {', '.join(unearned)}."
         if best >= WEAK:
-            return f"{summary} At first it can learn only what the other functions pay for."
+            return f"{summary} At first it can learn only what the other functions pay for. {TEACH}"
     if best >= GOOD:
         return f"{summary} It can learn from them."
     if best >= WEAK:
@@ -180,7 +187,8 @@ def verdict_on(
     if goals and all(score.functions.get(name, 0.0) > SOLVED * max(0.0, *values[name]) for name in goals):
         remedy = "If no completion can earn more, take harder tasks; if one can, take easier ones."
         return f"{summary} It can't learn from them. {remedy}"
-    return f"{summary} It can't learn from them: take easier tasks, a stronger model, or a reward for partial success."
+    others = "Or take easier tasks, a stronger model, or a reward for partial success."
+    return f"{summary} It can't learn from them. {TEACH} {others}"
 
 
 def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> float:

@@ -36,12 +36,13 @@ def store_data(
     has_reset: bool = False,
     revision: int = REVISION,
     earlier: Path | None = None,
+    demonstrated: frozenset[str] = frozenset(),
 ) -> StoredData:
     """Convert `source` and the test set `test` into the node's folder of data sets. One of the two may be empty.
 
     `revision` is the recipe's, and `earlier` the data file of the run that it continues.
     """
-    files = _files(source, reporter) if source else []
+    files = source_files(source, reporter) if source else []
     if test:
         files = [*(file for file in files if file.split in ("", TRAIN)), *_test_files(test, reporter)]
     home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -53,6 +54,7 @@ def store_data(
             has_reset=has_reset,
             is_revised=defaults_of(revision).revises_data,
             earlier=earlier,
+            demonstrated=demonstrated,
         )
         converted = convert(files, staged, options, lambda count: reporter.note(f"{count:,} rows converted"))
         digest = rows.data_hash(staged)
@@ -68,7 +70,7 @@ def store_data(
     return StoredData(f"dataset:{name}", new_params(params, converted) | {"hash": digest}, converted)
 
 
-def _files(source: str, reporter: Reporter, *, is_test: bool = False) -> list[DataFile]:
+def source_files(source: str, reporter: Reporter, *, is_test: bool = False) -> list[DataFile]:
     if not source.startswith(HUB_PREFIX):
         return find_files(source)
     files, summary = hub.download(source, is_test=is_test)
@@ -78,7 +80,7 @@ def _files(source: str, reporter: Reporter, *, is_test: bool = False) -> list[Da
 
 def _test_files(source: str, reporter: Reporter) -> list[DataFile]:
     """Return the test split of `source`, or all its files where it has no splits."""
-    files = _files(source, reporter, is_test=True)
+    files = source_files(source, reporter, is_test=True)
     for split in (TEST, VALIDATION, ""):
         if chosen := [DataFile(file.path, TEST) for file in files if file.split == split]:
             return chosen

@@ -90,7 +90,14 @@ def reward_file_of(home: Home, recipe: Recipe, folder: Path | None) -> RewardFil
     )
 
 
-def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: DataSource, reporter: Reporter) -> None:
+def renew_data(
+    home: Home,
+    document: TOMLDocument,
+    folder: Path | None,
+    given: DataSource,
+    reporter: Reporter,
+    demonstrated: frozenset[str] = frozenset(),
+) -> None:
     """Convert the data that the user has `given`, or else the recipe's own if its files have changed.
 
     `folder` is that of the edited recipe. Without such a file, the user asked for no change that they didn't name.
@@ -130,6 +137,7 @@ def renew_data(home: Home, document: TOMLDocument, folder: Path | None, given: D
         has_reset=recipe.tools.rows_are_tasks,
         revision=recipe.revision,
         earlier=_data_file(home, recipe),
+        demonstrated=demonstrated,
     )
     kept = {key: value for key, value in document.unwrap()["environment"].items() if key in kept_keys(recipe)}
     document["environment"] = {key: value for key, value in task.environment.items() if key != "examples"} | kept

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from blake3 import blake3
 
 from p2prl.data.canonical import CanonicalFile, is_canonical
-from p2prl.data.prompt_template import Message
+from p2prl.data.demonstrations import find_file, read_file, task_of
+from p2prl.data.prompt_template import Message, with_preamble
 from p2prl.data.split import HELD_OUT_FROM
-from p2prl.environments.scorer import with_preamble
 from p2prl.environments.sources.canonical_rows import row_messages
 from p2prl.environments.spec import recipe_spec
 from p2prl.recipe import Recipe, data_folders
@@ -21,7 +21,7 @@ from p2prl.runtime.paths import Home
 NUM_SAMPLED = 256
 
 
-class _Rows(NamedTuple):
+class StoredRows(NamedTuple):
     file: CanonicalFile
     params: dict[str, Any]
 
@@ -35,19 +35,19 @@ class _Rows(NamedTuple):
             yield blake3(json.dumps(texts).encode()).digest(length=16)
 
 
-def _open(home: Home, recipe: Recipe) -> _Rows | None:
+def open_rows(home: Home, recipe: Recipe) -> StoredRows | None:
     kind, _, name = recipe.environment.name.partition(":")
     params = recipe.environment.params
     if kind != "dataset" or params.get("revision", 1) == 1 or not params.get("template"):
         return None
-    paths = (folder / Path(name).name for folder in data_folders((home.of(recipe.swarm_id).data, home.datasets)))
-    return next((_Rows(CanonicalFile(path), params) for path in paths if is_canonical(path)), None)
+    paths = (folder / Path(name).name for folder in data_folders(home.data_folders(recipe.swarm_id)))
+    return next((StoredRows(CanonicalFile(path), params) for path in paths if is_canonical(path)), None)
 
 
 def common_preamble(home: Home, recipe: Recipe) -> tuple[dict[str, str], ...]:
     """Return the system prompt and few-shot turns with which all prompts begin, from the recipe or from its rows."""
     own = recipe_spec(recipe, ()).preamble
-    if (rows := _open(home, recipe)) is None:
+    if (rows := open_rows(home, recipe)) is None:
         return own
     count = len(rows.file.split.training)
     indices = {*range(min(count, NUM_SAMPLED)), *range(0, count, 1 + count // NUM_SAMPLED)}
@@ -61,7 +61,7 @@ def common_preamble(home: Home, recipe: Recipe) -> tuple[dict[str, str], ...]:
 
 def held_out_size(home: Home, recipe: Recipe) -> tuple[int, float] | None:
     """Return the number of test rows, and the mean number of characters in their prompts."""
-    if (rows := _open(home, recipe)) is None or not (count := len(rows.file.split.evaluation)):
+    if (rows := open_rows(home, recipe)) is None or not (count := len(rows.file.split.evaluation)):
         return None
     preamble = recipe_spec(recipe, ()).preamble
     chats = (
@@ -74,10 +74,29 @@ def num_trained_test_rows(home: Home, parent: Recipe, successor: Recipe) -> int:
     """Return how many prompts the successor moves from its parent's training rows into the test set."""
     if parent.environment.name == successor.environment.name:
         return 0
-    before = _open(home, parent)
-    after = _open(home, successor)
+    before = open_rows(home, parent)
+    after = open_rows(home, successor)
     if before is None or after is None:
         return 0
     added = set(after.digests(HELD_OUT_FROM, len(after.file.split.evaluation)))
     added.difference_update(before.digests(HELD_OUT_FROM, len(before.file.split.evaluation)))
     return len(added.intersection(before.digests(0, len(before.file.split.training)))) if added else 0
+
+
+def demonstrated_tasks(home: Home, recipe: Recipe) -> frozenset[str]:
+    """Return the tasks of a recipe's demonstrations, if this home has them, except those that its test set keeps out."""
+    if not recipe.warm_start.hash or not find_file(recipe.warm_start.hash, home.data_folders(recipe.swarm_id)):
+        return frozenset()
+    rows = read_file(recipe.warm_start.hash, home.data_folders(recipe.swarm_id))
+    return frozenset(task_of(each.prompt) for row in rows for each in (row, row.as_one_turn())) - held_out_tasks(
+        home, recipe
+    )
+
+
+def held_out_tasks(home: Home, recipe: Recipe) -> set[str]:
+    rows = open_rows(home, recipe)
+    return (
+        {task_of(rows.messages(HELD_OUT_FROM + row)) for row in range(len(rows.file.split.evaluation))}
+        if rows
+        else set()
+    )

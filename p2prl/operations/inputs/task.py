@@ -42,6 +42,7 @@ def make_task(
     has_reset: bool = False,
     revision: int = REVISION,
     earlier: Path | None = None,
+    demonstrated: frozenset[str] = frozenset(),
 ) -> Task:
     """Return the task for an environment's name, or for a data set, which is converted."""
     params = checked_params(params)
@@ -73,6 +74,7 @@ def make_task(
         has_reset=has_reset,
         revision=revision,
         earlier=earlier,
+        demonstrated=demonstrated,
     )
     if reward is not None:
         reward.check_columns(stored.converted.columns)

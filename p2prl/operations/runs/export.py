@@ -212,10 +212,13 @@ def build_export_request(
 ) -> bytes:  # fmt: skip
     """Return the exporter's `Request` as JSON. `earlier`: paths and hashes of the versions to average with this one."""
     recipe = versions.recipe
+    scores, since = _comparable_scores(versions)
+    warm_start = recipe.warm_start_step if recipe.warm_start_step <= version.step else 0
     training = training_summary(
         version,
         [manifest for manifest in versions.whole_run_history() if manifest.version.step <= version.step],
-        *_comparable_scores(versions),
+        scores,
+        since,
         prompts=describe_prompts(recipe),
         swarm=recipe.swarm_id.hex(),
         recipe_name=recipe.name,
@@ -227,6 +230,9 @@ def build_export_request(
     changes = recipe_changes(Lineage(recipe, versions.home))  # the recipe's edits during the run, for the card
     training = msgspec.structs.replace(
         training,
+        warm_start=warm_start,
+        demonstrations=recipe.warm_start.hash,
+        eval_warm_start=scores.get(warm_start) if warm_start else None,
         functions=_function_scores(versions, version.step, training.since),
         changes=tuple(
             (change.step, change.swarm, tuple(map(without_local_paths, change.settings))) for change in changes

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +42,7 @@ from p2prl.trainer.model.fast_path_checks import load_for_training, why_no_packi
 from p2prl.trainer.model.frozen_weights import FrozenWeights
 from p2prl.trainer.model.layers import can_checkpoint, checkpoint_layers
 from p2prl.trainer.model.lm_head import LmHead
-from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate
+from p2prl.trainer.optimiser import EPS, Moments, Optimiser, PartialStepError, Rate, slices_of
 from p2prl.trainer.packing import SharedPrefix, packed_states
 from p2prl.trainer.parallel.fsdp import Shards
 from p2prl.trainer.parallel.ranks import Ranks, SharedOptimiser, copy_into
@@ -373,6 +374,12 @@ class Policy:
         """Return the float32 gradient since `zero_gradient`, or this process's part of it, and keep none."""
         return self.shards.take_gradient()
 
+    def gradient_norm(self, gradient: Gradient) -> float:
+        """Return the norm of the whole gradient, of which each rank has a part."""
+        slices = chain.from_iterable(map(slices_of, gradient))
+        norms = [torch.linalg.vector_norm(value, dtype=torch.float64).item() for value in slices]
+        return math.hypot(*self.ranks.all_gather(math.hypot(*norms)))
+
     def apply(self, gradient: Gradient, learning_rate: float) -> None:
         """Make one optimiser step of the master weights with this learning rate, and round them."""
         rate = Rate(learning_rate, self.version.step)
@@ -408,7 +415,12 @@ class Policy:
             adapter.update()
         self._is_merge_due = False
 
-    def _new_optimiser(self, version: Version) -> Optimiser:
+    def reset_optimiser(self, **settings: object) -> None:
+        """Begin with a new optimiser, for which `settings` replace those of the recipe's [learner]."""
+        self.optimiser = self._new_optimiser(self.version, **settings)
+
+    def _new_optimiser(self, version: Version, **settings: object) -> Optimiser:
+        learner = self._learner.model_copy(update=settings)
         # With one seed for all versions, every restart would favour the same weights.
-        arguments = self._trained, self._learner, self.device, version.step if self._random_residuals else None
+        arguments = self._trained, learner, self.device, version.step if self._random_residuals else None
         return SharedOptimiser(self.ranks, *arguments) if self.ranks.count > 1 else Optimiser(*arguments)

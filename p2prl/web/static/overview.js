@@ -235,7 +235,9 @@ function progress(state) {
   const isFirst = training.eval_version === String(swarm.start_step);
   const from = (before, version = '') => (isFirst || before === null ? '' : `${reward(before)}${version} → `);
   const first = from(training.eval_base, ` at version ${swarm.start_step}`);
-  const heldOut = `${first}${reward(training.eval_reward)}${error}${measured}`;
+  const isWarmStart = training.warm_start_step > 0 && training.eval_version === String(training.warm_start_step);
+  const warmed = isWarmStart ? '' : from(training.eval_warm_start, ' after the warm start');
+  const heldOut = `${first}${warmed}${reward(training.eval_reward)}${error}${measured}`;
   const functions = Object.entries(training.eval_functions)
     .filter(([, [now]]) => now !== null)
     .map(([name, [now, before]]) => html`<div>${name}: ${from(before)}${reward(now)}</div>`);
@@ -249,6 +251,7 @@ function progress(state) {
       ${training.reward_last === null ? html`<p class="dim">Waiting for this recipe's first step.</p>` : headline}
       ${chart('Reward', figures, { ...runView(state), hasHeadline: true })}
       <dl>
+        ${training.warm_start ? row('Warm start', warmStart(training.warm_start)) : nothing}
         ${training.last_version ? row('Progress', towardsEnd(training)) : nothing}
         ${training.eval_reward === null ? nothing : row('Held-out', [heldOut, functions])}
         ${training.best_step === null ? nothing : row('Best', best)}
@@ -258,6 +261,10 @@ function progress(state) {
       </dl>
     </section>
   `;
+}
+
+function warmStart({ step, num_steps: total }) {
+  return total ? `step ${step} of ${total} on demonstrations` : 'The leader first trains on demonstrations.';
 }
 
 /** A prompt with its best and its worst completion. */

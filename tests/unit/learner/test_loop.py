@@ -54,6 +54,7 @@ def loop_of(stores: Stores, process: Any = None) -> LearnerLoop:
         LeaderLoad(stores.context, stores.groups, float),
         stores.peers,
         CollapseRecovery(stores.context, stores.versions, nothing, stores.evaluation),
+        nothing,
     )
 
 

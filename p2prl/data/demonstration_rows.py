@@ -1,0 +1,130 @@
+"""Make demonstrations of a user's rows, which have TRL's columns, or those of the task and a completion. Pure.
+
+`where` names a row in error messages.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from p2prl.data.chats import Turn, from_json, read_chat, read_tools, with_system_role
+from p2prl.data.demonstrations import Demonstration
+from p2prl.data.guesses import Guesses
+from p2prl.data.layout import ANSWERS, PROMPTS, SYSTEMS, first_column, recognise, with_derived
+from p2prl.data.prompt_template import MISSING, as_text, fields, is_chat, is_empty, lookup, render
+from p2prl.errors import ConfigError
+
+# A worked solution comes before a bare answer.
+COMPLETIONS = ("completion", "response", "output", "chosen", "solution", *ANSWERS)
+CHATS = ("messages", "conversations")
+THOUGHT = "reasoning_content"
+_THOUGHT_KEYS = (THOUGHT, "reasoning", "thinking")
+
+
+def completion_column(columns: Mapping[str, Any], template: str) -> str:
+    """Return the column of completions; "" if the row has none, or is a whole chat."""
+    shown = {name.lower() for name in fields(template)}
+    chat = _as_chat(lookup(columns, first_column(columns, CHATS)), "a row")
+    if chat and chat[-1]["role"] != "user":
+        return ""
+    return first_column(columns, (name for name in COMPLETIONS if name not in shown))
+
+
+def read_demonstration(columns: Mapping[str, Any], template: str, where: str) -> Demonstration:
+    """`template` is that of the task's prompts, if it has one. Raises ConfigError."""
+    if name := completion_column(columns, template):
+        prompt = _prompt({key: value for key, value in columns.items() if key != name}, template, where)
+        completion = read_completion(lookup(columns, name), f"column {name!r} of {where}")
+        if completion[: len(prompt)] == prompt:  # Preference data repeats the prompt in its column `chosen`.
+            completion = completion[len(prompt) :]
+    else:
+        chats = (_as_chat(lookup(columns, first_column(columns, [each])), where) for each in (*CHATS, *PROMPTS))
+        chat = next(filter(None, chats), [])
+        first = next((number for number, turn in enumerate(chat) if turn["role"] == "assistant"), 0)
+        if not first:
+            raise ConfigError(
+                f"{where} has the columns {', '.join(columns)}, and no reply in any. Name the column of replies completion, "
+                "or give a chat in the column messages"
+            )
+        prompt = _in_template(chat[:first], template)
+        completion = chat[first:]
+    system = lookup(columns, first_column(columns, SYSTEMS))
+    if not is_empty(system) and prompt[0]["role"] != "system":
+        prompt.insert(0, {"role": "system", "content": as_text(system)})
+    tools = None if "tools" in fields(template) else read_tools(lookup(columns, "tools"))
+    return checked(Demonstration(prompt, completion, tools or []), where)
+
+
+def read_completion(value: Any, where: str) -> list[Turn]:
+    if is_empty(value):
+        raise ConfigError(f"{where} is empty; fill it or remove the row")
+    is_message = isinstance(value, dict) and "role" in value
+    return _as_chat([value] if is_message else value, where) or [{"role": "assistant", "content": as_text(value)}]
+
+
+def checked(demonstration: Demonstration, where: str) -> Demonstration:
+    """Drop what follows the assistant's last turn, and name the tool of each result. Raises ConfigError."""
+    turns = list(demonstration.completion)
+    while turns and turns[-1]["role"] != "assistant":
+        turns.pop()
+    if not turns or turns[0]["role"] != "assistant":
+        raise ConfigError(f"the completion of {where} does not begin with a message of the assistant; correct it")
+    if not any(turn["role"] == "user" for turn in demonstration.prompt):
+        raise ConfigError(f"the prompt of {where} has no message of the user; correct it")
+    named: list[Turn] = []
+    unanswered: list[Turn] = []
+    for turn in turns:
+        if turn["role"] == "system" or (named and turn["role"] == named[-1]["role"] == "assistant"):
+            raise ConfigError(f"the completion of {where} has a {turn['role']} message out of turn; correct it")
+        if turn["role"] == "assistant":
+            unanswered = list(turn.get("tool_calls", ()))
+            if is_empty(turn["content"]) and not unanswered:
+                raise ConfigError(f"the assistant says nothing in a turn of {where}; fill it or remove the row")
+        elif turn["role"] == "tool":
+            if not unanswered:
+                raise ConfigError(f"{where} has the result of a tool without its call; correct it")
+            call = next((each for each in unanswered if each.get("id", "") == turn.get("tool_call_id")), unanswered[0])
+            unanswered.remove(call)
+            turn = {"role": "tool", "name": call["function"]["name"], "content": turn["content"]}
+        named.append(turn)
+    return Demonstration(demonstration.prompt, named, demonstration.tools)
+
+
+def _as_chat(value: Any, where: str) -> list[Turn]:
+    """Return the messages in a cell, with their thoughts; none if it holds something else."""
+    value = from_json(value)
+    if not is_chat(value):
+        return []
+    chat = read_chat(with_system_role(value), where)
+    for turn, given in zip(chat, value, strict=True):
+        thought = next(filter(None, map(given.get, _THOUGHT_KEYS)), None)
+        if turn["role"] == "assistant" and isinstance(thought, str):
+            turn[THOUGHT] = thought
+    return chat
+
+
+def _prompt(columns: dict[str, Any], template: str, where: str) -> list[Turn]:
+    if chat := _as_chat(lookup(columns, first_column(columns, PROMPTS)), where):
+        return _in_template(chat, template)
+    if template:
+        layout = recognise(columns, where, Guesses(), template, has_reward=True)
+        derived = with_derived(layout, columns)
+        if not any(lookup(derived, name) is MISSING or lookup(derived, name) == "" for name in fields(layout.template)):
+            return list(render(layout.template, derived, where))
+    if not first_column(columns, PROMPTS):
+        wanted = " and ".join(fields(template)) or "prompt"
+        raise ConfigError(f"{where} has no prompt in its columns {', '.join(columns)}; give it {wanted}")
+    layout = recognise(columns, where, Guesses(), has_reward=True)
+    return _in_template(list(render(layout.template, with_derived(layout, columns), where)), template)
+
+
+def _in_template(prompt: list[Turn], template: str) -> list[Turn]:
+    """Put the task's own words around a bare question, as workers will see them."""
+    names = fields(template)
+    if len(names) != 1 or prompt[-1]["role"] != "user":
+        return prompt
+    before, after = re.split(re.escape(f"{{{names[0]}}}"), template, maxsplit=1)
+    text = prompt[-1]["content"]
+    if text.startswith(before) and text.endswith(after):
+        return prompt
+    return [*prompt[:-1], {"role": "user", "content": before + text + after}]

@@ -1,0 +1,66 @@
+"""Demonstrations, and the file in which they travel between peers.
+
+The file is JSON Lines, and has messages instead of tokens. So it stays right when a recipe gets another model, system prompt
+or test set: the leader encodes it, and leaves out test prompts, when it makes the warm start.
+"""
+
+import unicodedata
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+import msgspec
+from blake3 import blake3
+
+from p2prl.data.chats import Turn
+from p2prl.errors import ConfigError
+
+MAX_ROWS = 20_000
+MAX_BYTES = 2**25
+
+
+class Demonstration(msgspec.Struct, frozen=True, omit_defaults=True):
+    """`completion` begins and ends with a turn of the assistant. `tools` are the schemas that the prompt offers."""
+
+    prompt: list[Turn]
+    completion: list[Turn]
+    tools: list[Turn] = []
+
+    def as_one_turn(self) -> "Demonstration":
+        """Move all but the last turn into the prompt."""
+        return Demonstration([*self.prompt, *self.completion[:-1]], self.completion[-1:], self.tools)
+
+
+def task_of(messages: Sequence[Turn]) -> str:
+    """Return what prompts of one task have in common, whatever their system messages, case and spacing."""
+    text = " ".join(str(message["content"]) for message in messages if message["role"] != "system")
+    return " ".join(unicodedata.normalize("NFC", text).casefold().split())
+
+
+def file_name(digest: str) -> str:
+    return f"{digest[:16]}.demonstrations"
+
+
+def encode_file(demonstrations: Iterable[Demonstration]) -> bytes:
+    return msgspec.json.Encoder().encode_lines(demonstrations)
+
+
+def find_file(digest: str, folders: Iterable[Path]) -> Path | None:
+    paths = (folder / file_name(digest) for folder in folders)
+    return next((path for path in paths if path.is_file() and _hash_of(path) == digest), None)
+
+
+def read_file(digest: str, folders: Iterable[Path]) -> list[Demonstration]:
+    """Raises ConfigError."""
+    if (path := find_file(digest, folders)) is None:
+        raise ConfigError(
+            "the recipe's demonstrations are not on this machine. Start the node with an invite while a member that has "
+            "them is online, or name them again with --demonstrations"
+        )
+    try:
+        return msgspec.json.Decoder(Demonstration).decode_lines(path.read_bytes())
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise ConfigError(f"{path} holds no demonstrations ({error}). Name them again with --demonstrations") from None
+
+
+def _hash_of(path: Path) -> str:
+    return blake3().update_mmap(path).hexdigest() if path.stat().st_size <= MAX_BYTES else ""

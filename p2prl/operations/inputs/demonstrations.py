@@ -1,0 +1,137 @@
+"""Read the value of `--demonstrations`, store its rows by their hash, and name them in a recipe's [warm_start]."""
+
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from blake3 import blake3
+from tomlkit import TOMLDocument
+
+from p2prl.data import demonstrations
+from p2prl.data.demonstration_rows import COMPLETIONS, checked, read_completion, read_demonstration
+from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration
+from p2prl.data.files import TRAIN, split_of
+from p2prl.data.layout import known_columns, unnested
+from p2prl.data.prompt_template import MISSING, lookup
+from p2prl.data.readers import read_rows
+from p2prl.data.tables import Reading
+from p2prl.errors import ConfigError
+from p2prl.models.chat.tool_messages import split_tools
+from p2prl.operations.document import recipe_of, set_values
+from p2prl.operations.inputs.data import source_files
+from p2prl.operations.inputs.stored_rows import demonstrated_tasks, held_out_tasks, open_rows
+from p2prl.operations.reporter import Reporter
+from p2prl.recipe import Recipe
+from p2prl.runtime.paths import Home, replace_file
+
+COLUMN_PREFIX = "column:"
+MAX_FROM_COLUMN = 2000
+TOO_MANY = "Take fewer, or train on all of them with TRL's SFTTrainer and name its result with --model"
+
+
+def set_demonstrations(
+    home: Home, document: TOMLDocument, source: str | None, params: Mapping[str, Any], reporter: Reporter
+) -> None:
+    """Store the rows of `source` for the document's task. None keeps the document's, and "" removes them."""
+    if source == "":
+        document.pop("warm_start", None)
+    if not source:
+        return
+    recipe = recipe_of(document, "the recipe")
+    if source.startswith(COLUMN_PREFIX):
+        rows = _from_column(home, recipe, source.removeprefix(COLUMN_PREFIX), reporter)
+    else:
+        rows = _from_files(source, template_of(recipe), str(params.get("encoding", "")), reporter)
+    content = bytearray()
+    for number, row in enumerate(rows, 1):
+        content += demonstrations.encode_file([row])
+        if number > MAX_ROWS or len(content) > MAX_BYTES:
+            limit = f"{MAX_ROWS:,} rows" if number > MAX_ROWS else f"{MAX_BYTES // 2**20} MiB"
+            raise ConfigError(f"{source} has more than {limit} of demonstrations. {TOO_MANY}")
+    if not content:
+        raise ConfigError(f"{source} has no rows to train on; name other demonstrations")
+    set_values(document, {"warm_start.hash": _store(home, bytes(content))})
+
+
+def keep_demonstrations(home: Home, origin: Recipe) -> None:
+    """Make those of a recipe available to its copies, although they may have come from that swarm's peers."""
+    if origin.warm_start.hash and (
+        path := demonstrations.find_file(origin.warm_start.hash, [home.of(origin.swarm_id).data])
+    ):
+        _store(home, path.read_bytes())
+
+
+def has_warm_start(parent: Recipe, successor: Recipe, step: int) -> bool:
+    """Whether the parent's version at `step` has learned the successor's demonstrations already."""
+    return successor.warm_start.hash == parent.warm_start.hash and 0 < parent.warm_start_step <= step
+
+
+def settle_warm_start(home: Home, document: TOMLDocument, parent: Recipe, step: int, reporter: Reporter) -> bool:
+    """Return whether a successor from `step` begins with a warm start.
+
+    One that is in the weights stays in the recipe, so that no later stage repeats it, and results can still separate it.
+    """
+    is_in_weights = 0 < parent.warm_start_step <= step
+    if is_in_weights and "warm_start" not in document:
+        document["warm_start"] = parent.warm_start.model_dump(exclude_defaults=True)
+    draft = recipe_of(document, "the edited recipe")
+    if is_in_weights and (num_leaked := len(demonstrated_tasks(home, parent) & held_out_tasks(home, draft))):
+        reporter.warn(
+            f"{num_leaked:,} test prompts were demonstrations of this run, which flatters the score. Name a test set "
+            "without them."
+        )
+    if not has_warm_start(parent, draft, step):
+        return bool(draft.warm_start.hash)
+    if draft.warm_start != parent.warm_start:
+        reporter.warn(
+            f"Version {parent.warm_start_step} is the warm start, and it is not repeated, so [warm_start] has no effect. To "
+            f"make it anew, add --version {parent.warm_start_step - 1}"
+        )
+    return False
+
+
+def template_of(recipe: Recipe) -> str:
+    """Return the template of the task's prompts, or "" if it has none, or if the founder's code writes them."""
+    is_data = recipe.environment.name.startswith("dataset:") and not recipe.tools.agent
+    return str(recipe.environment.params.get("template", "")) if is_data else ""
+
+
+def _store(home: Home, content: bytes) -> str:
+    digest = blake3(content).hexdigest()
+    home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
+    replace_file(home.datasets / demonstrations.file_name(digest), content)
+    return digest
+
+
+def _from_files(source: str, template: str, encoding: str, reporter: Reporter) -> Iterator[Demonstration]:
+    reading = Reading({*known_columns(template, ""), *COMPLETIONS}, encoding, images="")
+    for file in source_files(source, reporter):
+        for row in read_rows(file.path, reading) if file.split in ("", TRAIN) else ():
+            declared = row.columns.get("split") or row.part
+            if not isinstance(declared, str) or split_of(declared) in ("", TRAIN):
+                for columns in unnested(row.columns, template) or [row.columns]:
+                    yield read_demonstration(columns, template, row.where)
+    for guess in reading.guesses:
+        reporter.warn(guess.text)
+
+
+def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> Iterator[Demonstration]:
+    """Rows with an empty cell are skipped, so a founder may write solutions for only a few."""
+    if (rows := open_rows(home, recipe)) is None:
+        raise ConfigError(f"{COLUMN_PREFIX}{name} needs a task from one data set. Add --data FILE, or name a file")
+    indices = range(len(rows.file.split.training))
+    cells = (lookup(rows.file.row(index)[0], name) for index in indices)
+    filled = [index for index, cell in zip(indices, cells, strict=True) if cell not in (None, MISSING, "", [])]
+    if not filled:
+        known = (column for column in rows.file.row(0)[0] if not column.startswith("_"))
+        raise ConfigError(f"no training row has a value in the column {name!r}. The columns are {', '.join(known)}")
+    if len(filled) > MAX_FROM_COLUMN:
+        reporter.note(f"{MAX_FROM_COLUMN:,} of the {len(filled):,} training rows become demonstrations.")
+        filled = [filled[number * len(filled) // MAX_FROM_COLUMN] for number in range(MAX_FROM_COLUMN)]
+    for index in filled:
+        columns, where = rows.file.row(index)
+        prompt, tools = split_tools(rows.messages(index))
+        completion = read_completion(lookup(columns, name), f"column {name!r} of {where}")
+        if len(completion) > 1:  # The cell may hold the whole chat.
+            completion = list(itertools.dropwhile(prompt.__contains__, completion))
+        yield checked(Demonstration(prompt, completion, [*map(dict, tools)]), where)
