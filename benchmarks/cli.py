@@ -9,18 +9,15 @@ from benchmarks.endurance.study import endurance
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.agent import agent
 from benchmarks.learning.long_run import long_run
-from benchmarks.learning.merging import merging
 from benchmarks.learning.race import race
 from benchmarks.learning.rates import rates
 from benchmarks.learning.real_model import real_model
-from benchmarks.learning.rounding import rounding
 from benchmarks.learning.shop import shop
 from benchmarks.learning.speed_up import speed_up
 from benchmarks.learning.thinning import thinning
 from benchmarks.learning.tools import tools
 from benchmarks.learning.warm_start import warm_start
 from benchmarks.learning.workers import workers
-from benchmarks.reasoning.animals import animals
 from benchmarks.reasoning.study import reasoning
 from benchmarks.routing.study import routing
 from benchmarks.speed.history import history
@@ -72,7 +69,6 @@ class Benchmarks(click.Group):
         learners,
         long_answers,
         long_run,
-        merging,
         node,
         off_policy,
         race,
@@ -81,13 +77,11 @@ class Benchmarks(click.Group):
         reasoning,
         replay,
         rollout,
-        rounding,
         routing,
         scale,
         sharing,
         crowd,
         shop,
-        animals,
         soak,
         speed_up,
         staleness,

@@ -27,6 +27,7 @@ def successor_of(parent: Recipe, /, start: Version | None = None, **sections: An
         "hash": start.hash.hex(),
         "files": "f" * 64 * bool(start.step),
         "origin": parent.swarm_id.hex(),
+        "warm_start": parent.warm_start_step if parent.warm_start_step <= start.step else 0,
     }
     return parse(tomlkit.dumps(values | {name: values[name] | keys for name, keys in sections.items()}), "a successor")
 

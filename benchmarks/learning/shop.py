@@ -1,6 +1,6 @@
-"""`bin/bench shop`: the SQLite example with SmolLM2-135M-Instruct. TRL teaches the call format, and two real nodes the task.
+"""`bin/bench shop`: the SQLite example with SmolLM2-135M-Instruct. Demonstrations teach the call format, and rewards the task.
 
-Every stage leaves its result in the folder, so an interrupted run goes on where it stopped. It needs the package trl.
+The two real nodes have their homes in the folder, so an interrupted run goes on where it stopped.
 """
 
 import json
@@ -16,9 +16,6 @@ import msgspec
 import p2prl
 from benchmarks.harness.homes import CONFIG
 from benchmarks.harness.report import Report, add_line, benchmark
-from p2prl.operations.reporter import Reporter
-from p2prl.operations.runs.export import ExportRequest, export
-from p2prl.runtime.paths import Home
 
 EXAMPLES = Path(__file__).parents[2] / "configs" / "examples"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -49,21 +46,19 @@ class ShopRun(msgspec.Struct, frozen=True):
 
 @benchmark
 @click.option("--folder", type=click.Path(path_type=Path), required=True, help="For the models and the nodes' homes.")
-@click.option("--versions", default=48, show_default=True, type=click.IntRange(1))
+@click.option("--versions", default=48, show_default=True, type=click.IntRange(2))
 @click.option("--raw", type=click.Path(path_type=Path), help="Add the run to this file.")
 def shop(report: Report, folder: Path, versions: int, raw: Path | None) -> None:
     """Train a pretrained model to query a database. A friend's worker samples all episodes, and the learner hosts them."""
     folder = folder.absolute()
     folder.mkdir(parents=True, exist_ok=True)
     _write_data(folder)
-    if not (folder / "warm" / "model.safetensors").exists():
-        _warm_start(folder)
     learner = _train(folder, versions)
-    steps = [row for row in learner.metrics() if row["step"]]
+    steps = [row for row in learner.metrics() if row["step"] > 1]
     run = ShopRun(
         versions=versions,
         settings=SETTINGS,
-        score=learner.evaluate(versions, against=0, samples=NUM_SAMPLES),
+        score=learner.evaluate(versions, against=1, samples=NUM_SAMPLES),
         cpu_s=sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]),
         metrics={name: [round(row.get(name, 0.0), 3) for row in steps] for name in METRICS},
     )
@@ -82,20 +77,24 @@ def shop(report: Report, folder: Path, versions: int, raw: Path | None) -> None:
 
 def _write_data(folder: Path) -> None:
     """The test set has all questions about some of the products."""
-    for name in ("shop.py", "shop_warm_start.py"):
+    for name in ("shop.py", "shop_demonstrations.py"):
         shutil.copy(EXAMPLES / name, folder)
     (folder / "shop.sqlite").unlink(missing_ok=True)  # a new file has the same bytes each time
     rows = subprocess.check_output([sys.executable, "shop.py"], cwd=folder, text=True).splitlines()
+    (folder / "solved.jsonl").write_bytes(
+        subprocess.check_output([sys.executable, "shop_demonstrations.py"], cwd=folder)
+    )
     with (folder / "shop.jsonl").open("w") as file:
         for number, row in enumerate(rows):
             split = "train" if number // QUESTIONS_A_PRODUCT % HELD_OUT_EVERY else "test"
             print(json.dumps(json.loads(row) | {"split": split}), file=file)
 
 
-def _recipe(folder: Path, name: str, model: str | Path, last_version: int = 0) -> Path:
+def _recipe(folder: Path, last_version: int) -> Path:
     return p2prl.make_recipe(
-        name,
-        model=model,
+        "shop",
+        model=MODEL,
+        demonstrations=folder / "solved.jsonl",
         train=folder / "shop.jsonl",
         tools=folder / "shop.py",
         rewards=folder / "shop.py",
@@ -107,15 +106,8 @@ def _recipe(folder: Path, name: str, model: str | Path, last_version: int = 0) -
     )
 
 
-def _warm_start(folder: Path) -> None:
-    if not (folder / "base").exists():
-        request = ExportRequest(folder=folder / "base", recipe=str(_recipe(folder, "base", MODEL)), step=0)
-        export(Home.locate(folder / "learner"), request, Reporter())
-    subprocess.run([sys.executable, "shop_warm_start.py", "base", "warm"], cwd=folder, stdout=sys.stderr, check=True)
-
-
 def _train(folder: Path, versions: int) -> p2prl.Node:
-    recipe = _recipe(folder, "shop", folder / "warm", versions)
+    recipe = _recipe(folder, versions)
     config = CONFIG | {"node.role": "learner"}
     with (
         p2prl.start(recipe, home=folder / "learner", trust_code=True, config=config) as learner,

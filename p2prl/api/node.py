@@ -24,7 +24,7 @@ from p2prl.errors import ConfigError, HomeLocked, NoDaemon, P2prlError
 from p2prl.operations.results import Evaluation, Export, Successor
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
-from p2prl.telemetry.progress import best_text, held_out_text, progress_text, warm_start_text
+from p2prl.telemetry.progress import best_text, held_out_text, progress_text
 from p2prl.telemetry.report import Report
 from p2prl.telemetry.status import PeerRow, RunRow, Status
 
@@ -333,8 +333,8 @@ def _progress_lines(status: Status, goal: int) -> list[str]:
         rewards = {"reward": training.reward_mean, **training.reward_functions}
         listed = ", ".join(f"{name} {value:.4g}" for name, value in rewards.items() if value is not None)
         lines.append(f"{progress_text(training.step, goal, training.step_s)}: {listed}")
-    if warm_start := warm_start_text(training):
-        lines.append(warm_start)
+    if (warm_start := training.warm_start) and warm_start.num_steps:
+        lines.append(f"warm start on demonstrations: {10 * (10 * warm_start.step // warm_start.num_steps)} % done")
     if held_out := held_out_text(training, status.swarm.start_step):
         lines.append(f"held-out reward: {held_out}")
     if best := best_text(training):

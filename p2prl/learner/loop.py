@@ -413,7 +413,8 @@ class LearnerLoop:
             if report is None or not self._trainer.holds_head:
                 return
             report.metrics.update(self._leadership.quota().in_metrics())
-            made = MadeStep(step, report, _trained_groups(step, step.groups), unscreened=())
+            scaled = [rewards.normalised(group, step.reward_range) for group in step.groups]
+            made = MadeStep(step, report, _trained_groups(step, step.groups), scaled)
             self._publisher.begin(made, partial(self._on_publication_end, made))
             unless_published.pop_all()
         await self._publisher.wait()  # The next batch must not be chosen from the groups that this version drops.

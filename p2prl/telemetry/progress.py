@@ -34,7 +34,7 @@ def warm_start_text(training: TrainingStatus) -> str:
         return ""
     text = f"the leader trains version {training.warm_start_step} on demonstrations"
     if progress.loss is None or progress.time_left_s is None:
-        return f"{text}, once it has its first rollouts"
+        return text
     left = _rough(progress.time_left_s)
     return f"{text}: step {progress.step} of {progress.num_steps}, loss {progress.loss:.3g}, about {left} left"
 

@@ -297,6 +297,7 @@ class Learning(msgspec.Struct, frozen=True):
     batch_growth: int = NEW_RECIPE.learner.batch_growth
     counts_rows: bool = NEW_RECIPE.learner.counts_rows
     max_step_kl: float = NEW_RECIPE.learner.max_step_kl
+    num_demonstrations: int = 0
 
 
 class Scenario(msgspec.Struct, frozen=True):

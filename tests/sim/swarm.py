@@ -18,9 +18,12 @@ from pathlib import Path
 from typing import TypeVar
 from unittest import mock
 
+from blake3 import blake3
+
 from p2prl.core.lineage import read_successor
 from p2prl.core.members import Members
 from p2prl.core.supervisor import end_tasks
+from p2prl.data import demonstrations
 from p2prl.founder_code import consent
 from p2prl.leadership.make_roster import make_roster
 from p2prl.recipe import UNSAID, Recipe
@@ -32,6 +35,7 @@ from p2prl.recipe.sections import (
     RewardSection,
     SamplingSection,
     ToolsSection,
+    WarmStartSection,
 )
 from p2prl.recipe.values import SCHEMA
 from p2prl.records import Manifest, Version
@@ -137,9 +141,19 @@ async def simulate(scenario: Scenario, folder: Path, watch: Watch | None = None)
         await swarm.close()
 
 
+def demonstrations_of(scenario: Scenario) -> bytes:
+    return demonstrations.encode_file(
+        demonstrations.Demonstration(
+            [{"role": "user", "content": f"{number}+0="}], [{"role": "assistant", "content": f"{number}"}]
+        )
+        for number in range(scenario.learning.num_demonstrations)
+    )
+
+
 def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
     """Return a new recipe with the scenario's settings. Scripted trainers have no adapter, so it trains all weights."""
     numbers = scenario.learning
+    content = demonstrations_of(scenario)
     learner = NEW_RECIPE.learner.model_dump(exclude_unset=True, exclude={"training", "lora"})
     learner |= {key: getattr(numbers, key) for key in numbers.__struct_fields__ if key in LearnerSection.model_fields}
     return Recipe(
@@ -159,6 +173,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
             draws="dictated" if numbers.is_dictated else "free",
         ),
         objective=NEW_RECIPE.objective,
+        warm_start=WarmStartSection(hash=blake3(content).hexdigest() if content else ""),
         learner=LearnerSection(
             **learner,
             founder=founder_of(scenario.seed).peer_id if scenario.num_learners else "",
@@ -196,6 +211,8 @@ class Swarm:
         self.places = [Place(self.world, number) for number in range(scenario.num_nodes)]
         for place in self.places:
             place.pace = scenario.paces.get(place.number)
+            if digest := self.world.recipe.warm_start.hash:
+                replace_file(place.home.datasets / demonstrations.file_name(digest), demonstrations_of(scenario))
         self.world.network.links = {self.places[number].peer: link for number, link in scenario.links.items()}
         for number in scenario.learning.scorers:
             consent.decide(self.places[number].home, self.world.recipe.reward.hash, True)

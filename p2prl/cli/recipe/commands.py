@@ -89,7 +89,9 @@ def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
     Without NAME, this checks the recipe that your node ran last. It tries the tasks and the training method, and tests
     whether this machine calculates the model's results correctly. Exits with code 2 when the recipe must be corrected.
     """
+    from p2prl.founder_code.consent import stored_consent
     from p2prl.node.startup.base_model import prepare_base
+    from p2prl.operations.checks.demonstration_check import check_demonstrations
 
     home = home_of(ctx)
     if not name and not home.last_recipe.is_file():
@@ -101,6 +103,9 @@ def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
     for member in loaded.eval.sets:  # raises for a missing evaluation set, which a node would only skip
         task_section(home, member.name, member.params)
     ready, preview = asyncio.run(check_prompts(loaded, home))
+    if loaded.awaits_warm_start(loaded.start.step):
+        has_consent = loaded.has_reward_code and bool(stored_consent(home, loaded.reward.hash))
+        check_demonstrations(home, loaded, Terminal(), runs_code=has_consent)
     probe = _probe(loaded, home, model, ready)
     warnings = [*probe.notes, *preview.too_long, *_warnings(loaded, home)]
     if wants_json(ctx, as_json):

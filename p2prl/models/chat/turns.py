@@ -17,7 +17,7 @@ from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import Message, ToolFormat
 from p2prl.models.chat.tool_messages import with_calls_as_text
 
-CONTEXT_TOKENS = 16
+CONTEXT_TOKENS = 64
 _QUESTION = {"role": "user", "content": "p2prl-question"}
 _THOUGHT = re.compile(rf".*?{THINK_CLOSE}\s*", re.DOTALL)
 _EMPTY_THOUGHT = re.compile(rf"\A\s*{THINK_OPEN}\s*{THINK_CLOSE}\s*")

@@ -45,7 +45,8 @@ def check_demonstrations(
     `source` is their file, whose own columns can score the rows that the task lacks.
     """
     if recipe.has_tools and not runs_code:
-        reporter.note("The demonstrations were not checked, since only the code knows its tools. Add --trust-code")
+        command = f"{home.command} env show RECIPE --trust-code"
+        reporter.note(f"Only the code knows its tools, so the demonstrations were not checked. To do that: {command}")
         return
     home.create()
     asyncio.run(_check(home, recipe, reporter, runs_code, source))

@@ -77,7 +77,7 @@ def inherit_training(home: Home, document: TOMLDocument, parent: Recipe, given: 
     theirs = {**dotted(parent.model_dump(mode="json")), "revision": max(2, parent.revision)}
     keys = [*KIND_KEYS] if ours[TRAINING] != theirs[TRAINING] else []
     if parent.learner.training == "lora":
-        keys += ["revision", *ADAPTER_KEYS]
+        keys += ["revision", "learner.committee", *ADAPTER_KEYS]
     values = {key: theirs[key] for key in keys if key in open_keys and ours[key] != theirs[key]}
     if not values:
         return

@@ -1,0 +1,171 @@
+"""`--demonstrations` in `recipe new` and `recipe continue`, and `generate --demonstrations-out`, with the built-in model."""
+
+import csv
+import json
+from pathlib import Path
+
+import pytest
+
+from p2prl import recipe as recipes
+from p2prl.cli.swarm.join import remember_run
+from p2prl.operations.inputs import demonstrations as inputs
+from p2prl.operations.inputs.stored_rows import held_out_tasks
+from p2prl.runtime.identity import Identity
+from p2prl.runtime.paths import Home
+from tests.unit.cli.homes import add_versions
+from tests.unit.cli.test_founders_changes import found, run
+from tests.unit.cli.test_own_data import p2prl
+
+pytestmark = pytest.mark.slow
+SOLVED = ("--demonstrations", "solved.jsonl")
+
+
+def sums(first, last, column="answer"):
+    pairs = ((a, b) for a in range(first, last) for b in range(10, 14))
+    return [{"question": f"{a}+{b}=", column: str(a + b)[::-1]} for a, b in pairs]
+
+
+def write(name, rows):
+    Path(name).write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write("rows.jsonl", sums(10, 30))
+    write("test.jsonl", sums(70, 73))
+    write("solved.jsonl", sums(10, 13, "completion"))
+
+
+def new(name, *words):
+    said = run("recipe", "new", name, "--data", "rows.jsonl", "--test", "test.jsonl", *words)
+    return recipes.load(Path(f"{name}.toml")), said
+
+
+def trained(*words):
+    """Return a run with demonstrations that has three versions."""
+    recipe = found(*words)
+    home = Home.locate("home").of(recipe.swarm_id)
+    home.create()
+    add_versions(home, 3, (1, 3), recipe=recipe)
+    return recipe
+
+
+def continued(*words):
+    said = run("recipe", "continue", "mine.toml", *words)
+    return recipes.load(Path("mine.toml")), said
+
+
+def test_mistakes_show_before_anyone_trains():
+    wrong = {"question": "20+10=", "completion": "30"}
+    write(
+        "solved.jsonl",
+        [*sums(10, 12, "completion"), *sums(70, 71, "completion"), wrong, wrong | {"completion": "1" * 99}],
+    )
+    recipe, said = new("mine", *SOLVED)
+    assert recipe.warm_start_step == 1 and recipe.needs == "0.9.0"
+    assert "on 9 demonstrations" in said and "10+10=\u27e602" in said
+    assert "4 of 14 (first in row 9) have a prompt of the test set" in said and "(first in row 14) are longer" in said
+    assert "mean of 0.889" in said and "row 13" in said
+    assert "on 9 demonstrations" in run("recipe", "check", "mine.toml")
+
+
+def test_rows_that_the_task_lacks_are_scored_by_their_own_columns():
+    write("solved.jsonl", [row | {"completion": "1"} for row in sums(40, 41)])
+    assert "4 of them got only 0" in new("scored", *SOLVED)[1]
+    write("solved.jsonl", sums(40, 41, "completion"))
+    assert "did not score" in new("unscored", *SOLVED)[1]
+
+
+def test_a_file_a_spreadsheet_and_a_column_give_one_swarm():
+    write("solved.jsonl", sums(10, 30, "completion"))
+    with Path("solved.csv").open("w", encoding="utf-8-sig", newline="") as file:
+        csv.writer(file, delimiter=";").writerows(
+            [["Question ", "Completion"], [], *(row.values() for row in sums(10, 30))]
+        )
+    sources = ("solved.jsonl", "solved.csv", "column:answer")
+    assert len({new(f"r{number}", "--demonstrations", each)[0].swarm_id for number, each in enumerate(sources)}) == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        (("--demonstrations", "test.jsonl"), "no demonstration can be used"),
+        (("--demonstrations", "column:solution"), "answer, question"),
+        (("--demonstrations", "rows.jsonl"), "more than 20 rows"),
+        (("--demonstrations", "none.jsonl"), "no file"),
+        (("--set", "warm_start.epochs=2"), "--demonstrations"),
+    ],
+)
+def test_a_recipe_without_usable_demonstrations_is_not_written(words, cause, monkeypatch):
+    monkeypatch.setattr(inputs, "MAX_ROWS", 20)
+    result = p2prl(Path.cwd(), "recipe", "new", "mine", "--data", "rows.jsonl", "--test", "test.jsonl", *words)
+    assert result.exit_code and cause in result.output and not Path("mine.toml").exists()
+
+
+def test_a_trial_neither_judges_nor_tunes_by_the_base_model():
+    recipe, _ = new("mine", *SOLVED)
+    trial = json.loads(run("recipe", "try", "mine.toml", "--prompts", "4", "--write", "--json").splitlines()[-1])
+    assert "before its warm start" in trial["verdict"] and not trial["proposals"]
+    assert recipes.load(Path("mine.toml")) == recipe
+
+
+@pytest.mark.parametrize(
+    ("words", "step"),
+    [
+        (("--set", "learner.learning_rate=1e-5"), 1),
+        ((*SOLVED, "--set", "warm_start.epochs=9"), 1),
+        (("--demonstrations", "", "--version", "1"), 1),
+        (("--demonstrations", "more.jsonl"), 4),
+        (("--demonstrations", "", "--version", "0"), 0),
+        (("--version", "0"), 1),
+    ],
+)
+def test_a_successor_repeats_it_only_from_before_it_or_with_other_rows(words, step):
+    trained(*SOLVED)
+    write("more.jsonl", sums(20, 22, "completion"))
+    recipe, said = continued(*words)
+    is_due = recipe.awaits_warm_start(recipe.start.step)
+    assert recipe.warm_start_step == step and is_due == (step > recipe.start.step) == ("Training begins" in said)
+    assert ("has no effect" in said) == ("warm_start.epochs=9" in words)
+
+
+def test_new_data_puts_no_demonstration_into_the_test_set():
+    write("solved.jsonl", sums(30, 60, "completion"))
+    write("more.jsonl", sums(10, 60))
+    run("recipe", "new", "split", "--data", "more.jsonl")
+    home = Home.locate("home")
+    solved = {row["question"] for row in sums(30, 60)}
+    assert held_out_tasks(home, recipes.load(Path("split.toml"))) & solved
+    run("recipe", "new", "mine", "--data", "rows.jsonl", *SOLVED)
+    parent = found_from_file()
+    add_versions(home.of(parent.swarm_id), 2, (2,), recipe=parent)
+    recipe, said = continued("--data", "more.jsonl")
+    assert not held_out_tasks(home, recipe) & solved and "flatters" not in said
+    write("test.jsonl", sums(30, 31))
+    assert "4 test prompts were demonstrations" in continued("--test", "test.jsonl")[1]
+
+
+def found_from_file():
+    home = Home.locate("home")
+    Identity.create(home.identity)
+    recipe, text = recipes.find("mine.toml")
+    remember_run(home, recipe, text)
+    home.of(recipe.swarm_id).create()
+    return recipe
+
+
+def test_a_teacher_writes_each_accepted_prompt_once_and_overwrites_nothing():
+    new("teacher")
+    words = ("generate", "teacher.toml", "--count", "999", "--demonstrations-out")
+    report = json.loads(run(*words, "good.jsonl", "--json").splitlines()[-1])
+    rows = [json.loads(line) for line in Path("good.jsonl").read_text().splitlines()]
+    answers = {row["question"]: row["answer"] for row in sums(10, 30)}
+    written = {row["prompt"][0]["content"]: row["completion"][0]["content"] for row in rows}
+    assert 0 < len(rows) == len(written) == report["num_demonstrations"] < len(report["groups"]) == len(answers)
+    assert all(int(answers[question]) == int(text) for question, text in written.items())
+    assert "a mean of 1." in new("student", "--demonstrations", "good.jsonl")[1]
+    assert "exists" in p2prl(Path.cwd(), *words, "good.jsonl").output and len(
+        Path("good.jsonl").read_text().splitlines()
+    ) == len(rows)
+    assert p2prl(Path.cwd(), *words, "none.jsonl", "--pass-at", "2").exit_code and not Path("none.jsonl").exists()
