@@ -16,7 +16,7 @@ from p2prl.errors import ConfigError
 
 # A worked solution comes before a bare answer.
 COMPLETIONS = ("completion", "response", "output", "chosen", "solution", *ANSWERS)
-CHATS = ("messages", "conversations")
+CHATS = ("messages", "conversations", "chosen")
 THOUGHT = "reasoning_content"
 _THOUGHT_KEYS = (THOUGHT, "reasoning", "thinking")
 
@@ -24,8 +24,10 @@ _THOUGHT_KEYS = (THOUGHT, "reasoning", "thinking")
 def completion_column(columns: Mapping[str, Any], template: str) -> str:
     """Return the column of completions; "" if the row has none, or is a whole chat."""
     shown = {name.lower() for name in fields(template)}
-    chat = _as_chat(lookup(columns, first_column(columns, CHATS)), "a row")
-    if chat and chat[-1]["role"] != "user":
+    name = first_column(columns, CHATS)
+    chat = _as_chat(lookup(columns, name), "a row")
+    lacks_prompt = chat and name.lower() == "chosen" and chat[0]["role"] == "assistant"
+    if chat and chat[-1]["role"] != "user" and not lacks_prompt:
         return ""
     return first_column(columns, (name for name in COMPLETIONS if name not in shown))
 
@@ -34,14 +36,19 @@ def read_demonstration(columns: Mapping[str, Any], template: str, where: str) ->
     """`template` is that of the task's prompts, if it has one. Raises ConfigError."""
     if name := completion_column(columns, template):
         prompt = _prompt({key: value for key, value in columns.items() if key != name}, template, where)
-        completion = read_completion(lookup(columns, name), f"column {name!r} of {where}")
-        if completion[: len(prompt)] == prompt:  # Preference data repeats the prompt in its column `chosen`.
+        value = lookup(columns, name)
+        if name.lower() in ANSWERS and isinstance(value, list) and value and not is_chat(value):
+            value = value[0]  # Each of several references is right.
+        completion = read_completion(value, f"column {name!r} of {where}")
+        if completion[: len(prompt)] == prompt:
             completion = completion[len(prompt) :]
+        if not is_empty(thought := lookup(columns, THOUGHT)) and completion:
+            completion[-1].setdefault(THOUGHT, as_text(thought))
     else:
-        chats = (_as_chat(lookup(columns, first_column(columns, [each])), where) for each in (*CHATS, *PROMPTS))
-        chat = next(filter(None, chats), [])
-        first = next((number for number, turn in enumerate(chat) if turn["role"] == "assistant"), 0)
-        if not first:
+        cells = (from_json(lookup(columns, first_column(columns, [each]))) for each in (*CHATS, *PROMPTS))
+        cell = next(filter(is_chat, cells), [])
+        chat = _as_chat(cell, where)
+        if not (first := _first_reply(chat, [turn.get("weight") for turn in cell])):
             raise ConfigError(
                 f"{where} has the columns {', '.join(columns)}, and no reply in any. Name the column of replies completion, "
                 "or give a chat in the column messages"
@@ -53,6 +60,14 @@ def read_demonstration(columns: Mapping[str, Any], template: str, where: str) ->
         prompt.insert(0, {"role": "system", "content": as_text(system)})
     tools = None if "tools" in fields(template) else read_tools(lookup(columns, "tools"))
     return checked(Demonstration(prompt, completion, tools or []), where)
+
+
+def _first_reply(chat: list[Turn], weights: list[Any]) -> int:
+    """Return where training begins, or 0: after a greeting, and after the turns that OpenAI's `weight` excludes."""
+    roles = [turn["role"] for turn in chat]
+    excluded = [number for number, weight in enumerate(weights) if weight == 0 and roles[number] == "assistant"]
+    after = max([roles.index("user") if "user" in roles else 0, *excluded])
+    return next((number for number in range(after + 1, len(chat)) if roles[number] == "assistant"), 0)
 
 
 def read_completion(value: Any, where: str) -> list[Turn]:
@@ -109,8 +124,11 @@ def _prompt(columns: dict[str, Any], template: str, where: str) -> list[Turn]:
     if template:
         layout = recognise(columns, where, Guesses(), template, has_reward=True)
         derived = with_derived(layout, columns)
-        if not any(lookup(derived, name) is MISSING or lookup(derived, name) == "" for name in fields(layout.template)):
+        lacking = [name for name in fields(layout.template) if lookup(derived, name) in (MISSING, "")]
+        if not lacking:
             return list(render(layout.template, derived, where))
+        if len(lacking) < len(set(fields(layout.template))):
+            raise ConfigError(f"{where} has no {' and no '.join(lacking)}, which the task's prompts have; add that")
     if not first_column(columns, PROMPTS):
         wanted = " and ".join(fields(template)) or "prompt"
         raise ConfigError(f"{where} has no prompt in its columns {', '.join(columns)}; give it {wanted}")
@@ -127,4 +145,7 @@ def _in_template(prompt: list[Turn], template: str) -> list[Turn]:
     text = prompt[-1]["content"]
     if text.startswith(before) and text.endswith(after):
         return prompt
+    pattern = rf"\s*{re.escape(before.strip())}(.*){re.escape(after.strip())}\s*"
+    if worded := re.fullmatch(pattern, text, re.DOTALL | re.IGNORECASE):
+        text = worded[1].strip()
     return [*prompt[:-1], {"role": "user", "content": before + text + after}]

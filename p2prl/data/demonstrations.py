@@ -12,6 +12,7 @@ import msgspec
 from blake3 import blake3
 
 from p2prl.data.chats import Turn
+from p2prl.data.prompt_template import fields
 from p2prl.errors import ConfigError
 
 MAX_ROWS = 20_000
@@ -19,11 +20,15 @@ MAX_BYTES = 2**25
 
 
 class Demonstration(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`completion` begins and ends with a turn of the assistant. `tools` are the schemas that the prompt offers."""
+    """`completion` begins and ends with a turn of the assistant. `tools` are the schemas that the prompt offers.
+
+    `wording` is that of the template for which the prompt was written.
+    """
 
     prompt: list[Turn]
     completion: list[Turn]
     tools: list[Turn] = []
+    wording: str = ""
 
     def as_one_turn(self) -> "Demonstration":
         """Move all but the last turn into the prompt."""
@@ -34,6 +39,13 @@ def task_of(messages: Sequence[Turn]) -> str:
     """Return what prompts of one task have in common, whatever their system messages, case and spacing."""
     text = " ".join(str(message["content"]) for message in messages if message["role"] != "system")
     return " ".join(unicodedata.normalize("NFC", text).casefold().split())
+
+
+def wording_of(template: str) -> str:
+    """Return the template without the names of its columns; "" if it adds no words to a question."""
+    for name in fields(template):
+        template = template.replace(f"{{{name}}}", "{}")
+    return "" if template == "{}" else template
 
 
 def file_name(digest: str) -> str:

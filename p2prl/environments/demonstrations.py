@@ -28,9 +28,12 @@ from p2prl.models.stop_strings import StopStrings
 from p2prl.step_records import Episode
 
 IS_TEST_PROMPT = "have a prompt of the test set"
+HAS_UNTRAINED_TURNS = "have several replies, of which only the last is trained, since the task has one turn"
 MAX_INDEXED = 100_000  # training prompts, among which a demonstration's own row is looked for
 NUM_COMPARED = 16  # training prompts, whose common system message a demonstration gets
-MIN_QUOTED = 16  # An agent's prompt that quotes a test task of so many characters has that task.
+# An agent's prompt has a test task if it quotes that: anywhere, or for a shorter one between spaces.
+MIN_QUOTED = 16
+MIN_QUOTED_AS_WORDS = 4
 
 
 class TaskIndex:
@@ -93,17 +96,27 @@ class DemonstrationEncoder:
 
     def encode_all(self, lines: Sequence[bytes], rules: DemonstrationRules) -> Iterator[EncodedDemonstration]:
         held_out = self._tasks.held_out(rules.evaluated)
-        quotable = [task for task in held_out if len(task) >= MIN_QUOTED] if rules.rewrites_prompts else []
+        quoted = [task for task in held_out if len(task) >= MIN_QUOTED_AS_WORDS and rules.rewrites_prompts]
+        quotable = [task if len(task) >= MIN_QUOTED else f" {task} " for task in quoted]
+        tools = json.loads(rules.tools_json)
         stops = StopStrings(rules.stop, self._tokenizer.decode, self._tokenizer.stop_ids)
         for line in lines:
             given = msgspec.json.decode(line, type=Demonstration)
             demonstration = given.as_one_turn() if self._turns.max_turns == 1 else given
             task = task_of(demonstration.prompt)
-            if not held_out.isdisjoint((task, task_of(given.prompt))) or any(each in task for each in quotable):
+            questions = [task_of([turn]) for turn in (*given.prompt, *given.completion) if turn["role"] == "user"]
+            is_quoted = any(each in f" {task} " for each in quotable)
+            if is_quoted or not held_out.isdisjoint((task, task_of(given.prompt), *questions)):
                 yield EncodedDemonstration(fault=IS_TEST_PROMPT)
                 continue
             try:
-                yield EncodedDemonstration(self._encode(demonstration, rules, stops), self._tasks.training.get(task))
+                episode = self._encode(demonstration, rules, stops)
+                doubt = (
+                    HAS_UNTRAINED_TURNS
+                    if demonstration.completion != given.completion
+                    else _doubt_of_calls(given, tools)
+                )
+                yield EncodedDemonstration(episode, self._tasks.training.get(task), doubt=doubt)
             except UnusableTurn as error:
                 yield EncodedDemonstration(fault=str(error))
             except ConfigError as error:
@@ -181,3 +194,16 @@ def _offered(own: list[Turn], recipes: list[Turn]) -> list[Turn]:
     """Workers see the recipe's schemas, so a row keeps its own only if it has other tools."""
     names = {tool["function"]["name"] for tool in recipes}
     return recipes if all(tool["function"]["name"] in names for tool in own) else own
+
+
+def _doubt_of_calls(demonstration: Demonstration, recipes: list[Turn]) -> str:
+    """A call that fails may be meant, to show how to recover from it, so its row is kept."""
+    offered = (tool["function"] for tool in _offered(demonstration.tools, recipes))
+    required = {tool["name"]: tool.get("parameters", {}).get("required", ()) for tool in offered}
+    calls = (call["function"] for turn in demonstration.completion for call in turn.get("tool_calls", ()))
+    for call in calls if required else ():
+        if call["name"] not in required:
+            return f"call {call['name']}, which is not among the tools; correct that unless it is meant"
+        if lacking := [name for name in required[call["name"]] if name not in call["arguments"]]:
+            return f"call {call['name']} without {' and '.join(lacking)}; correct that unless it is meant"
+    return ""

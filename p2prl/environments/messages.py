@@ -142,11 +142,15 @@ class DemonstrationRules(msgspec.Struct, frozen=True):
 
 
 class EncodedDemonstration(msgspec.Struct, frozen=True):
-    """`index` is that of the training prompt with the same task. Without an `episode`, `fault` says why."""
+    """`index` is that of the training prompt with the same task. Without an `episode`, `fault` says why.
+
+    `doubt` says what may be wrong with a row that is trained on.
+    """
 
     episode: Episode | None = None
     index: int | None = None
     fault: str = ""
+    doubt: str = ""
 
 
 class Request(msgspec.Struct, frozen=True):

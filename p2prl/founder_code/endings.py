@@ -91,7 +91,7 @@ def find_problems(metrics: Mapping[str, float], failure: str = "") -> dict[str, 
     if metrics.get(CALLS) == 0 and metrics.get(TURNS) == 1 and not are_all_cut_off:
         problems[NO_CALLS] = (
             "the model calls no tool, so it can't learn to use one",
-            "take a model that was trained for tools, or teach it the format with a supervised warm start (docs/tools.md)",
+            "take a model that was trained for tools, or show it a few calls with --demonstrations (docs/demonstrations.md)",
         )
     shares = {limit: metrics.get(metric, 0.0) for limit, (metric, _) in LIMITS.items()}
     if (share := sum(shares.values())) > 0.5:

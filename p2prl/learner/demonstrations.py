@@ -8,13 +8,14 @@ from collections.abc import Sequence
 import msgspec
 
 from p2prl.core.ports import EnvironmentPort
-from p2prl.data.demonstrations import read_file
+from p2prl.data.demonstrations import read_file, wording_of
 from p2prl.environments.messages import DemonstrationRules, EncodedDemonstration
 from p2prl.errors import ConfigError
 from p2prl.evaluation import conditions
 from p2prl.founder_code.episodes import LocalEpisodes
 from p2prl.models.shape import find_shape
 from p2prl.recipe import Recipe
+from p2prl.recipe.warm_start import template_of
 from p2prl.runtime.paths import Home
 
 ROWS_AT_ONCE = 64
@@ -23,6 +24,11 @@ ROWS_AT_ONCE = 64
 async def encode_demonstrations(recipe: Recipe, home: Home, environment: EnvironmentPort) -> list[EncodedDemonstration]:
     """Return one result for each row. With tools, this runs the founder's code. Raises P2prlError."""
     rows = await asyncio.to_thread(read_file, recipe.warm_start.hash, home.data_folders(recipe.swarm_id))
+    if any(row.wording != wording_of(template_of(recipe)) for row in rows):
+        raise ConfigError(
+            "the demonstrations were written for another template of prompts. Name them again with --demonstrations, "
+            "or leave them out with --demonstrations ''"
+        )
     rules = await _rules(recipe, home, environment)
     encoded: list[EncodedDemonstration] = []
     for start in range(0, len(rows), ROWS_AT_ONCE):
@@ -35,10 +41,14 @@ async def encode_demonstrations(recipe: Recipe, home: Home, environment: Environ
 
 def left_out(encoded: Sequence[EncodedDemonstration]) -> list[str]:
     """Return a sentence for each reason why rows are not trained on."""
-    faults = [each.fault for each in encoded]
+    return count_rows([each.fault for each in encoded])
+
+
+def count_rows(remarks: Sequence[str]) -> list[str]:
+    """Return a sentence for each of the most common remarks, of which each row has one or ""."""
     return [
-        f"{count:,} of {len(encoded):,} (first in row {faults.index(fault) + 1}) {fault}"
-        for fault, count in Counter(filter(None, faults)).most_common(5)
+        f"{count:,} of {len(remarks):,} (first in row {remarks.index(remark) + 1}) {remark}"
+        for remark, count in Counter(filter(None, remarks)).most_common(5)
     ]
 
 

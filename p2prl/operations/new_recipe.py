@@ -1,6 +1,7 @@
 """Write a new recipe: an edited copy of an existing one, with its comments.
 
-Child processes find the model's hash and the environment's version, and try the objective.
+This reads the task and the model, and `defaults/resolve.py` settles all other values. Child processes find the model's hash
+and the environment's version, and try the objective.
 """
 
 import asyncio
@@ -26,46 +27,30 @@ from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.models.load import ROUNDED, have_same_writer, is_pinned_folder, model_folder
-from p2prl.models.shape import find_shape
 from p2prl.models.written_configs import differ_only_by_writer
 from p2prl.node.startup.base_model import prepare_base
-from p2prl.operations.checks import trial
 from p2prl.operations.checks.agent_check import AgentRefused
 from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.checks.first_look import FirstLook, first_look
 from p2prl.operations.checks.objective_check import check_changed_objective
 from p2prl.operations.defaults import trl_differences
-from p2prl.operations.defaults.agent_turns import agent_turns
-from p2prl.operations.defaults.epochs import check_epochs, count_steps, set_epochs, warn_if_epochs_change
-from p2prl.operations.defaults.eval_size import recheck_reward_code, spread_evaluations
-from p2prl.operations.defaults.given_values import follow_length, keep_as_given
-from p2prl.operations.defaults.gpus import Fit, fit, parse_gpus
-from p2prl.operations.defaults.presets import (
-    FOR_BUILTIN,
-    FOR_HUB,
-    apply_presets,
-    asked_defaults,
-    is_starter,
-    keys_selecting_objective,
-    shape_of,
-)
+from p2prl.operations.defaults.draft import Draft
+from p2prl.operations.defaults.epochs import check_epochs, count_steps
+from p2prl.operations.defaults.explanations import FIRST_TO_CHANGE, remember_choices
+from p2prl.operations.defaults.facts import Facts
+from p2prl.operations.defaults.gpus import Fit, parse_gpus
+from p2prl.operations.defaults.lookups import HomeLookups
+from p2prl.operations.defaults.presets import is_starter, shape_of
 from p2prl.operations.defaults.protections import default_rate_note, lost_recovery
+from p2prl.operations.defaults.resolve import choices_of, resolve, tell
 from p2prl.operations.defaults.stages import defaults_comment
-from p2prl.operations.defaults.training_choice import (
-    FOLLOWS_BATCH,
-    changes_rate,
-    choose_training,
-    follow_batch,
-    idle_machine,
-    prefer_adapter,
-)
 from p2prl.operations.defaults.trl_config import (
     Translation,
     names_functions,
     translate,
 )
 from p2prl.operations.defaults.trl_rewards import choose_rewards
-from p2prl.operations.document import Settings, editable_copy, recipe_of, replace_objective, set_needs, set_values
+from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inputs.adapter import find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import keep_demonstrations, set_demonstrations
@@ -88,9 +73,9 @@ from p2prl.operations.request_hash import hash_request, remember, written_before
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
-from p2prl.recipe.presets import OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
+from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
 from p2prl.recipe.revisions import defaults_of
-from p2prl.recipe.sections import SURPLUS_SCREENING, ToolsSection
+from p2prl.recipe.sections import ToolsSection
 from p2prl.runtime.paths import Home
 
 
@@ -150,44 +135,29 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _set_revision(document, origin, request)
     task = _task(home, document, origin, request, reporter)
     document["name"] = request.name
-    _set_presets(document, origin, request, reporter)
     if task is not None:
-        _set_task(home, document, origin, request, task, reporter)
+        _set_task(document, origin, request, task, reporter)
     set_demonstrations(home, document, request.demonstrations, request.params, reporter)
-    _set_settings(document, request, reporter)
-    if request.agent and not origin.has_tools and task is not None and task.reward is not None:
-        _suit_turns(home, document, request, Habits(task.reward.bundle))
-    strings = strings_of(home, document, task)
-    fitting = None
-    if request.gpus is not None:
-        _prefer_adapter(home, document, origin, request, request.model)
-        fitting = _fit(home, document, request, request.gpus, reporter)
-    model = (
-        request.model
-        if adapter is None
-        else _with_rounding(merged_source(home, adapter, reporter, revision), request.model)
-    )
-    if fitting is not None and fitting.is_quantised:
+    given = {**({} if request.system is None else {"environment.system": request.system}), **request.settings}
+    facts = _facts(home, document, origin, request, task)
+    early = resolve(document, origin, given, facts)  # A wrong key is refused here, before the model is downloaded.
+    model = request.model
+    if adapter is not None:
+        model = _with_rounding(merged_source(home, adapter, reporter, revision), request.model)
+    if early.fit is not None and early.fit.is_quantised:
         model = (model or origin.model.source) + ROUNDED
-    for note in set_model(document, model, home, request.template_options, request.settings, strings):
-        reporter.note(note)
-    _prefer_adapter(home, document, origin, request)
+    fitted, facts = _fit_model(home, early, model, request, task, reporter)
+    if request.trl_config:
+        fitted |= _trl_rewards(early.recipe, replace(request, settings=own), reporter)
+    draft = resolve(document, origin, given, replace(facts, fitted=fitted))
+    document = draft.document
+    _tell_of_origin(draft, request, reporter)
+    tell(draft, reporter)
     for note in spell_out_targets(document, home):
         reporter.note(note)
-    _set_training(home, document, origin, request, reporter)
     _keep_model_path(home, document, request)
-    if recipe_of(document, label).defaults.keeps_given_values:
-        keep_as_given(home, document, request.settings, label, reporter)
-    if request.epochs is not None:
-        set_epochs(home, document, request.epochs, reporter)
-    else:
-        warn_if_epochs_change(origin, recipe_of(document, label), reporter)
     if request.trl_config:
-        _finish_trl_config(document, replace(request, settings=own), reporter)
-    if is_starter(origin):
-        spread_evaluations(home, document, request.settings)
-    else:
-        recheck_reward_code(home, document, origin, request.settings, reporter)
+        _finish_trl_config(document, replace(request, settings=own), fitted, reporter)
     _warn_of_replaced(document, own, reporter)
     set_needs(document, label)
     recipe = recipe_of(document, label)
@@ -196,7 +166,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         text = f"{text.rstrip()}\n\n{defaults_comment(document, dotted(request.settings))}\n"
     if model not in (None, origin.model.source) or task is not None:
         text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
-        text = f"# {_title(recipe)}\n{text}"
+        text = f"# {_title(recipe)}\n{FIRST_TO_CHANGE}{text}"
     request_hash = hash_request(request.options_hash, origin, recipe) if request.options_hash else ""
     earlier = written_before(home, request_hash, request.replaces) if request_hash else None
     if earlier and earlier[0].swarm_id != recipe.swarm_id:
@@ -207,7 +177,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         )
         recipe, text = earlier
     if request.is_draft:
-        return NewRecipe(recipe=recipe, fit=fitting, look=None)
+        return NewRecipe(recipe=recipe, fit=draft.fit, look=None)
     require_room(home, recipe)
     _tell_of_protections(home, recipe, request.settings, reporter)
     if request.has_tools:
@@ -219,6 +189,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if recipe.objective != origin.objective and request.settings:
         check_changed_objective(recipe, request.settings, reporter)
     _write(request.path, with_key(text, _admission_key(home, recipe, origin, request, reporter)))
+    remember_choices(home, recipe, choices_of(draft, recipe))
     if request_hash:
         remember(home, request_hash, recipe)
     if recipe.swarm_id == origin.swarm_id:
@@ -239,7 +210,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
             raise
         except P2prlError as error:
             reporter.warn(str(error))
-    return NewRecipe(recipe=recipe, fit=fitting, look=look)
+    return NewRecipe(recipe=recipe, fit=draft.fit, look=look)
 
 
 def _check_demonstrations(
@@ -259,7 +230,8 @@ def _check_demonstrations(
 def _own_settings(request: RecipeRequest, reporter: Reporter) -> Settings:
     settings = dotted(request.settings)
     tables = sorted(request.settings.keys() - settings.keys() - {"objective.options"})
-    if tables and not asked_defaults(settings).flattens_tables:  # the swarms of earlier releases were founded this way
+    flattens_tables = defaults_of(settings.get("revision")).flattens_tables
+    if tables and not flattens_tables:  # the swarms of earlier releases were founded this way
         reporter.warn(
             f"In this revision, a table replaces all of {', '.join(tables)}, and may be overruled. Use dotted keys."
         )
@@ -281,7 +253,7 @@ def _trl_settings(request: RecipeRequest, translation: Translation) -> Settings:
 
 
 def _translate(request: RecipeRequest, last_version: int = 0) -> Translation:
-    is_exact = asked_defaults(request.settings).translates_trl_exactly
+    is_exact = defaults_of(request.settings.get("revision")).translates_trl_exactly
     return translate(request.trl_config, last_version, request.settings.get("objective.name"), is_exact=is_exact)
 
 
@@ -297,7 +269,7 @@ def _given_weights(
     own = {tools.get(key, "").rpartition(":")[2] for key in ("environment", "agent")}
     listed = [name for name in weights if name not in own]
     config = request.trl_config
-    defaults = asked_defaults(request.settings)
+    defaults = defaults_of(request.settings.get("revision"))
     if not (is_open and listed and names_functions(config) and defaults.translates_trl_exactly):
         return weights
     choice = split_choice(request.reward or "")
@@ -314,16 +286,20 @@ def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
     return replace(request, settings=settings, epochs=request.epochs if has_end else translation.epochs)
 
 
-def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, reporter: Reporter) -> None:
-    """Add what depends on the length of the run, and say what became of the config."""
-    recipe = recipe_of(document, str(request.path))
-    translation = _translate(request, recipe.learner.last_version)
-    settings = _trl_settings(request, translation)
+def _trl_rewards(recipe: Recipe, request: RecipeRequest, reporter: Reporter) -> Settings:
+    """Return what TRL's config changes in the reward functions of a recipe that is copied."""
     weights = dict(zip(recipe.reward.functions, recipe.reward.all_weights, strict=True))
     untold = Reporter() if request.has_code else reporter  # New code has had its warning when it was read.
     given = _given_weights(request, weights, recipe.tools.model_dump(), untold)
-    if given != weights:  # The functions are those of the recipe that was copied.
-        settings = {**settings, "reward.functions": [*given], "reward.weights": [*given.values()]}
+    return {} if given == weights else {"reward.functions": [*given], "reward.weights": [*given.values()]}
+
+
+def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, fitted: Settings, reporter: Reporter) -> None:
+    """Add what depends on the length of the run, and say what became of the config."""
+    recipe = recipe_of(document, str(request.path))
+    translation = _translate(request, recipe.learner.last_version)
+    rewards = {key: value for key, value in fitted.items() if key.startswith("reward.")}
+    settings = {**_trl_settings(request, translation), **rewards}
     early = _translate(request).settings
     set_values(document, {key: value for key, value in settings.items() if key not in early})
     if settings.get("learner.versions"):
@@ -533,162 +509,60 @@ def _keep_reward(
     return None if request.environment is None else reward_file_of(home, kept, folder)
 
 
-def _set_presets(document: TOMLDocument, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> None:
-    """Write the current defaults into the document, and say which values of a named origin they replace."""
-    from_starter = is_starter(origin)
-    values = apply_presets(origin, request.model or origin.model.source, request.settings, from_starter=from_starter)
-    if "learner.surplus" in values and is_url(request.environment_factory or ""):
-        # With more, a leader before 0.7 asks for groups that may have more episodes than the server has sessions.
-        values["learner.surplus"] = SURPLUS_SCREENING
-    if "objective" in values:
-        if keys := keys_selecting_objective(request.model or origin.model.source, request.settings):
-            reporter.warn(
-                f"Because of {' and '.join(keys)}, the objective is {values['objective']['name']} and not the default, "
-                f"{asked_defaults(request.settings).hub_objective['name']}. To choose it yourself, set objective.name"
-            )
-        replace_objective(document, values.pop("objective"))
-    elif request.settings.get("objective.name", origin.objective.name) != origin.objective.name:
-        for key in ("clip", "options"):  # they belong to the old objective
-            document.get("objective", {}).pop(key, None)
-    set_values(document, {key: value for key, value in values.items() if key not in request.settings})
-    if request.origin is None:
-        return
-    if not from_starter:
-        reporter.note(f"The settings come from {request.origin}. Without --from, a recipe gets the current defaults.")
-    if replaced := changes(origin, recipe_of(document, str(request.path))):
-        cause = "Current defaults" if from_starter else "Your choices also"
-        reporter.note(f"{cause} replace these settings of {request.origin}: {'; '.join(replaced)}.")
-
-
-def _set_task(
-    home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, task: Task, reporter: Reporter
-) -> None:
+def _set_task(document: TOMLDocument, origin: Recipe, request: RecipeRequest, task: Task, reporter: Reporter) -> None:
     document["environment"] = task.environment
     if task.is_data and origin.environment.system and request.system is None:
         set_values(document, {"environment.system": origin.environment.system})
         reporter.note(f"The system prompt is that of {origin.name}. To remove it, add --system ''")
-    source = request.model or origin.model.source
-    is_local = not source.startswith(("builtin:", "hf:"))
-    if task.is_data and (request.origin is None or task is request.environment) and not source.startswith("builtin:"):
-        context = find_shape(source, home.models).max_positions
-        length = max(origin.sampling.max_new_tokens, min(OWN_DATA_TOKENS, context // 4))
-        document.setdefault("sampling", {})["max_new_tokens"] = length
-        document.setdefault("eval", {}).update(OWN_DATA_EVAL)
-    elif is_local and request.origin is None and defaults_of(document["revision"]).treats_folders_like_hub:
-        set_values(document, {"sampling.max_new_tokens": recipes.find(FOR_HUB)[0].sampling.max_new_tokens})
-    if "tools" in document:
-        _set_turns(home, document, origin, request)
-    # The learning rate is scaled by the effective sample size and by the share of unsolved groups. Choose the variants
-    # of both that also work for a task with long completions, or one that never gives reward 1.
-    if origin.objective.step_unsolved:
-        for key, value in (("step_size", "segments"), ("solved", "best")):
-            document.setdefault("objective", {}).setdefault(key, value)
 
 
-def _set_turns(home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest) -> None:
-    """Give the model's turns up to half of its context, and the tools' results up to a quarter."""
-    source = request.model or origin.model.source
-    if source.startswith("builtin:"):
-        raise ConfigError("the built-in model can't call tools; name another with --model")
-    limits = origin.environment.max_turns, origin.environment.max_given_tokens, origin.sampling.max_new_tokens
-    if not origin.has_tools:
-        context = find_shape(source, home.models).max_positions
-        limits = TOOL_TURNS, min(TOOL_RESULT_TOKENS, context // 4), min(OWN_DATA_TOKENS, context // (2 * TOOL_TURNS))
-        document.setdefault("eval", {}).update(OWN_DATA_EVAL)
-    keys = "environment.max_turns", "environment.max_given_tokens", "sampling.max_new_tokens"
-    set_values(document, dict(zip(keys, limits, strict=True)))
+def _facts(home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, task: Task | None) -> Facts:
+    code = task.reward if task is not None and request.agent and not origin.has_tools else None
+    return Facts(
+        lookups=HomeLookups(home),
+        label=str(request.path),
+        source=request.model or origin.model.source,
+        is_from_starter=is_starter(origin),
+        names_model=request.model is not None,
+        names_origin=request.origin is not None,
+        has_task=task is not None,
+        has_own_data=task is not None and task.is_data and (request.origin is None or task is request.environment),
+        has_tools="tools" in document,
+        has_server=is_url(request.environment_factory or ""),
+        agent=Habits(code.bundle) if code else None,
+        epochs=request.epochs,
+        cards=None if request.gpus is None else parse_gpus(request.gpus),
+    )
 
 
-def _suit_turns(home: Home, document: TOMLDocument, request: RecipeRequest, habits: Habits) -> None:
-    """This follows the founder's settings, whose lengths decide how many turns fit."""
-    recipe = recipe_of(document, str(request.path))
-    if recipe.defaults.suits_agent and "environment.max_turns" not in request.settings:
-        context = find_shape(request.model or recipe.model.source, home.models).max_positions
-        set_values(document, {"environment.max_turns": agent_turns(recipe, habits, context)})
+def _fit_model(
+    home: Home, early: Draft, source: str | None, request: RecipeRequest, task: Task | None, reporter: Reporter
+) -> tuple[dict[str, Any], Facts]:
+    """Prepare the model. Return the values that its files and its chat template decide, and the facts with it."""
+    before = early.recipe
+    document = early.edit()
+    strings = strings_of(home, document, task)
+    for note in set_model(document, source, home, request.template_options, request.settings, strings):
+        reporter.note(note)
+    after = early.recipe
+    fitted = {"model": document["model"]}
+    if after.learner.lora != before.learner.lora:
+        fitted["learner.lora.targets"] = list(after.learner.lora.targets)
+    length = after.sampling.max_new_tokens
+    thinking_tokens = length if length != before.sampling.max_new_tokens else None
+    return fitted, replace(early.facts, is_prepared=True, fit=early.fit, thinking_tokens=thinking_tokens)
 
 
-def _set_settings(document: TOMLDocument, request: RecipeRequest, reporter: Reporter) -> None:
-    if request.system is not None:
-        set_values(document, {"environment.system": request.system})
-    can_brake = request.settings.get("learner.optimiser", "adamw") == "adamw"
-    fixes_rate = "learner.learning_rate" in request.settings and not defaults_of(document["revision"]).copies_adapt_rate
-    if fixes_rate or not can_brake:
-        limit = document.get("learner", {}).pop("max_step_kl", None)
-        if limit and can_brake and "learner.max_step_kl" not in request.settings:
-            reporter.note(
-                f"Your learning rate is used as given. The copy lacks learner.max_step_kl = {limit}, which adapts the "
-                "rate to each step."
-            )
-    set_values(document, request.settings)
-    for key, default in (("screening", 1), ("steady", False), ("surplus", 1)):
-        if isinstance(learner := document.get("learner"), dict) and learner.get(key) == default:
-            del learner[key]  # older releases refuse a key that they don't know
-    if isinstance(tools := document.get("tools"), dict) and tools.get("revision") == 1:
-        del tools["revision"]  # likewise
-    if not defaults_of(document["revision"]).states_revision:
-        del document["revision"]
-    recipe_of(document, str(request.path))  # a wrong key is refused before the model is downloaded
-
-
-def _prefer_adapter(
-    home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, source: str | None = None
-) -> None:
-    """A copy of a founder's recipe keeps its kind of training, unless it gets another model, or is told otherwise."""
-    recipe = recipe_of(document, str(request.path))
-    source = source or recipe.model.source
-    is_same_model = source.partition("@")[0] == origin.model.source.partition("@")[0]
-    has_model = request.model is not None or source.startswith("hf:")  # one starter only has a placeholder
-    is_new_model = has_model and (is_starter(origin) or not is_same_model)
-    is_changed = is_new_model or recipe.learner.training != origin.learner.training
-    if recipe.defaults.prefers_adapter and is_changed and not source.startswith("builtin:"):
-        values = prefer_adapter(recipe, shape_of(source, home), request.settings)
-        set_values(document, {f"learner.{key}": value for key, value in values.items()})
-
-
-def _set_training(
-    home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, reporter: Reporter
-) -> None:
-    """Choose the kind of training and the rate, unless the origin's own were made for this model and this kind."""
-    recipe = recipe_of(document, str(request.path))
-    is_new_model = request.model is not None and (is_starter(origin) or recipe.model.hash != origin.model.hash)
-    if request.epochs is not None and not recipe.defaults.counts_rows:  # the run's end keeps its batch from growing
-        recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"last_version": 1})})
-    is_changed = is_new_model or recipe.learner.training != origin.learner.training
-    if recipe.defaults.chooses_training and is_changed and not recipe.model.source.startswith("builtin:"):
-        hardware = idle_machine() if is_new_model and request.gpus is None else None
-        choice = choose_training(recipe, shape_of(recipe.model.source, home), hardware, request.settings)
-        set_values(document, {f"learner.{key}": value for key, value in choice.values.items()})
-        for note in choice.notes:
-            reporter.note(note)
-    elif recipe.learner.max_step_kl and changes_rate(recipe, origin):
-        for key, value in follow_batch(recipe, origin, shape_of(recipe.model.source, home).size).items():
-            if f"learner.{key}" not in request.settings and value != getattr(recipe.learner, key):
-                set_values(document, {f"learner.{key}": value})
-                reporter.note(f"learner.{key} = {value}: {FOLLOWS_BATCH}")
-        follow_length(home, document, origin, request.settings, reporter)
-    learner = document.get("learner")
-    if isinstance(learner, dict) and learner.get("training") == "lora" and origin.learner.training != "lora":
-        learner.setdefault("part_share", 1.0)  # send whole gradients: adapters learn less from sparsified ones
-
-
-def _fit(home: Home, document: TOMLDocument, request: RecipeRequest, gpus: str, reporter: Reporter) -> Fit:
-    """Adapt the training settings to the listed hardware."""
-    recipe = recipe_of(document, str(request.path))
-    source = request.model or recipe.model.source
-    shape = find_shape(source, home.models)
-    fitting = fit(recipe, shape, parse_gpus(gpus))
-    learner = recipe.learner.model_copy(update=fitting.changes)
-    fitted = recipe.model_copy(update={"learner": learner, "model": recipe.model.model_copy(update={"source": source})})
-    proposals = [
-        trial.Proposal(f"learner.{key}", value, "so that these computers can learn")
-        for key, value in fitting.changes.items()
-    ]
-    if not recipe.defaults.chooses_training and "learner.learning_rate" not in request.settings:
-        proposals.append(trial.rate_for(fitted, shape.size))
-    for key, value, why in trial.changes(recipe, proposals):
-        set_values(document, {key: value})
-        reporter.note(f"{key} = {value}: {why}")
-    return fitting
+def _tell_of_origin(draft: Draft, request: RecipeRequest, reporter: Reporter) -> None:
+    if request.origin is None:
+        return
+    if not draft.facts.is_from_starter:
+        reporter.note(f"The settings come from {request.origin}. Without --from, a recipe gets the current defaults.")
+    choices = choices_of(draft, draft.recipe)
+    chosen = {key for key, choice in choices.items() if choice.source == "default"}
+    if replaced := [each for each in changes(draft.origin, draft.recipe) if each.partition(":")[0] in chosen]:
+        cause = "Current defaults" if draft.facts.is_from_starter else "Your choices also"
+        reporter.note(f"{cause} replace these settings of {request.origin}: {'; '.join(replaced)}.")
 
 
 def _title(recipe: Recipe) -> str:

@@ -33,14 +33,21 @@ from p2prl.node.storage.stored_versions import StoredVersions, versions_of
 from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.checks.objective_check import check_changed_objective
 from p2prl.operations.consent import settle_consent
-from p2prl.operations.defaults.epochs import check_epochs, extend_decay, set_epochs, warn_if_epochs_change
-from p2prl.operations.defaults.eval_size import recheck_reward_code
-from p2prl.operations.defaults.given_values import follow_length, keep_as_given
+from p2prl.operations.defaults.epochs import check_epochs, extend_decay
+from p2prl.operations.defaults.explanations import remember_choices
+from p2prl.operations.defaults.facts import Facts
+from p2prl.operations.defaults.lookups import HomeLookups
 from p2prl.operations.defaults.protections import lost_recovery
+from p2prl.operations.defaults.resolve import SUCCESSOR, choices_of, resolve, tell
 from p2prl.operations.defaults.stages import inherit_brake, inherit_evaluations, inherit_training
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inputs.data_source import DataSource
-from p2prl.operations.inputs.demonstrations import has_warm_start, set_demonstrations, settle_warm_start
+from p2prl.operations.inputs.demonstrations import (
+    has_warm_start,
+    keep_demonstrations,
+    set_demonstrations,
+    settle_warm_start,
+)
 from p2prl.operations.inputs.model_checks import require_room
 from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
 from p2prl.operations.inputs.stored_rows import demonstrated_tasks, num_trained_test_rows
@@ -106,19 +113,32 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     check_epochs(request.epochs, request.settings)
     parent, parent_text = _run_to_continue(home, request, reporter)
     lineage = Lineage(parent, home)
-    document = _edited_document(home, parent, parent_text, request, reporter)
+    keep_demonstrations(home, parent)
+    document, before, given = _edited_document(home, parent, parent_text, request, reporter)
     if parent.warm_start.hash or "warm_start" in document:
         start = _first_step(versions_of(home, parent, parent_text), document, request, Reporter())
-        needs_warm_start = settle_warm_start(home, document, parent, start, reporter)
+        needs_warm_start = settle_warm_start(
+            home, document, parent, start, reporter, is_asked_for=bool(request.demonstrations)
+        )
     else:
         needs_warm_start = False
     if request.epochs is not None:
         step = _first_step(versions_of(home, parent, parent_text), document, request, reporter)
-        set_epochs(home.of(parent.swarm_id), document, request.epochs, reporter, step)
+    facts = Facts(
+        lookups=HomeLookups(home.of(parent.swarm_id)),
+        label=edited or "the edited recipe",
+        source=parent.model.source,
+        edited=before,
+        has_stored_code=not request.is_dry,
+        epochs=request.epochs,
+        first_step=step or 0,
+        is_prepared=True,
+    )
+    resolved = resolve(document, parent, given, facts, SUCCESSOR)
+    tell(resolved, reporter)
+    document = resolved.document
     extend_decay(document, parent, request.settings, edited or "the edited recipe", reporter)
     draft = recipe_of(document, edited or "the edited recipe")
-    if request.epochs is None:
-        warn_if_epochs_change(parent, draft, reporter)
     signed = _signed_before(home, lineage, draft, request)
     differences = tuple(changes(parent, draft))
     changed_keys = [change.partition(":")[0] for change in differences]
@@ -180,6 +200,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     if removal := request.removal:
         removed = [*sorted(members.removed - {*removal.keep, *removal.remove}), *removal.remove][-MAX_MEMBERS:]
         members.found(signer, time.time(), known_secret(home, parent), removal.keep, removed)
+    remember_choices(home, recipe, choices_of(resolved, recipe))
     lineage.add(link)
     lineage.choose(recipe.swarm_id, by_owner=True)
     if edited and os.path.isfile(edited) and not Path(edited).resolve().is_relative_to(home.state.resolve()):
@@ -328,8 +349,11 @@ def _check_start_stands(home: Home, versions: StoredVersions, signed: VerifiedSu
 
 def _edited_document(
     home: Home, parent: Recipe, parent_text: str, request: ContinueRequest, reporter: Reporter
-) -> TOMLDocument:
-    """Return the edited recipe without a parent, with its reward file and its data as they are now."""
+) -> tuple[TOMLDocument, Recipe, Settings]:
+    """Return the edited recipe without a parent, with its reward file and its data as they are now.
+
+    Also return that recipe before the request's options, and the values that the founder has given, in it or as options.
+    """
     edited = request.edited
     is_file = edited is not None and os.path.isfile(edited)
     loaded = _read_edited(home, edited) if edited else None
@@ -355,12 +379,6 @@ def _edited_document(
     in_file = {f"learner.{key}": value for key, value in before.learner if value != getattr(parent.learner, key)}
     in_file.pop("learner.last_version", None)  # a script may have raised its epochs, so the file's counts_rows holds
     own_values = {**in_file, **request.settings}
-    if (
-        "learner.groups_per_step" in own_values
-        and "learner.batch_growth" not in in_file
-        and before.learner.batch_growth > 1
-    ):
-        set_values(document, {"learner.batch_growth": 1})
     # These settings come last, since they may refer to a function that the reward file has gained.
     late = {key: value for key, value in request.settings.items() if key.startswith(("reward", BEST_BY))}
     of_warm_start = {key: value for key, value in request.settings.items() if key.startswith("warm_start")}
@@ -375,12 +393,7 @@ def _edited_document(
     renew_data(home, document, folder, given, reporter, demonstrated_tasks(home, parent))
     set_demonstrations(home, document, request.demonstrations, request.params, reporter)
     set_values(document, of_warm_start)
-    if not request.is_dry:  # A dry run stores no new code to read.
-        recheck_reward_code(home, document, parent, request.settings, reporter)
-    for origin in (before, parent):
-        follow_length(home, document, origin, request.settings, reporter)
-    keep_as_given(home, document, own_values, edited or "the edited recipe", reporter)
-    return document
+    return document, before, own_values
 
 
 def _read_edited(home: Home, name: str) -> tuple[Recipe, str]:

@@ -6,6 +6,8 @@ Shipped recipes keep the settings of their release, so that their swarm ids stay
 
 from typing import Any
 
+FOR_BUILTIN = "addition"  # This recipe and the next are copied if no other is named.
+FOR_HUB = "smollm2-chain-sum"
 # For the built-in model; see `objectives.gepo`. A completion counts as on-policy if the policy has drifted less than `near`
 # from its sampler, and it is at most `near_age` versions stale. Others are clipped above at 1 + `clip_high`. `min_spread`
 # is a floor on the standard deviation that normalises advantages.

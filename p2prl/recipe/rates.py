@@ -17,6 +17,9 @@ RATES: dict[str, Curve] = {
     "full": ((1e6, 2e-4), (40e6, 1e-4), (135e6, 3e-5), (600e6, 1e-6), (1.7e9, 5e-7)),
     "lora": ((80e6, 1e-3), (135e6, 6e-4), (600e6, 2.5e-5), (1.7e9, 1.25e-5)),
 }
+SMALL_RATE = 3e-5  # This and the next are the rates of the shipped recipes for a model of 135M parameters.
+LORA_RATE = 3e-4
+LOWEST_SHARE = 1 / 30  # In revision 1, larger models scale those down, but not below this fraction.
 LONG_TOKENS = 128
 MAX_STEP_KL = 0.01
 FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; benchmarks/learning/README.md has the runs
@@ -38,6 +41,25 @@ def learning_rate(recipe: Recipe, num_parameters: int) -> float:
     if recipe.learner.optimiser == "schedule_free":
         rate *= SCHEDULE_FREE_FACTOR
     return float(f"{rate:.2g}")
+
+
+def rule_of_thumb(recipe: Recipe, num_parameters: int) -> tuple[float, str]:
+    """Return a learning rate by model size, and the reason. The recipe's own is kept if it is within a factor of 4 of that.
+
+    From revision 3 on it is always kept, since any other rate than the usual one is the founder's choice.
+    """
+    rate = recipe.learner.learning_rate
+    if recipe.model.source.startswith("builtin:"):
+        return rate, "measured with this model"
+    is_lora = recipe.learner.training == "lora"
+    suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
+    if recipe.defaults.chooses_training:
+        suggested = learning_rate(recipe, num_parameters)
+    if recipe.defaults.keeps_given_values and rate != suggested:
+        return rate, f"this recipe's own choice; a new recipe with its batch would get {suggested:g}"
+    with_lora = " with LoRA" if is_lora else ""
+    why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
+    return rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why
 
 
 def length_factor(recipe: Recipe) -> float:

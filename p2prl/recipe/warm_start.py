@@ -50,3 +50,9 @@ def schedule(recipe: Recipe, num_rows: int) -> Schedule:
         batch_size=section.batch_size or max(1, min(MAX_BATCH, num_rows // MIN_STEPS)),
         learning_rate=section.learning_rate or rate,
     )
+
+
+def template_of(recipe: Recipe) -> str:
+    """Return the template of the task's prompts, or "" if it has none, or if the founder's code writes them."""
+    is_data = recipe.environment.name.startswith("dataset:") and not recipe.tools.agent
+    return str(recipe.environment.params.get("template", "")) if is_data else ""

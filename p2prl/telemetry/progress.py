@@ -49,7 +49,7 @@ def held_out_text(training: TrainingStatus, start_step: int) -> str:
     earlier = [] if training.eval_base is None or is_first else [f"{training.eval_base:.3f} at version {start_step}"]
     if training.eval_version == str(training.warm_start_step or None):
         parts[0] += ", the warm start"
-    elif training.eval_warm_start is not None:
+    elif training.eval_warm_start is not None and training.warm_start_step != start_step:
         earlier.append(f"{training.eval_warm_start:.3f} after the warm start")
     if earlier:
         parts[0] += f" (from {', and '.join(earlier)})"

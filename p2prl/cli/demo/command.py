@@ -62,7 +62,7 @@ def demo(
     end.
     """
     from p2prl import recipe as recipes
-    from p2prl.operations.defaults.presets import demo_recipe
+    from p2prl.operations.defaults.typical_recipe import demo_recipe
 
     text = recipes.find(recipe)[1] if recipe else demo_recipe()  # raises what each node would raise
     if learners:

@@ -59,10 +59,10 @@ def evaluate(
 ) -> None:  # fmt: skip
     """Score a model on the whole test set of RECIPE, which may be a run's name or id.
 
-    --weights or --version chooses the model. Without them, this scores the base model, or with --against the newest version.
+    --weights or --version chooses the model. Without them, this scores the base model.
 
     No swarm is joined. With --against, both models get the same prompts, and the difference has its paired error.
-    `--against base` alone compares the newest version with the base model.
+    `--against base` or `--against RUN` alone compares the newest version with that.
     """
     from p2prl.cli.recipe.env import parse_params
     from p2prl.operations.runs import evaluate as operation

@@ -5,7 +5,7 @@ A recipe is a TOML file with a swarm's model, task and hyperparameters. Its hash
 
 import asyncio
 import os
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -59,7 +59,10 @@ def show_id(ctx: click.Context, name: str, as_json: bool) -> None:
 @click.argument("name", required=False)
 @json_command
 def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
-    """List all recipes, or every value of one."""
+    """List all recipes, or explain every value of one.
+
+    For a recipe that was written here, this also says whether a value was given, inherited or a default, and why.
+    """
     from p2prl import recipe as recipes
 
     if name is None:
@@ -72,12 +75,17 @@ def show(ctx: click.Context, name: str | None, as_json: bool) -> None:
         else:
             echo("\n".join(escape(f"{recipe_name:<18}  {title}") for recipe_name, title in titles.items()))
         return
+    from p2prl.operations.defaults.explanations import explained, recall_choices
+
     loaded, _ = _find(ctx, name)
     values = loaded.model_dump(mode="json", by_alias=True)
+    choices = recall_choices(home_of(ctx), loaded)
     if wants_json(ctx, as_json):
-        print_json({"schema": 1, "swarm": loaded.swarm_id.hex(), "recipe": values})
+        sources = {key: {"source": each.source, "why": each.why} for key, each in choices.items()}
+        print_json({"schema": 1, "swarm": loaded.swarm_id.hex(), "recipe": values, "sources": sources})
         return
-    echo(f"# swarm id {loaded.swarm_id.hex()}\n{_explained(loaded, _without_none(values))}", nl=False)
+    text = _explained(loaded, _without_none(values), {key: explained(each) for key, each in choices.items()})
+    echo(f"# swarm id {loaded.swarm_id.hex()}\n{text}", nl=False)
 
 
 @recipe.command()
@@ -168,22 +176,24 @@ def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
     return warnings
 
 
-def _explained(recipe: "Recipe", values: dict[str, Any]) -> str:
-    """Return the values as TOML, with each key's description as a trailing comment."""
+def _explained(recipe: "Recipe", values: dict[str, Any], sources: dict[str, str]) -> str:
+    """Return the values as TOML, with each key's source and description as a trailing comment."""
     import tomlkit
     from tomlkit.items import AoT, Table
 
     from p2prl.runtime.toml_model import Section
 
+    def describe(section: Section, table: Any, prefix: str) -> None:
+        for name, field in type(section).model_fields.items():
+            key = field.alias or name
+            item = table.item(key) if key in table else None
+            if isinstance(inner := getattr(section, name), Section) and isinstance(item, Table):
+                describe(inner, item.value, f"{prefix}{key}.")
+            elif field.description and item is not None and not isinstance(item, AoT | Table):
+                item.comment(" ".join([*sources.get(prefix + key, "").split(), *field.description.split()]))
+
     text = tomlkit.parse(tomlkit.dumps(values))
-    for name, section in recipe:
-        table = text.item(name) if isinstance(section, Section) and name in text else None
-        if not isinstance(table, Table):
-            continue
-        for key, field in type(section).model_fields.items():
-            item = cast("Any", table.value.item(key)) if key in table else None
-            if field.description and item is not None and not isinstance(item, AoT | Table):
-                item.comment(" ".join(field.description.split()))
+    describe(recipe, text, "")
     return tomlkit.dumps(text)
 
 

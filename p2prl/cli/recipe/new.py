@@ -15,12 +15,12 @@ from p2prl.cli.render import echo
 from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.operations.checks.trial import NUM_TASKS, TrialRequest, try_recipe
-from p2prl.operations.defaults.presets import FOR_BUILTIN, FOR_HUB
 from p2prl.operations.defaults.trl_config import read_config
 from p2prl.operations.inputs.task import Task
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.script_recipe import script_recipe
 from p2prl.recipe import Recipe
+from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
 
 OPTION_GROUPS = {
     "Model": "--model --base-model --chat-template --template-option",

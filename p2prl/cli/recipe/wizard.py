@@ -22,11 +22,12 @@ from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.shape import find_shape
 from p2prl.operations.defaults.gpus import fit, parse_gpus
-from p2prl.operations.defaults.presets import FOR_BUILTIN, FOR_HUB, LARGE, SMALL
+from p2prl.operations.defaults.presets import LARGE, SMALL
 from p2prl.operations.inputs.adapter import find_adapter, merged_source
 from p2prl.operations.inputs.model_checks import check_source
 from p2prl.operations.inputs.task import Task, make_task
 from p2prl.operations.new_recipe import check_free, check_name
+from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
 
 MODELS = (
     ("HuggingFaceTB/SmolLM2-135M-Instruct", "learns on computers without a GPU"),

@@ -24,7 +24,6 @@ def harmful_warm_start(run: RunFacts) -> Iterator[Finding]:
             step,
             f"the warm start has lowered the {ranking.score_name(run.recipe)} from {before.reward:.3g} to "
             f"{scores[step].reward:.3g}",
-            "the founder can read the demonstrations with `p2prl env show RECIPE`, lower warm_start.learning_rate, or go "
-            "on without them with {}",
+            "the founder can correct the demonstrations, lower warm_start.learning_rate, or go on without them with {}",
             f"p2prl recipe continue --version {step - 1} --demonstrations ''",
         )

@@ -77,17 +77,21 @@ class TurnEncoder:
         thought = _thought_of(message)
         reasoning = message.get("reasoning_content", "").strip()
         bare = {key: value for key, value in message.items() if key != "reasoning_content"}
-        if inline := _THOUGHT.match(bare["content"]):
-            thought = inline[0] if THINK_OPEN in inline[0] else f"{THINK_OPEN}\n{inline[0]}"
-            bare["content"] = bare["content"][inline.end() :]
-        elif (
-            reasoning and (whole := self._rendered(message | {"thinking": reasoning}, tools)) and reasoning in whole[0]
-        ):
-            yield _after_opening(whole[0], context), whole[1]
         template = self._tokenizer.template
         assert template is not None
-        has_thought = thought or THINK_CLOSE in self._tokenizer.thought_marks.translate(bare["content"])
-        if not has_thought and (template.thinks or context.rstrip().endswith(THINK_OPEN)):
+        thinks = template.thinks or context.rstrip().endswith(THINK_OPEN)
+        inline = _THOUGHT.match(bare["content"])
+        is_inline = inline is not None and (thinks or inline[0].lstrip().startswith(THINK_OPEN))
+        if inline and is_inline:
+            thought = inline[0] if THINK_OPEN in inline[0] else f"{THINK_OPEN}\n{inline[0]}"
+            reasoning = inline[0].strip().removeprefix(THINK_OPEN).removesuffix(THINK_CLOSE).strip()
+            bare["content"] = bare["content"][inline.end() :]
+        whole = reasoning and self._rendered(bare | {"reasoning_content": reasoning, "thinking": reasoning}, tools)
+        # A thought between the model's own tags keeps its spacing.
+        if whole and reasoning in whole[0] and not (is_inline and THINK_CLOSE in whole[0]):
+            yield _after_opening(whole[0], context), whole[1]
+        has_thought = reasoning or THINK_CLOSE in self._tokenizer.thought_marks.translate(bare["content"])
+        if thinks and not has_thought:
             switch = template.thinking_switch
             remedy = f", or switch thinking off with --template-option {switch}=false" if switch else ""
             raise UnusableTurn(

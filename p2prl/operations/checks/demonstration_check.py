@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -15,12 +16,12 @@ from p2prl.environments.messages import EncodedDemonstration, ScoringItem
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code.environment import EnvironmentWithCode
 from p2prl.founder_code.totals import detail
-from p2prl.learner.demonstrations import encode_demonstrations, left_out
+from p2prl.learner.demonstrations import count_rows, encode_demonstrations, left_out
 from p2prl.operations.inputs.data import store_data
-from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX, template_of
+from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX, column_of_replies
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
-from p2prl.recipe.warm_start import schedule
+from p2prl.recipe.warm_start import schedule, template_of
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import counted, escape
@@ -62,6 +63,8 @@ async def _check(home: Home, recipe: Recipe, reporter: Reporter, runs_code: bool
             reporter.note(_plan_text(recipe, episodes))
             for reason in left_out(encoded):
                 reporter.warn(f"Left out of the demonstrations: {reason}.")
+            for doubt in count_rows([each.doubt for each in encoded]):
+                reporter.warn(f"Of the demonstrations, {doubt}.")
             shown = escape(cut_middle(await _marked(environment, episodes[0]), MAX_SHOWN_CHARACTERS), keep="\n")
             reporter.note(f"The first demonstration, with its trained tokens in {' '.join(MARKS)}:")
             for line in shown.split("\n"):
@@ -69,11 +72,19 @@ async def _check(home: Home, recipe: Recipe, reporter: Reporter, runs_code: bool
             if recipe.has_reward_code and not runs_code:
                 return
             indices = {row: each.index for row, each in enumerate(encoded) if each.index is not None}
-            if not indices and (own := _with_own_rows(home, recipe, source)):
+            scored = await _score(environment, encoded, indices, reporter)
+            if len(indices) < len(episodes) and (own := _with_own_rows(home, recipe, source)):
                 await environment.stop()
                 environment = EnvironmentWithCode(own, home, log, settings.reward, has_consent=runs_code)
-                indices = await _own_indices(environment, encoded)
-            _tell_of_scores(await _score(environment, encoded, indices, reporter), reporter)
+                others = {row: row for row in await _own_rows(environment, encoded) if row not in indices}
+                scored += await _score(environment, encoded, others, reporter)
+                indices |= others
+            _tell_of_scores(scored, reporter)
+            if num_unscored := len(episodes) - len(indices):
+                reporter.note(
+                    f"The rewards can't score {num_unscored:,} of the {len(episodes):,} demonstrations, for which no row of "
+                    "the task and no reference was found. Compare their format with the task's."
+                )
         finally:
             await environment.stop()
 
@@ -112,7 +123,8 @@ def _with_own_rows(home: Home, recipe: Recipe, source: str | None) -> Recipe | N
             has_reward=recipe.has_reward_code,
             has_reset=recipe.tools.rows_are_tasks,
         )
-        if stored.converted.answer.lower() == "completion" and not recipe.has_reward_code:
+        replies = column_of_replies(source, template_of(recipe))
+        if stored.converted.answer.lower() == replies.lower() and not recipe.has_reward_code:
             return None  # Each completion would be its own reference.
         environment = recipe.environment.model_copy(update={"name": stored.name, "params": stored.params})
         own = recipe.model_copy(
@@ -123,10 +135,10 @@ def _with_own_rows(home: Home, recipe: Recipe, source: str | None) -> Recipe | N
     return None
 
 
-async def _own_indices(environment: EnvironmentWithCode, encoded: Sequence[EncodedDemonstration]) -> dict[int, int]:
+async def _own_rows(environment: EnvironmentWithCode, encoded: Sequence[EncodedDemonstration]) -> list[int]:
     ready = await environment.start()
     rows = range(len(encoded)) if ready.num_held_out == len(encoded) else ()
-    return {row: row for row in rows if encoded[row].episode}
+    return [row for row in rows if encoded[row].episode]
 
 
 async def _score(
@@ -138,7 +150,7 @@ async def _score(
     """Score rows from all over the file. `indices` has the prompt for each row."""
     recipe = environment.recipe
     scored = []
-    for row in list(indices)[:: max(1, len(indices) // NUM_SCORED)][:NUM_SCORED]:
+    for row in list(indices)[:: max(1, math.ceil(len(indices) / NUM_SCORED))]:
         episode = encoded[row].episode
         assert episode is not None
         try:
@@ -160,9 +172,6 @@ async def _score(
 
 def _tell_of_scores(scored: Sequence[Scored], reporter: Reporter) -> None:
     if not scored:
-        reporter.note(
-            "The rewards did not score the demonstrations, which lack the task's columns. Compare the formats."
-        )
         return
     mean = fmean(each.reward for each in scored)
     reporter.note(f"The rewards give {counted(len(scored), 'demonstration')} a mean of {mean:.3g}.")

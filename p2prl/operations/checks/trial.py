@@ -24,13 +24,12 @@ from p2prl.evaluation.symptoms import are_solved, is_cut_harmless
 from p2prl.models.shape import find_shape
 from p2prl.operations.checks.reward_baselines import reward_exploits
 from p2prl.operations.consent import require_consent
-from p2prl.operations.defaults.presets import LORA_RATE, SMALL_RATE
 from p2prl.operations.defaults.training_choice import FOLLOWS_BATCH, changes_rate, follow_batch
 from p2prl.operations.document import set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import SMALL, learning_rate
+from p2prl.recipe.rates import rule_of_thumb
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
@@ -47,7 +46,6 @@ PROPOSED_KEYS = frozenset(
 TEACH = "A few dozen solved examples can get it started: write the recipe again with --demonstrations FILE."
 NUM_TASKS = 64
 MIN_TASKS = 4
-LOWEST_SHARE = 1 / 30  # in revision 1, larger models scale the rate down, but not below this fraction
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -241,23 +239,7 @@ def _group_size(recipe: Recipe, shares: dict[int, float]) -> tuple[int, str]:
 
 
 def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
-    """Propose a learning rate by model size. The recipe's own is kept if it is within a factor of 4 of that.
-
-    From revision 3 on it is always kept, since any other rate than the usual one is the founder's choice.
-    """
-    key = "learner.learning_rate"
-    rate = recipe.learner.learning_rate
-    if recipe.model.source.startswith("builtin:"):
-        return Proposal(key, rate, "measured with this model")
-    is_lora = recipe.learner.training == "lora"
-    suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
-    if recipe.defaults.chooses_training:
-        suggested = learning_rate(recipe, num_parameters)
-    if recipe.defaults.keeps_given_values and rate != suggested:
-        return Proposal(key, rate, f"this recipe's own choice; a new recipe with its batch would get {suggested:g}")
-    with_lora = " with LoRA" if is_lora else ""
-    why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
-    return Proposal(key, rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why)
+    return Proposal("learner.learning_rate", *rule_of_thumb(recipe, num_parameters))
 
 
 def changes(recipe: Recipe, proposals: Sequence[Proposal]) -> list[Proposal]:

@@ -25,6 +25,18 @@ FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.wei
 WARMUP_STEPS = 4
 FOLLOWS_BATCH = "it follows the size of the batch and the length of completions"
 SHARING = {"part_share": 1.0, "batch_growth": 4}
+REASONS = {
+    "training": "training all weights does not fit this machine",
+    "gradient_checkpointing": "training does not fit this machine without it",
+    "committee": "friends share the steps if gradients are small enough to send",
+    "part_share": "adapters learn less from sparsified gradients",
+    "batch_growth": "friends who share the steps can train larger batches, unless you give the size",
+}
+RATE_REASONS = {
+    "learning_rate": "it follows from the model's size, the kind of training, the batch and the length of completions",
+    "max_step_kl": "the leader then adapts the rate to each batch, and can undo a collapse",
+    "warmup_steps": "the first steps of a new optimiser are the largest",
+}
 MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less memory than the one before
     {},
     {"gradient_checkpointing": True},
@@ -83,12 +95,7 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
             )
     values |= _sharing(recipe, values, shape, settings)
     learner = recipe.learner.model_copy(update=values)
-    if "learner.learning_rate" not in settings:
-        values["learning_rate"] = learning_rate(recipe.model_copy(update={"learner": learner}), shape.size)
-        if learner.optimiser == "adamw":
-            values["max_step_kl"] = max_step_kl(recipe, shape.size)
-            values["warmup_steps"] = learner.warmup_steps or WARMUP_STEPS
-        values |= {key: settings[f"learner.{key}"] for key in values if f"learner.{key}" in settings}
+    values |= automatic_rate(recipe.model_copy(update={"learner": learner}), shape.size, settings)
     kind = f"LoRA of rank {learner.lora.rank}" if learner.training == "lora" else "Full training"
     notes.append(
         f"{kind} for {shape.size / 1e6:,.{int(shape.size < 1e7)}f}M parameters, at a learning rate of "
@@ -110,6 +117,17 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
             "less memory, writes far less to the disk, and has far smaller gradients for friends to send."
         )
     return Choice(values, tuple(notes))
+
+
+def automatic_rate(recipe: Recipe, num_parameters: int, settings: Settings) -> dict[str, object]:
+    """Return the values for [learner] of a rate that adapts by itself, unless the founder has given a rate."""
+    if "learner.learning_rate" in settings:
+        return {}
+    values: dict[str, object] = {"learning_rate": learning_rate(recipe, num_parameters)}
+    if recipe.learner.optimiser == "adamw":
+        values["max_step_kl"] = max_step_kl(recipe, num_parameters)
+        values["warmup_steps"] = recipe.learner.warmup_steps or WARMUP_STEPS
+    return {key: settings.get(f"learner.{key}", value) for key, value in values.items()}
 
 
 def _sharing(recipe: Recipe, mode: Settings, shape: Shape, settings: Settings) -> dict[str, object]:

@@ -1,24 +1,44 @@
-"""The settings that `recipe new` writes for a model from the Hub, worked out from the model's shape alone."""
+"""The recipes that a starter gives without a founder's model or data: for the demo, for plans and for benchmarks."""
+
+import tomlkit
+from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
-from p2prl.models.shape import Shape
-from p2prl.operations import document
-from p2prl.operations.defaults.presets import FOR_HUB, write_presets
-from p2prl.operations.defaults.training_choice import choose_training, prefer_adapter
+from p2prl.models.shape import SMOLLM2, Shape
+from p2prl.operations.defaults.facts import Facts, KnownShape
+from p2prl.operations.defaults.resolve import resolve
+from p2prl.operations.document import Settings, editable_copy, set_needs, set_values
+from p2prl.recipe import Recipe
+from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
 from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
 
 
-def typical_recipe(shape: Shape, settings: document.Settings) -> recipes.Recipe:
-    """Return a recipe for plans and benchmarks, with the founder's `settings`. Its model and task remain the starter's."""
-    starter, draft = document.editable_copy(recipes.find(FOR_HUB))
-    write_presets(draft, starter)
+def typical_recipe(shape: Shape, settings: Settings) -> Recipe:
+    """Return what `recipe new` writes for a model of the Hub with this shape. Its model and task remain the starter's."""
+    starter, document = editable_copy(recipes.find(FOR_HUB))
+    document["revision"] = recipes.REVISION
     if set(shape.all_linear) != set(LINEAR_LAYERS):
-        document.set_values(draft, {"learner.lora.targets": [ALL_LINEAR]})
-    document.set_values(draft, settings)
+        set_values(document, {"learner.lora.targets": [ALL_LINEAR]})
+    facts = Facts(
+        lookups=KnownShape(shape),
+        label=FOR_HUB,
+        source=starter.model.source,
+        is_from_starter=True,
+        names_model=True,
+        is_prepared=True,
+    )
+    return resolve(document, starter, settings, facts).recipe
 
-    def with_learner(values: document.Settings) -> recipes.Recipe:
-        document.set_values(draft, {f"learner.{key}": value for key, value in values.items()})
-        return document.recipe_of(draft, FOR_HUB)
 
-    recipe = with_learner(prefer_adapter(with_learner({}), shape, settings))
-    return with_learner(choose_training(recipe, shape, None, settings).values)
+def with_presets(document: TOMLDocument, starter: Recipe) -> TOMLDocument:
+    """Return a starter's document with the current settings, but its own kind of training."""
+    facts = Facts(lookups=KnownShape(SMOLLM2), label=starter.name, source=starter.model.source, is_from_starter=True)
+    return resolve(document, starter, {"revision": recipes.REVISION}, facts).document
+
+
+def demo_recipe() -> str:
+    """Return the text of the built-in model's recipe, with the settings that `recipe new` gives it."""
+    starter, document = editable_copy(recipes.find(FOR_BUILTIN))
+    document = with_presets(document, starter)
+    set_needs(document, FOR_BUILTIN)
+    return tomlkit.dumps(document)

@@ -4,15 +4,17 @@ import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import msgspec
 from blake3 import blake3
 from tomlkit import TOMLDocument
 
+from p2prl.core.lineage import Lineage
 from p2prl.data import demonstrations
-from p2prl.data.demonstration_rows import COMPLETIONS, checked, read_completion, read_demonstration
+from p2prl.data.demonstration_rows import COMPLETIONS, checked, completion_column, read_completion, read_demonstration
 from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration
 from p2prl.data.files import TRAIN, split_of
 from p2prl.data.layout import known_columns, unnested
-from p2prl.data.prompt_template import MISSING, lookup
+from p2prl.data.prompt_template import is_empty, lookup
 from p2prl.data.readers import read_rows
 from p2prl.data.tables import Reading
 from p2prl.errors import ConfigError
@@ -22,6 +24,7 @@ from p2prl.operations.inputs.data import source_files
 from p2prl.operations.inputs.stored_rows import demonstrated_tasks, held_out_tasks, open_rows
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
+from p2prl.recipe.warm_start import template_of
 from p2prl.runtime.paths import Home, replace_file
 
 COLUMN_PREFIX = "column:"
@@ -43,8 +46,9 @@ def set_demonstrations(
     else:
         rows = _from_files(source, template_of(recipe), str(params.get("encoding", "")), reporter)
     content = bytearray()
+    wording = demonstrations.wording_of(template_of(recipe))
     for number, row in enumerate(rows, 1):
-        content += demonstrations.encode_file([row])
+        content += demonstrations.encode_file([msgspec.structs.replace(row, wording=wording)])
         if number > MAX_ROWS or len(content) > MAX_BYTES:
             limit = f"{MAX_ROWS:,} rows" if number > MAX_ROWS else f"{MAX_BYTES // 2**20} MiB"
             raise ConfigError(f"{source} has more than {limit} of demonstrations. {TOO_MANY}")
@@ -54,10 +58,11 @@ def set_demonstrations(
 
 
 def keep_demonstrations(home: Home, origin: Recipe) -> None:
-    """Make those of a recipe available to its copies, although they may have come from that swarm's peers."""
-    if origin.warm_start.hash and (
-        path := demonstrations.find_file(origin.warm_start.hash, [home.of(origin.swarm_id).data])
-    ):
+    """Make those of a recipe available to its copies, although they may have come from peers, in any stage of its run."""
+    if not origin.warm_start.hash:
+        return
+    swarms = (origin.swarm_id, origin.root_id, *Lineage(origin, home).links)
+    if path := demonstrations.find_file(origin.warm_start.hash, [home.of(swarm).data for swarm in swarms]):
         _store(home, path.read_bytes())
 
 
@@ -66,12 +71,22 @@ def has_warm_start(parent: Recipe, successor: Recipe, step: int) -> bool:
     return successor.warm_start.hash == parent.warm_start.hash and 0 < parent.warm_start_step <= step
 
 
-def settle_warm_start(home: Home, document: TOMLDocument, parent: Recipe, step: int, reporter: Reporter) -> bool:
+def settle_warm_start(
+    home: Home, document: TOMLDocument, parent: Recipe, step: int, reporter: Reporter, *, is_asked_for: bool
+) -> bool:
     """Return whether a successor from `step` begins with a warm start.
 
     One that is in the weights stays in the recipe, so that no later stage repeats it, and results can still separate it.
+    A second one must be asked for, since a script's demonstrations get another hash with one more row or another template.
     """
     is_in_weights = 0 < parent.warm_start_step <= step
+    has_others = document.get("warm_start", {}).get("hash") not in (None, parent.warm_start.hash)
+    if is_in_weights and has_others and not is_asked_for:
+        reporter.warn(
+            f"Version {parent.warm_start_step} is a warm start already, so the changed demonstrations are not used. To train "
+            f"on them as well: {home.command} recipe continue --demonstrations FILE"
+        )
+        del document["warm_start"]
     if is_in_weights and "warm_start" not in document:
         document["warm_start"] = parent.warm_start.model_dump(exclude_defaults=True)
     draft = recipe_of(document, "the edited recipe")
@@ -90,10 +105,10 @@ def settle_warm_start(home: Home, document: TOMLDocument, parent: Recipe, step: 
     return False
 
 
-def template_of(recipe: Recipe) -> str:
-    """Return the template of the task's prompts, or "" if it has none, or if the founder's code writes them."""
-    is_data = recipe.environment.name.startswith("dataset:") and not recipe.tools.agent
-    return str(recipe.environment.params.get("template", "")) if is_data else ""
+def column_of_replies(source: str, template: str) -> str:
+    """Return the column from which the first row of a file takes its completion."""
+    columns, _ = next(_training_rows(source, template, "", Reporter()), ({}, ""))
+    return completion_column(columns, template)
 
 
 def _store(home: Home, content: bytes) -> str:
@@ -103,16 +118,35 @@ def _store(home: Home, content: bytes) -> str:
     return digest
 
 
-def _from_files(source: str, template: str, encoding: str, reporter: Reporter) -> Iterator[Demonstration]:
+def _training_rows(
+    source: str, template: str, encoding: str, reporter: Reporter
+) -> Iterator[tuple[Mapping[str, Any], str]]:
     reading = Reading({*known_columns(template, ""), *COMPLETIONS}, encoding, images="")
+    num_skipped = 0
     for file in source_files(source, reporter):
         for row in read_rows(file.path, reading) if file.split in ("", TRAIN) else ():
             declared = row.columns.get("split") or row.part
-            if not isinstance(declared, str) or split_of(declared) in ("", TRAIN):
-                for columns in unnested(row.columns, template) or [row.columns]:
-                    yield read_demonstration(columns, template, row.where)
+            if isinstance(declared, str) and split_of(declared) not in ("", TRAIN):
+                num_skipped += 1
+                continue
+            for columns in unnested(row.columns, template) or [row.columns]:
+                yield columns, row.where
+    if num_skipped:
+        reporter.note(f"{num_skipped:,} rows of {source} are marked for validation or tests, and are left out.")
     for guess in reading.guesses:
         reporter.warn(guess.text)
+
+
+def _from_files(source: str, template: str, encoding: str, reporter: Reporter) -> Iterator[Demonstration]:
+    num_rejected = 0
+    for columns, where in _training_rows(source, template, encoding, reporter):
+        num_rejected += columns.get("label") is False and "completion" in columns
+        yield read_demonstration(columns, template, where)
+    if num_rejected:
+        reporter.warn(
+            f"{num_rejected:,} demonstrations have the label false, and will be imitated like all others. If that marks "
+            "bad completions, as in TRL's preference data, remove those rows."
+        )
 
 
 def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> Iterator[Demonstration]:
@@ -121,7 +155,7 @@ def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> I
         raise ConfigError(f"{COLUMN_PREFIX}{name} needs a task from one data set. Add --data FILE, or name a file")
     indices = range(len(rows.file.split.training))
     cells = (lookup(rows.file.row(index)[0], name) for index in indices)
-    filled = [index for index, cell in zip(indices, cells, strict=True) if cell not in (None, MISSING, "", [])]
+    filled = [index for index, cell in zip(indices, cells, strict=True) if not is_empty(cell)]
     if not filled:
         known = (column for column in rows.file.row(0)[0] if not column.startswith("_"))
         raise ConfigError(f"no training row has a value in the column {name!r}. The columns are {', '.join(known)}")

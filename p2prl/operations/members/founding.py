@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import tomlkit
-from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
 from p2prl.core.lineage import Lineage, changes
@@ -14,7 +13,8 @@ from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.node import open_identity
-from p2prl.operations.defaults.presets import is_starter, write_presets
+from p2prl.operations.defaults.presets import is_starter
+from p2prl.operations.defaults.typical_recipe import with_presets
 from p2prl.operations.document import editable_copy, recipe_of, set_needs
 from p2prl.operations.new_home import create_home
 from p2prl.operations.reporter import Reporter
@@ -55,7 +55,11 @@ def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Fou
     if not request.learners or key == home.founder:
         create_home(home, reporter)
     founder = Identity.load(key) if key.exists() else Identity.create(key)
-    replaced = _update_starter(document, origin) if is_starter(origin) else []
+    replaced: list[str] = []
+    if is_starter(origin):
+        document = with_presets(document, origin)
+        replaced = changes(origin, recipe_of(document, NEW_RECIPE))
+        set_needs(document, NEW_RECIPE)
     document["name"] = request.name or f"{origin.name[:32]}-{founder.name}"
     document.pop("invite_only", None)
     learner = document.setdefault("learner", {})
@@ -74,14 +78,6 @@ def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Fou
     rosters = open_rosters(home, recipe)
     sign_roster(rosters, founder, until=request.until, add=learners)
     return Founded(recipe=recipe, path=path, key=key, rosters=rosters)
-
-
-def _update_starter(document: TOMLDocument, starter: Recipe) -> list[str]:
-    """Give a starter the settings that `recipe new` would give it, and describe each change."""
-    write_presets(document, starter)
-    replaced = changes(starter, recipe_of(document, NEW_RECIPE))
-    set_needs(document, NEW_RECIPE)
-    return replaced
 
 
 def open_rosters(home: Home, recipe: Recipe) -> Rosters:

@@ -73,8 +73,48 @@ def test_mistakes_show_before_anyone_trains():
 def test_rows_that_the_task_lacks_are_scored_by_their_own_columns():
     write("solved.jsonl", [row | {"completion": "1"} for row in sums(40, 41)])
     assert "4 of them got only 0" in new("scored", *SOLVED)[1]
-    write("solved.jsonl", sums(40, 41, "completion"))
-    assert "did not score" in new("unscored", *SOLVED)[1]
+    for column in ("completion", "output", "answer"):
+        write("solved.jsonl", [*sums(10, 11, column), *sums(40, 41, column)])
+        assert "can't score 4 of the 8" in new(column, *SOLVED)[1]
+    write("solved.jsonl", [row | {"completion": row["answer"] + "0" * (row in sums(40, 41))} for row in sums(29, 41)])
+    assert "got only 0" in new("both", *SOLVED)[1]
+
+
+def test_a_copy_with_another_template_needs_them_again():
+    new("first", *SOLVED)
+    words = (
+        "recipe",
+        "new",
+        "mine",
+        "--from",
+        "first.toml",
+        "--data",
+        "rows.jsonl",
+        "--param",
+        "template=0+{question}",
+    )
+    assert "another template" in p2prl(Path.cwd(), *words).output and not Path("mine.toml").exists()
+    assert "0+10+10=\u27e602" in run(*words, *SOLVED)
+
+
+def test_rows_that_are_marked_or_have_several_replies_are_counted():
+    turns = [
+        {"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, ["1+1=", "2"] * 2, strict=True)
+    ]
+    rejected = {"prompt": "40+10=", "completion": "99", "label": False}
+    write("solved.jsonl", [rejected, rejected | {"split": "dev"}, {"messages": turns}])
+    said = new("mine", *SOLVED)[1]
+    assert "1 demonstrations have the label false" in said and "1 rows of solved.jsonl are marked" in said
+    assert "1 of 2 (first in row 2) have several replies" in said
+
+
+def test_a_stage_whose_column_has_more_rows_does_not_repeat_it():
+    parent = trained("--data", "rows.jsonl", "--demonstrations", "column:answer")
+    write("more.jsonl", sums(10, 31))
+    run("recipe", "new", "stage", "--from", "mine.toml", "--data", "more.jsonl", "--demonstrations", "column:answer")
+    said = run("recipe", "continue", "stage.toml")
+    recipe = recipes.load(Path("stage.toml"))
+    assert recipe.warm_start == parent.warm_start and recipe.warm_start_step == 1 and "are not used" in said
 
 
 def test_a_file_a_spreadsheet_and_a_column_give_one_swarm():

@@ -12,7 +12,7 @@ from p2prl.cli.swarm.join import remember_run
 from p2prl.founder_code import consent
 from p2prl.models.shape import MODELS
 from p2prl.node.storage.stored_versions import StoredVersions
-from p2prl.operations.defaults import given_values
+from p2prl.operations.defaults import lookups
 from p2prl.operations.inputs.model_checks import rule_warnings
 from p2prl.operations.inputs.stored_rows import common_preamble
 from p2prl.recipe.sections import LINEAR_LAYERS
@@ -176,7 +176,7 @@ def test_a_rate_that_the_founder_edits_later_is_never_exceeded_and_a_low_one_for
 
 @pytest.mark.slow
 def test_longer_completions_lower_a_rate_that_was_meant_for_short_ones(monkeypatch):
-    monkeypatch.setattr(given_values, "shape_of", lambda source, home: MODELS["Qwen3 1.7B"])
+    monkeypatch.setattr(lookups, "shape_of", lambda source, home: MODELS["Qwen3 1.7B"])
     keys = ("training=lora", "optimiser=adamw", "max_step_kl=10", "learning_rate=4e-4")
     found("--set=sampling.max_new_tokens=2", *(f"--set=learner.{key}" for key in keys))
     assert continued("--set=sampling.max_new_tokens=8")[0].learner.learning_rate == 2e-4

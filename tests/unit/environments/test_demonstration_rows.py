@@ -28,6 +28,9 @@ def read(columns, template="{question}"):
         {"question": "2+2?", "solution": "4", "answer": "four"},
         {"instruction": "2+2?", "input": "", "output": "4"},
         {"prompt": "2+2?", "chosen": [USER, REPLY], "rejected": []},
+        {"prompt": "2+2?", "chosen": [REPLY], "rejected": []},
+        {"chosen": [USER, REPLY], "rejected": []},
+        {"question": "2+2?", "answers": ["4", "four"]},
     ],
 )
 def test_the_usual_layouts_give_one_demonstration(columns):
@@ -37,10 +40,31 @@ def test_the_usual_layouts_give_one_demonstration(columns):
 def test_the_tasks_template_is_applied_once():
     template = "Solve: {question}\nAnswer:"
     wanted = [{"role": "user", "content": "Solve: 2+2?\nAnswer:"}]
-    for prompt in ({"question": "2+2?"}, {"prompt": "2+2?"}, {"prompt": [USER]}, {"prompt": wanted}):
+    for prompt in (
+        {"question": "2+2?"},
+        {"prompt": "2+2?"},
+        {"prompt": [USER]},
+        {"prompt": wanted},
+        {"prompt": "solve: 2+2?\nAnswer: "},
+    ):
         assert read(prompt | {"completion": "4"}, template).prompt == wanted
     options = {"question": "2+2?", "choices": ["3", "4"], "completion": "B"}
     assert read(options, "{question}\n{choices}").prompt[0]["content"] == "2+2?\nA. 3\nB. 4"
+
+
+def test_a_row_needs_every_column_of_the_template():
+    with pytest.raises(ConfigError, match="has no context"):
+        read({"question": "2+2?", "completion": "4"}, "{context}\n\n{question}")
+
+
+def test_a_greeting_and_turns_without_weight_belong_to_the_prompt():
+    assert read({"messages": [REPLY, USER, REPLY]}) == Demonstration([REPLY, USER], [REPLY])
+    assert read({"messages": [USER, REPLY | {"weight": 0}, USER, REPLY]}) == Demonstration([USER, REPLY, USER], [REPLY])
+
+
+def test_a_thought_may_have_its_own_column():
+    row = {"question": "2+2?", "completion": "4", "reasoning_content": "Hm."}
+    assert read(row).completion == [REPLY | {"reasoning_content": "Hm."}]
 
 
 def test_results_get_the_names_of_their_calls_and_a_last_one_is_dropped():

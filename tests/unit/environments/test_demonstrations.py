@@ -125,7 +125,8 @@ async def test_it_has_the_tokens_of_a_scripted_episode(tmp_path, family, end, th
 @pytest.mark.needs("trl")
 def test_thoughts_stay_and_a_thinking_model_is_not_taught_to_skip_them(tmp_path):
     write_family(tmp_path, "qwen3", "<|im_end|>")
-    assert "enable_thinking=false" in Encoding(tmp_path).trained("Yes.")
+    for completion in ("Yes.", "<think>\n\n</think>\n\nYes."):
+        assert "enable_thinking=false" in Encoding(tmp_path).trained(completion)
     assert Encoding(tmp_path).trained(f"{THOUGHT}Yes.") == f"{THOUGHT}Yes.<|im_end|>"
     for completion in ("Yes.", f"{THOUGHT}Yes."):
         assert Encoding(tmp_path, options={"enable_thinking": False}).trained(completion) == "Yes.<|im_end|>"
@@ -141,6 +142,7 @@ def test_the_prompt_is_the_workers_and_only_the_reply_with_its_end_is_trained(pl
     encoded = encoding.row({"prompt": "Go.", "completion": "Yes.", "system": "Talk at length."})
     assert (encoded.episode.prompt_ids, encoded.index) == (encoding.scorer.prompt(0).token_ids, 0)
     assert encoding.trained("Yes.") == encoding.trained("Yes.<end>\n") == "Yes.<end>"
+    assert encoding.trained("End with </think>.") == "End with </think>.<end>"
     assert "end token" in encoding.trained("Yes.<end>No.")
 
 
@@ -199,14 +201,29 @@ def test_prompts_of_any_test_set_are_left_out_however_they_are_written(plain):
     )
     for prompt in ("Secret?", " secret?\r\n", "Cafe\u0301  open?"):
         assert encoding.trained("Yes.", prompt) == IS_TEST_PROMPT
+    turns = zip(("user", "assistant") * 2, ("Go.", "Yes.", "Secret?", "No."), strict=True)
+    assert encoding.row({"messages": [{"role": role, "content": text} for role, text in turns]}).fault == IS_TEST_PROMPT
     assert encoding.trained("Yes.") == "Yes.<end>", "what is trained on anyway is not held out"
 
 
 def test_an_agents_prompt_has_its_system_message_and_may_not_quote_a_test_task(plain):
     encoding = Encoding(
-        plain, Questions(test=("Where does Ada live?",)), preamble=({"role": "system", "content": "No."},)
+        plain, Questions(test=("Where does Ada live?", "7+1=")), preamble=({"role": "system", "content": "No."},)
     )
     rules = {"rewrites_prompts": True, "agent_system_json": json.dumps([{"role": "system", "content": "Ask."}])}
     assert encoding.trained("Oslo", "Find out: where does Ada live?", **rules) == IS_TEST_PROMPT
+    assert [encoding.trained("8", f"Task: {a}+1=", **rules) for a in (7, 17)] == [IS_TEST_PROMPT, "8<end>"]
     episode = encoding.row({"prompt": "Go.", "completion": "Yes."}, **rules).episode
     assert encoding.tokenizer.decode_verbatim(episode.prompt_ids) == "system: Ask.<end>user: Go.<end>assistant: "
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "doubt"),
+    [("define", {"word": "a"}, ""), ("defien", {"word": "a"}, "not among"), ("define", {"wrd": "a"}, "without word")],
+)
+def test_a_call_that_would_fail_is_pointed_out(plain, name, arguments, doubt):
+    schema = {"name": "define", "parameters": {"properties": {"word": {"type": "string"}}, "required": ["word"]}}
+    reply = {"role": "assistant", "content": "", "tool_calls": [{"function": {"name": name, "arguments": arguments}}]}
+    tools = json.dumps([{"type": "function", "function": schema}])
+    encoded = Encoding(plain).row({"prompt": "Go.", "completion": [reply]}, has_tools=True, tools_json=tools)
+    assert encoded.episode and doubt in encoded.doubt and bool(doubt) == bool(encoded.doubt)

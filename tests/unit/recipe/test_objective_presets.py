@@ -2,10 +2,21 @@
 
 import pytest
 
-from p2prl.operations.defaults.presets import apply_presets, keys_selecting_objective, write_presets
+from p2prl.models.shape import SMOLLM2
+from p2prl.operations.defaults.facts import Facts, KnownShape
+from p2prl.operations.defaults.resolve import resolve
+from p2prl.operations.defaults.training_rules import keys_selecting_objective, objective_preset
+from p2prl.operations.defaults.typical_recipe import with_presets
 from p2prl.operations.document import editable_copy, recipe_of, set_needs
 from p2prl.recipe import find
 from p2prl.recipe.presets import HUB_OBJECTIVE, REVISION_1_OBJECTIVE, REVISION_3_OBJECTIVE, TINY_OBJECTIVE
+
+
+def resolved(source, settings):
+    starter, document = editable_copy(find("addition"))
+    return resolve(
+        document, starter, settings, Facts(lookups=KnownShape(SMOLLM2), label="", source=source, is_from_starter=True)
+    )
 
 
 @pytest.mark.parametrize(
@@ -26,21 +37,22 @@ from p2prl.recipe.presets import HUB_OBJECTIVE, REVISION_1_OBJECTIVE, REVISION_3
     ],
 )
 def test_the_preset_suits_the_model_and_the_settings(source, settings, objective, screening):
-    values = apply_presets(find("addition")[0], source, settings, from_starter=True)
-    assert (values.get("objective"), values["learner.screening"]) == (objective, screening)
+    draft = resolved(source, settings)
+    assert (objective_preset(draft), draft.recipe.learner.screening) == (objective, screening)
+    assert draft.recipe.objective.name == (objective or {"name": "grpo"})["name"]
     is_silent_choice = objective is TINY_OBJECTIVE and source != "builtin:addition" and "objective.name" not in settings
     assert bool(keys_selecting_objective(source, settings)) == is_silent_choice
 
 
-@pytest.mark.parametrize(("revision", "compute"), [(1, None), (2, "auto")])
+@pytest.mark.parametrize(("revision", "compute"), [(1, "float32"), (2, "auto")])
 def test_only_a_committee_of_revision_1_keeps_float32(revision, compute):
     settings = {"learner.committee": 4, "revision": revision}
-    assert apply_presets(find("addition")[0], "hf:a/b", settings, from_starter=True).get("learner.compute") == compute
+    assert resolved("hf:a/b", settings).recipe.learner.compute == compute
 
 
 def test_a_shipped_recipe_has_the_presets_for_real_models():
     starter, document = editable_copy(find("smollm2-chain-sum"))
-    write_presets(document, starter)
+    document = with_presets(document, starter)
     del document["revision"]  # which would change the id of the shipped swarm
     document["objective"]["name"] = "gepo_regress"  # likewise
     del document["objective"]["step_unsolved"]

@@ -1,0 +1,106 @@
+"""Settle the values of a recipe: each is given by the founder, inherited from another recipe, or a default with a reason.
+
+This is pure, apart from the read-only `Lookups`. Each key belongs to one rule, and a rule sees the results of those above it.
+
+To add a default, add a field to `Defaults` in `recipe/revisions.py`, set it in the newest revision's row, and let the key's
+rule read it. A released revision must go on giving the same recipes, which `tests/e2e/test_swarm_ids.py` checks.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from tomlkit import TOMLDocument
+
+from p2prl.operations.defaults import task_rules, training_rules
+from p2prl.operations.defaults.draft import Choice, Draft
+from p2prl.operations.defaults.facts import Facts
+from p2prl.operations.document import Settings, set_values
+from p2prl.operations.reporter import Reporter
+from p2prl.operations.settings import dotted
+from p2prl.recipe import Recipe
+from p2prl.recipe.revisions import defaults_of
+
+
+class Rule(NamedTuple):
+    apply: Callable[[Draft], None]
+    keys: tuple[str, ...]
+
+
+def _learner(names: str) -> tuple[str, ...]:
+    return tuple(f"learner.{name}" for name in names.split())
+
+
+_BATCH = _learner("groups_per_step longest_wait_s max_in_flight micro_batch_tokens")
+_KIND = _learner("training lora.rank gradient_checkpointing compute committee part_share batch_growth")
+_RATE = _learner("learning_rate max_step_kl warmup_steps")
+_END = Rule(task_rules.end, _learner("last_version counts_rows"))
+_EVALUATION_SIZE = Rule(task_rules.evaluation_size, ("eval.prompts", "eval.completions"))
+
+NEW = (
+    Rule(training_rules.objective, ("objective",)),
+    Rule(training_rules.optimiser, _learner("optimiser")),
+    Rule(training_rules.long_runs, _learner("max_age screening surplus relative_grad_norm steady checkpoint_every")),
+    Rule(task_rules.lengths, ("sampling.max_new_tokens", "environment.max_turns", "environment.max_given_tokens")),
+    Rule(task_rules.evaluation_interval, ("eval.every", "eval.average")),
+    Rule(training_rules.kind_and_batch, (*_KIND, *_BATCH)),
+    Rule(training_rules.rate, _RATE),
+    _END,
+    _EVALUATION_SIZE,
+)
+# A successor inherits all else, since its weights have been trained that way.
+SUCCESSOR = (
+    Rule(training_rules.successors_batch, _learner("batch_growth")),
+    Rule(training_rules.successors_rate, _RATE),
+    _END,
+    _EVALUATION_SIZE,
+)
+# Releases that don't know these keys would refuse them even at their defaults.
+_NEUTRAL = {"learner.screening": 1, "learner.steady": False, "learner.surplus": 1, "tools.revision": 1}
+
+
+def resolve(
+    document: TOMLDocument, origin: Recipe, given: Settings, facts: Facts, rules: Sequence[Rule] = NEW
+) -> Draft:
+    """Return a finished copy of a document that has the values of `origin` and the new task. Raises ConfigError.
+
+    A successor's document has the `given` values already, since its task is read with them.
+    """
+    draft = Draft(document, origin, given, facts)
+    if rules is NEW:
+        training_rules.release_rate(draft)
+        set_values(draft.edit(), given)
+        set_values(draft.edit(), facts.fitted)
+    for rule in rules:
+        draft.open_keys = rule.keys
+        rule.apply(draft)
+    if rules is NEW:
+        written = dotted(draft.document.unwrap())
+        for key in (key for key, neutral in _NEUTRAL.items() if written.get(key) == neutral):
+            draft.drop(key)
+        if not defaults_of(written.get("revision", 1)).states_revision:
+            draft.drop("revision")
+    return draft
+
+
+def tell(draft: Draft, reporter: Reporter) -> None:
+    for message in draft.messages:
+        (reporter.warn if message.is_warning else reporter.note)(message.text)
+
+
+def choices_of(draft: Draft, recipe: Recipe) -> dict[str, Choice]:
+    """Say where each value of the finished `recipe` came from."""
+    inherited = dotted(draft.origin.model_dump(mode="json", by_alias=True))
+    written = dotted(recipe.model_dump(mode="json", by_alias=True, exclude_unset=True))
+
+    def source(key: str, value: object) -> Choice:
+        prefixes = [".".join(key.split(".")[:depth]) for depth in range(key.count(".") + 1, 0, -1)]
+        is_given = any(prefix in draft.given for prefix in prefixes)
+        if key in draft.defaults or (not is_given and prefixes[-1] in draft.defaults):
+            return Choice(value, "default", draft.defaults.get(key) or draft.defaults[prefixes[-1]])
+        if is_given or (key in written and inherited.get(key) != value):
+            return Choice(value, "given", "" if is_given else "it follows from your options")
+        if draft.facts.is_from_starter or key not in written:
+            return Choice(value, "default")
+        return Choice(value, "inherited", draft.origin.name)
+
+    return {key: source(key, value) for key, value in dotted(recipe.model_dump(mode="json", by_alias=True)).items()}

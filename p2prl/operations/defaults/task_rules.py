@@ -1,0 +1,156 @@
+"""The rules of `resolve.py` that follow from the task: the lengths of completions, the run's end, and evaluations."""
+
+import math
+
+from p2prl import recipe as recipes
+from p2prl.errors import ConfigError
+from p2prl.groups.row_order import has_row_order
+from p2prl.operations.defaults.agent_turns import agent_turns
+from p2prl.operations.defaults.draft import Draft
+from p2prl.operations.defaults.eval_size import MIN_PROMPTS, affordable_size
+from p2prl.recipe.presets import FOR_HUB, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
+from p2prl.recipe.revisions import defaults_of
+
+LENGTH = "sampling.max_new_tokens"
+TURNS = "environment.max_turns"
+LAST_VERSION = "learner.last_version"
+COUNTS_ROWS = "learner.counts_rows"
+
+
+def _gets_tools(draft: Draft) -> bool:
+    return draft.facts.has_task and draft.facts.has_tools
+
+
+def _has_long_completions(draft: Draft) -> bool:
+    has_data = draft.facts.has_own_data and not draft.facts.source.startswith("builtin:")
+    return has_data or (_gets_tools(draft) and not draft.origin.has_tools)
+
+
+def lengths(draft: Draft) -> None:
+    facts = draft.facts
+    origin = draft.origin
+    is_folder = not facts.source.startswith(("builtin:", "hf:"))
+    is_like_hub = defaults_of(draft.document.get("revision", 1)).treats_folders_like_hub
+    if _gets_tools(draft):
+        _lengths_of_episodes(draft)
+    elif _has_long_completions(draft):
+        room = min(OWN_DATA_TOKENS, facts.lookups.shape(facts.source).max_positions // 4)
+        draft.preset(LENGTH, max(origin.sampling.max_new_tokens, room), "a worked answer needs room")
+    elif facts.has_task and is_folder and is_like_hub and not facts.names_origin:
+        draft.preset(LENGTH, recipes.find(FOR_HUB)[0].sampling.max_new_tokens, "it suits a pretrained model")
+    if facts.agent is not None and draft.recipe.defaults.suits_agent:
+        turns = agent_turns(draft.recipe, facts.agent, facts.lookups.shape(facts.source).max_positions)
+        draft.choose(TURNS, turns, "the agent's source asks for that many, as far as they fit")
+    if facts.thinking_tokens:
+        draft.choose(LENGTH, facts.thinking_tokens, "the model thinks before it answers")
+
+
+def _lengths_of_episodes(draft: Draft) -> None:
+    """Give the model's turns up to half of its context, and the tools' results up to a quarter."""
+    origin = draft.origin
+    if draft.facts.source.startswith("builtin:"):
+        raise ConfigError("the built-in model can't call tools; name another with --model")
+    limits = origin.environment.max_turns, origin.environment.max_given_tokens, origin.sampling.max_new_tokens
+    why = f"{origin.name} has it"
+    if not origin.has_tools:
+        context = draft.facts.lookups.shape(draft.facts.source).max_positions
+        limits = TOOL_TURNS, min(TOOL_RESULT_TOKENS, context // 4), min(OWN_DATA_TOKENS, context // (2 * TOOL_TURNS))
+        why = "four rounds of calls and an answer must fit into the model's context"
+    for key, value in zip((TURNS, "environment.max_given_tokens", LENGTH), limits, strict=True):
+        draft.preset(key, value, why)
+
+
+def end(draft: Draft) -> None:
+    facts = draft.facts
+    if not facts.is_prepared:
+        return
+    recipe = draft.recipe
+    is_kept = recipe.defaults.keeps_given_values or facts.edited is not None
+    is_open = is_kept and recipe.learner.counts_rows and COUNTS_ROWS not in draft.given
+    if is_open and (LAST_VERSION in draft.given or _has_schedule(draft)):
+        draft.drop(COUNTS_ROWS)
+    if facts.epochs is not None:
+        _end_after_epochs(draft, facts.epochs)
+        return
+    last_version = recipe.learner.last_version
+    ratio = recipe.learner.groups_per_step / draft.origin.learner.groups_per_step
+    if last_version and last_version == draft.origin.learner.last_version and ratio != 1:
+        draft.warn(
+            f"The run still ends at version {last_version}, but each step now takes {ratio:.3g} times as many rows, which "
+            f"changes the number of epochs. To choose the end anew, give that number or set {LAST_VERSION}"
+        )
+
+
+def _has_schedule(draft: Draft) -> bool:
+    """Whether the rate or the rewards depend on the step, so that the run needs all its steps."""
+    return bool(draft.recipe.learner.versions) or draft.facts.lookups.reads_trainer_state(draft.recipe)
+
+
+def _end_after_epochs(draft: Draft, epochs: float) -> None:
+    recipe = draft.recipe
+    first_step = draft.facts.first_step
+    if not (num_rows := draft.facts.lookups.num_rows(recipe)):
+        raise ConfigError(
+            f"epochs need a single data set, and this task generates or mixes prompts. Set {LAST_VERSION} instead"
+        )
+    batch_size = recipe.learner.groups_per_step
+    last_version = first_step + max(1, math.ceil(round(epochs * num_rows) / batch_size))
+    why = f"{epochs:g} times {num_rows:,} training rows, with {batch_size} in each step"
+    why += f", after version {first_step}" if first_step else ""
+    draft.overrule(LAST_VERSION, last_version, f"it covers {why}")
+    draft.note(f"{LAST_VERSION} = {last_version}: {why}")
+    draft.drop(COUNTS_ROWS)
+    if recipe.defaults.counts_rows and recipe.learner.batch_growth > 1 and not _has_schedule(draft):
+        draft.overrule(COUNTS_ROWS, True, "your epochs count rows, and the batch may grow")
+        draft.note("Where friends make the batches larger, the run ends after the same rows, in fewer versions.")
+    if num_rows > 1 and not has_row_order(recipe, num_rows):
+        draft.warn(
+            "This recipe draws its rows with replacement, so an epoch misses about a third of them. To reach them all, "
+            "it needs revision = 2 or later, and no sampling.by_difficulty"
+        )
+
+
+def evaluation_interval(draft: Draft) -> None:
+    if _has_long_completions(draft):
+        for key in ("every", "average"):
+            draft.preset(f"eval.{key}", OWN_DATA_EVAL[key], "long completions are costly to evaluate")
+
+
+def evaluation_size(draft: Draft) -> None:
+    if _has_long_completions(draft):
+        draft.preset("eval.prompts", OWN_DATA_EVAL["prompts"], "long completions are costly to evaluate")
+    if not draft.facts.is_prepared or not draft.facts.has_stored_code:
+        return
+    if draft.facts.is_from_starter:
+        _spread_evaluations(draft)
+    else:
+        _recheck_reward_code(draft)
+
+
+def _allows_single_completions(draft: Draft) -> bool:
+    return not draft.recipe.has_reward_code or draft.facts.lookups.scores_one_by_one(draft.recipe)
+
+
+def _spread_evaluations(draft: Draft) -> None:
+    recipe = draft.recipe
+    is_given = draft.given.keys() & {"eval.prompts", "eval.completions"}
+    is_demo = recipe.model.source.startswith("builtin:") and recipe.environment.name == "addition"
+    if is_given or is_demo or not recipe.defaults.spreads_evaluations or not _allows_single_completions(draft):
+        return
+    prompts, completions = affordable_size(recipe, draft.facts.lookups.held_out_size(recipe))
+    if "eval.every" not in draft.given or prompts > recipe.eval.prompts:
+        for key, value in (("eval.prompts", prompts), ("eval.completions", completions)):
+            draft.choose(key, value, "evaluations may take a tenth of a lone node's work")
+
+
+def _recheck_reward_code(draft: Draft) -> None:
+    """Go back to whole groups if a copy or a successor has new code that may need them."""
+    recipe = draft.recipe
+    origin = draft.origin
+    is_inherited = recipe.eval.completions == origin.eval.completions > 0 and "eval.completions" not in draft.given
+    is_new = (recipe.reward.hash, recipe.reward.functions) != (origin.reward.hash, origin.reward.functions)
+    if is_inherited and is_new and not _allows_single_completions(draft):
+        why = "the new code may compare completions"
+        draft.choose("eval.completions", 0, why)
+        draft.choose("eval.prompts", min(recipe.eval.prompts, MIN_PROMPTS), why)
+        draft.note(f"{why.capitalize()}, so evaluations take whole groups, for {draft.recipe.eval.prompts} prompts.")
