@@ -131,15 +131,6 @@ class Lockstep:
         self.head = DeltaBase(reply.version, str(path))
         await self.load()
 
-    async def restart_trainer(self):
-        """Go on from the head's weights alone, as a learner without a checkpoint does."""
-        head = self.head
-        await self._trainer.stop()
-        await self._trainer.start(self._setup, timeout_s=TIMEOUT_S)
-        await self._trainer.request(
-            lambda number: protocol.Follow(number, head.path, head.version), timeout_s=TIMEOUT_S
-        )
-
     async def generate(self, counters, seed=0, size=0, is_auditable=False):
         """Return a scored group for each counter, of the recipe's size unless `size` is given.
 

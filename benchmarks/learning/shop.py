@@ -1,4 +1,4 @@
-"""`bin/bench shop`: the SQLite example with SmolLM2-135M-Instruct. Demonstrations teach the call format, and rewards the task.
+"""`bin/bench shop`: SmolLM2-135M-Instruct learns the SQLite example's calls from demonstrations, and its task from rewards.
 
 The two real nodes have their homes in the folder, so an interrupted run goes on where it stopped.
 """

@@ -1,4 +1,4 @@
-"""TRL's side of `bin/bench speed-up`: GRPOTrainer with the recipe's model, batch size and learning rate, on one core.
+"""TRL's side of `bin/bench speed-up`: GRPOTrainer with the recipe's model, adapter, batch size and rate, on one core.
 
 It has its default loss, a constant rate, and no reference model, gradient checkpointing or logging. Prompts and rewards come
 from the same processes as in the other runs. Its own float32 weights answer the held-out prompts, since rounding them to a
@@ -7,24 +7,20 @@ so choose a task without stop strings.
 """
 
 import asyncio
-import importlib
 import random
-import tempfile
 from collections.abc import Coroutine, Sequence
-from importlib.util import find_spec
 from statistics import fmean
 from typing import Any
 
 import torch
-from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
+from transformers import AutoTokenizer
 
-from benchmarks.harness.lockstep import Lockstep, cpu_seconds
+from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Say
-from benchmarks.harness.trl_options import TIMED_ON_CPU
+from benchmarks.harness.trl_trainer import adapter_of, train_with_trl
 from benchmarks.learning.speed_up_run import Run, Schedule, record_evaluation
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.errors import ConfigError
 from p2prl.evaluation import conditions
 from p2prl.models.load import prepare
 from p2prl.recipe import Recipe
@@ -34,13 +30,13 @@ EVAL_ROWS = 32  # completions that are generated at once
 
 async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, say: Say) -> None:
     """Train from the base model, and fill in the run."""
-    if not find_spec("trl"):
-        raise ConfigError("trl is not installed: pip install -c configs/constraints.txt trl")
     source = random.Random(run.seed)
     num_prompts = node.environment.ready.num_prompts or HELD_OUT_FROM
     indices = [source.randrange(num_prompts) for _ in range(schedule.num_steps * recipe.learner.groups_per_step)]
     held_out = await conditions.held_out_sample(node.environment, recipe, schedule.num_prompts)
     prompts = {prompt.index: prompt.token_ids for prompt in await node.environment.prompts([*indices, *held_out])}
+    folder = prepare(recipe.model.source, node.home.models, lambda _: None).folder
+    tokenizer: Any = AutoTokenizer.from_pretrained(folder, padding_side="left")
     loop = asyncio.get_running_loop()
     size = recipe.sampling.group_size
 
@@ -59,58 +55,45 @@ async def train(node: Lockstep, recipe: Recipe, run: Run, schedule: Schedule, sa
         )
         return [reward for item in items for reward in call(score(item))]
 
-    def evaluate(model: Any, tokenizer: Any, step: int, time_s: float) -> None:
+    def evaluate(model: Any, step: int, time_s: float) -> None:
         num_groups, group_size = conditions.whole_groups(recipe, schedule.num_samples or 1)
         rows = [index for index in held_out for _ in range(num_groups * group_size)]
         completions = complete(model, tokenizer, [prompts[index] for index in rows], recipe, not schedule.num_samples)
         texts = tokenizer.batch_decode(completions, skip_special_tokens=True)
         record_evaluation(run, step, time_s, fmean(rewards(completions, rows, group_size)), texts, say)
 
-    class Evaluations(TrainerCallback):
-        def on_train_begin(self, *args: Any, **_: Any) -> None:
-            self.total_s = 0.0
-            self.began_s = cpu_seconds()
+    def after_step(step: int, model: Any, time_s: float) -> None:
+        if step % schedule.every == 0 or step == schedule.num_steps:
+            evaluate(model, step, time_s)
+        run.cpu_s = {"train": round(time_s, 3)}
 
-        def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-            step = state.global_step
-            self.total_s += cpu_seconds() - self.began_s
-            if step % schedule.every == 0 or step == schedule.num_steps:
-                evaluate(others["model"], others["processing_class"], step, self.total_s)
-            run.cpu_s = {"train": round(self.total_s, 3)}
-            self.began_s = cpu_seconds()
-
-    def fit(scratch: str) -> None:
-        trl: Any = importlib.import_module("trl")
-        torch.set_num_threads(1)
-        folder = prepare(recipe.model.source, node.home.models, lambda _: None).folder
-        tokenizer: Any = AutoTokenizer.from_pretrained(folder, padding_side="left")
-        rows = {"prompt": [tokenizer.decode(prompts[index]) for index in indices], "index": indices}
-        config = trl.GRPOConfig(
-            output_dir=scratch,
-            seed=run.seed,
-            model_init_kwargs={"dtype": "float32"},
-            max_steps=schedule.num_steps,
-            learning_rate=recipe.learner.learning_rate,
-            lr_scheduler_type="constant",
-            adam_beta2=recipe.learner.betas[1],
-            per_device_train_batch_size=size,
-            gradient_accumulation_steps=recipe.learner.groups_per_step,
-            num_generations=size,
-            max_completion_length=recipe.sampling.max_new_tokens,
-            temperature=recipe.sampling.temperature,
-            disable_dropout=True,
-            shuffle_dataset=False,
-            bf16=False,
-            **TIMED_ON_CPU,
-        )
-        data = importlib.import_module("datasets").Dataset.from_dict(rows)
-        trainer = trl.GRPOTrainer(str(folder), rewards, config, data, processing_class=tokenizer)
-        trainer.remove_callback(PrinterCallback)  # it prints to where the result goes
-        trainer.add_callback(Evaluations())
-        trainer.train()
-
-    with tempfile.TemporaryDirectory() as scratch:
-        await asyncio.to_thread(fit, scratch)
+    options = {
+        "seed": run.seed,
+        "model_init_kwargs": {"dtype": "float32"},
+        "max_steps": schedule.num_steps,
+        "learning_rate": recipe.learner.learning_rate,
+        "lr_scheduler_type": "constant",
+        "adam_beta2": recipe.learner.betas[1],
+        "per_device_train_batch_size": size,
+        "gradient_accumulation_steps": recipe.learner.groups_per_step,
+        "num_generations": size,
+        "max_completion_length": recipe.sampling.max_new_tokens,
+        "temperature": recipe.sampling.temperature,
+        "disable_dropout": True,
+        "shuffle_dataset": False,
+        "bf16": False,
+    }
+    data = [{"prompt": tokenizer.decode(prompts[index]), "index": index} for index in indices]
+    await asyncio.to_thread(
+        train_with_trl,
+        str(folder),
+        rewards,
+        data,
+        options,
+        tokenizer=tokenizer,
+        adapter=adapter_of(recipe),
+        after_step=after_step,
+    )
 
 
 def complete(

@@ -8,20 +8,20 @@ TRL is no dependency of p2prl. Run this with a Python that has p2prl's own packa
     python -m benchmarks.learning.trl_run --seed 0 --schedule linear >> trl.jsonl
 """
 
-import importlib
 import random
 import tempfile
-import time
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import click
 import torch
-from transformers import AutoTokenizer, PrinterCallback, TrainerCallback
+from transformers import AutoTokenizer
 
 from benchmarks.harness.learner import right_answer_probability
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.harness.sampler import Sampler
+from benchmarks.harness.trl_trainer import train_with_trl
 from benchmarks.learning import real_model
 from benchmarks.staleness.staleness import BASE_RECIPE, TASKS, Run, Settings
 from p2prl.environments.spec import open_environment, spec_of
@@ -49,13 +49,10 @@ def main(
     with tempfile.TemporaryDirectory() as scratch:
         kept = Path(scratch)
         options = {"seed": seed, "max_steps": steps, "learning_rate": learning_rate, "lr_scheduler_type": schedule}
-        trainer = _trainer(chosen, cache, kept, is_real, options | {"bf16": bfloat16})
-        trainer.add_callback(_Keep(kept, real_model.EVERY if is_real else settings.eval_every))
-        started = time.process_time()
+        every = real_model.EVERY if is_real else settings.eval_every
         torch.set_float32_matmul_precision("medium" if bfloat16 else "highest")  # TRL's head multiplies in float32
-        trainer.train()
+        cpu_s = fmean(_train(chosen, cache, kept, every, options | {"bf16": bfloat16}))
         torch.set_float32_matmul_precision("highest")
-        cpu_s = (time.process_time() - started) / steps
         report.say(f"{cpu_s:.3f} CPU s a version")
         if is_real:
             rewards = real_model.evaluate(chosen, cache, kept)
@@ -68,17 +65,6 @@ def main(
     )
 
 
-class _Keep(TrainerCallback):
-    """Writes the versions that are evaluated afterwards."""
-
-    def __init__(self, folder: Path, every: int) -> None:
-        self._folder, self._every = folder, every
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if state.global_step % self._every == 0 or state.global_step == args.max_steps:
-            write_state(kwargs["model"], self._folder / str(state.global_step))
-
-
 def _exact(recipe: Recipe, cache: Path, kept: Path, num_prompts: int) -> list[tuple[int, float]]:
     policy, right = Policy.load(recipe, cache), Sampler(recipe, cache).references(num_prompts)
     curve = [(0, right_answer_probability(policy, right))]
@@ -88,8 +74,9 @@ def _exact(recipe: Recipe, cache: Path, kept: Path, num_prompts: int) -> list[tu
     return curve
 
 
-def _trainer(recipe: Recipe, cache: Path, scratch: Path, is_real: bool, options: dict[str, Any]) -> Any:
-    trl: Any = importlib.import_module("trl")
+def _train(recipe: Recipe, cache: Path, scratch: Path, every: int, options: dict[str, Any]) -> list[float]:
+    """Write the versions that are evaluated afterwards into `scratch`, and return the CPU seconds of each step."""
+    is_real = recipe.model.source.startswith("hf:")
     environment = open_environment(spec_of(recipe.environment, data_folders((TASKS,))))
     indices, num_groups = random.Random(options["seed"]), recipe.learner.groups_per_step
     drawn = [indices.randrange(environment.num_prompts or 2**32) for _ in range(num_groups * options["max_steps"])]
@@ -107,17 +94,23 @@ def _trainer(recipe: Recipe, cache: Path, scratch: Path, is_real: bool, options:
     model: Any = load_module(recipe.model.source, cache, torch.float32)
     model.generation_config.update(pad_token_id=tokenizer.pad_token_id, eos_token_id=tokenizer.eos_token_id)
     num_passes = 4 if is_real else 1  # for its memory
-    config = trl.GRPOConfig(
-        output_dir=str(scratch / "trl"), shuffle_dataset=False, gradient_accumulation_steps=num_passes,
-        per_device_train_batch_size=num_groups * recipe.sampling.group_size // num_passes,
-        num_generations=recipe.sampling.group_size, max_completion_length=recipe.sampling.max_new_tokens,
-        temperature=1.0, adam_beta2=0.99, loss_type="grpo", use_cpu=True, gradient_checkpointing=False,
-        report_to="none", save_strategy="no", logging_strategy="no", disable_tqdm=True, **options,
-    )  # fmt: skip
-    data = importlib.import_module("datasets").Dataset.from_dict({"prompt": prompts, "index": drawn})
-    trainer = trl.GRPOTrainer(model, rewards, args=config, train_dataset=data, processing_class=tokenizer)
-    trainer.remove_callback(PrinterCallback)  # it prints to where the result goes
-    return trainer
+    options |= {
+        "shuffle_dataset": False,
+        "gradient_accumulation_steps": num_passes,
+        "per_device_train_batch_size": num_groups * recipe.sampling.group_size // num_passes,
+        "num_generations": recipe.sampling.group_size,
+        "max_completion_length": recipe.sampling.max_new_tokens,
+        "temperature": 1.0,
+        "adam_beta2": 0.99,
+        "loss_type": "grpo",
+    }
+
+    def keep(step: int, trained: Any, _: float) -> None:
+        if step % every == 0 or step == options["max_steps"]:
+            write_state(trained, scratch / str(step))
+
+    rows = [{"prompt": prompt, "index": index} for prompt, index in zip(prompts, drawn, strict=True)]
+    return train_with_trl(model, rewards, rows, options, tokenizer=tokenizer, after_step=keep)
 
 
 if __name__ == "__main__":

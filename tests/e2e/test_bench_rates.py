@@ -1,4 +1,4 @@
-"""`bin/bench rates` and `bin/bench rounding` on the tiny model."""
+"""`bin/bench rates` on the tiny model."""
 
 import json
 
@@ -24,9 +24,3 @@ def test_a_study_of_rates_is_saved_and_never_mixes_other_evaluations(tmp_path):
     assert (tmp_path / "plot.png").stat().st_size
     assert run(tmp_path, "rates", "--finished").stdout == trained
     assert "another --every" in run(tmp_path, "rates", "--every", 1).stderr
-
-
-def test_random_residuals_change_more_weights_at_the_start_and_after_a_restart(tmp_path):
-    on_grid, off_grid = json.loads(run(tmp_path, "rounding").stdout)["runs"]
-    for step in (0, 2):
-        assert off_grid["delta_shares"][step] > on_grid["delta_shares"][step]

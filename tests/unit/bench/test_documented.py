@@ -54,7 +54,6 @@ def test_finished_runs_of_a_real_model_are_shown(tmp_path):
 @pytest.mark.parametrize(
     ("command", "heading"),
     [
-        ("learning.recipe_rates addition 3e-5 1", '"rate": 3e-05'),
         ("audits.part_checks addition transformers:float32 2", "honest"),
         ("audits.checks addition 2", "all checks"),
         ("audits.withheld addition 32", "of its groups"),

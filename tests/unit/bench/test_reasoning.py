@@ -9,11 +9,12 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.harness.report import add_line, read_lines
-from benchmarks.reasoning import animals, study, task
+from benchmarks.reasoning import study, task
 from benchmarks.staleness.off_policy_run import Arm, Evaluation, Run, recipe_for, schedule, settings_of
 from p2prl.errors import ConfigError
 from p2prl.recipe import find
 from p2prl.trainer.objective_options import recipe_objective
+from tests.architecture.test_readme import ROOT
 
 
 def test_demonstrations_are_long_and_right_only_through_their_steps():
@@ -70,16 +71,12 @@ def test_wrong_arguments_are_refused_before_any_training(wrong, tmp_path, monkey
     assert isinstance(result.exception, ConfigError) and not (tmp_path / "raw").exists()
 
 
-def test_a_gain_has_the_standard_error_of_two_proportions():
-    assert animals.gain_text([0, 1] * 50, [1] * 25).endswith("0.50 +- 0.050")
-
-
 def test_the_demonstrations_of_the_animals_are_well_formed_and_right():
-    example = runpy.run_path(str(animals.EXAMPLES / "animals.py"))
+    example = runpy.run_path(str(ROOT / "configs/examples/animals.py"))
     words = example["ANIMALS"].split()
     for seed in range(20):
         question, solution, answer = example["problem"](random.Random(seed), words, example["OTHERS"].split())
-        assert animals.WELL_FORMED.fullmatch(solution) and solution.endswith(f"{answer}.\nThe answer is {answer}.")
+        assert solution.endswith(f"{answer}.\nThe answer is {answer}.")
         assert sum(word in question for word in words) == answer
 
 
