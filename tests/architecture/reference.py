@@ -43,7 +43,7 @@ A recipe's `objective.clip` and `objective.baseline` replace these defaults, and
 
 ## Node settings
 
-These are [your own](node.md#settings). `--set SECTION.KEY=VALUE` overrides `P2PRL_SECTION__KEY`, which overrides
+These are [your own](node-reference.md#settings). `--set SECTION.KEY=VALUE` overrides `P2PRL_SECTION__KEY`, which overrides
 `config.toml`.
 
 {config}

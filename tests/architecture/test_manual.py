@@ -26,3 +26,10 @@ def test_a_file_outside_the_manual_becomes_a_page_and_a_missing_one_is_an_error(
     assert (pages / "index.md").read_text() == "[`notes`](source/NOTES.md#top) `calls[0](x)`"
     assert (pages / "source/NOTES.md").read_text() == "[back](../index.md) [code](code.py.md)"
     assert "answer = 42" in (pages / "source/code.py.md").read_text()
+
+
+@pytest.mark.parametrize("name", ["node", "tutorial", "own-task", "steering", "results"])
+def test_a_page_that_a_reader_begins_with_takes_under_ten_minutes(name):
+    words_a_minute = 150
+    text = re.sub(r"\]\([^)]*\)", "", (ROOT / f"docs/{name}.md").read_text())
+    assert len(text.split()) < 10 * words_a_minute

@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
-    *sorted((ROOT / "benchmarks").rglob("README.md")),
+    *sorted((ROOT / "benchmarks").rglob("*.md")),
     *sorted((ROOT / "docs").glob("*.md")),
 ]
 COMMANDS = {"bin/p2prl": group, "bin/bench": bench}

@@ -14,7 +14,9 @@ from tests.architecture.test_readme import ROOT, commands
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 def test_the_tutorial_exports_a_better_model(make_node, tmp_path, monkeypatch):
-    shown = {words[1]: words[1:] for words in commands((ROOT / "docs/tutorial.md").read_text())}
+    lines = list(commands((ROOT / "docs/tutorial.md").read_text()))
+    shown = {words[1]: words[1:] for words in lines}
+    joining = next(words[5:] for words in lines if words[3:5] == ["run", "$(bin/p2prl invite)"])
     monkeypatch.chdir(tmp_path)
     (tmp_path / "configs").symlink_to(ROOT / "configs")
     (tmp_path / "sums.csv").write_bytes(subprocess.check_output([sys.executable, "configs/examples/sums.py"]))
@@ -25,7 +27,11 @@ def test_the_tutorial_exports_a_better_model(make_node, tmp_path, monkeypatch):
 
     run("recipe")
     node.start(*shown["run"][2:], recipe=shown["run"][1])
-    node.wait(lambda: node.step() == 16, "the last version", 3000)
+    node.wait(lambda: node.status().get("swarm", {}).get("addresses"), "addresses")
+    friend = make_node("friend").start(*joining, recipe=run("invite").decode().strip())
+    node.wait(lambda: node.step() == friend.step() == 16, "the last version", 3000)
+    assert friend.status()["given"]["trained"]
+    friend.process.terminate()
     assert b"What is" in run("answers")
     node.process.terminate()
     assert node.process.wait(DRAIN_S + 60) == 0  # a busy machine may need the whole drain
