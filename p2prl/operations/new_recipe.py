@@ -42,7 +42,7 @@ from p2prl.operations.defaults.gpus import Fit, parse_gpus
 from p2prl.operations.defaults.lookups import HomeLookups
 from p2prl.operations.defaults.presets import is_starter, shape_of
 from p2prl.operations.defaults.protections import default_rate_note, lost_recovery
-from p2prl.operations.defaults.resolve import choices_of, resolve, tell
+from p2prl.operations.defaults.resolve import choices_of, is_from_options, resolve, tell
 from p2prl.operations.defaults.stages import defaults_comment
 from p2prl.operations.defaults.trl_config import (
     Translation,
@@ -189,7 +189,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if recipe.objective != origin.objective and request.settings:
         check_changed_objective(recipe, request.settings, reporter)
     _write(request.path, with_key(text, _admission_key(home, recipe, origin, request, reporter)))
-    remember_choices(home, recipe, choices_of(draft, recipe))
+    remember_choices(home, recipe, choices_of(draft, recipe), origin)
     if request_hash:
         remember(home, request_hash, recipe)
     if recipe.swarm_id == origin.swarm_id:
@@ -331,7 +331,7 @@ def _tell_of_protections(home: Home, recipe: Recipe, settings: Settings, reporte
 
 
 def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Reporter) -> None:
-    written = dotted(document.unwrap())
+    written = {"learner.counts_rows": False} | dotted(document.unwrap())  # A rule may have dropped that key.
     for key, value in dotted(settings).items():
         if written.get(key, value) != value and not isinstance(written[key], list):  # lists are only completed
             reporter.warn(f"{key} is {written[key]!r} instead of {value!r}, since another of your options decides it.")
@@ -558,9 +558,9 @@ def _tell_of_origin(draft: Draft, request: RecipeRequest, reporter: Reporter) ->
         return
     if not draft.facts.is_from_starter:
         reporter.note(f"The settings come from {request.origin}. Without --from, a recipe gets the current defaults.")
-    choices = choices_of(draft, draft.recipe)
-    chosen = {key for key, choice in choices.items() if choice.source == "default"}
-    if replaced := [each for each in changes(draft.origin, draft.recipe) if each.partition(":")[0] in chosen]:
+    told = {message.text.partition(" = ")[0] for message in draft.messages} | {*dotted(draft.given), "needs"}
+    keys = {each.partition(":")[0]: each for each in changes(draft.origin, draft.recipe)}
+    if replaced := [each for key, each in keys.items() if key not in told and not is_from_options(key)]:
         cause = "Current defaults" if draft.facts.is_from_starter else "Your choices also"
         reporter.note(f"{cause} replace these settings of {request.origin}: {'; '.join(replaced)}.")
 

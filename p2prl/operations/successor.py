@@ -200,7 +200,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     if removal := request.removal:
         removed = [*sorted(members.removed - {*removal.keep, *removal.remove}), *removal.remove][-MAX_MEMBERS:]
         members.found(signer, time.time(), known_secret(home, parent), removal.keep, removed)
-    remember_choices(home, recipe, choices_of(resolved, recipe))
+    remember_choices(home, recipe, choices_of(resolved, recipe), parent)
     lineage.add(link)
     lineage.choose(recipe.swarm_id, by_owner=True)
     if edited and os.path.isfile(edited) and not Path(edited).resolve().is_relative_to(home.state.resolve()):

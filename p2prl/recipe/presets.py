@@ -45,6 +45,11 @@ HUB_SURPLUS = 32  # Recipes of revision 1 have this in their ids. It acts like a
 COMPUTE = "auto"  # precision for a Hub model; a committee of revision 1 keeps float32, for its stricter checks
 CHECKPOINT_EVERY = 0  # paced by time: a large model's checkpoints every few steps would wear out an SSD
 RELATIVE_GRAD_NORM = 2.0  # above 1, so that the usual norm can rise again
+PLAIN_VALUES: dict[str, tuple[Any, str]] = {
+    "learner.max_age": (MAX_AGE, "rollouts of slow and distant members are still of use"),
+    "learner.relative_grad_norm": (RELATIVE_GRAD_NORM, "the usual norm must be able to rise again"),
+    "learner.steady": (True, "a long run's scales must not shrink"),
+}
 TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
 # A user's own data needs room for worked answers. Evaluating those is expensive, so evaluations are smaller and rarer.
 OWN_DATA_TOKENS = 256

@@ -4,6 +4,7 @@
 script finds its swarm again only if they stay. So the row of a released revision never changes.
 
 To change a behaviour, add a field whose default is the old behaviour, and set it in the row of the newest revision.
+If that revision has been released, add a row first. A default that depends on nothing needs only an entry in `plain_values`.
 """
 
 from collections.abc import Mapping
@@ -39,6 +40,9 @@ class Defaults:
 
     states_revision: bool = False  # the recipe has the key `revision`, which the first releases refuse
     is_invite_only: bool = False
+    plain_values: Mapping[str, tuple[Any, str]] = field(
+        default_factory=presets.PLAIN_VALUES.copy
+    )  # each with its reason
     # Data and code.
     revises_data: bool = False  # see `ConvertOptions.is_revised`
     keeps_statement_order: bool = False  # of reward code that is written from a script's objects

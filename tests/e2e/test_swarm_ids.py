@@ -8,6 +8,7 @@ from p2prl.node.startup import base_model
 from tests.releases.swarm_ids import REQUESTS, stored_ids, swarm_id, workplace
 
 pytestmark = pytest.mark.slow
+HINT = "a released revision got another value, or one more key. Set it only where the newest row of DEFAULTS says so"
 
 
 @pytest.fixture(scope="module")
@@ -29,4 +30,4 @@ def _workplace(tmp_path_factory):
 @pytest.mark.parametrize("name", REQUESTS)
 def test_a_request_gives_the_ids_of_0_8(name):
     stored = stored_ids("0.8.0")[name]
-    assert [swarm_id(name, revision) for revision in range(1, len(stored) + 1)] == stored
+    assert [swarm_id(name, revision) for revision in range(1, len(stored) + 1)] == stored, HINT

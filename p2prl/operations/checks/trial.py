@@ -24,6 +24,8 @@ from p2prl.evaluation.symptoms import are_solved, is_cut_harmless
 from p2prl.models.shape import find_shape
 from p2prl.operations.checks.reward_baselines import reward_exploits
 from p2prl.operations.consent import require_consent
+from p2prl.operations.defaults.draft import Choice
+from p2prl.operations.defaults.explanations import recall_choices, remember_choices
 from p2prl.operations.defaults.training_choice import FOLLOWS_BATCH, changes_rate, follow_batch
 from p2prl.operations.document import set_values
 from p2prl.operations.reporter import Reporter
@@ -103,7 +105,11 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
     is_judged = not recipe.warm_start.hash
     proposals = propose(recipe, groups, shares, find_shape(recipe.model.source, home.models).size) if is_judged else []
     if request.writes:
-        write_into(Path(request.recipe), changes(recipe, proposals))
+        written = changes(recipe, proposals)
+        write_into(Path(request.recipe), written)
+        if earlier := recall_choices(home, recipe):
+            tried = {key: Choice(value, "default", f"a trial proposed it: {why}") for key, value, why in written}
+            remember_choices(home, recipes.load(Path(request.recipe)), earlier | tried, recipe)
     exploits = reward_exploits(home, recipe)
     caveat = " But its reward also pays for completions that ignore the task." if exploits else ""
     return Trial(

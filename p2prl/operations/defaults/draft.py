@@ -8,8 +8,15 @@ from tomlkit import TOMLDocument
 from p2prl.operations.defaults.facts import Facts
 from p2prl.operations.defaults.gpus import Fit
 from p2prl.operations.document import Settings, recipe_of, set_values
+from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
 from p2prl.recipe.revisions import Defaults, defaults_of
+
+EDITED = "the file was edited"
+
+
+def values_of(recipe: Recipe) -> dict[str, Any]:
+    return dotted(recipe.model_dump(mode="json", by_alias=True))
 
 
 class Choice(NamedTuple):
@@ -33,7 +40,7 @@ class Draft:
         self.origin = origin
         self.given = given
         self.facts = facts
-        self.defaults: dict[str, str] = {}  # This has the reason for each value that a rule has chosen.
+        self.reasons: dict[str, Choice] = {}  # This has each value that a rule has set.
         self.messages: list[Message] = []
         self.fit: Fit | None = facts.fit
         self.open_keys: tuple[str, ...] = ()  # These are the keys of the rule that is running.
@@ -54,7 +61,7 @@ class Draft:
     def choose(self, key: str, value: Any, why: str) -> None:
         """Set a default, unless the key is given."""
         if key not in self.given:
-            self.overrule(key, value, why)
+            self._set(key, Choice(value, "default", why))
 
     def preset(self, key: str, value: Any, why: str) -> None:
         """Like `choose`, but a given table counts for all its keys. Only revisions 1 and 2 have such tables."""
@@ -63,9 +70,12 @@ class Draft:
 
     def overrule(self, key: str, value: Any, why: str) -> None:
         """Set a value that another of the founder's options decides."""
-        assert key.startswith(self.open_keys), f"{key} belongs to another rule"
-        set_values(self.edit(), {key: value})
-        self.defaults[key] = why
+        self._set(key, Choice(value, "given", why))
+
+    def _set(self, key: str, choice: Choice) -> None:
+        assert key.startswith(self.open_keys), f"{key} is not among the keys of this rule in resolve.py"
+        set_values(self.edit(), {key: choice.value})
+        self.reasons[key] = choice
 
     def drop(self, key: str) -> None:
         section, _, name = key.rpartition(".")

@@ -1,14 +1,13 @@
 """Remember where the values of a recipe came from, for `recipe show`. The record stays in the founder's home."""
 
 import contextlib
+import glob
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from p2prl.errors import StoreError
-from p2prl.operations.defaults.draft import Choice
-from p2prl.operations.settings import dotted
+from p2prl.operations.defaults.draft import EDITED, Choice, values_of
 from p2prl.recipe import Recipe
 from p2prl.runtime.paths import Home, replace_file
 
@@ -20,24 +19,24 @@ FIRST_TO_CHANGE = """\
 """
 
 
-def remember_choices(home: Home, recipe: Recipe, choices: dict[str, Choice]) -> None:
-    """A value that is inherited keeps the explanation that it had under the same name."""
-    earlier = _read(home, recipe)
+def remember_choices(home: Home, recipe: Recipe, choices: dict[str, Choice], origin: Recipe) -> None:
+    """A value that is inherited from a recipe of the same name keeps the explanation that it had there."""
+    earlier = recall_choices(home, origin) if origin.name == recipe.name else {}
     kept = {key: earlier[key] for key, each in choices.items() if each.source == "inherited" and key in earlier}
-    merged = choices | {key: each for key, each in kept.items() if each.value == choices[key].value}
     with contextlib.suppress(OSError, StoreError):  # A recipe can be written without a home.
         home.create()
-        replace_file(_record(home, recipe), msgspec.json.encode(merged))
+        replace_file(
+            home.requests / f"{recipe.name}.{recipe.swarm_id.hex()[:8]}.choices", msgspec.json.encode(choices | kept)
+        )
 
 
 def recall_choices(home: Home, recipe: Recipe) -> dict[str, Choice]:
     """Return nothing for a recipe that this home has not written. A value that was edited since counts as given."""
-    stored = _read(home, recipe)
-    if not stored or stored["model.hash"].value != recipe.model.hash:
-        return {}
-    values: dict[str, Any] = dotted(recipe.model_dump(mode="json", by_alias=True))
-    edited = {key: Choice(value, "given", "the file was edited") for key, value in values.items()}
-    return edited | {key: each for key, each in stored.items() if key in values and each.value == values[key]}
+    values = values_of(recipe)
+    records = map(_read, home.requests.glob(f"{glob.escape(recipe.name)}.*.choices"))
+    matches = ({key: each for key, each in record.items() if (key, each.value) in values.items()} for record in records)
+    closest = max((match for match in matches if "model.hash" in match), key=len, default=None)
+    return {} if closest is None else {key: Choice(value, "given", EDITED) for key, value in values.items()} | closest
 
 
 def explained(choice: Choice) -> str:
@@ -46,13 +45,8 @@ def explained(choice: Choice) -> str:
     return f"{'Given' if choice.source == 'given' else 'The default'}{f', since {choice.why}' if choice.why else ''}."
 
 
-def _read(home: Home, recipe: Recipe) -> dict[str, Choice]:
+def _read(path: Path) -> dict[str, Choice]:
     try:
-        stored = msgspec.json.decode(_record(home, recipe).read_bytes(), type=dict[str, Choice])
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, Choice])
     except (OSError, msgspec.MsgspecError):
         return {}
-    return stored if "model.hash" in stored else {}
-
-
-def _record(home: Home, recipe: Recipe) -> Path:
-    return home.requests / f"{recipe.name}.choices"

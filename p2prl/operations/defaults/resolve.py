@@ -2,8 +2,8 @@
 
 This is pure, apart from the read-only `Lookups`. Each key belongs to one rule, and a rule sees the results of those above it.
 
-To add a default, add a field to `Defaults` in `recipe/revisions.py`, set it in the newest revision's row, and let the key's
-rule read it. A released revision must go on giving the same recipes, which `tests/e2e/test_swarm_ids.py` checks.
+CONTRIBUTING.md says how to add a default. A released revision must go on giving the same recipes, which
+`tests/e2e/test_swarm_ids.py` checks.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,13 +12,13 @@ from typing import NamedTuple
 from tomlkit import TOMLDocument
 
 from p2prl.operations.defaults import task_rules, training_rules
-from p2prl.operations.defaults.draft import Choice, Draft
+from p2prl.operations.defaults.draft import EDITED, Choice, Draft, values_of
 from p2prl.operations.defaults.facts import Facts
 from p2prl.operations.document import Settings, set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
-from p2prl.recipe.revisions import defaults_of
+from p2prl.recipe.revisions import DEFAULTS, defaults_of
 
 
 class Rule(NamedTuple):
@@ -39,7 +39,8 @@ _EVALUATION_SIZE = Rule(task_rules.evaluation_size, ("eval.prompts", "eval.compl
 NEW = (
     Rule(training_rules.objective, ("objective",)),
     Rule(training_rules.optimiser, _learner("optimiser")),
-    Rule(training_rules.long_runs, _learner("max_age screening surplus relative_grad_norm steady checkpoint_every")),
+    Rule(training_rules.plain_values, tuple({key for row in DEFAULTS.values() for key in row.plain_values})),
+    Rule(training_rules.long_runs, _learner("screening surplus checkpoint_every")),
     Rule(task_rules.lengths, ("sampling.max_new_tokens", "environment.max_turns", "environment.max_given_tokens")),
     Rule(task_rules.evaluation_interval, ("eval.every", "eval.average")),
     Rule(training_rules.kind_and_batch, (*_KIND, *_BATCH)),
@@ -56,6 +57,7 @@ SUCCESSOR = (
 )
 # Releases that don't know these keys would refuse them even at their defaults.
 _NEUTRAL = {"learner.screening": 1, "learner.steady": False, "learner.surplus": 1, "tools.revision": 1}
+_FROM_OPTIONS = ("name", "model.", "environment.", "reward.", "tools.", "warm_start.", "eval.sets", "eval.best_by")
 
 
 def resolve(
@@ -89,18 +91,35 @@ def tell(draft: Draft, reporter: Reporter) -> None:
 
 def choices_of(draft: Draft, recipe: Recipe) -> dict[str, Choice]:
     """Say where each value of the finished `recipe` came from."""
-    inherited = dotted(draft.origin.model_dump(mode="json", by_alias=True))
+    inherited = values_of(draft.origin)
+    edited = values_of(draft.facts.edited or draft.origin)
     written = dotted(recipe.model_dump(mode="json", by_alias=True, exclude_unset=True))
 
     def source(key: str, value: object) -> Choice:
         prefixes = [".".join(key.split(".")[:depth]) for depth in range(key.count(".") + 1, 0, -1)]
-        is_given = any(prefix in draft.given for prefix in prefixes)
-        if key in draft.defaults or (not is_given and prefixes[-1] in draft.defaults):
-            return Choice(value, "default", draft.defaults.get(key) or draft.defaults[prefixes[-1]])
-        if is_given or (key in written and inherited.get(key) != value):
-            return Choice(value, "given", "" if is_given else "it follows from your options")
+        if key in draft.reasons:
+            return draft.reasons[key]._replace(value=value)
+        if any(prefix in draft.given for prefix in prefixes):
+            return Choice(value, "given")
+        if prefixes[-1] in draft.reasons:
+            return draft.reasons[prefixes[-1]]._replace(value=value)
+        if key == "needs" or prefixes[-1] == "parent":
+            return Choice(value, "default", "p2prl writes this itself")
+        if key in written and inherited.get(key) != value:
+            if edited.get(key) == value:
+                return Choice(value, "given", EDITED)
+            return (
+                Choice(value, "given", "it follows from your options")
+                if is_from_options(key)
+                else Choice(value, "default")
+            )
         if draft.facts.is_from_starter or key not in written:
             return Choice(value, "default")
         return Choice(value, "inherited", draft.origin.name)
 
-    return {key: source(key, value) for key, value in dotted(recipe.model_dump(mode="json", by_alias=True)).items()}
+    return {key: source(key, value) for key, value in values_of(recipe).items()}
+
+
+def is_from_options(key: str) -> bool:
+    """Whether a key belongs to the model or the task, which options other than `--set` name."""
+    return key.startswith(_FROM_OPTIONS)

@@ -97,7 +97,7 @@ def _end_after_epochs(draft: Draft, epochs: float) -> None:
     last_version = first_step + max(1, math.ceil(round(epochs * num_rows) / batch_size))
     why = f"{epochs:g} times {num_rows:,} training rows, with {batch_size} in each step"
     why += f", after version {first_step}" if first_step else ""
-    draft.overrule(LAST_VERSION, last_version, f"it covers {why}")
+    draft.overrule(LAST_VERSION, last_version, f"your epochs are {why}")
     draft.note(f"{LAST_VERSION} = {last_version}: {why}")
     draft.drop(COUNTS_ROWS)
     if recipe.defaults.counts_rows and recipe.learner.batch_growth > 1 and not _has_schedule(draft):
@@ -113,12 +113,12 @@ def _end_after_epochs(draft: Draft, epochs: float) -> None:
 def evaluation_interval(draft: Draft) -> None:
     if _has_long_completions(draft):
         for key in ("every", "average"):
-            draft.preset(f"eval.{key}", OWN_DATA_EVAL[key], "long completions are costly to evaluate")
+            draft.preset(f"eval.{key}", OWN_DATA_EVAL[key], "evaluating a real model is costly")
 
 
 def evaluation_size(draft: Draft) -> None:
     if _has_long_completions(draft):
-        draft.preset("eval.prompts", OWN_DATA_EVAL["prompts"], "long completions are costly to evaluate")
+        draft.preset("eval.prompts", OWN_DATA_EVAL["prompts"], "evaluating a real model is costly")
     if not draft.facts.is_prepared or not draft.facts.has_stored_code:
         return
     if draft.facts.is_from_starter:

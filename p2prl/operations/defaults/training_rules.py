@@ -7,7 +7,7 @@ from typing import Any
 from p2prl import recipe as recipes
 from p2prl.errors import ConfigError
 from p2prl.operations.defaults import training_choice
-from p2prl.operations.defaults.draft import Draft
+from p2prl.operations.defaults.draft import Choice, Draft
 from p2prl.operations.defaults.gpus import fit
 from p2prl.operations.document import Settings, replace_objective, set_values
 from p2prl.recipe import Recipe, presets, rates
@@ -69,7 +69,7 @@ def objective(draft: Draft) -> None:
                 f"{draft.asked.hub_objective['name']}. To choose it yourself, set objective.name"
             )
         replace_objective(draft.edit(), preset)
-        draft.defaults["objective"] = f"it belongs to the preset of {preset['name']}"
+        draft.reasons["objective"] = Choice(preset, "default", f"it belongs to the preset of {preset['name']}")
     else:
         if draft.given.get("objective.name", origin.name) != origin.name:
             draft.drop("objective.clip")  # These belong to the old objective.
@@ -101,18 +101,19 @@ def optimiser(draft: Draft) -> None:
         )
 
 
-def long_runs(draft: Draft) -> None:
+def plain_values(draft: Draft) -> None:
     """A starter keeps the values of its own release, so that its swarm id stays. A copy gets the current ones."""
+    for key, (value, why) in draft.asked.plain_values.items() if draft.facts.is_from_starter else ():
+        draft.preset(key, value, why)
+
+
+def long_runs(draft: Draft) -> None:
     if not draft.facts.is_from_starter:
         return
-    is_tiny = _is_tiny(draft)
-    draft.preset("learner.max_age", presets.MAX_AGE, "rollouts of slow and distant members are still of use")
-    screening = presets.SCREENING if is_tiny else presets.HUB_SCREENING
-    draft.preset("learner.screening", screening, "spare rollouts can replace groups without a gradient")
-    draft.preset("learner.relative_grad_norm", presets.RELATIVE_GRAD_NORM, "the usual norm must be able to rise again")
-    draft.preset("learner.steady", True, "a long run's scales must not shrink")
-    if is_tiny:
+    if _is_tiny(draft):
+        draft.preset("learner.screening", presets.SCREENING, "spare rollouts can replace groups without a gradient")
         return
+    draft.preset("learner.screening", presets.HUB_SCREENING, "a surplus screens already")
     draft.preset("learner.checkpoint_every", presets.CHECKPOINT_EVERY, "frequent checkpoints would wear out an SSD")
     if draft.given.keys().isdisjoint(OWN_SURPLUS_RULES):
         # With more, a leader before 0.7 asks for groups that may have more episodes than a server has sessions.

@@ -37,7 +37,7 @@ def test_no_key_has_two_rules(rules):
 
 
 def test_a_rule_can_set_only_its_own_keys():
-    with pytest.raises(AssertionError, match="another rule"):
+    with pytest.raises(AssertionError, match="this rule"):
         resolved({}, [Rule(lambda draft: draft.choose(RATE, 0.1, ""), ("eval.every",))])
 
 
@@ -76,8 +76,28 @@ def test_show_explains_a_recipe_its_copy_its_successor_and_an_edit():
 
 
 @pytest.mark.slow
+def test_a_later_recipe_of_the_same_name_invents_no_edit():
+    found("--epochs", "1")
+    before = sources("mine.toml")
+    assert [before[key]["source"] for key in ("learner.last_version", "revision", "needs")] == [
+        "given",
+        *["default"] * 2,
+    ]
+    run("recipe", "continue", "--set", "learner.last_version=500")
+    assert sources("mine.toml") == before
+
+
+@pytest.mark.slow
+def test_a_copy_names_each_value_that_it_loses_once():
+    assert "invite_only: false" in run("recipe", "new", "mine", "--from", "addition")
+    task = ("--data", "rows.jsonl", "--epochs", "1")
+    said = run("recipe", "new", "copy", "--from", "mine.toml", *task, "--set", "objective.name=grpo")
+    assert "objective.options.min_spread" in said and said.count("learner.last_version") == 1
+
+
+@pytest.mark.slow
 def test_a_task_with_tools_can_have_epochs_and_a_copy_without_them_has_one_turn():
-    write(FAMILIES["Qwen3"], Path("model"))
+    write(FAMILIES["qwen3"], Path("model"))
     Path("tools.py").write_text('def ping() -> str:\n    """Answer."""\n    return "pong"\n')
     task = ("--data", "rows.jsonl", "--test", "test.jsonl", "--reward", "rewards.py:short", "--no-trust-code")
     run("recipe", "new", "mine", "--model", "folder:model", *task, "--tools", "tools.py:ping", "--epochs", "2")

@@ -50,7 +50,8 @@ def test_only_a_committee_of_revision_1_keeps_float32(revision, compute):
     assert resolved("hf:a/b", settings).recipe.learner.compute == compute
 
 
-def test_a_shipped_recipe_has_the_presets_for_real_models():
+def test_a_shipped_recipe_has_the_presets_for_real_models(monkeypatch):
+    monkeypatch.setattr("p2prl.recipe.REVISION", 4)  # so that later defaults don't count
     starter, document = editable_copy(find("smollm2-chain-sum"))
     document = with_presets(document, starter)
     del document["revision"]  # which would change the id of the shipped swarm
