@@ -43,7 +43,7 @@ def settle_consent(
 
     If nobody answers, no decision is saved. `asks_again`: ask even after an earlier refusal.
     """
-    _check_original(home, recipe, Path(name))
+    check_original(home, recipe, Path(name))
     earlier = consent.stored_consent(home, recipe.reward.hash)
     is_undecided = earlier is None or (asks_again and not earlier)
     if flag is None and is_undecided:
@@ -56,8 +56,11 @@ def settle_consent(
     return has_consent
 
 
-def _check_original(home: Home, recipe: Recipe, recipe_file: Path) -> None:
-    """Refuse a reward file beside the recipe that was edited, since its owner expects the edit to count."""
+def check_original(home: Home, recipe: Recipe, recipe_file: Path) -> None:
+    """Refuse a reward file beside the recipe that was edited, since its owner expects the edit to count.
+
+    One that is unchanged is stored, if this home lacks it.
+    """
     original = recipe_file.parent / recipe.reward.file
     is_beside = (
         os.path.isfile(recipe_file) and not os.path.isabs(recipe.reward.file) and ".." not in original.parts[-2:]

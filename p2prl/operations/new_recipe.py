@@ -5,6 +5,7 @@ and the environment's version, and try the objective.
 """
 
 import asyncio
+import contextlib
 import os
 import re
 from collections.abc import Mapping
@@ -33,6 +34,7 @@ from p2prl.operations.checks.agent_check import AgentRefused
 from p2prl.operations.checks.demonstration_check import check_demonstrations
 from p2prl.operations.checks.first_look import FirstLook, first_look
 from p2prl.operations.checks.objective_check import check_changed_objective
+from p2prl.operations.consent import check_original
 from p2prl.operations.defaults import trl_differences
 from p2prl.operations.defaults.draft import Draft
 from p2prl.operations.defaults.epochs import check_epochs, count_steps
@@ -194,6 +196,9 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         remember(home, request_hash, recipe)
     if recipe.swarm_id == origin.swarm_id:
         reporter.note(f"It has the settings of the recipe {origin.name}: nodes that know that one show its name.")
+    if recipe.has_reward_code and request.origin and not consent.stored_file(recipe, home):
+        with contextlib.suppress(ConfigError):  # The origin may have been written in another home.
+            check_original(home, recipe, Path(request.origin))
     shows_data = task is not None and task.is_data and bool(model or cached_model(home, recipe.model.source))
     has_new_task = task is not None or bool(request.demonstrations)
     runs_code = has_new_task and _may_call_reward(home, recipe, request, reporter)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -112,6 +113,13 @@ def test_a_copy_with_other_data_keeps_the_reward_and_checks_its_columns():
 
 
 @pytest.mark.slow
+def test_a_copy_in_another_home_finds_the_reward_file_beside_its_origin():
+    found(*REWARD)
+    shutil.rmtree("home")
+    said = run("recipe", "new", "copy", "--from", "mine.toml", "--data", "more.jsonl", "--trust-code")
+    assert "Its reward:" in said and "is not here" not in said
+
+
 def test_a_new_recipe_shows_the_error_of_its_reward_and_stores_no_consent():
     Path("rewards.py").write_text("def broken(completions, **columns):\n    raise RuntimeError('the judge is down')\n")
     assert "the judge is down" in run("recipe", "new", "mine", "--env", "rows.jsonl", "--reward", "rewards.py")
