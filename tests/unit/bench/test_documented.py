@@ -13,6 +13,7 @@ from benchmarks.cli import bench
 from benchmarks.endurance import handovers
 from benchmarks.harness.report import read_lines
 from benchmarks.staleness import readme_plot
+from p2prl.recipe import find
 from p2prl.rollout import engine_client
 
 RESULTS = readme_plot.RUNS.parent
@@ -98,3 +99,10 @@ def test_the_readme_plot_comes_from_the_stored_runs(tmp_path, monkeypatch):
 def test_the_cost_of_kills_comes_from_the_stored_runs(capsys):
     handovers.print_summary(read_lines(RESULTS / "handovers.jsonl", handovers.Run))
     assert "cost -0.001 of the training reward, with a standard error of 0.004" in capsys.readouterr().out
+
+
+def test_the_gains_on_word_problems_come_from_the_stored_runs(tmp_path):
+    (tmp_path / "named.toml").write_text(find("addition")[1].replace('name = "addition"', 'name = "word-problems"', 1))
+    words = "--raw word-problems.jsonl --finished --seed 1 --seed 2 --seed 3 --every 0 --target 1 --arms alone"
+    result = CliRunner().invoke(bench, ["speed-up", str(tmp_path / "named.toml"), *words.split()])
+    assert "start 0.463 (0.398 to 0.490), end 0.603 (0.600 to 0.618), svamp 0.298" in result.output, result.output
