@@ -19,9 +19,15 @@ class HomeLookups:
 
     def __init__(self, home: Home) -> None:
         self._home = home
+        self._unpinned: dict[str, Shape] = {}
 
     def shape(self, source: str) -> Shape:
-        return shape_of(source, self._home)
+        """Ask the Hub only once about a name. A pinned model is read anew, since its download gives exact counts."""
+        if "@" in source:
+            return shape_of(source, self._home)
+        if source not in self._unpinned:
+            self._unpinned[source] = shape_of(source, self._home)
+        return self._unpinned[source]
 
     def machine(self) -> Hardware:
         return idle_machine()
