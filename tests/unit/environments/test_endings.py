@@ -11,7 +11,7 @@ from p2prl.groups.episodes.backoff import MAX_PAUSE_S, Backoff
     [
         (2, endings.ANSWER, 4, 2, {}),
         (2, endings.ANSWER, 4, 3, {endings.CALLS_FAIL: "search raised"}),
-        (1, endings.ANSWER, 0, 0, {endings.NO_CALLS: "warm start"}),
+        (1, endings.ANSWER, 0, 0, {endings.NO_CALLS: "--demonstrations"}),
         (3, endings.ANSWER, 0, 0, {}),  # a conversation
         (5, endings.MAX_TURNS, 16, 0, {endings.AT_LIMIT: "raise environment.max_turns"}),
         (1, endings.MAX_GIVEN_TOKENS, 4, 0, {endings.AT_LIMIT: "dropped"}),

@@ -215,7 +215,7 @@ def test_one_answer_that_always_earns_the_same_is_named_without_made_up_evidence
 )
 def test_a_run_that_never_earns_a_reward_is_told_how_to_start(num_steps, is_finished, is_named):
     run = RunFacts(RECIPE, steps((num_steps, {"equal_reward_groups": 8, "reward": 0.0})), is_finished=is_finished)
-    assert ["--shots" in each.fix for each in diagnose(run)] == [True] * is_named
+    assert ["--demonstrations" in each.fix for each in diagnose(run)] == [True] * is_named
 
 
 @pytest.mark.parametrize(
