@@ -198,9 +198,12 @@ def speed_up(
 
 
 def _cpu() -> str:
+    """Name the processor with its family and model, since virtual machines give several generations one name."""
     info = Path("/proc/cpuinfo")
-    found = re.search(r"^model name\s*: (.+)", info.read_text(), re.MULTILINE) if info.exists() else None
-    return found[1] if found else platform.machine()
+    lines = info.read_text() if info.exists() else ""
+    fields = dict(re.findall(r"^(model name|cpu family|model)\s*: (.+)", lines, re.MULTILINE))
+    name = fields.pop("model name", platform.machine())
+    return ", ".join([name, *(f"{key} {value}" for key, value in fields.items())])
 
 
 def on_other_cpus(runs: dict[Arm, list[Run]]) -> list[Arm]:

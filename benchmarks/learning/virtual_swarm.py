@@ -181,7 +181,8 @@ class VirtualSwarm:
 
     def _publish(self) -> None:
         node = self._node
-        if node.head.version.step % APPLY_EVERY == 2:  # an adapter's first version has no delta
+        # An adapter's first version has no delta, and a process applies its first delta several times more slowly.
+        if node.head.version.step == 2 or node.head.version.step % APPLY_EVERY == 3:
             before_s = node.cpu_s.total()
             node.apply_delta()
             self._apply_s = node.cpu_s.total() - before_s
