@@ -78,8 +78,13 @@ def replace_objective(document: TOMLDocument, values: Mapping[str, Any]) -> None
         objective.update({**values, "options": options})
     for key in set(objective) - set(values):
         del objective[key]
+    drop_objective_comment(document)
+
+
+def drop_objective_comment(document: TOMLDocument) -> None:
+    """Drop the comment above the objective's table, if there is one."""
     tables = [item for _, item in document.body if isinstance(item, Table)]
-    index = next(index for index, table in enumerate(tables) if table is objective)
+    index = next((index for index, table in enumerate(tables) if table is document.get("objective")), None)
     above = tables[index - 1] if index else None
     while above is not None:
         body = above.value.body

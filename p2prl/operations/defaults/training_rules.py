@@ -9,7 +9,7 @@ from p2prl.errors import ConfigError
 from p2prl.operations.defaults import training_choice
 from p2prl.operations.defaults.draft import Choice, Draft
 from p2prl.operations.defaults.gpus import fit
-from p2prl.operations.document import Settings, replace_objective, set_values
+from p2prl.operations.document import Settings, drop_objective_comment, replace_objective, set_values
 from p2prl.recipe import Recipe, presets, rates
 from p2prl.recipe.presets import FOR_HUB
 from p2prl.recipe.revisions import defaults_of
@@ -74,6 +74,7 @@ def objective(draft: Draft) -> None:
         if draft.given.get("objective.name", origin.name) != origin.name:
             draft.drop("objective.clip")  # These belong to the old objective.
             draft.drop("objective.options")
+            drop_objective_comment(draft.edit())
         if draft.facts.is_from_starter and draft.asked.clears_step_unsolved:
             draft.preset("objective.step_unsolved", False, "this objective may still learn from a solved batch")
     if draft.facts.has_task and origin.step_unsolved:

@@ -77,6 +77,17 @@ def test_check_refuses_prompts_that_the_model_can_not_read(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["grpo", "gepo_token"])
+def test_another_objective_loses_the_comment_on_the_old_one(tmp_path: Path, name: str) -> None:
+    path = tmp_path / "mine.toml"
+    args = ("--from", "smollm2-chain-sum", "--set", f"objective.name={name}", "--out", str(path))
+    result = p2prl(tmp_path, "new", "mine", *args)
+    assert result.exit_code == 0, result.output
+    assert "GEPO's clip" in recipe.find("smollm2-chain-sum")[1]
+    assert "GEPO's clip" not in path.read_text()
+
+
+@pytest.mark.slow
 def test_new_fills_in_names_versions_and_hashes_and_keeps_comments(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     args = ("--env", "letter_counting", "--param", "max_words=5", "--set", "learner.max_age=4", "--out", str(path))
