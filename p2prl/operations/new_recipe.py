@@ -134,6 +134,10 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         request = replace(request, settings={"model.chat_template": template, **request.settings})
     starter = FOR_HUB if (request.model or "").startswith("hf:") else FOR_BUILTIN
     origin, document = editable_copy(find_recipe(home, request.origin or starter))
+    if origin.has_reward_code and request.origin and not consent.stored_file(origin, home):
+        # The origin may have been written in another home, and some defaults depend on its reward code.
+        with contextlib.suppress(ConfigError):
+            check_original(home, origin, Path(request.origin))
     _set_revision(document, origin, request)
     task = _task(home, document, origin, request, reporter)
     document["name"] = request.name
@@ -196,9 +200,6 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         remember(home, request_hash, recipe)
     if recipe.swarm_id == origin.swarm_id:
         reporter.note(f"It has the settings of the recipe {origin.name}: nodes that know that one show its name.")
-    if recipe.has_reward_code and request.origin and not consent.stored_file(recipe, home):
-        with contextlib.suppress(ConfigError):  # The origin may have been written in another home.
-            check_original(home, recipe, Path(request.origin))
     shows_data = task is not None and task.is_data and bool(model or cached_model(home, recipe.model.source))
     has_new_task = task is not None or bool(request.demonstrations)
     runs_code = has_new_task and _may_call_reward(home, recipe, request, reporter)

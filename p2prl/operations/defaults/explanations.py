@@ -31,7 +31,7 @@ def remember_choices(home: Home, recipe: Recipe, choices: dict[str, Choice], ori
 
 
 def recall_choices(home: Home, recipe: Recipe) -> dict[str, Choice]:
-    """Return nothing for a recipe that this home has not written. A value that was edited since counts as given."""
+    """Return the closest record of a recipe with this name and model, or nothing. Other values count as edited."""
     values = values_of(recipe)
     records = map(_read, home.requests.glob(f"{glob.escape(recipe.name)}.*.choices"))
     matches = ({key: each for key, each in record.items() if (key, each.value) in values.items()} for record in records)

@@ -74,7 +74,8 @@ def objective(draft: Draft) -> None:
         if draft.given.get("objective.name", origin.name) != origin.name:
             draft.drop("objective.clip")  # These belong to the old objective.
             draft.drop("objective.options")
-            drop_objective_comment(draft.edit())
+            if draft.facts.is_from_starter:  # A founder's own comments stay.
+                drop_objective_comment(draft.edit())
         if draft.facts.is_from_starter and draft.asked.clears_step_unsolved:
             draft.preset("objective.step_unsolved", False, "this objective may still learn from a solved batch")
     if draft.facts.has_task and origin.step_unsolved:

@@ -120,6 +120,20 @@ def test_a_copy_in_another_home_finds_the_reward_file_beside_its_origin():
     assert "Its reward:" in said and "is not here" not in said
 
 
+@pytest.mark.slow
+def test_a_copy_has_the_same_defaults_in_any_home():
+    Path("rewards.py").write_text(
+        "def short(completions, trainer_state, **columns):\n    return [trainer_state.global_step] * len(completions)\n"
+    )
+    found(*REWARD)
+    copy = ("recipe", "new", "copy", "--from", "mine.toml", "--epochs", "2", "--set", "learner.batch_growth=4")
+    run(*copy, "--out", "here.toml")
+    shutil.rmtree("home")
+    run(*copy, "--out", "there.toml")
+    assert recipes.load(Path("there.toml")).learner == recipes.load(Path("here.toml")).learner
+
+
+@pytest.mark.slow
 def test_a_new_recipe_shows_the_error_of_its_reward_and_stores_no_consent():
     Path("rewards.py").write_text("def broken(completions, **columns):\n    raise RuntimeError('the judge is down')\n")
     assert "the judge is down" in run("recipe", "new", "mine", "--env", "rows.jsonl", "--reward", "rewards.py")
