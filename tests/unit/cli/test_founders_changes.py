@@ -126,7 +126,7 @@ def test_a_copy_has_the_same_defaults_in_any_home():
         "def short(completions, trainer_state, **columns):\n    return [trainer_state.global_step] * len(completions)\n"
     )
     found(*REWARD)
-    copy = ("recipe", "new", "copy", "--from", "mine.toml", "--epochs", "2", "--set", "learner.batch_growth=4")
+    copy = "recipe new copy --from mine.toml --data more.jsonl --epochs 2 --set learner.batch_growth=4".split()
     run(*copy, "--out", "here.toml")
     shutil.rmtree("home")
     run(*copy, "--out", "there.toml")
