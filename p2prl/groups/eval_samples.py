@@ -1,8 +1,8 @@
 """Keeps the completions of evaluated versions for the first held-out prompts, so that people can read two side by side.
 
-At most MAX_VERSIONS files are kept, spread over the whole run, always with the first and the newest. They contain texts and
-not signed groups: a peer could replay those to a learner, which would blame their worker for using prompts that it was not
-assigned.
+At most MAX_VERSIONS files are kept, spread over the whole run, always with the first, the newest and the warm start.
+They contain texts and not signed groups: a peer could replay those to a learner, which would blame their worker for using
+prompts that it was not assigned.
 """
 
 import asyncio
@@ -81,15 +81,17 @@ async def keep_evaluated(
         write_evaluated,
         context.home.evaluated,
         Evaluated(version, context.me, context.name, context.unix(), tuple(shown)),
+        context.recipe.warm_start_step,
     )
 
 
-def write_evaluated(folder: Path, evaluated: Evaluated) -> None:
+def write_evaluated(folder: Path, evaluated: Evaluated, kept_step: int = 0) -> None:
     """Write a version's file. Over the limit, delete the one whose neighbours are closest to each other."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     (folder / str(evaluated.version.step)).write_bytes(codec.encode(evaluated))
     if len(steps := _steps(folder)) > MAX_VERSIONS:
-        index = min(range(1, len(steps) - 1), key=lambda index: steps[index + 1] - steps[index - 1])
+        inner = (index for index in range(1, len(steps) - 1) if steps[index] != kept_step)
+        index = min(inner, key=lambda index: steps[index + 1] - steps[index - 1])
         (folder / str(steps[index])).unlink()
 
 

@@ -1,7 +1,8 @@
 """Tell a volunteer how much better the model has become since they joined, and show it on one prompt.
 
 The measure is the reward on held-out prompts. The score at joining is saved for the whole run. It is replaced when later
-scores can't be compared with it: after a change of the task or the judge, or a rollback to before it.
+scores can't be compared with it: after a change of the task or the judge, or a rollback to before it. It is also replaced
+after a warm start, to whose gain no volunteer has contributed.
 """
 
 import contextlib
@@ -53,6 +54,10 @@ class Achievement:
     def _measure(self) -> str:
         return f"{self._task} {self._results.judged_from}"
 
+    def _is_comparable(self, start: Start, newest: Evaluation) -> bool:
+        spans_warm_start = start.evaluation.step < self._context.recipe.warm_start_step <= newest.step
+        return start.measure == self._measure and not spans_warm_start
+
     def update(self) -> None:
         """Take the newest score as the start, if there is none that it can be compared with."""
         newest = self._results.newest
@@ -60,7 +65,7 @@ class Achievement:
         start = self.start
         if newest is None or not newest.score.is_reliable() or not self._leadership.leader:
             return
-        if start is not None and start.measure == self._measure and start.evaluation.step <= step:
+        if start is not None and self._is_comparable(start, newest) and start.evaluation.step <= step:
             return
         if step - newest.step <= 2 * self._context.recipe.eval.every:  # a newcomer may still be catching up
             self.start = Start(newest, self._measure, is_from_joining=start is None)
@@ -71,9 +76,9 @@ class Achievement:
         """Return one sentence without its full stop; "" until a later version has a score whose level can be trusted."""
         start = self.start
         newest = self._results.newest
-        if start is None or newest is None or start.measure != self._measure or newest.step <= start.evaluation.step:
+        if start is None or newest is None or newest.step <= start.evaluation.step:
             return ""
-        if not newest.score.is_reliable() or self._doubt():
+        if not self._is_comparable(start, newest) or not newest.score.is_reliable() or self._doubt():
             return ""
         recipe = self._context.recipe
         best_by = "" if is_penalty(recipe, recipe.eval.best_by) else recipe.eval.best_by

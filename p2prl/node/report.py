@@ -59,6 +59,7 @@ def make_report(versions: StoredVersions) -> Report:
     """Raises StoreError."""
     recipe = versions.recipe
     run = _facts(versions, versions.head.step).without_undone()
+    learning = run.after_warm_start()
     report = Report(
         name=recipe.name,
         id=Run(recipe, "").id,
@@ -66,13 +67,15 @@ def make_report(versions: StoredVersions) -> Report:
         is_finished=versions.is_finished,
         measure=ranking.score_name(recipe),
         findings=_findings(run),
-        labels=_labels(run.after_warm_start()),
-        examples=examples_of(_sample_pairs(versions, run)),
+        labels=_labels(learning),
+        examples=examples_of(_sample_pairs(versions, learning if len(learning.scores) > 1 else run)),
     )
+    if recipe.awaits_warm_start(versions.head.step):
+        return replace(report, summary=f"Version {recipe.warm_start_step}, the warm start, is not trained yet.")
     with suppress(StoreError):  # No version here has a score.
         step, score = versions.best()
         report = replace(report, best_step=step, best_score=score, best_warnings=tuple(versions.best_warnings()))
-    report = _with_verdict(replace(report, warm_start=_warm_start(run)), run.after_warm_start())
+    report = _with_verdict(replace(report, warm_start=_warm_start(run)), learning)
     if report.warm_start is None:
         return report
     return replace(report, summary=f"{_warm_start_text(report.warm_start)}\n{report.summary}")
@@ -116,6 +119,8 @@ def _with_verdict(report: Report, run: RunFacts) -> Report:
         changes = [_change("training reward", first, last, trends.training_change(steps))]
         doubt = run.training_doubt(TOTAL)
         span = "on training prompts, and no two versions have held-out scores"
+        if run.recipe.warm_start_step and run.recipe.warm_start_step in run.scores:
+            span = "on training prompts since the warm start, after which no version has a held-out score"
     else:
         return replace(report, summary="It is too early to say whether the run improves.")
     if doubt:

@@ -22,6 +22,7 @@ from p2prl.runtime.toml_model import Section
 
 MIXTURE = "mixture"
 MAX_FILLED = 8  # with `fill_step`, a step has at most this many times `groups_per_step` groups
+MAX_WARM_START_EPOCHS = 100
 NO_BRAKE = 10.0  # No step reaches this `max_step_kl`.
 SURPLUS_SCREENING = 4  # groups for each batch slot, in a recipe with a `surplus`
 IN_FLIGHT = 3  # steps' worth of groups that are usually in flight: in the step, ready for the next one, being sampled
@@ -230,8 +231,8 @@ class WarmStartSection(Section):
 
     hash: HexHash = ""
     """The hash of the demonstrations, which members get from their peers."""
-    epochs: Annotated[int, Field(ge=0, le=100)] = 0
-    """Passes over the demonstrations; 0: up to three for fewer than 96, and otherwise one."""
+    epochs: Annotated[int, Field(ge=0, le=MAX_WARM_START_EPOCHS)] = 0
+    """Passes over the demonstrations; 0: three for fewer than 1,024, two for fewer than 2,048, and otherwise one."""
     batch_size: Annotated[int, Field(ge=0, le=256)] = 0
     """Demonstrations in each supervised step; 0: a thirty-second of them, between 1 and 8."""
     learning_rate: Annotated[float, Field(ge=0, lt=1)] = 0.0
@@ -410,7 +411,8 @@ class LearnerSection(Section):
     versions: Annotated[int, Field(ge=0, le=10**9)] = 0
     """Experimental. The learning rate decays linearly to 0 over this many steps; 0: no decay."""
     warmup_steps: Annotated[int, Field(ge=0, le=10**9)] = 0
-    """The learning rate rises linearly over the run's first steps, and reaches its full value at this one."""
+    """The learning rate rises linearly over the run's first steps, and reaches its full value at this one. A warm start
+    counts as the first of them, wherever in the run it is."""
     last_version: Annotated[int, Field(ge=0, le=10**9)] = 0
     """Training ends with this version, and nodes then idle until the run is continued; 0: it never ends. `--epochs` of
     `p2prl recipe new` and `recipe continue` computes it."""

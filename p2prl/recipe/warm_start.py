@@ -10,7 +10,7 @@ LORA_RATE = 1e-3
 FULL_RATE = 2e-5
 MIN_STEPS = 32  # for one epoch, where there are enough demonstrations
 MAX_BATCH = 8
-MIN_SEEN = 96  # Fewer demonstrations than this are repeated.
+MIN_SEEN = 2048  # Fewer demonstrations than this are repeated; benchmarks/learning/word-problems.md has the trials.
 MAX_EPOCHS = 3
 WARMUP_SHARE = 0.1
 

@@ -19,6 +19,7 @@ OLDER = "within max age"
 CHAIN = "leads to the newest"
 GARBAGE = "not needed"
 PULLED = "a peer takes it"
+RECOVERABLE = "a version to go back to"
 
 
 class ContentFile(msgspec.Struct, frozen=True):
@@ -170,6 +171,8 @@ def _reason(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage
         return GARBAGE
     if not names.isdisjoint(needs.pulled):
         return PULLED
+    if version in needs.recoverable:
+        return RECOVERABLE
     if keeps_state:
         return ANCHOR if has_anchor(manifest) else CHAIN
     return OLDER if head.step - version.step <= needs.max_age else CHAIN

@@ -26,21 +26,24 @@ def test_a_stuck_run_goes_on_with_demonstrations_that_a_friends_learner_fetches(
 
     options = {
         "demonstrations": ROWS[:40],
-        "settings": SETTINGS | {"learner.last_version": 8, "warm_start.learning_rate": 2e-3},
+        "settings": SETTINGS | {"learner.last_version": 8, "learner.max_age": 2, "warm_start.learning_rate": 2e-3},
     }
     second_stage = p2prl.make_recipe("case", model=model, train=ROWS, home="home", **options)
     founder.continue_with(second_stage, version=0)
-    with (
-        p2prl.start(second_stage, home="home", config=LOCAL | {"node.role": "rollout"}) as founder,
-        p2prl.start(founder.invite(), home="friend", config=LOCAL) as friend,
-    ):
-        friend.wait_for_version(8, timeout_s=120)
-        founder.wait_for_version(8, timeout_s=120)
+    with p2prl.start(second_stage, home="home", config=LOCAL | {"node.role": "rollout"}) as founder:
+        assert "the warm start, is not trained yet" in founder.report().summary
+        with p2prl.start(founder.invite(), home="friend", config=LOCAL) as friend:
+            friend.wait_for_version(8, timeout_s=120)
+            founder.wait_for_version(8, timeout_s=120)
         assert "after the warm start" in command("p2prl status")
     report = founder.report()
     warm_start = report.warm_start.change
     assert warm_start.before == 0 and warm_start.after > 0.3 and report.changes[0].before == warm_start.after
     assert founder.evaluate(1, against=0, greedy=True).difference.reward > 0.9
+    assert {each.before.step for each in report.examples} == {1}
+    command("p2prl weights gc")
+    command("p2prl export warm --version 1")
+    assert "no reinforcement learning" in Path("warm/README.md").read_text()
     command("p2prl export out")
     assert "supervised warm start | version 1" in Path("out/README.md").read_text()
     assert json.loads(command("p2prl report --json"))["warm_start"]["step"] == 1

@@ -321,8 +321,9 @@ def _disk_report(versions: "StoredVersions", store: "WeightStore") -> "DiskRepor
     from p2prl.versions.chain.retention import RetentionRules
     from p2prl.versions.disk_report import make_disk_report
 
-    unsaved = tuple(best.version for best in find_unsaved(versions.home.states))
-    retention = RetentionRules(versions.recipe.learner.max_age, _limit_bytes(versions.home), recoverable=unsaved)
+    unsaved = (best.version for best in find_unsaved(versions.home.states))
+    recoverable = tuple(filter(None, (*unsaved, versions.warm_start())))
+    retention = RetentionRules(versions.recipe.learner.max_age, _limit_bytes(versions.home), recoverable=recoverable)
     # The signed list of learners, which may order a rollback to an older version.
     roster = Rosters(versions.recipe, versions.home.roster, SystemClock()).newest
     return make_disk_report(

@@ -6,7 +6,7 @@ keeps what they showed: see `evaluation/answers.py` and `evaluation/symptoms.py`
 
 from p2prl.evaluation.diagnosis import completions, episodes, levels, rewards, signal
 from p2prl.evaluation.diagnosis.facts import RunFacts
-from p2prl.evaluation.diagnosis.warm_start import harmful_warm_start
+from p2prl.evaluation.diagnosis.warm_start import harmful_warm_start, weak_warm_start
 from p2prl.telemetry.report import Finding
 
 # These findings describe a version's weights, and the others how its training goes.
@@ -26,7 +26,9 @@ _EXPLAINS = {
     "limit_pays_defeat": ("episodes_at_limit", "tools_given_up"),
     "agent_fails": ("one_answer",),
     "tools_given_up": ("no_calls",),
-    "standstill": ("little_signal",),
+    "standstill": ("little_signal", "warm_start_weak"),
+    "warm_start_harms": ("warm_start_weak",),
+    "warm_start_weak": _SIGNS_OF_AN_END,
 }
 
 
@@ -35,6 +37,7 @@ def diagnose(run: RunFacts) -> list[Finding]:
     run = run.without_undone()
     checks = (*rewards.CHECKS, *completions.CHECKS, *episodes.CHECKS, *signal.CHECKS, *levels.CHECKS)
     learning = run.after_warm_start()
-    found = [*harmful_warm_start(run), *(finding for check in checks for finding in check(learning))]
+    found = [*harmful_warm_start(run), *weak_warm_start(run)]
+    found += [finding for check in checks for finding in check(learning)]
     explained = {code for finding in found for code in _EXPLAINS.get(finding.code, ())}
     return [finding for finding in found if finding.code not in explained]

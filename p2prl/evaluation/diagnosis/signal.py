@@ -34,7 +34,7 @@ MOST = 0.75
 TIES_FIX = "under a ranking, they may be all right or all wrong. Read some with {}, and take harder or easier tasks"
 
 
-def _equal_share(step: Step) -> float:
+def equal_share(step: Step) -> float:
     return step.get("equal_reward_groups") / step.num_groups
 
 
@@ -48,13 +48,13 @@ def _is_solved(run: RunFacts) -> bool:
     return mean(run.steps[-TREND_STEPS:], "reward") >= low + CLEARLY_SOLVED * (high - low)
 
 
-def _still_learns(run: RunFacts) -> bool:
+def still_learns(run: RunFacts) -> bool:
     change = training_change(run.steps, (3 * run.steps[0].number + run.last_step) // 4)
     return change.change > 2 * change.error
 
 
 def _standstill(run: RunFacts) -> Iterator[Finding]:
-    equal = list(takewhile(lambda step: _equal_share(step) >= 1, reversed(run.steps)))
+    equal = list(takewhile(lambda step: equal_share(step) >= 1, reversed(run.steps)))
     if not equal:
         return
     last = equal[0]
@@ -100,7 +100,7 @@ def _entropy(run: RunFacts) -> Iterator[Finding]:
         mean(steps[:4], "entropy"), *(mean(steps[first : first + 16], "entropy") for first in range(0, len(steps), 16))
     )
     may_be_solved = _is_solved(run) or run.training_doubt(TOTAL).comparing
-    if entropy < COLLAPSED_SHARE * highest and not may_be_solved and not _still_learns(run):
+    if entropy < COLLAPSED_SHARE * highest and not may_be_solved and not still_learns(run):
         yield finding(
             "entropy_collapsed",
             first_above(steps, lambda step: -step.get("entropy"), -COLLAPSED_SHARE * highest),
@@ -112,9 +112,9 @@ def _entropy(run: RunFacts) -> Iterator[Finding]:
 
 
 def _little_signal(run: RunFacts) -> Iterator[Finding]:
-    if len(run.steps) < TREND_STEPS or (share := fmean(map(_equal_share, run.steps[-TREND_STEPS:]))) <= MOST:
+    if len(run.steps) < TREND_STEPS or (share := fmean(map(equal_share, run.steps[-TREND_STEPS:]))) <= MOST:
         return
-    if _is_mostly_cut(run) or _still_learns(run):
+    if _is_mostly_cut(run) or still_learns(run):
         return
     if run.training_doubt(TOTAL).comparing:
         fix = TIES_FIX
@@ -129,7 +129,7 @@ def _little_signal(run: RunFacts) -> Iterator[Finding]:
         )
         command = go_on(run, *more_entropy(run))
     message = f"{share:.0%} of the groups teach nothing, because all their completions get the same reward"
-    yield finding("little_signal", first_above(run.steps, _equal_share, MOST), message, fix, command)
+    yield finding("little_signal", first_above(run.steps, equal_share, MOST), message, fix, command)
 
 
 def _clipping(run: RunFacts) -> Iterator[Finding]:

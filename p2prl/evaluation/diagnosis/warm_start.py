@@ -1,13 +1,21 @@
-"""The finding about a warm start itself. All other checks see only what follows it. Pure."""
+"""The findings about a warm start itself. All other checks see only what follows it. Pure."""
 
 from collections.abc import Iterator
+from statistics import fmean
 
 from p2prl.evaluation import ranking
-from p2prl.evaluation.diagnosis.advice import finding
-from p2prl.evaluation.diagnosis.facts import RunFacts
+from p2prl.evaluation.details import TOTAL
+from p2prl.evaluation.diagnosis.advice import finding, go_on
+from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts
+from p2prl.evaluation.diagnosis.signal import MOST, START_GROUPS, equal_share, still_learns
+from p2prl.evaluation.diagnosis.trends import mean
+from p2prl.recipe.sections import MAX_WARM_START_EPOCHS
+from p2prl.recipe.warm_start import schedule
+from p2prl.step_records import DEMONSTRATIONS
 from p2prl.telemetry.report import Finding
 
 CLEAR_ERRORS = 3.0
+LOW_SHARE = 0.1  # of the range of rewards
 
 
 def harmful_warm_start(run: RunFacts) -> Iterator[Finding]:
@@ -26,4 +34,25 @@ def harmful_warm_start(run: RunFacts) -> Iterator[Finding]:
             f"{scores[step].reward:.3g}",
             "the founder can correct the demonstrations, lower warm_start.learning_rate, or go on without them with {}",
             f"p2prl recipe continue --version {step - 1} --demonstrations ''",
+        )
+
+
+def weak_warm_start(run: RunFacts) -> Iterator[Finding]:
+    """It is reported while nearly all completions still fail, unless their reward rises."""
+    step = run.recipe.warm_start_step
+    num_rows = next((int(each.get(DEMONSTRATIONS)) for each in run.steps if each.number == step), 0)
+    learning = run.after_warm_start()
+    recent = learning.steps[-TREND_STEPS:]
+    if num_rows < 1 or sum(each.num_groups for each in recent) < START_GROUPS or run.training_doubt(TOTAL).comparing:
+        return
+    low, high = learning.reward_range
+    is_low = all(mean(part, "reward") <= low + LOW_SHARE * (high - low) for part in (learning.steps[:4], recent))
+    if is_low and (share := fmean(map(equal_share, recent))) > MOST and not still_learns(learning):
+        epochs = schedule(run.recipe, num_rows).epochs
+        yield finding(
+            "warm_start_weak",
+            step,
+            f"the warm start has taught too little: nearly all completions fail, so {share:.0%} of the groups teach nothing",
+            "the founder can add demonstrations, or make it anew with more epochs by {}",
+            go_on(run, f"warm_start.epochs={min(MAX_WARM_START_EPOCHS, 2 * epochs)}", start=f"--version {step - 1}"),
         )

@@ -148,7 +148,7 @@ def _describe(home: Home, recipe: Recipe, site: Site, nodes: Nodes) -> Swarm:
         members=[_member(node) for node in ranked[:MAX_MEMBERS]],
         steps=[(step, row["reward"]) for step, row in rows.items() if "reward" in row],
         held_out=[(step, row["eval_reward"]) for step, row in rows.items() if "eval_reward" in row],
-        first_last=first_last_rewards(chain, reversed(chain)),
+        first_last=first_last_rewards(chain, reversed(chain), after_step=recipe.warm_start_step),
         changes=recipe_changes(Lineage(recipe, home)),
     )
 

@@ -249,7 +249,9 @@ def _rollout_use(stores: Stores) -> str:
 
 
 def _training(stores: Stores, metrics: dict[str, float], pending_step: int | None) -> status.TrainingStatus:
-    first, last = stores.versions.tree.first_last_rewards(stores.versions.head_id) or (None, None)
+    recipe = stores.context.recipe
+    ends = stores.versions.tree.first_last_rewards(stores.versions.head_id, after_step=recipe.warm_start_step)
+    first, last = ends or (None, None)
     evaluations = stores.evaluation.results
     began_at = stores.context.measures.step_began_at
     evaluation = evaluations.newest
@@ -257,7 +259,6 @@ def _training(stores: Stores, metrics: dict[str, float], pending_step: int | Non
     unknown = [None] * evaluations.num_sets
     sets = zip(evaluation.score.sets if evaluation else unknown, base.sets if base else unknown, strict=True)
     limit = bottleneck.stated_in(metrics)
-    recipe = stores.context.recipe
     best = best_trained(stores.evaluation.ranked)
     step_s = _step_s(stores)
     at_start = stores.evaluation.history.reliable().get(recipe.start.step)

@@ -294,10 +294,14 @@ class StoredVersions:
         kept = find_kept(self.home.states) if self.fork_step is None else []
         return self.curve_table.unconfirmed(best for best in kept if best.version.step <= self.head.step)
 
-    def _kept_warm_start(self) -> Version | None:
-        """Return the version of this recipe's warm start, if its full weights are here."""
+    def warm_start(self) -> Version | None:
+        """Return the version that this recipe's demonstrations have made, if it is known."""
         step = self.recipe.warm_start_step
-        version = self.curve_table.get(step).record.version if self.base.step < step <= self.head.step else None
+        return self.curve_table.get(step).record.version if self.base.step < step <= self.head.step else None
+
+    def _kept_warm_start(self) -> Version | None:
+        """Return that version if its full weights are here."""
+        version = self.warm_start()
         return version if version and content_path(self.home.states, version.hash).is_file() else None
 
     def _kept_at(self, step: int) -> Best | None:

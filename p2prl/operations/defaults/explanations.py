@@ -31,12 +31,13 @@ def remember_choices(home: Home, recipe: Recipe, choices: dict[str, Choice], ori
 
 
 def recall_choices(home: Home, recipe: Recipe) -> dict[str, Choice]:
-    """Return the closest record of a recipe with this name and model, or nothing. Other values count as edited."""
+    """Return the closest record of a recipe with this name and model, or nothing. Other values count as given."""
     values = values_of(recipe)
     records = map(_read, home.requests.glob(f"{glob.escape(recipe.name)}.*.choices"))
     matches = ({key: each for key, each in record.items() if (key, each.value) in values.items()} for record in records)
     closest = max((match for match in matches if "model.hash" in match), key=len, default=None)
-    return {} if closest is None else {key: Choice(value, "given", EDITED) for key, value in values.items()} | closest
+    others = {key: Choice(value, "given", f"{EDITED} or written elsewhere") for key, value in values.items()}
+    return {} if closest is None else others | closest
 
 
 def explained(choice: Choice) -> str:

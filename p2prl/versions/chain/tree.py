@@ -274,10 +274,13 @@ class VersionTree:
         lost = (group for link in self.branch(ancestor, old_head) for group in self._links[link].group_ids)
         return tuple(group for group in lost if group not in trained)
 
-    def first_last_rewards(self, head: bytes, num_completions: int = REWARD_WINDOW) -> tuple[float, float] | None:
+    def first_last_rewards(
+        self, head: bytes, num_completions: int = REWARD_WINDOW, after_step: int = 0
+    ) -> tuple[float, float] | None:
         """Return the mean rewards of the first and last `num_completions` trained on; None before the first step."""
         self._focus(head)
-        return first_last_rewards(map(self.link, self._chain), map(self.link, reversed(self._chain)), num_completions)
+        both_ways = map(self.link, self._chain), map(self.link, reversed(self._chain))
+        return first_last_rewards(*both_ways, num_completions, after_step)
 
     def prune(self, head: bytes, keep_steps: int) -> tuple[bytes, ...]:
         """Drop versions beside `head`'s chain that are over `keep_steps` behind it, with their descendants."""
@@ -396,12 +399,13 @@ def first_last_rewards(
     oldest_first: Iterable[TreeNode | Manifest],
     newest_first: Iterable[TreeNode | Manifest],
     num_completions: int = REWARD_WINDOW,
+    after_step: int = 0,
 ) -> tuple[float, float] | None:
-    """Return the mean rewards at both ends of a chain. In a short chain they are those of its two halves.
+    """Return the mean rewards at both ends of a chain after a step. In a short chain they are those of its two halves.
 
     In a long one, the newer mean covers at least the last eighth of the steps, up to REWARD_STEPS: else it would jump.
     """
-    oldest_first = (link for link in oldest_first if link.group_rewards)
+    oldest_first = (link for link in oldest_first if link.group_rewards and link.version.step > after_step)
     first = list(islice(oldest_first, 1))
     oldest = list(islice(_rewards(itertools.chain(first, oldest_first)), 2 * num_completions))
     if not oldest:

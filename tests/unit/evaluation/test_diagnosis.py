@@ -17,7 +17,7 @@ from p2prl.evaluation.diagnosis.facts import FactReader, Recovery, RunFacts, Ste
 from p2prl.evaluation.history import History
 from p2prl.evaluation.results import Score
 from p2prl.runtime.database import MEMORY, Database
-from p2prl.step_records import RewardLevels
+from p2prl.step_records import DEMONSTRATIONS, RewardLevels
 from tests.drawn_runs import CODED, completion, drawn_run, drawn_score, false_alarms
 from tests.successors import successor_of
 from tests.unit.cli.homes import RECIPE
@@ -243,3 +243,32 @@ def test_exploring_is_blamed_only_if_it_keeps_a_model_unsure_without_a_gain(gain
     metrics = {"explored_fraction": 0.06, "equal_reward_groups": equal_groups}
     phases = [(1, {"reward": 0.6 + gain * step + 0.05 * (-1) ** step, **metrics}) for step in range(120)]
     assert ("exploring_costs" in found(RunFacts(RECIPE, steps(*phases)))) == is_named
+
+
+FAILING = {"equal_reward_groups": 7, "reward": 0.02}
+
+
+@pytest.mark.parametrize(
+    ("phases", "codes"),
+    [
+        ([(8, FAILING)], ["warm_start_weak"]),
+        ([(120, FAILING)], ["warm_start_weak"]),
+        ([(7, FAILING)], []),
+        ([(8, FAILING), (8, {"equal_reward_groups": 6, "reward": 0.15})], []),
+        ([(8, {"equal_reward_groups": 7, "reward": 0.5})], []),
+        ([(8, {"equal_reward_groups": 8})], ["standstill"]),
+    ],
+)
+def test_a_warm_start_after_which_nearly_all_fails_is_named_soon(phases, codes):
+    recipe = successor_of(RECIPE, warm_start={"hash": "0" * 64, "epochs": 2})
+    findings = found(RunFacts(recipe, steps((1, {DEMONSTRATIONS: 64}), *phases)))
+    assert list(findings) == codes
+    if weak := findings.get("warm_start_weak"):
+        assert weak.command == "p2prl recipe continue --version 0 --set warm_start.epochs=4"
+
+
+@pytest.mark.parametrize(("max_step_kl", "advised"), [(10.0, 4e-4), (0.0, 2.4e-5)])
+def test_only_a_fixed_rate_is_cut_by_far_after_an_early_fall(max_step_kl, advised):
+    learner = {"learning_rate": 1.2e-3, "optimiser": "adamw", "max_step_kl": max_step_kl}
+    run = RunFacts(successor_of(RECIPE, learner=learner), steps((1, {"reward": 0.8}), (40, {"reward": 0.0})))
+    assert f"learner.learning_rate={advised:g}" in found(run)["reward_collapsed"].command.split()

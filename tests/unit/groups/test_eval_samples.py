@@ -66,3 +66,9 @@ def test_false_groups_of_a_leader_are_not_shown() -> None:
     good, bad = (DecodedCompletion((), reward, "", 0, "stop") for reward in (0.5, math.nan))
     groups = tuple(DecodedGroup(0, "", answers) for answers in ((), (bad,), (good,) * 1000, (good,)))
     assert [each.shown for each in Evaluated(factories.BASE, MAKER, "", 0.0, groups).written()] == [groups[-1]]
+
+
+def test_the_completions_of_a_warm_start_stay_beside_those_of_the_base_model(memory_path):
+    for step in (0, 1, *range(20, 40 * MAX_VERSIONS, 20)):
+        write_evaluated(memory_path, Evaluated(factories.version(step), MAKER, "", 0.0, ()), kept_step=1)
+    assert [read_evaluated(memory_path, step).version.step for step in (0, 1)] == [0, 1]

@@ -1,5 +1,6 @@
 """A volunteer is told how the model has changed since they joined, and never across judges."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from p2prl.evaluation.results import Evaluations, Score
 from p2prl.node.achievement import Achievement, ProgressLog, most_improved
 from p2prl.records import Version
 from p2prl.telemetry.status import GivenStatus
+from tests.successors import successor_of
 
 
 @pytest.fixture
@@ -21,11 +23,12 @@ def run(stores):
         results.forget_newest()
         results.take("leader", step, Score(reward, 0.02), step)
         leadership = SimpleNamespace(leader="leader", newest=Version(1, head or step, bytes(32)))
-        achievement = Achievement(stores.context, leadership, results)
+        achievement = Achievement(scored.context, leadership, results)
         achievement.update()
         return achievement.text()
 
     scored.results = results
+    scored.context = stores.context
     return scored
 
 
@@ -45,6 +48,12 @@ def test_another_judge_or_a_rollback_begins_anew(run):
     run.results.change_judge(0)
     run(100, 0.5)
     assert not run(60, 0.3) and "30 to 50" in run(80, 0.5)
+
+
+def test_the_gain_of_a_warm_start_is_not_the_volunteers(run):
+    run.context = replace(run.context, recipe=successor_of(run.context.recipe, warm_start={"hash": "0" * 64}))
+    assert not run(0, 0.0) and not run(1, 0.4)
+    assert run(20, 0.2).startswith("since version 1, the model has become worse") and "40 to 20" in run(20, 0.2)
 
 
 def test_the_example_is_the_prompt_that_gained_most():

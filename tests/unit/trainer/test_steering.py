@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from p2prl.recipe import Recipe, find
 from p2prl.recipe.sections import NO_BRAKE
+from p2prl.records import Version
 from p2prl.trainer import divergence, protocol
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model.policy import Policy
@@ -16,6 +17,7 @@ from p2prl.trainer.steering import MIN_SHARE, SAMPLE_EVERY, WINDOW, Movement, al
 from p2prl.trainer.step import apply_gradient, compute_gradient
 from p2prl.trainer.step_size import BatchFacts, step_size
 from tests.snapshots import train_request
+from tests.successors import successor_of
 from tests.unit.trainer.conftest import make_step
 from tests.unit.trainer.test_snapshots import trainer_of
 
@@ -116,6 +118,14 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
 def test_the_rate_follows_the_root_of_a_batch_as_far_as_its_entropy_allows(num_groups, entropy, learner, factor):
     facts = BatchFacts(num_groups, entropy, unsolved=1.0, rho=1.0, rho_on=1.0)
     assert step_size(braked(**learner), 1.0, facts, step=100).rate == pytest.approx(factor)
+
+
+@pytest.mark.parametrize("start", [0, 200])
+def test_the_new_optimiser_after_a_warm_start_is_warmed_up_anywhere_in_a_run(start):
+    version = Version(1, start, bytes(32)) if start else None
+    recipe = successor_of(braked(warmup_steps=4), version, warm_start={"hash": "0" * 64})
+    facts = BatchFacts(4, 1e6, unsolved=1.0, rho=1.0, rho_on=1.0)
+    assert [step_size(recipe, 1.0, facts, start + step).schedule for step in (1, 2, 3, 4)] == [0.5, 0.75, 1.0, 1.0]
 
 
 @pytest.mark.parametrize("limit", [LIMIT, 0.0], ids=["chosen rate", "founder's rate"])

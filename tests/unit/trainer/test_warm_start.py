@@ -187,6 +187,10 @@ def test_every_epoch_has_every_row_and_every_step_a_rate(num_rows):
     assert len(batches) == len(rates) and min(rates) > 0 and max(rates) == pytest.approx(plan.learning_rate)
 
 
+def test_more_demonstrations_get_as_many_steps_as_the_32_on_which_the_rate_was_chosen():
+    assert min(schedule(ADDITION, num_rows).num_steps for num_rows in range(32, 20_001)) == 96
+
+
 def test_given_settings_are_used_as_given():
     recipe = changed(ADDITION, warm_start={"epochs": 7, "batch_size": 5, "learning_rate": 3e-7})
     assert schedule(recipe, 40) == Schedule(40, 7, 5, 3e-7)

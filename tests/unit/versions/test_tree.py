@@ -182,6 +182,8 @@ def test_first_and_last_rewards_count_answers():
     assert chain.first_last_rewards(two, 10) == (0.2, (0.5 * 8 + 1.0 * 2) / 10)
     assert chain.first_last_rewards(two, 10_000) == (6 / 14, 10 / 14)
     assert chain.first_last_rewards(one, 4) == (0.0, 1.0)
+    assert chain.first_last_rewards(one, after_step=1) is None
+    assert chain.first_last_rewards(two, after_step=1) == (1.0, 0.5)
 
 
 def test_prune_drops_old_side_branches_only():
