@@ -42,6 +42,7 @@ class Outbox:
         # Whether to generate, which a volunteer of a public swarm asks the leader. It is None until the first answer.
         self.is_on_duty: bool | None = None if self.is_new_worker else True
         self.is_called = False  # The leader awaits this node's groups, however low the quota of new workers is.
+        self.called_at_step = 0  # A node that is called back fetches this version before it generates.
         self.announce_at = 0.0  # when our waiting groups are announced again; 0: now, also those made a moment ago
 
     def next_counters(self, num: int) -> tuple[int, ...]:
@@ -59,7 +60,9 @@ class Outbox:
     def leader_classified(self, is_new: bool) -> None:
         self.is_new_worker = is_new
 
-    def set_duty(self, is_on_duty: bool, *, is_called: bool) -> None:
+    def set_duty(self, is_on_duty: bool, *, is_called: bool, step: int) -> None:
+        """`step` is the leader's newest version, which a rollback may have lowered since the call."""
+        self.called_at_step = step if self.is_on_duty is False else min(self.called_at_step, step)
         self.is_on_duty = is_on_duty
         self.is_called = is_called
 

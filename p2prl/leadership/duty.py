@@ -40,6 +40,7 @@ class Duty(Wire, frozen=True):
     # These nodes follow the versions too. Most of a node's other neighbours may be resting.
     neighbours: Annotated[tuple[PeerId, ...], Meta(max_length=NUM_NEIGHBOURS)] = ()
     helpers: Count = 0  # This is the number of the leader's list. Few workers ping a learner, so it would not spread.
+    step: Count = 0  # This is the leader's newest version. A resting node hears of none.
 
 
 class DutyServer:
@@ -94,6 +95,7 @@ class DutyServer:
             ask_in_s=ASK_S if is_awake else resting_s,
             neighbours=self._neighbours_of(peer) if is_awake else (),
             helpers=context.helpers.number,
+            step=self._versions.head.step,
         )
         return codec.encode(duty)
 

@@ -91,7 +91,7 @@ class Resting:
     def _follow(self, answer: Duty) -> None:
         stores = self._stores
         generates = answer.generates is not False
-        stores.groups.outbox.set_duty(generates, is_called=bool(answer.generates))
+        stores.groups.outbox.set_duty(generates, is_called=bool(answer.generates), step=answer.step)
         stores.leadership.set_appointed(answer.is_member)
         if generates or answer.is_member:
             self._released = None

@@ -187,7 +187,7 @@ class RolloutLoop:
             self.waiting = "waiting_for_learner" if is_full else "resting_until_more_groups_are_needed"
             if limit is Limit.RATION:
                 self.waiting = "others_are_fresher"
-            if self._leadership.is_far_ahead():  # Our head is too stale for the leader.
+            if self._catches_up:
                 self.waiting = "catching_up"
             else:
                 self.idle_s += IDLE_S
@@ -223,6 +223,13 @@ class RolloutLoop:
         return self._groups.outbox.is_on_duty is False
 
     @property
+    def _catches_up(self) -> bool:
+        """Whether this node's head is too stale for the leader, or is still as old as the rest that it was called from."""
+        outbox = self._groups.outbox
+        is_called_back = bool(outbox.is_on_duty) and self._versions.head.step < outbox.called_at_step
+        return is_called_back or self._leadership.is_far_ahead()
+
+    @property
     def _is_ranked(self) -> bool:
         """A leader that only fills in for its workers is in no tier: as the freshest, it would ration all of them."""
         return not self._leadership.leads or self._context.recipe.learner.surplus == 1
@@ -241,7 +248,7 @@ class RolloutLoop:
             outbox.is_new_worker and not self._leadership.leader and self._context.now() < self._leader_deadline
         )
         awaits_call = bool(self._leadership.leader) and not outbox.is_on_duty
-        if is_joining or awaits_call or self._leadership.is_far_ahead() or self._versions.is_finished:
+        if is_joining or awaits_call or self._catches_up or self._versions.is_finished:
             return 0
         quota = self._leadership.quota()
         allowed = self._new_quota(quota) if outbox.is_new_worker else self._proven_quota(quota)

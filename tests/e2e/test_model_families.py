@@ -62,7 +62,7 @@ def test_a_node_trains_a_family_on_rollouts_that_agree_with_its_learner(make_nod
 
 @pytest.mark.long
 def test_recipe_check_probes_the_engine_and_the_trainer(tmp_path):
-    recipe = new_recipe(tmp_path, tmp_path / "home", "qwen3_next")
+    recipe = new_recipe(tmp_path, tmp_path / "home", "qwen3_next", "learner.compute=float32")
     found = json.loads(p2prl(tmp_path / "home", "recipe", "check", recipe, "--json"))
     assert max(found["probe"]["engine_gap"], found["probe"]["trainer_gap"]) < 1e-4
     assert any(NO_PROMPT_SHARING in warning for warning in found["warnings"])
