@@ -153,9 +153,10 @@ def test_a_leader_that_came_back_cold_does_not_displace_the_warm_standby() -> No
 )
 @pytest.mark.timeout(7200)
 def test_the_warm_standby_makes_the_next_version_within_seconds(nodes: int, max_s: float) -> None:
-    """Learners take 30 s to start, and 0.8 s for a step."""
+    """Learners take 30 s to start, and 0.8 s for a step. A crowd begins only after the leader has called some of it."""
+    at = scale.WARM_UP_S
     scenario = Scenario(
-        nodes, 44.0 + max_s, 1, scale.NETWORK, (Kill(44.0, LEADER),), scale.STATES["tiny model"], scale.LEARNING,
+        nodes, at + max_s, 1, scale.NETWORK, (Kill(at, LEADER),), scale.STATES["tiny model"], scale.LEARNING,
         stagger_s=0.01, num_learners=scale.NUM_LEARNERS,
     )  # fmt: skip
     trace = run(scenario)
