@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2prl.cli.render import status_text
+from p2prl.rollout.loop import RolloutLoop
 from tests.sim.scenarios import Learning, Pace, Scenario
 from tests.sim.swarm import play
 
@@ -71,12 +72,17 @@ def test_slow_workers_rest_and_say_why_and_take_over_when_the_fast_ones_leave():
 
 
 @pytest.mark.long
-def test_slow_workers_bring_no_burst_of_stale_groups_before_the_leader_has_ranked_them():
+def test_slow_workers_bring_no_burst_of_stale_groups_before_the_leader_has_ranked_them(monkeypatch):
     async def program(swarm):
         await asyncio.sleep(160)
-        assert fmean(await watch(swarm, 80)) < 2
+        return sum(age > 5 for age in await watch(swarm, 80))
 
-    play(crowd(6, 4.0, slow_steps=12), program)
+    def count_stale_groups():
+        return sum(play(replace(crowd(6, 4.0, slow_steps=12), seed=seed), program) for seed in range(1, 5))
+
+    num_stale = count_stale_groups()
+    monkeypatch.setattr(RolloutLoop, "_awaits_rank", lambda _: False)
+    assert num_stale <= 0.8 * count_stale_groups()
 
 
 @pytest.mark.long
@@ -87,6 +93,7 @@ def test_40_slow_workers_leave_most_groups_fresh():
         ages = await watch(swarm, 900)
         share = fmean(age <= 2 for age in ages)
         print(f"{share:.1%} of {len(ages)} groups are at most 2 versions stale; the mean is {fmean(ages):.2f}")
+        assert max(ages) <= 40  # A slow worker needs 24 steps, and one that has rested first fetches the newest version.
         assert 0.85 <= share < 1
         assert len(ages) >= 0.95 * 720
 

@@ -100,8 +100,9 @@ def test_a_worker_follows_a_rollback_to_a_version_from_before_it_joined():
     async def program(swarm):
         await asyncio.sleep(400)
         roll_back(swarm, list(swarm.lives[0].stores.versions.history())[70][0])
-        assert await swarm.until(lambda: swarm.trained_by(410)[1], 60)
-        assert swarm.lives[1].stores.versions.head.step < 50
+        assert await swarm.until(lambda: 25 < swarm.lives[1].stores.versions.head.step < 50, 60)
+        # The 70 groups of the abandoned versions wait again, and the worker's may be the last of them.
+        assert await swarm.until(lambda: swarm.trained_by(410)[1], 70 * pace.step_s)
 
     pace = Pace(step_s=3.0, generate_s=0.5, delta_bytes=400, state_bytes=2**16)
     play(scenario(2, 1, pace, groups_per_step=1, max_in_flight=2, events=(Join(360.0, 1),)), program)
