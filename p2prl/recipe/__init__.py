@@ -228,6 +228,11 @@ class Recipe(Section):
         """The version that the demonstrations make, under this recipe or an earlier one; 0 without demonstrations."""
         return (self.parent.warm_start or self.parent.step + 1) if self.warm_start.hash else 0
 
+    @property
+    def warmup_origin(self) -> int:
+        """The step from which the warm-up counts. A warm start leaves a new optimiser, also in the middle of a run."""
+        return max(0, self.warm_start_step - 1)
+
     def awaits_warm_start(self, step: int) -> bool:
         """Whether the version after that of `step` is the warm start."""
         return step + 1 == self.warm_start_step

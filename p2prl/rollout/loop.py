@@ -224,9 +224,10 @@ class RolloutLoop:
 
     @property
     def _catches_up(self) -> bool:
-        """Whether this node's head is too stale for the leader, or is still as old as the rest that it was called from."""
+        """Whether this node's head is too stale for the leader, or its weights are from before the leader called it back."""
         outbox = self._groups.outbox
-        is_called_back = bool(outbox.is_on_duty) and self._versions.head.step < outbox.called_at_step
+        loaded = self._engine.version or self._versions.head
+        is_called_back = bool(outbox.is_on_duty) and loaded.step < outbox.called_at_step
         return is_called_back or self._leadership.is_far_ahead()
 
     @property

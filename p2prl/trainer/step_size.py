@@ -50,8 +50,7 @@ def step_size(
     staleness = lr_multiplier(facts.rho, facts.rho_on, objective.step_power)
     growth = min(facts.num_groups, learner.max_batch) / learner.groups_per_step
     batch = min(math.sqrt(growth), MAX_RATE_GROWTH) if learner.max_step_kl else 1.0
-    # A warm start leaves a new optimiser, so the warm-up begins with it, also in the middle of a run.
-    warmup = warmup_share(step - max(0, recipe.warm_start_step - 1), learner.warmup_steps)
+    warmup = warmup_share(step - recipe.warmup_origin, learner.warmup_steps)
     return StepSize(
         allowed=allowed,
         staleness=1.0 if objective.step_size == "none" and staleness > 0 else staleness,

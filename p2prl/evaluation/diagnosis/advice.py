@@ -46,10 +46,11 @@ def lower_rate(run: RunFacts, first_step: int) -> str:
     """A fixed rate that breaks a model at once, even within its warm-up, is too high by far. A default rate is not."""
     learner = run.recipe.learner
     is_early = first_step - run.recipe.start.step <= EARLY_STEPS
-    if learner.max_step_kl:
+    if learner.max_step_kl and not learner.has_brake:
         share = 1 / (3 if is_early else 2)
     else:
-        share = min(1.0, max(1, first_step) / max(1, learner.warmup_steps)) / (50 if is_early else 2)
+        num_steps = max(1, first_step - run.recipe.warmup_origin)
+        share = min(1.0, num_steps / max(1, learner.warmup_steps)) / (50 if is_early else 2)
     share /= 2 ** min(MAX_HALVINGS, run.recipe.parent.recoveries + len(run.recoveries))
     return f"learner.learning_rate={share * learner.learning_rate:.2g}"
 

@@ -77,9 +77,11 @@ class RunFacts:
 
     @property
     def reward_range(self) -> tuple[float, float]:
-        ranges = [(step.get(REWARD_LOW), step.get(REWARD_HIGH)) for step in self.steps[::8]]
-        ranges = sorted((each for each in ranges if each[0] < each[1]), key=lambda each: each[1] - each[0])
-        return ranges[len(ranges) // 2] if ranges else (0.0, 1.0)
+        for steps in (self.steps[::8], self.steps[-TREND_STEPS:]):
+            ranges = [(step.get(REWARD_LOW), step.get(REWARD_HIGH)) for step in steps]
+            if ranges := sorted((each for each in ranges if each[0] < each[1]), key=lambda each: each[1] - each[0]):
+                return ranges[len(ranges) // 2]
+        return (0.0, 1.0)
 
     def after_warm_start(self) -> "RunFacts":
         """Leave out all that precedes reinforcement learning from the warm start's version."""

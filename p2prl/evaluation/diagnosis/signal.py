@@ -38,7 +38,7 @@ def equal_share(step: Step) -> float:
     return step.get("equal_reward_groups") / step.num_groups
 
 
-def _is_mostly_cut(run: RunFacts) -> bool:
+def is_mostly_cut(run: RunFacts) -> bool:
     recent = run.steps[-CLIPPED_STEPS:]
     return mean(recent, CUT) > MOST and run.recipe.sampling.max_new_tokens > 1 and not _is_solved(run)
 
@@ -69,7 +69,7 @@ def _standstill(run: RunFacts) -> Iterator[Finding]:
     fix = "take easier tasks with {}, or larger groups, or a model that sometimes solves them"
     command = "p2prl recipe continue --data FILE"
     has_earned_nothing = is_from_start and not any(step.get("reward") for step in equal)
-    if _is_mostly_cut(run):
+    if is_mostly_cut(run):
         fix = "most of them are cut off: the founder can give them more room with {}, or set sampling.stop"
         if has_earned_nothing:
             fix += f". If a right answer would fit, teach the model solved examples with `{WITH_DEMONSTRATIONS}`"
@@ -114,7 +114,7 @@ def _entropy(run: RunFacts) -> Iterator[Finding]:
 def _little_signal(run: RunFacts) -> Iterator[Finding]:
     if len(run.steps) < TREND_STEPS or (share := fmean(map(equal_share, run.steps[-TREND_STEPS:]))) <= MOST:
         return
-    if _is_mostly_cut(run) or still_learns(run):
+    if is_mostly_cut(run) or still_learns(run):
         return
     if run.training_doubt(TOTAL).comparing:
         fix = TIES_FIX

@@ -7,7 +7,7 @@ from p2prl.evaluation import ranking
 from p2prl.evaluation.details import TOTAL
 from p2prl.evaluation.diagnosis.advice import finding, go_on
 from p2prl.evaluation.diagnosis.facts import TREND_STEPS, RunFacts
-from p2prl.evaluation.diagnosis.signal import MOST, START_GROUPS, equal_share, still_learns
+from p2prl.evaluation.diagnosis.signal import MOST, START_GROUPS, equal_share, is_mostly_cut, still_learns
 from p2prl.evaluation.diagnosis.trends import mean
 from p2prl.recipe.sections import MAX_WARM_START_EPOCHS
 from p2prl.recipe.warm_start import schedule
@@ -45,14 +45,23 @@ def weak_warm_start(run: RunFacts) -> Iterator[Finding]:
     recent = learning.steps[-TREND_STEPS:]
     if num_rows < 1 or sum(each.num_groups for each in recent) < START_GROUPS or run.training_doubt(TOTAL).comparing:
         return
+    if is_mostly_cut(learning) or still_learns(learning):
+        return
     low, high = learning.reward_range
     is_low = all(mean(part, "reward") <= low + LOW_SHARE * (high - low) for part in (learning.steps[:4], recent))
-    if is_low and (share := fmean(map(equal_share, recent))) > MOST and not still_learns(learning):
-        epochs = schedule(run.recipe, num_rows).epochs
+    if is_low and (share := fmean(map(equal_share, recent))) > MOST:
+        epochs = 2 * schedule(run.recipe, num_rows).epochs
+        start = f"--version {step - 1}"
+        if epochs <= MAX_WARM_START_EPOCHS:
+            remedy = "the founder can add demonstrations, or make it anew with more epochs by {}"
+            command = go_on(run, f"warm_start.epochs={epochs}", start=start)
+        else:
+            remedy = "the founder can make it anew with more demonstrations by {}"
+            command = go_on(run, start=f"{start} --demonstrations FILE")
         yield finding(
             "warm_start_weak",
             step,
             f"the warm start has taught too little: nearly all completions fail, so {share:.0%} of the groups teach nothing",
-            "the founder can add demonstrations, or make it anew with more epochs by {}",
-            go_on(run, f"warm_start.epochs={min(MAX_WARM_START_EPOCHS, 2 * epochs)}", start=f"--version {step - 1}"),
+            remedy,
+            command,
         )

@@ -53,6 +53,8 @@ def of_other_recipes(home: Home, recipe: Recipe) -> list[Leftover]:
         needed = versions.files_to_rebuild(*([versions.head] if versions.chain else []), *unsaved)
         if needed is None:
             continue  # the node may yet repair the last version from the other files
+        if warm_start := versions.warm_start():  # Results are compared with it.
+            needed |= versions.files_to_rebuild(warm_start) or set()
         # A best version with a full copy is a file at the top of the folder.
         files = (*folders.states.glob("??/*"), *folders.blobs.glob("??/*"))
         paths = (*(path for path in files if path not in needed), folders.parts, folders.checkpoints)

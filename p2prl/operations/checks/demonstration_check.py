@@ -174,7 +174,7 @@ def _tell_of_scores(scored: Sequence[Scored], reporter: Reporter) -> None:
     if not scored:
         return
     mean = fmean(each.reward for each in scored)
-    reporter.note(f"The rewards give {counted(len(scored), 'demonstration')} a mean of {mean:.3g}.")
+    reporter.note(f"The rewards give a sample of {counted(len(scored), 'demonstration')} a mean of {mean:.3g}.")
     worst = min(scored, key=lambda each: each.reward)
     if worst.reward <= 0 or worst.reward < max(each.reward for each in scored) / 2:
         num_poor = sum(each.reward <= worst.reward for each in scored)

@@ -1,6 +1,7 @@
 """Several runs in one home: each is found, continued, compared, repeated and deleted without touching the others."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -114,6 +115,16 @@ def test_making_room_leaves_another_runs_best_and_last_version(home):
     for leftover in of_other_recipes(home, find_run(home).recipe):
         leftover.delete()
     assert calm.ranked()[1] == {0, 1, 3}
+
+
+def test_making_room_leaves_another_runs_warm_start(home):
+    file = Path(write("warm", "1e-4"))
+    text = re.sub(r"(?m)^(schema|needs) = .*\n", "", file.read_text())
+    file.write_text(f'schema = 5\nneeds = "0.9.0"\n{text}\n[warm_start]\nhash = "{"0" * 64}"\n')
+    train(home, file.name, {1: 0.25, 2: 0.25, 3: 0.5})
+    for leftover in of_other_recipes(home, find_run(home, "calm").recipe):
+        leftover.delete()
+    assert read_versions(home, "warm").ranked()[1] == {0, 1, 3}
 
 
 def test_a_deleted_run_is_gone_with_its_successors_and_the_other_stays(home):

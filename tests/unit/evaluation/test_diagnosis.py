@@ -257,6 +257,8 @@ FAILING = {"equal_reward_groups": 7, "reward": 0.02}
         ([(8, FAILING), (8, {"equal_reward_groups": 6, "reward": 0.15})], []),
         ([(8, {"equal_reward_groups": 7, "reward": 0.5})], []),
         ([(8, {"equal_reward_groups": 8})], ["standstill"]),
+        ([(8, FAILING | {"truncated_fraction": 0.98})], ["many_truncated"]),
+        ([(1, {"equal_reward_groups": 8}), (7, FAILING | {"reward": -0.02, "reward_low": -1, "reward_high": 0})], []),
     ],
 )
 def test_a_warm_start_after_which_nearly_all_fails_is_named_soon(phases, codes):
@@ -267,8 +269,14 @@ def test_a_warm_start_after_which_nearly_all_fails_is_named_soon(phases, codes):
         assert weak.command == "p2prl recipe continue --version 0 --set warm_start.epochs=4"
 
 
-@pytest.mark.parametrize(("max_step_kl", "advised"), [(10.0, 4e-4), (0.0, 2.4e-5)])
-def test_only_a_fixed_rate_is_cut_by_far_after_an_early_fall(max_step_kl, advised):
+def test_a_weak_warm_start_with_the_most_epochs_needs_more_demonstrations():
+    recipe = successor_of(RECIPE, warm_start={"hash": "0" * 64, "epochs": 100})
+    weak = found(RunFacts(recipe, steps((1, {DEMONSTRATIONS: 64}), (8, FAILING))))["warm_start_weak"]
+    assert weak.command == "p2prl recipe continue --version 0 --demonstrations FILE"
+
+
+@pytest.mark.parametrize(("max_step_kl", "advised"), [(10.0, 4e-4), (0.05, 2.4e-5), (0.0, 2.4e-5)])
+def test_only_a_fixed_or_braked_rate_is_cut_by_far_after_an_early_fall(max_step_kl, advised):
     learner = {"learning_rate": 1.2e-3, "optimiser": "adamw", "max_step_kl": max_step_kl}
     run = RunFacts(successor_of(RECIPE, learner=learner), steps((1, {"reward": 0.8}), (40, {"reward": 0.0})))
     assert f"learner.learning_rate={advised:g}" in found(run)["reward_collapsed"].command.split()

@@ -93,7 +93,9 @@ def test_40_slow_workers_leave_most_groups_fresh():
         ages = await watch(swarm, 900)
         share = fmean(age <= 2 for age in ages)
         print(f"{share:.1%} of {len(ages)} groups are at most 2 versions stale; the mean is {fmean(ages):.2f}")
-        assert max(ages) <= 40  # A slow worker needs 24 steps, and one that has rested first fetches the newest version.
+        assert (
+            max(ages) <= 40
+        )  # A slow worker needs 24 steps, and one that has rested first fetches the newest version.
         assert 0.85 <= share < 1
         assert len(ages) >= 0.95 * 720
 
