@@ -19,7 +19,9 @@ def draw(result: Result, path: Path) -> None:
     staleness.plot(result.curves["step"], result.curves["stale_share"], "C2", linewidth=1)
     for axes in (rewards, staleness):
         across = axes.get_xaxis_transform()
-        axes.vlines(versions_of("leader killed"), 0, 1, "C3", ":", "leader killed", transform=across)
+        axes.vlines(
+            versions_of("leader killed"), 0, 1, colors="C3", linestyles=":", label="leader killed", transform=across
+        )
         for left, returned in zip(versions_of("friends leave"), versions_of("friends return"), strict=False):
             axes.axvspan(left, returned, color="0.92", label="both friends away")
     rewards.set(ylabel="reward", title=f"{result.task} on three real nodes")

@@ -45,6 +45,7 @@ def test_a_disturbed_run_goes_on_from_a_copy_without_caches(tmp_path, monkeypatc
     assert (events["start"], events["friends leave"], events["friends return"]) == (2, 1, 1)
     assert events["leader killed"] >= 2
     assert sum(num for age, num in run["groups_by_age"].items() if int(age) >= 6) > 100
-    assert run["scores"]["400"]["greedy"] > run["scores"]["0"]["greedy"]
+    assert run["scores"]["400"]["greedy"] > 0.95  # The built-in model is already right if it is greedy.
+    assert run["validation"]["400"] > run["validation"]["0"] + 0.1
     assert len(run["validation"]) > len(run["scores"])
     assert (tmp_path / "run.png").read_bytes().startswith(b"\x89PNG")

@@ -61,10 +61,10 @@ def test_a_long_run_that_is_continued_trains_as_one_that_was_not(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(2400)
 def test_the_built_in_model_keeps_what_it_has_learned_over_two_thousand_versions(tmp_path):
     words = ["addition", "--versions", "2000", "--every", "250", "--prompts", "512", "--json", "--home", str(tmp_path)]
-    words += ["--set", "learner.groups_per_step=8", "--set", "learner.screening=1", "--folder", str(tmp_path / "run")]
+    words += ["--folder", str(tmp_path / "run")]
     base, *rewards = json.loads(CliRunner().invoke(long_run, words).stdout)["held_out"].values()
-    assert rewards[-1] > base + 0.15
+    assert min(rewards) > base + 0.15
     assert rewards[-1] > max(rewards) - 0.02

@@ -303,7 +303,7 @@ def test_a_new_recipe_has_what_was_asked_for(sh, command):
         if option == "--set":
             assert json.dumps(operator.attrgetter(key)(recipe)).strip('"') == wanted
         elif option == "--param" and key in ("template", "answer"):  # The conversion of the data applies these.
-            shown = sh(f"env show {words[2]}.toml")
+            shown = sh(f"env show {words[2]}.toml --trust-code")
             assert wanted.partition("{")[0] in shown if key == "template" else "drink" in shown
         elif option == "--param":
             assert recipe.environment.params[key] == wanted
