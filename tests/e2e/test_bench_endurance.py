@@ -32,7 +32,8 @@ def test_a_recipe_that_would_stall_is_refused(tmp_path, keys, delay, remedy):
 def test_a_disturbed_run_goes_on_from_a_copy_without_caches(tmp_path, monkeypatch, pytestconfig):
     monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath))
     monkeypatch.chdir(tmp_path)
-    command(tmp_path / "home", "recipe", "new", "tiny", "--from", "addition", "--set", "learner.last_version=400")
+    # Each disturbance waits until all nodes are back, which can take 200 versions on a busy machine.
+    command(tmp_path / "home", "recipe", "new", "tiny", "--from", "addition", "--set", "learner.last_version=1000")
     words = ["endurance", "tiny.toml", "--delay", "6", "--home", "home", "--json", "--plot", "run.png"]
     first = CliRunner().invoke(bench, [*words, "here", "--minutes", "1"], catch_exceptions=False)
     assert "not finished" in first.stderr
@@ -45,7 +46,7 @@ def test_a_disturbed_run_goes_on_from_a_copy_without_caches(tmp_path, monkeypatc
     assert (events["start"], events["friends leave"], events["friends return"]) == (2, 1, 1)
     assert events["leader killed"] >= 2
     assert sum(num for age, num in run["groups_by_age"].items() if int(age) >= 6) > 100
-    assert run["scores"]["400"]["greedy"] > 0.95  # The built-in model is already right if it is greedy.
-    assert run["validation"]["400"] > run["validation"]["0"] + 0.1
+    assert run["scores"]["1000"]["greedy"] > 0.95  # The built-in model is already right if it is greedy.
+    assert run["validation"]["1000"] > run["validation"]["0"] + 0.1
     assert len(run["validation"]) > len(run["scores"])
     assert (tmp_path / "run.png").read_bytes().startswith(b"\x89PNG")

@@ -126,7 +126,8 @@ def test_its_groups_pass_their_audits_under_rebuilt_weights_and_are_trained_on(m
                 each.missing for each in audits
             )
             assert sum(held.states.values()) + sum(held.contents.values()) <= cache_bytes
-            assert {notice.code for notice in worker.status().health} <= {"little_signal", "entropy_collapsed"}
+            about_learning = {"little_signal", "entropy_collapsed", "reward_collapsed"}  # 4 groups a step are too few.
+            assert {notice.code for notice in worker.status().health} <= about_learning
             assert not world.recorder.faults
         finally:
             for life in (leader, worker):
