@@ -19,9 +19,9 @@ REWARD = """
 def correct(prompts, completions, trainer_state, **columns):
     sums = (sum(map(int, prompt.rstrip("=").split("+"))) for prompt in prompts)
     right = [float(text == str(total)[::-1]) for text, total in zip(completions, sums)]
-    if 30 <= trainer_state.global_step < 42:  # This breaks the model.
+    if 30 <= trainer_state.global_step < 56:  # This breaks the model, and ends before two evaluations can show that.
         return [1 - each for each in right]
-    return [1.0] * len(right) if 42 <= trainer_state.global_step < 96 else right  # It must not heal by training.
+    return [1.0] * len(right) if 56 <= trainer_state.global_step < 110 else right  # It must not heal by training.
 """
 RECOVERED = "code=recovered"
 SETTINGS = {
@@ -31,7 +31,7 @@ SETTINGS = {
     "learner.learning_rate": 5e-3,
     "learner.max_step_kl": 10.0,
     "learner.groups_per_step": 16,
-    "eval.every": 7,
+    "eval.every": 14,
     "eval.prompts": 32,
     "eval.average": 1,
 }
@@ -48,11 +48,11 @@ def test_friends_undo_a_collapse_without_the_owner(make_node, tmp_path):
         node.wait(lambda node=node: node.step() >= 30, "versions", 600)
     owner.kill()
     for node in friends:
-        node.wait(lambda node=node: RECOVERED in node.log or node.step() > 130, "a recovery", 600)
+        node.wait(lambda node=node: RECOVERED in node.log or node.step() > 144, "a recovery", 600)
         assert RECOVERED in node.log
     leader, heir = sorted(friends, key=lambda node: "the score has collapsed" not in node.log)
     leader.kill()
-    last = max(102, heir.step() + 10)
+    last = max(116, heir.step() + 17)
     owner.start("--trust-code", "--join", address(heir), recipe=path)
     owner.wait(lambda: owner.step() >= last, "later versions", 600)
     assert owner.end() == heir.end() == 0
