@@ -14,7 +14,6 @@ from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
 from p2prl.operations.inputs.tool_files import CodeRequest, read_code
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe.revisions import DEFAULTS
 from p2prl.runtime.paths import Home
 from tests.families import write_tokenizer
 
@@ -54,7 +53,7 @@ class Client(EnvironmentWithCode):
 
 
 @contextlib.asynccontextmanager
-async def tool_client(folder, settings=None, rows=({},), recipe=None, revision=1, **options):
+async def tool_client(folder, settings=None, rows=({},), recipe=None, **options):
     """`options` are those of `CodeRequest`. `recipe` has keys to change, by section.
 
     The tokenizer is the one in `folder`, or else one that knows no tools.
@@ -63,10 +62,10 @@ async def tool_client(folder, settings=None, rows=({},), recipe=None, revision=1
     home.create()
     if not (folder / "tokenizer.json").exists():
         write_tokenizer(folder)
-    file, tools = read_code(CodeRequest(**options), "test", Reporter(), DEFAULTS[revision])
+    file, tools = read_code(CodeRequest(**options), "test", Reporter())
     values = recipes.find("addition")[0].model_dump(by_alias=True)
     values["environment"]["max_turns"] = 4
-    values |= {"reward": file.section(home, folder, True, Reporter()), "tools": tools, "revision": revision}
+    values |= {"reward": file.section(home, folder, True, Reporter()), "tools": tools, "revision": recipes.REVISION}
     values |= {section: values[section] | keys for section, keys in (recipe or {}).items()}
     client = Client(
         recipes.Recipe.model_validate(values), home, RewardSection(**settings or {}), FolderTokenizer(folder), rows

@@ -17,7 +17,6 @@ from p2prl.api.process import StderrReporter, call, toml_value
 from p2prl.api.reward_source import RewardModule, reward_module
 from p2prl.data import images
 from p2prl.errors import ConfigError
-from p2prl.founder_code import consent
 from p2prl.operations.defaults.trl_config import read_config
 from p2prl.operations.inputs.reward_file import split_choice
 from p2prl.operations.inputs.tool_files import CodeRequest
@@ -106,9 +105,8 @@ def make_recipe(
     with tempfile.TemporaryDirectory(dir=target, prefix=f".{name}.") as scratch:
         staged = Path(scratch)
         reward_file = f"{name.replace('-', '_')}_rewards.py"
-        write = partial(_reward_module, Home.locate(home), path, own_settings.get("revision"))
         # An agent is written to the file as a factory is.
-        code = _code_options(rewards, tools, agent or environment_factory, Path(reward_file), write)
+        code = _code_options(rewards, tools, agent or environment_factory, Path(reward_file), reward_module)
         source = code.reward_source
         files = [reward_files] if isinstance(reward_files, str | os.PathLike) else reward_files
         if not isinstance(model, str | os.PathLike):
@@ -173,20 +171,6 @@ def _model_source(model: PathLike) -> str:
         not isinstance(model, str) or os.path.isdir(os.path.expanduser(text)) or text.startswith((".", "/", "~"))
     )
     return f"folder:{text}" if is_folder else f"hf:{text}"
-
-
-def _reward_module(home: Home, path: Path, revision: object, *code: Any) -> RewardModule:
-    """Write the code as earlier releases did, if the script asks for their revision or has founded a swarm with that text."""
-    for file in (path, home.last_recipe, *home.recipe_files()) if revision is None else ():
-        with contextlib.suppress(ConfigError, OSError):
-            known = recipes.load(file)
-            if known.name == path.stem and not known.defaults.keeps_statement_order and known.has_reward_code:
-                module = reward_module(*code, is_legacy=True)
-                bundle = consent.stored_bundle(known, home)
-                texts = bundle.files.values() if bundle else [(path.parent / known.reward.file).read_bytes()]
-                if module.source.encode() in texts:
-                    return module
-    return reward_module(*code, is_legacy=not defaults_of(revision).keeps_statement_order)
 
 
 def _code_options(

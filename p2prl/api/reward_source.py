@@ -4,7 +4,6 @@ Learners run that file, and members check it by its hash. So it is source text t
 never a pickle, and the same functions always give the same text.
 
 Plain data is written as it is now. For a client or a tokenizer, the script's statements that made it are repeated.
-Up to revision 2 of a recipe, statements came first wherever there was no literal; `is_legacy` gives that text.
 """
 
 import ast
@@ -58,9 +57,7 @@ class RewardModule(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def reward_module(
-    rewards: Sequence[Reward], tools: Sequence[Any] = (), factory: Any = None, *, is_legacy: bool = False
-) -> RewardModule:
+def reward_module(rewards: Sequence[Reward], tools: Sequence[Any] = (), factory: Any = None) -> RewardModule:
     """Return a module with each reward under the name that TRL logs it by, numbered if it repeats.
 
     It also holds the tools and the environment factory, which may share globals with the rewards. Raises ConfigError.
@@ -70,7 +67,7 @@ def reward_module(
     while True:  # how a value is written depends on all code that uses it, and each pass may find more
         num_known = len(code.statements) + len(shared)
         try:
-            outcome = _Module(code, shared, is_legacy).write(rewards, tools, factory)
+            outcome = _Module(code, shared).write(rewards, tools, factory)
         except ConfigError as error:
             outcome = error
         except RecursionError:
@@ -83,10 +80,9 @@ def reward_module(
 
 
 class _Module:
-    def __init__(self, code: CodeUse, shared: dict[int, object], is_legacy: bool) -> None:
+    def __init__(self, code: CodeUse, shared: dict[int, object]) -> None:
         self._code = code
         self._shared = shared  # containers that the code changes, by id: all their users must get the same one
-        self._is_legacy = is_legacy
         self._warnings: list[str] = []
         self._bound: dict[str, object] = {}
         self._imports: set[str] = set()
@@ -97,8 +93,7 @@ class _Module:
         names = tuple(map(self.add_reward, rewards))
         tool_names = tuple(map(self.add_tool, tools))
         environment = "" if factory is None else self.add_factory(factory)
-        if not self._is_legacy:
-            self._refuse_shared_variables()
+        self._refuse_shared_variables()
         text = "\n\n\n".join(filter(None, ("\n".join(sorted(self._imports)), *self._statements))) + "\n"
         return RewardModule(text, names, tool_names, environment, tuple(dict.fromkeys(self._warnings)))
 
@@ -175,16 +170,12 @@ class _Module:
             self._imports.add(f"from {origin[0]} import {origin[1]}" + (f" as {name}" if name != origin[1] else ""))
         elif isinstance(value, str) and _ASKS_FOR_SECRET.search(script_text.assignment(name, scope) or ""):
             raise _secret_error(name)
-        elif not self._is_legacy and (start := self._start_of(name, value, scope)) is not value:
+        elif (start := self._start_of(name, value, scope)) is not value:
             self._statements.append(f"{name} = {self._expression(start, 'start', scope)}")
         else:
             self._first_that_works(self._ways(name, value, scope), name, scope)
 
     def _ways(self, name: str, value: Any, scope: Scope) -> list[Callable[[str, Any, Scope], bool]]:
-        if self._is_legacy:
-            is_assigned = scope.get(name) is value and script_text.assignment(name, scope)
-            last = [self._by_use, self._by_parts] if is_assigned else [self._by_parts, self._by_use]
-            return [self._by_literal, self._by_definition, self._by_assignment, *last]
         first = [self._by_alias, self._by_literal, self._by_definition, self._by_use]
         if is_plain(value, set(map(id, scope.values())) - {id(value)}) and not isinstance(value, Path):
             return [*first, self._by_parts, self._by_assignment]
@@ -192,7 +183,7 @@ class _Module:
 
     def _start_of(self, name: str, value: Any, scope: Scope) -> Any:
         """Return the value, but a counter for printing as it began, so that trying a reward by hand keeps the swarm."""
-        if self._is_legacy or name not in self._code.state or callable(value) or not is_plain(value):
+        if name not in self._code.state or callable(value) or not is_plain(value):
             return value
         start = script_text.first_value(name, value, scope)
         if type(value) in (dict, list, set):
@@ -272,11 +263,11 @@ class _Module:
         return self._expression(self._start_of(key, value, scope), key, scope)
 
     def _refuse_secret(self, key: str, value: object) -> None:
-        if _is_secret(key, value) and value not in self._secrets.values() and not self._is_legacy:
+        if _is_secret(key, value) and value not in self._secrets.values():
             raise _secret_error(key)
 
     def _by_literal(self, name: str, value: Any, scope: Scope) -> bool:
-        if type(value) is dict and name not in self._code.used_whole and not self._is_legacy:
+        if type(value) is dict and name not in self._code.used_whole:
             unread = {key for key in value.keys() - self._code.words if _is_secret(str(key), value[key])}
             value = {key: each for key, each in value.items() if key not in unread} if unread else value
         if isinstance(value, re.Pattern):
@@ -299,13 +290,13 @@ class _Module:
             return False
         if inspect.ismethod(value) or isinstance(value, functools.partial):
             return False
-        if (source := script_text.definition(inner, self._is_legacy)) is None:
+        if (source := script_text.definition(inner)) is None:
             return False
         if isinstance(inner, FunctionType):
             scope = inner.__globals__ | cells_of(inner)
             if not _stands_alone(source, inner, value):
                 return False
-            if value is inner and not self._is_legacy:  # a decorator that registers it would do so twice
+            if value is inner:  # a decorator that registers it would do so twice
                 source = source.split("\n", ast.parse(source).body[0].lineno - 1)[-1]
         else:
             cells = (cells_of(method) for method in vars(inner).values() if isinstance(method, FunctionType))
@@ -324,7 +315,7 @@ class _Module:
 
     def _add_members(self, name: str, value: Any, source: str, scope: Scope) -> None:
         """Set the data of a function or class that its text does not show."""
-        if self._is_legacy or isinstance(value, type(Enum)):
+        if isinstance(value, type(Enum)):
             return
         members = {
             key: each for key, each in vars(value).items() if key in self._code.words and not key.startswith("__")
@@ -365,20 +356,10 @@ class _Module:
         statement = script_text.assignment(name, scope) if scope.get(name) is value else None
         if statement is None or name in _names_in(statement):
             return False
-        if re.search(r"\.parse_(known_)?args", statement) or (isinstance(value, Namespace) and not self._is_legacy):
+        if re.search(r"\.parse_(known_)?args", statement) or isinstance(value, Namespace):
             return False  # a learner has other arguments
         later, obstacle = ([], "") if isinstance(value, Logger) else script_text.history(name, scope, self._code)
-        if self._is_legacy:
-            later = [each for each in later if not self._sets_unread(each, name, value)]
-            if (later or obstacle) and is_plain(value):
-                return False
-            if later or obstacle:
-                self._warnings.append(
-                    f"To keep its swarm, this recipe makes {name} without `{obstacle or later[0]}`. If the rewards depend "
-                    'on that, begin a new run with settings={"revision": 3}.'
-                )
-            later = []
-        elif obstacle:
+        if obstacle:
             raise ConfigError(
                 f"the reward functions use {name}, a {type(value).__name__} that learners can't rebuild because of "
                 f"`{obstacle}`. Build it completely in one function, and write {name} = build()"
@@ -387,18 +368,10 @@ class _Module:
             self._add(each, scope)
         return True
 
-    def _sets_unread(self, statement: str, name: str, value: Any) -> bool:
-        """Whether a statement is like `config.output_dir = "out"`, while the code reads only other fields."""
-        read = set(self._code.attributes(name))
-        fields = {key for key, each in getattr(value, "__dict__", {}).items() if not callable(each)}
-        return (
-            bool(read) and read <= fields and statement.startswith(tuple(f"{name}.{key} = " for key in fields - read))
-        )
-
     def _by_parts(self, name: str, value: Any, scope: Scope) -> bool:
         if isinstance(value, FunctionType):
             return self._by_closure(name, value)
-        if isinstance(value, dict | list | tuple | set) and not self._is_legacy:
+        if isinstance(value, dict | list | tuple | set):
             _require_few_objects(name, value.values() if isinstance(value, dict) else value)
         if isinstance(value, functools.partial):
             self._imports.add("import functools")
@@ -416,9 +389,7 @@ class _Module:
             text = self._spelled_out(value, name, scope)
         else:
             ways = [self._by_other_name, self._by_attributes, self._by_form, self._by_construction]
-            if self._is_legacy:
-                ways = [self._by_attributes, self._by_other_name, self._by_construction, self._by_form]
-            elif is_plain(value):
+            if is_plain(value):
                 ways = [self._by_attributes, self._by_form, self._by_other_name]
             self._first_that_works(ways, name, scope)
             return True
@@ -460,7 +431,7 @@ class _Module:
         made = self._expression(kind, name, scope)
         members = dict(vars(value))
         is_read_by_name = kind in (Namespace, SimpleNamespace) and self._code.words.isdisjoint(_REFLECTION)
-        for key in () if self._is_legacy else members.keys() - self._code.words:
+        for key in members.keys() - self._code.words:
             if is_read_by_name or _is_secret(key, members[key]):
                 del members[key]
         attributes = ", ".join(f"{key!r}: {self._member(key, each, scope)}" for key, each in members.items())
@@ -490,8 +461,7 @@ class _Module:
     def _by_construction(self, name: str, value: Any, scope: Scope) -> bool:
         """Repeat the script's only call of the object's class, if all its arguments are globals."""
         for place in _scopes(value, scope):
-            is_changed = script_text.is_changed_after_construction(type(value).__name__, place, self._code)
-            if is_changed and (is_plain(value) or not self._is_legacy):
+            if script_text.is_changed_after_construction(type(value).__name__, place, self._code):
                 return False
             call = script_text.construction(type(value).__name__, place)
             if call and _names_in(call) <= place.keys():
@@ -518,7 +488,7 @@ class _Module:
             return listed if type(value) is list else f"tuple({listed})"
         if (literal := literal_of(value)) is not None:
             return literal
-        if not self._is_legacy and (form := form_of(value)) and form.package and isinstance(value, Hashable):
+        if (form := form_of(value)) and form.package and isinstance(value, Hashable):
             self.bind(form.package, sys.modules[form.package], scope)  # a table may have thousands of numpy's numbers
             return form.text.format(*(self._expression(part, hint, scope) for part in form.parts))
         return self._named(value, hint, scope)
@@ -533,7 +503,7 @@ class _Module:
     def _add(self, statement: str, scope: Scope) -> None:
         self._code.add(statement)
         names = _names_in(statement)
-        if "globals" in names and not self._is_legacy:
+        if "globals" in names:
             names.update(re.findall(r"""globals\(\)(?:\[|\.get\()["'](\w+)""", statement))
         for name in sorted(names & scope.keys() - {"__file__", "__class__"}):
             self.bind(name, scope[name], scope)

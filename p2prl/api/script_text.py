@@ -7,7 +7,6 @@ import inspect
 import linecache
 import re
 import sys
-import textwrap
 import traceback
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,11 +19,10 @@ Scope = Mapping[str, Any]
 Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 
-def definition(value: Any, is_legacy: bool) -> str | None:
+def definition(value: Any) -> str | None:
     """Return a function or class as it was written, with its decorators."""
     with contextlib.suppress(OSError, TypeError, SyntaxError):
-        dedent = textwrap.dedent if is_legacy else _dedent_code
-        source = dedent(inspect.getsource(value)).strip()
+        source = _dedent_code(inspect.getsource(value)).strip()
         ast.parse(source)
         return source
     if not inspect.isclass(value) or value.__module__ not in sys.modules:
@@ -32,8 +30,7 @@ def definition(value: Any, is_legacy: bool) -> str | None:
     # `inspect` can't find the classes of a notebook. The last cell with its methods counts.
     nodes = (node for tree in _trees(vars(sys.modules[value.__module__])) for node in ast.walk(tree))
     classes = [node for node in nodes if isinstance(node, ast.ClassDef) and node.name == value.__name__]
-    if not is_legacy:
-        classes.sort(key=lambda node: -len(methods_from_elsewhere(value, node)))
+    classes.sort(key=lambda node: -len(methods_from_elsewhere(value, node)))
     return ast.unparse(classes[-1]) if classes else None
 
 

@@ -3,10 +3,9 @@
 The canonical file is the JSON Lines form that peers exchange (`canonical`). A layout says which columns hold the prompt and
 the reference answer.
 
-From revision 2 of a recipe on, the hash that chooses the test rows ignores outer spaces and how accents are encoded, and a
-new test set is filled up to 16 prompts, or to a fifth of the data if that is less. With an environment, the whole row
-counts in place of its prompt. A row that occurs ten times or more is then a game whose tasks `reset` draws, and its copies
-go into both sets. A file that an earlier release split by the prompt stays so.
+The hash that chooses the test rows ignores outer spaces and how accents are encoded. A new test set is filled up to 16
+prompts, or to a fifth of the data if that is less. With an environment, the whole row counts in place of its prompt. A row
+that occurs ten times or more is then a game whose tasks `reset` draws, and its copies go into both sets.
 """
 
 import contextlib
@@ -74,7 +73,6 @@ class ConvertOptions:
     decimal_comma: bool | None = None
     has_reset: bool = False  # an environment's `reset` gets each row, and may write the prompt
     images: str = ""  # one of `images.MODES`
-    is_revised: bool = True  # False for recipes of revision 1, whose split, images and columns follow older rules
     earlier: Path | None = None  # the canonical file of the run that is continued, which may be missing
     demonstrated: frozenset[str] = frozenset()  # The run's warm start has trained on these tasks; see `task_of`.
 
@@ -132,11 +130,9 @@ def convert(
 def _write(
     files: Sequence[DataFile], target: Path, options: ConvertOptions, guesses: Guesses, progress: Callable[[int], None]
 ) -> Converted:
-    """From revision 2 on, a new run's test set is filled up, and a continued run's tasks stay on their sides."""
+    """A new run's test set is filled up, and a continued run's tasks stay on their sides."""
     with target.open("wb") as output:
         conversion = _Conversion(files, output, options, guesses, progress)
-        if not options.is_revised:
-            return conversion.run({})
         if options.earlier is not None:
             reader = _Conversion(files, output, options, Guesses(), progress)  # its notes are not about the new data
             return conversion.run(reader.sides_in(options.earlier))
@@ -169,7 +165,7 @@ class _Conversion:
             options.encoding,
             options.sheet,
             guesses,
-            images=options.images or ("" if options.is_revised else "text"),
+            images=options.images,
         )
         self._num_words = Counter[str]()  # by column, of the text that no prompt already has
         self._files = files
@@ -276,7 +272,7 @@ class _Conversion:
                 f"{self._first.where} has the columns {', '.join(self._first.columns)}, and none is known as the answer. "
                 "Name it with --param answer=COLUMN, or score completions yourself with --reward FILE"
             )
-        if self._options.has_reward and self._options.is_revised and not self._options.has_reset:
+        if self._options.has_reward and not self._options.has_reset:
             self._find_shared_columns()
         test_split = next((split for split in (TEST, VALIDATION) if split in self._splits), "")
         test_files = [
@@ -365,8 +361,6 @@ class _Conversion:
         """Return what rows of the same task have in common, however their file was saved."""
         if self._options.has_reset:
             return _as_task(row)
-        if not self._options.is_revised:
-            return text
         return unicodedata.normalize("NFC", text).strip()
 
     def _side_of(self, task: str, digest: bytes) -> str:

@@ -125,8 +125,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     request = _with_trl_config(replace(request, settings=own))
     _check_request(request)
     label = str(request.path)
-    revision = request.settings.get("revision", recipes.REVISION)
-    adapter = find_adapter(home, request.model, request.base_model, reporter, revision) if request.model else None
+    adapter = find_adapter(home, request.model, request.base_model, reporter) if request.model else None
     if adapter is not None:  # its base model decides on all settings
         request = replace(request, model=_with_rounding(adapter.base, request.model))
     if request.chat_template is not None:
@@ -149,7 +148,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     early = resolve(document, origin, given, facts)  # A wrong key is refused here, before the model is downloaded.
     model = request.model
     if adapter is not None:
-        model = _with_rounding(merged_source(home, adapter, reporter, revision), request.model)
+        model = _with_rounding(merged_source(home, adapter, reporter), request.model)
     if early.fit is not None and early.fit.is_quantised:
         model = (model or origin.model.source) + ROUNDED
     fitted, facts = _fit_model(home, early, model, request, task, reporter)
@@ -473,7 +472,7 @@ def _task(
         return name
     tools = {}
     if request.has_code:
-        reward, tools = read_code(request, request.name, reporter, defaults_of(document["revision"]))
+        reward, tools = read_code(request, request.name, reporter)
         if reward is not None:
             reward.weights = _given_weights(request, reward.weights, tools, reporter)
     source = recall(home, origin.environment.name) if is_data else None
@@ -491,7 +490,6 @@ def _task(
         reward=reward,
         num_shots=request.num_shots,
         has_reset=resets,
-        revision=document.unwrap()["revision"],
     )
     if reward is not None and request.has_code:
         is_chat = task.is_chat or name == empty.NAME

@@ -49,8 +49,8 @@ def run(monkeypatch):
     return run_cells
 
 
-def assert_same(reward, **options):
-    module = reward_module([reward], **options)
+def assert_same(reward):
+    module = reward_module([reward])
     scope = {"__name__": "__main__"}
     exec(module.source, scope)
     for _ in range(2):
@@ -159,15 +159,3 @@ def test_a_counter_for_printing_does_not_change_the_file(run, cell):
 def test_a_counter_that_decides_the_reward_is_kept_and_named(run):
     cell = "step = 0\ndef reward(_):\n    global step\n    step += 1\n    y = 0\n    if step > 1: y = 1\n    return y"
     assert "step" in assert_same(run(f"{cell}\nreward([])")).warnings[0]
-
-
-def test_an_earlier_revision_keeps_a_statement_unless_it_is_wrong(run):
-    source = assert_same(run("x = Counter('aab')", "x"), is_legacy=True).source
-    assert (
-        source
-        == "from collections import Counter\n\n\nx = Counter('aab')\n\n\ndef reward(completions):\n    return x\n"
-    )
-    assert_same(run("x['c'] = 1", "x"), is_legacy=True)
-    assert "argparse" in assert_same(run("y = argparse.Namespace(a=1)\ny.b = 2", "y.a"), is_legacy=True).source
-    assert_same(run("y.a = 3", "y.a"), is_legacy=True)
-    assert "private" not in assert_same(run(ARGUMENTS, "x.scale"), is_legacy=True).source

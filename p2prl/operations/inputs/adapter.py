@@ -9,15 +9,12 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from p2prl.core.runs import stored_recipes
 from p2prl.errors import ConfigError
 from p2prl.models import adapter_start, hub
 from p2prl.models.load import ROUNDED, listing_hash, parse_source
 from p2prl.node.startup.base_model import ask_child
 from p2prl.operations.inputs.model_checks import cached_model
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe import REVISION
-from p2prl.recipe.revisions import defaults_of
 from p2prl.runtime.paths import Home
 
 _QUANTISED_COPY = re.compile(r"(unsloth/.+?)(-unsloth)?-bnb-4bit", re.IGNORECASE)
@@ -29,16 +26,14 @@ class Adapter(NamedTuple):
     base: str  # a model source
 
 
-def find_adapter(
-    home: Home, source: str, base: str | None, reporter: Reporter, revision: int = REVISION
-) -> Adapter | None:
+def find_adapter(home: Home, source: str, base: str | None, reporter: Reporter) -> Adapter | None:
     """Return the adapter that a model source names; None for a whole model. `base` replaces the adapter's own base."""
     kind, _, target = source.removesuffix(ROUNDED).partition(":")
     folder = None
     if kind == "folder":
         target = os.path.abspath(os.path.expanduser(target))
         folder = Path(target) if os.path.isdir(target) and hub.is_adapter(os.listdir(target)) else None
-        if folder is None and (folder := _adapter_within(Path(target), revision, reporter)):
+        if folder is None and (folder := _adapter_within(Path(target), reporter)):
             base = base or f"folder:{target}"
     elif kind == "hf" and cached_model(home, source) is None:
         repository = hub.pin(target)
@@ -62,10 +57,10 @@ def find_adapter(
     return Adapter(name=Path(target).name.partition("@")[0], folder=folder, base=pinned)
 
 
-def _adapter_within(model: Path, revision: int, reporter: Reporter) -> Path | None:
+def _adapter_within(model: Path, reporter: Reporter) -> Path | None:
     """Return the adapter that verl writes beside the unchanged base weights. Any other may be merged already."""
     found = sorted(config.parent for config in model.glob(f"*/{hub.ADAPTER_CONFIG}"))
-    if model / "lora_adapter" in found and defaults_of(revision).finds_inner_adapter:
+    if model / "lora_adapter" in found:
         return model / "lora_adapter"
     if found:
         reporter.warn(f"The adapter {found[-1]} is not used. To start from it, name its folder as the model.")
@@ -96,22 +91,18 @@ def _named_base(folder: Path, reporter: Reporter) -> str:
     return f"hf:{name}@{config['revision']}" if config.get("revision") else f"hf:{name}"
 
 
-def merged_source(home: Home, adapter: Adapter, reporter: Reporter, revision: int = REVISION) -> str:
+def merged_source(home: Home, adapter: Adapter, reporter: Reporter) -> str:
     """Return the source of the base model with the adapter merged in. The same files give the same source."""
     kind, base = parse_source(adapter.base)
     digest = blake3((base if kind == "hf" else listing_hash(Path(base))).encode())
     for name in (hub.ADAPTER_CONFIG, hub.ADAPTER_WEIGHTS, *hub.SMALL_FILES):
         if (adapter.folder / name).is_file():
             digest.update_mmap(adapter.folder / name)
-    # A later stage of a run from an earlier release needs that run's model.
-    has_run = any(digest.hexdigest()[:16] in recipe.model.source for recipe, _ in stored_recipes(home))
-    rounding = adapter_start.DITHERED if defaults_of(revision).dithers_merges and not has_run else ""
-    digest.update(rounding.encode())
+    digest.update(adapter_start.DITHERED.encode())
     target = home.cache / "merged" / digest.hexdigest()[:16] / adapter.name
     reporter.note(f"{adapter.name} is a PEFT adapter. It is merged into {base}, and training starts from the result.")
     if not target.is_dir():
         home.create()
-        asyncio.run(
-            ask_child("the adapter", adapter_start.__name__, str(adapter.folder), adapter.base, str(target), rounding)
-        )
+        arguments = str(adapter.folder), adapter.base, str(target), adapter_start.DITHERED
+        asyncio.run(ask_child("the adapter", adapter_start.__name__, *arguments))
     return f"folder:{target}"

@@ -13,8 +13,6 @@ from p2prl.data.files import HUB_PREFIX, TEST, TRAIN, VALIDATION, DataFile, find
 from p2prl.environments.sources.dataset import new_params
 from p2prl.errors import ConfigError
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe import REVISION
-from p2prl.recipe.revisions import defaults_of
 from p2prl.runtime.paths import Home
 
 
@@ -34,13 +32,12 @@ def store_data(
     has_reward: bool = False,
     num_shots: int = 0,
     has_reset: bool = False,
-    revision: int = REVISION,
     earlier: Path | None = None,
     demonstrated: frozenset[str] = frozenset(),
 ) -> StoredData:
     """Convert `source` and the test set `test` into the node's folder of data sets. One of the two may be empty.
 
-    `revision` is the recipe's, and `earlier` the data file of the run that it continues.
+    `earlier` is the data file of the run that is continued.
     """
     files = source_files(source, reporter) if source else []
     if test:
@@ -52,7 +49,6 @@ def store_data(
             convert_options(params, has_reward, num_shots),
             is_test_only=not source,
             has_reset=has_reset,
-            is_revised=defaults_of(revision).revises_data,
             earlier=earlier,
             demonstrated=demonstrated,
         )

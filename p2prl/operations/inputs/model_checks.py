@@ -139,7 +139,7 @@ def suit_model(
         return notes
     if not template.has_system_role:
         notes.append("The chat template has no system role: a system prompt goes before the first user message.")
-    if template.thinks or (recipe.rules.knows_thought_marks and template.asks_for_thought(tokenizer.thought_marks)):
+    if template.thinks or template.asks_for_thought(tokenizer.thought_marks):
         notes.append(_fit_thinking(document, recipe, template, shape, "sampling.max_new_tokens" in user_keys))
     return notes
 
@@ -174,7 +174,7 @@ def _stop_at_end_of_turn(document: TOMLDocument, tokenizer: FolderTokenizer) -> 
     recipe = recipe_of(document, "the new recipe")
     texts = (tokenizer.decode_verbatim([token]).strip() for token in tokenizer.encode_turn("?", -1))
     mark = next(filter(None, texts), "")
-    if recipe.defaults.stops_at_end_of_turn and tokenizer.special_ids([mark]):
+    if tokenizer.special_ids([mark]):
         set_values(document, {"model.end_tokens": sorted({*recipe.model.end_tokens, mark})})
         return [f"The chat template ends a reply with {mark}, so completions end there too (model.end_tokens)."]
     if recipe.sampling.stop:
@@ -245,7 +245,7 @@ def _check_targets(recipe: Recipe, shape: Shape) -> None:
             f"the model has no linear layer named {missing[0]!r}. Choose learner.lora.targets from "
             f'{", ".join(sorted(shape.all_linear))}, or write ["{ALL_LINEAR}"]'
         )
-    if "lm_head" in targets and shape.is_tied and recipe.defaults.checks_lora_targets:
+    if "lm_head" in targets and shape.is_tied:
         raise ConfigError(
             "lm_head shares its weight with the embeddings in this model, so LoRA can't adapt it. Take it out of "
             "learner.lora.targets, or set learner.training=full"
@@ -258,8 +258,6 @@ def spell_out_targets(document: TOMLDocument, home: Home) -> list[str]:
     targets = set(recipe.learner.lora.targets)
     if recipe.learner.training != "lora" or not targets > {ALL_LINEAR}:
         return []
-    if not recipe.defaults.checks_lora_targets:
-        return [f"{warning}."] if (warning := targets_warning(recipe.learner)) else []
     shape = find_shape(recipe.model.source, home.models)
     _check_targets(recipe, shape)
     names = sorted({*shape.all_linear, *targets} - {ALL_LINEAR})
@@ -268,21 +266,9 @@ def spell_out_targets(document: TOMLDocument, home: Home) -> list[str]:
 
 
 def rule_warnings(home: Home, recipe: Recipe) -> list[str]:
-    """Return where the rules that a recipe keeps give other layers or rewards than its founder may expect."""
+    """Return where a recipe trains other layers, or more slowly, than its founder may expect."""
     warnings = [warning] if (warning := targets_warning(recipe.learner)) else []
     with contextlib.suppress(ConfigError):  # The model may not be here yet.
         if recipe.learner.max_step_kl and cached_model(home, recipe.model.source):
             warnings += filter(None, [length_warning(recipe, find_shape(recipe.model.source, home.models).size)])
-    remedy = f"To correct that: {home.command} recipe continue --set revision=2"
-    has_large_groups = recipe.sampling.max_group_size > recipe.sampling.group_size
-    if recipe.has_reward_code and has_large_groups and not recipe.rules.calls_rewards_like_trl:
-        warnings.append(
-            f"reward functions get up to {recipe.sampling.max_group_size} completions at once, which changes a ranking or a "
-            f"vote. {remedy}"
-        )
-    folder = (
-        None if recipe.has_reward_code or recipe.rules.knows_thought_marks else cached_model(home, recipe.model.source)
-    )
-    if folder and FolderTokenizer(folder, recipe.model.tokenizer_options).thought_marks.are_unusual:
-        warnings.append(f"the model's thoughts have other marks than <think>, so they are graded as answers. {remedy}")
     return warnings

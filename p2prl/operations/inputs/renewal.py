@@ -135,7 +135,6 @@ def renew_data(
         reward=reward,
         num_shots=source.num_shots,
         has_reset=recipe.tools.rows_are_tasks,
-        revision=recipe.revision,
         earlier=_data_file(home, recipe),
         demonstrated=demonstrated,
     )

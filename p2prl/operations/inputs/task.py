@@ -16,7 +16,7 @@ from p2prl.operations.inputs.data_source import DataSource, absolute, file_state
 from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.inspector import ask_inspector
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe import REVISION, Recipe, data_folders
+from p2prl.recipe import Recipe, data_folders
 from p2prl.recipe.values import checked_param
 from p2prl.runtime.paths import Home
 
@@ -40,7 +40,6 @@ def make_task(
     reward: RewardFile | None = None,
     num_shots: int = 0,
     has_reset: bool = False,
-    revision: int = REVISION,
     earlier: Path | None = None,
     demonstrated: frozenset[str] = frozenset(),
 ) -> Task:
@@ -72,7 +71,6 @@ def make_task(
         has_reward=reward is not None,
         num_shots=num_shots,
         has_reset=has_reset,
-        revision=revision,
         earlier=earlier,
         demonstrated=demonstrated,
     )

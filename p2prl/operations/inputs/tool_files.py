@@ -18,7 +18,6 @@ from p2prl.founder_code.source import outline, parse, read_source
 from p2prl.operations.inputs.reward_file import RewardFile, split_choice
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe.presets import TOOL_REVISION
-from p2prl.recipe.revisions import DEFAULTS, REVISION, Defaults
 
 _LISTS = ("tools", "TOOLS")
 _EXAMPLES = {
@@ -65,13 +64,11 @@ def is_url(environment: str) -> bool:
     return re.match(r"https?://", environment) is not None
 
 
-def read_code(
-    request: CodeRequest, name: str, reporter: Reporter, defaults: Defaults = DEFAULTS[REVISION]
-) -> tuple[RewardFile, dict[str, Any]]:
+def read_code(request: CodeRequest, name: str, reporter: Reporter) -> tuple[RewardFile, dict[str, Any]]:
     """Return the bundle with its rewards, and the section [tools] of the recipe `name`. Raises ConfigError."""
     if request.agent:
         file, section = _read_agent(request, request.agent)
-        return file, section | (_suited_to(Habits(file.bundle)) if defaults.suits_agent else {})
+        return file, section | _suited_to(Habits(file.bundle))
     factory = request.environment_factory
     source = request.reward_source
     if factory and is_url(factory):

@@ -40,16 +40,7 @@ def with_test_set(
     has_reward = file is not None or (recipe.has_reward_code and "grader" not in params)
     if "extract" in recipe.environment.params and not has_reward:
         params = {"extract": recipe.environment.params["extract"]} | params
-    stored = store_data(
-        home,
-        "",
-        params,
-        reporter,
-        data,
-        has_reward=has_reward,
-        has_reset=recipe.tools.rows_are_tasks,
-        revision=recipe.revision,
-    )
+    stored = store_data(home, "", params, reporter, data, has_reward=has_reward, has_reset=recipe.tools.rows_are_tasks)
     trained = str(recipe.environment.params.get("template", ""))
     if "template" not in params and has_own_words(trained) and stored.converted.template != trained:
         assignment = shlex.quote(f"template={json.dumps(trained, ensure_ascii=False)}")

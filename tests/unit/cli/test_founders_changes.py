@@ -14,7 +14,6 @@ from p2prl.founder_code import consent
 from p2prl.models.shape import MODELS
 from p2prl.node.storage.stored_versions import StoredVersions
 from p2prl.operations.defaults import lookups
-from p2prl.operations.inputs.model_checks import rule_warnings
 from p2prl.operations.inputs.stored_rows import common_preamble
 from p2prl.recipe.sections import LINEAR_LAYERS
 from p2prl.runtime.identity import Identity
@@ -222,13 +221,6 @@ def test_a_successor_goes_on_counting_rows_until_it_gets_another_end(monkeypatch
     Path("mine.toml").write_text(re.sub("last_version = .*", "last_version = 9", Path("mine.toml").read_text()))
     assert "counts_rows" not in continued("--dry-run")[1]
     assert continued("--set", "learner.last_version=9")[0].progress(step=1, num_groups=64) == 1
-
-
-@pytest.mark.slow
-def test_only_revision_1_is_warned_of_large_groups_in_one_call():
-    recipe = found(*REWARD, "--set", "sampling.by_difficulty=true", "--set", "sampling.hard_group_size=16")
-    assert not rule_warnings(Home.locate("home"), recipe)
-    assert "revision=2" in rule_warnings(Home.locate("home"), recipe.model_copy(update={"revision": 1}))[0]
 
 
 @pytest.mark.slow

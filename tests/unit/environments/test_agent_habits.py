@@ -18,7 +18,6 @@ from p2prl.operations.checks.agent_check import AgentRefused, check_agent
 from p2prl.operations.inputs.tool_files import CodeRequest, read_code
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
-from p2prl.recipe.revisions import DEFAULTS
 from p2prl.runtime.paths import Home
 from tests import families
 from tests.tools import call, tool_client
@@ -46,10 +45,10 @@ def sampled(client, text):
     return client.turn(text)
 
 
-async def play(folder, agent, *scripts, row=None, recipe=None, revision=5, file=HABITS, network=False):
+async def play(folder, agent, *scripts, row=None, recipe=None, file=HABITS, network=False):
     """Return the check's warnings, and the rewards of one episode for each script."""
     settings = {"timeout_s": 600, "tool_timeout_s": 120, "network": network or file != HABITS}
-    async with tool_client(folder, settings, [row or {}], recipe, revision, agent=f"{file}:{agent}") as client:
+    async with tool_client(folder, settings, [row or {}], recipe, agent=f"{file}:{agent}") as client:
         said = Warnings()
         await check_agent(client, client.recipe.environment.max_turns, said)
         if not scripts:
@@ -72,9 +71,9 @@ def advised(said):
 async def test_an_agent_that_looks_for_a_thought_gets_it(tmp_path):
     scripts = [f"{THOUGHT}4"], ["4"]
     assert await play(tmp_path, "formatted", *scripts) == ("", (1, 0))
-    said, rewards = await play(tmp_path, "formatted", *scripts, revision=4)
+    said, rewards = await play(tmp_path, "formatted", *scripts, recipe={"tools": {"thoughts": "apart"}})
     assert rewards == (0, 0) and "reasoning_content" in said
-    assert await play(tmp_path, "formatted", *scripts, recipe=advised(said), revision=4) == ("", (1, 0))
+    assert await play(tmp_path, "formatted", *scripts, recipe=advised(said)) == ("", (1, 0))
 
 
 @real_process
@@ -90,7 +89,7 @@ async def test_losing_early_does_not_pay(tmp_path):
     assert rewards == (4 / 8, 3 / 8)
     _, rewards = await play(tmp_path, "walk", *scripts, row={"move": "go"}, recipe=advised(said))
     assert rewards == (1, 3 / 8)
-    said, rewards = await play(tmp_path, "walk", *scripts, row={"move": "go"}, revision=4)
+    said, rewards = await play(tmp_path, "walk", *scripts, row={"move": "go"}, recipe={"tools": {"at_limit": "error"}})
     assert rewards == (0, 3 / 8) and "losing early may pay" in said
 
 
@@ -138,7 +137,6 @@ GAME = "for _ in range(ROUNDS): ask(model)"
         (GAME, 8192, {}, 13),
         ("while ask(model): pass", 65536, {}, 16),
         ("for _ in range(999): ask(model)", 65536, {}, 32),
-        (GAME, 8192, {"revision": 4}, 5),
         (GAME, 8192, {"environment.max_turns": 3}, 3),
         (GAME, 8192, {"sampling.max_new_tokens": 512}, 8),
         (GAME, 8192, {"environment.max_given_tokens": 4096}, 8),
@@ -187,7 +185,7 @@ async def test_code_that_may_call_a_judge_plays_two_short_episodes(tmp_path):
             said, _ = await play(tmp_path, "judged", row=row, recipe={"environment": {"max_turns": 7}}, network=True)
         finally:
             server.shutdown()
-    assert len(calls) == 2 * 5  # as under the default limit of 0.8.0
+    assert len(calls) == 2 * 5
     assert "reward.network" in said and advised(said) == {"sampling": {"stop": ["</search>"]}}
     assert "environment.max_turns=8" in said
 
@@ -244,10 +242,9 @@ async def test_a_requests_options_are_translated(tmp_path):
 
 
 @real_process
-@pytest.mark.parametrize(("revision", "reward"), [(4, -3), (5, 3)])
-async def test_models_are_listed_and_usage_has_its_own_chunk(tmp_path, revision, reward):
-    _, rewards = await play(tmp_path, "local_script", ["ab"], revision=revision)
-    assert rewards == (reward,)
+async def test_models_are_listed_and_usage_has_its_own_chunk(tmp_path):
+    _, rewards = await play(tmp_path, "local_script", ["ab"])
+    assert rewards == (3,)
 
 
 @pytest.mark.parametrize(
@@ -264,11 +261,10 @@ async def test_models_are_listed_and_usage_has_its_own_chunk(tmp_path, revision,
         ("try: int(json.loads(model.strip()))\n    except Exception: return -1", {"at_limit"}),
     ],
 )
-def test_an_agent_that_relies_on_released_behaviour_keeps_it(tmp_path, body, keys):
+def test_an_agent_gets_only_the_keys_that_suit_it(tmp_path, body, keys):
     (tmp_path / "agent.py").write_text(f"def solve(model):\n    {body}\n")
     request = CodeRequest(agent=str(tmp_path / "agent.py"))
-    released, new = (read_code(request, "a", Reporter(), DEFAULTS[revision])[1] for revision in (4, 5))
-    assert released.keys() == {"agent", "revision"} and new.keys() - released.keys() == keys
+    assert read_code(request, "a", Reporter())[1].keys() == {"agent", "revision", *keys}
 
 
 @pytest.mark.parametrize(

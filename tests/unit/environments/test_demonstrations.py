@@ -98,7 +98,7 @@ async def test_it_has_the_tokens_of_a_scripted_episode(tmp_path, family, end, th
     write_family(tmp_path, family, end)
     (tmp_path / "code.py").write_text(TOOL)
     code = {"tools": f"{tmp_path}/code.py:define", "reward": f"{tmp_path}/code.py:short"}
-    async with tool_client(tmp_path, recipe={"environment": {"system": "Be brief."}}, revision=5, **code) as client:
+    async with tool_client(tmp_path, recipe={"environment": {"system": "Be brief."}}, **code) as client:
         episodes = await client.open_episodes(0, 1, 0, 0)
         for text in (call, "An inlet."):
             await episodes.reply([SampledTurn(tuple(client.tokenizer.encode_plain(thought + text + end)))])

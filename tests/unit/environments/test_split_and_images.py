@@ -39,13 +39,11 @@ def test_a_small_test_set_is_filled_up(tmp_path, count, least):
     now = held(tmp_path / "new", texts)
     assert now >= by_hash and len(now) == max(least, len(by_hash))
     assert held(tmp_path / "shuffled", texts[::-1] * 2) == now
-    assert held(tmp_path / "old", texts, is_revised=False) == by_hash
 
 
-@pytest.mark.parametrize("revision", [1, 2])
 @pytest.mark.parametrize("options", [{}, {"template": "Solve {question}"}, {"has_reset": True}])
-def test_a_continued_run_keeps_every_row_on_its_side(tmp_path, revision, options):
-    before = held(tmp_path / "first", questions(60), is_revised=revision > 1)
+def test_a_continued_run_keeps_every_row_on_its_side(tmp_path, options):
+    before = held(tmp_path / "first", questions(60))
     after = held(tmp_path / "second", questions(300), earlier=tmp_path / "first", **options)
     assert after & set(questions(60)) == before < after
 
@@ -96,7 +94,6 @@ def test_a_column_that_names_an_image_is_kept_with_a_notice(tmp_path, columns):
         ({"configured_url": "https://example.org", "docker_image": "https://example.org/a"}, {}),
         ({"file": "cat.png"}, {"template": "Rename {file}"}),
         ({"image": "cat.png"}, {"images": "text"}),
-        ({"image": "cat.png"}, {"is_revised": False}),
     ],
 )
 def test_a_files_name_can_be_text(tmp_path, columns, options):
@@ -112,21 +109,19 @@ def test_make_recipe_refuses_images_in_memory(tmp_path):
 
 @pytest.mark.parametrize("spelling", ["Cafe\u0301\n{}", " Café\n{}\n"])
 def test_the_split_does_not_depend_on_how_a_prompt_was_saved(tmp_path, spelling):
-    def sides(form, **options):
+    def sides(form):
         rows = [ROW | {"question": form.format(number)} for number in range(60)]
-        return [row["_split"] for row in converted(tmp_path / "data", rows, **options)[0]]
+        return [row["_split"] for row in converted(tmp_path / "data", rows)[0]]
 
     assert sides(spelling) == sides("Café\n{}")
-    assert sides(spelling, is_revised=False) != sides("Café\n{}", is_revised=False)
 
 
-@pytest.mark.parametrize(("revision", "gap"), [(1, "absent"), (2, None)])
-def test_reward_functions_get_none_for_a_column_that_a_row_lacks(tmp_path, revision, gap):
+def test_reward_functions_get_none_for_a_column_that_a_row_lacks(tmp_path):
     source = tmp_path / "tasks.jsonl"
     source.write_text('{"prompt": "a", "answer": "1"}\n{"prompt": "b", "words": 2}\n{"prompt": "c", "Words": 3}\n')
-    options = ConvertOptions(has_reward=True, is_revised=revision > 1)
+    options = ConvertOptions(has_reward=True)
     result = convert([DataFile(source, "")], tmp_path / "data", options)
     rows = list(map(json.loads, (tmp_path / "data").read_text().splitlines()))
-    assert [row.get("answer", "absent") for row in rows] == ["1", gap, gap]
-    assert [row.get("words", "absent") for row in rows] == [gap, 2, 3]
-    assert ("words" in result.columns) == (revision == 2)
+    assert [row.get("answer", "absent") for row in rows] == ["1", None, None]
+    assert [row.get("words", "absent") for row in rows] == [None, 2, 3]
+    assert "words" in result.columns

@@ -183,7 +183,7 @@ async def test_a_pool_gets_the_rankings_votes_and_schedules_of_trls_groups(tmp_p
     options = {"reward": f"compare.py:{','.join(names)}", "tools": tools}
     row = {"prompt": [{"role": "user", "content": "Go."}]}
     source = random.Random(0)
-    async with tool_client(tmp_path, None, [{}] * 8, recipe, revision=2, **options) as client:
+    async with tool_client(tmp_path, None, [{}] * 8, recipe, **options) as client:
         for step, num_groups in ((0, 1), (3, 2), (6, 4)):
             pool = [client.turn("a" * source.randint(1, 4)).token_ids for _ in range(num_groups * SIZE)]
             ours = await client.run_reward_code(ScoringItem(0, (), tuple(pool), step=step))

@@ -158,8 +158,7 @@ def test_the_adapter_inside_a_checkpoint_of_verl_is_merged(tmp_path):
     wanted = fine_tune(tmp_path)
     (tmp_path / "tuned").rename(tmp_path / "base" / "lora_adapter")
     arguments = Home.locate(tmp_path), f"folder:{tmp_path / 'base'}", None, Reporter()
-    assert find_adapter(*arguments, revision=2) is None
-    adapter = find_adapter(*arguments, revision=3)
+    adapter = find_adapter(*arguments)
     merge_adapter(adapter.folder, adapter.base, tmp_path / "merged")
     assert_logits(tmp_path / "merged", wanted)
 
