@@ -30,7 +30,7 @@ def first_assertion(value: Any) -> str:
 
 
 def read_assertions(source: str, columns: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Return the fields of `revision3.Assertions`."""
+    """Return the fields of `graders.code.Assertions`."""
     tree = _parse("\n".join([*(_joined(lookup(columns, name)) for name in BEFORE_TESTS), source]))
     entry_point = _joined(lookup(columns, ENTRY_POINT))
     if tree is None or _parse(f"f({entry_point})") is None:

@@ -5,8 +5,8 @@ It is UTF-8 JSON Lines with sorted columns. A line has the user's columns and th
     _split      "train" or "test"; test rows are only evaluated on
     _reference  the list of accepted answers, where the data has them
     _system     the row's own system prompt
-    _chat       from revision 3 on: the whole prompt, where a template can't give it, as with tool calls or a begun answer
-    _tools      from revision 3 on: the schemas of the tools that the prompt offers
+    _chat       the whole prompt, where a template can't give it, as with tool calls or a begun answer
+    _tools      the schemas of the tools that the prompt offers
 
 The last two are JSON text, since chat templates print keys in their order.
 

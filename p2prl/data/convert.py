@@ -81,7 +81,7 @@ class ConvertOptions:
 class Converted:
     """`examples` are the few-shot turns, and `notes` all that the user should know about the data, as sentences.
 
-    `revision` is the oldest one that can read and grade the result.
+    `revision` goes into the recipe, and so into its id. Nodes of 0.9.0 need 3 for the features that set it.
     """
 
     template: str = ""

@@ -1,6 +1,6 @@
 """Read numbers as people write them: 4,300 and 4{,}300, 12 000, .25, 3,5, 5/8, \\frac{1}{2}, 1 1/2, -$8. Pure.
 
-Peers recompute rewards, so these rules are part of grader revision 2 and must not change.
+Peers recompute rewards, so all members of a swarm must follow the same rules.
 """
 
 import re

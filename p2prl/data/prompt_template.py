@@ -1,7 +1,7 @@
 """Make a row's prompt from a template like "{question}\\n{choices}". Pure.
 
-Peers compare the tokens of prompts, so what `render` gives for a row must not change for existing recipes, which pin
-these rules by a grader revision number. `where` names a row in error messages.
+Peers compare the tokens of prompts, so `render` must give the same for a row on all members of a swarm.
+`where` names a row in error messages.
 """
 
 import json

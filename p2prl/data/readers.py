@@ -57,7 +57,7 @@ def read_rows(path: Path, reading: Reading) -> Iterator[Row]:
     if suffix in JSON_SUFFIXES:
         rows = _json_rows(path, reading)
     elif suffix in ARROW_SUFFIXES:
-        rows = _arrow_rows(path)
+        rows = arrow_rows(path)
     else:
         rows = csv_rows(path, reading) if suffix in CSV_SUFFIXES else sheet_rows(path, reading)
     try:
@@ -200,7 +200,7 @@ def _tables(value: Columns, reading: Reading, path: str = "") -> Iterator[tuple[
             yield from _tables(inner, reading, f"{path}{key}/")
 
 
-def _arrow_rows(path: Path) -> Iterator[tuple[str, Any, str]]:
+def arrow_rows(path: Path) -> Iterator[tuple[str, Any, str]]:
     import pyarrow
     import pyarrow.parquet
 

@@ -1,4 +1,4 @@
-"""Find the data file that a recipe names, and hash it. Recipes of revision 1 may also name a folder of such files."""
+"""Find the data file that a recipe names, and hash it. An outdated recipe may also name a folder of such files."""
 
 import itertools
 from collections.abc import Sequence

@@ -2,9 +2,8 @@
 
 Prompt indices from `HELD_OUT_FROM` on are the held-out ones.
 
-A tenth is held out, in one of three ways. `by_text` hashes the text, so equal texts are on the same side. `tail` takes the
-last items. `by_row` hashes the number of the first row with that prompt, so a row is on the same side in every environment
-made from a file.
+A tenth is held out, in one of two ways. `by_text` hashes the text, so equal texts are on the same side. `tail` takes the
+last items.
 """
 
 from collections.abc import Mapping, Sequence
@@ -45,13 +44,6 @@ class Split:
         for position, text in enumerate(texts):
             sides[held_out(text)].append(position)
         return cls(sides[0] or sides[1], sides[1] or sides[0])
-
-    @classmethod
-    def by_row(cls, file_hash: str, prompts: Sequence[str]) -> "Split":
-        first: dict[str, int] = {}
-        for position, prompt in enumerate(prompts):
-            first.setdefault(prompt, position)
-        return cls.by_text([f"{file_hash} {first[prompt]}" for prompt in prompts])
 
     @classmethod
     def tail(cls, num_items: int) -> "Split":

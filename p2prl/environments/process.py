@@ -73,7 +73,7 @@ def _start(
     tool_format = ToolFormat(tokenizer, spec.tools_revision) if isinstance(tokenizer, FolderTokenizer) else None
     if spec.has_tools and tool_format is None:
         raise ConfigError("the built-in model can't call tools; name another with --model")
-    thoughts = tokenizer.thought_marks if isinstance(tokenizer, FolderTokenizer) and spec.knows_thought_marks else None
+    thoughts = tokenizer.thought_marks if isinstance(tokenizer, FolderTokenizer) else None
     scorer = Scorer(
         environment,
         tokenizer,

@@ -28,8 +28,7 @@ class Environment(Protocol):
     `Conversing` one text per turn.
 
     Optional attributes: `unsafe`, why its prompts differ between machines; `data_hash`, the hash of its data file;
-    `num_held_out`, the size of its test set; and `revision`, the version of its grading rules. From revision 2 on,
-    completions keep their special tokens.
+    `num_held_out`, the size of its test set; and `skips_thoughts`, whether it grades only the text after </think>.
     """
 
     @property
@@ -108,6 +107,12 @@ def package_version(package: str) -> str:
         return f"{package}=={__version__ if package == 'p2prl' else version(package)}"
     except PackageNotFoundError:
         return ""
+
+
+def checked_revision(revision: object, owner: str) -> int:
+    if type(revision) is not int or not 1 <= revision <= 3:
+        raise ConfigError(f"{owner}: revision = {revision!r} is unknown; write 2")
+    return revision
 
 
 def refuse_unknown(names: Iterable[str], known: Iterable[str], owner: str) -> None:

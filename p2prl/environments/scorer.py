@@ -320,8 +320,9 @@ class Scorer:
         return self._environment.reward(item.index, texts)
 
     def _with_marked_thoughts(self, item: ScoringItem, text: str) -> str:
-        """Graders of revision 2 or later look for <think>, even where the prompt has opened the thought."""
-        if getattr(self._environment.member(item.index), "revision", 1) == 1 or not self._prompts.keeps_special_tokens:
+        """A grader that skips thoughts looks for <think>, even where the prompt has opened the thought."""
+        skips_thoughts = getattr(self._environment.member(item.index), "skips_thoughts", False)
+        if not (skips_thoughts and self._prompts.keeps_special_tokens):
             return text
         if self._thoughts is None:
             before = self._tokenizer.decode_with_tags(item.prompt_ids[-16:])

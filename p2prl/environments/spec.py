@@ -54,7 +54,6 @@ class Spec(msgspec.Struct, frozen=True):
     has_reward_code: bool = False
     has_tools: bool = False
     tools_revision: int = 1
-    knows_thought_marks: bool = False  # a rule of the recipe's revision
 
     @property
     def may_need_torch(self) -> bool:
@@ -65,7 +64,7 @@ class Spec(msgspec.Struct, frozen=True):
     @property
     def keeps_special_tokens(self) -> bool:
         """Whether rewards see tags like <answer> and </think> where these are special tokens."""
-        # The graders of revision 1, which older recipes keep, never saw them.
+        # Data sets always have this parameter, and reasoning-gym has it where it skips thoughts.
         return self.has_reward_code or any(member.params.get("revision", 1) != 1 for member in self.members)
 
 
@@ -96,7 +95,6 @@ def recipe_spec(recipe: "Recipe", folders: Sequence[Path]) -> Spec:
         has_reward_code=recipe.has_reward_code,
         has_tools=recipe.has_tools,
         tools_revision=recipe.tools.revision,
-        knows_thought_marks=recipe.rules.knows_thought_marks,
     )
 
 
@@ -117,6 +115,8 @@ def open_environment(spec: Spec, python: str = "", *, strict: bool = True) -> En
         raise ConfigError(
             f"the recipe wants Python {spec.same_python} on every node (same_python), this is {python}; use that one"
         )
+    if spec.has_tools and spec.tools_revision == 1:
+        raise ConfigError("tools of revision 1 no longer run. Upgrade the recipe with `p2prl recipe continue`")
     opened = [_open(member, spec, strict) for member in spec.members]
     weights = [entry.weight for entry in spec.members]
     sets = [_open_set(member, spec, strict) for member in spec.sets]

@@ -151,7 +151,7 @@ class RewardClient:
             max_steps=self._recipe.learner.last_version,
             tools=tools.functions,
             environment=tools.environment,
-            rules=messages.ToolRules(tools.revision, tools.observation, takes_last_reward=tools.step_rewards == "last"),
+            rules=messages.ToolRules(tools.observation, takes_last_reward=tools.step_rewards == "last"),
             tool_timeout_s=self._settings.tool_timeout_s,
             max_result_characters=CHARACTERS_A_TOKEN * self._recipe.environment.max_given_tokens,
             calls_rewards_like_trl=self._recipe.rules.calls_rewards_like_trl,

@@ -12,7 +12,6 @@ MAX_CALLS = 32  # of one turn
 class ToolRules(msgspec.Struct, frozen=True):
     """The recipe's [tools], beyond the names of its code."""
 
-    revision: int = 1
     observation: tuple[str, ...] = ()
     takes_last_reward: bool = False
 

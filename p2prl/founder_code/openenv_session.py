@@ -89,7 +89,7 @@ class OpenEnvSession:
         if error := observation.get("error"):
             raise ValueError(error["message"])
         result = observation.get("result")
-        if result is None and self.rules.revision > 1:
+        if result is None:
             return observation_text(observation, self.rules, is_first=False)
         return result.get("content", result) if isinstance(result, dict) else result
 
@@ -127,10 +127,10 @@ def _action_schema(url: str) -> dict[str, Any]:
 def observation_text(observation: dict[str, Any], rules: ToolRules, *, is_first: bool) -> str:
     """Return the fields that the model sees as JSON, or the only one as it is. Pure.
 
-    From revision 2 on, the metadata is part of the first observation, and of any that has nothing else.
+    The metadata is part of the first observation, and of any that has nothing else.
     """
     fields = _filled(observation, rules.observation or [name for name in observation if name != "metadata"])
-    if rules.revision > 1 and not rules.observation and (is_first or not fields):
+    if not rules.observation and (is_first or not fields):
         metadata = observation.get("metadata") or {}
         fields |= _filled(metadata, [name for name in metadata if name not in fields and not _OF_SESSION.search(name)])
     return json.dumps(fields, ensure_ascii=False) if len(fields) > 1 else str(next(iter(fields.values()), ""))

@@ -1,11 +1,9 @@
 """A founder's tools and environment instances, inside the reward process.
 
 As in TRL, an instance serves one episode at a time and is then reset for another. A group's episodes must share their prompt,
-so its instances are reset under one seed. If their observations still differ, the group is refused. Revision 1 takes copies
-of the first instance instead, which share whatever lies outside it, such as a folder.
+so its instances are reset under one seed. If their observations still differ, the group is refused.
 """
 
-import contextlib
 import copy
 import errno
 import inspect
@@ -28,7 +26,7 @@ from p2prl.founder_code.tool_calls import ToolCall, as_text, describe_failure, r
 from p2prl.founder_code.tool_schema import tool_schema
 
 MAX_OBSERVATION_CHARACTERS = 2**17
-USER_REPLY = "get_user_reply"  # this method and the next attribute of an instance count from revision 2 on
+USER_REPLY = "get_user_reply"  # an optional method of an instance; the next is an optional attribute
 EPISODE_OVER = "episode_over"
 DIFFERENT_PROMPTS = (
     "reset gives the episodes of one group different prompts. Take its random choices from the row, the modules random or "
@@ -55,7 +53,6 @@ class Toolbox:
         self._factories = factory if self._is_routed else {"": factory or (lambda: None)}
         self._functions = functions
         self._setup = setup
-        self._is_revision_1 = setup.rules.revision == 1
         self._guard = SessionGuard()
         self._spare = defaultdict[str, list[Any]](list)
         self._groups: dict[int, _Group] = {}
@@ -63,7 +60,7 @@ class Toolbox:
             instance = make()
             if not callable(getattr(instance, "reset", None)):
                 raise ConfigError(f"{type(instance).__name__} has no method reset; add def reset(self, **row)")
-            if not self._is_revision_1 and EPISODE_OVER in self._methods(instance):
+            if EPISODE_OVER in self._methods(instance):
                 raise ConfigError(
                     f"{type(instance).__name__}.{EPISODE_OVER} is a method; make it an attribute or a property"
                 )
@@ -100,7 +97,7 @@ class Toolbox:
             for position, call in enumerate(each["function"] for each in message["tool_calls"]):
                 calls.append(ToolCall(episode, position, call["name"], call["arguments"], tools))
         self._guard.begin()
-        with self._own_draws(group):
+        with own_draws(group.random_states):
             finished = run_calls(calls, self._setup, self._functions.runner)
             answered = run_calls(questions, self._setup, self._functions.runner)
         self._functions.ran_out_of_memory |= any(is_exhausted(result) for _, result in (*finished, *answered))
@@ -127,11 +124,10 @@ class Toolbox:
             return Scored(request.id, *self._functions.score(request.input))
         group = self._groups[request.key]
         chats = json.loads(request.input.chats_json)
-        if not self._is_revision_1:
-            _restore_lists(chats, group.lists)
+        _restore_lists(chats, group.lists)
         self._guard.begin()
         instances = [instance for instance in group.instances if instance is not None]
-        with self._own_draws(group):
+        with own_draws(group.random_states):
             values, errors = self._functions.score(request.input, instances, chats)
         return Scored(request.id, values, (self._guard.loss,) * len(errors) if self._guard.loss else errors)
 
@@ -150,24 +146,22 @@ class Toolbox:
         spare = self._spare[name]
         instances = [spare.pop() if spare else self._factories[name]() for _ in range(request.size)]
         in_use = [*instances, *(each for group in self._groups.values() for each in group.instances)]
-        if not self._is_revision_1 and instances[0] is not None and len(set(map(id, in_use))) < len(in_use):
+        if instances[0] is not None and len(set(map(id, in_use))) < len(in_use):
             raise ConfigError(
                 "the environment's factory returns the same object again; let it make a new one each time"
             )
         group = self._groups[request.key] = _Group(name, instances, [[] for _ in instances])
-        with self._own_draws(group):
+        with own_draws(group.random_states):
             observations = [self._reset(instance, row, request.seed) for instance in instances]
         if len(observations[0]) > MAX_OBSERVATION_CHARACTERS:
             raise ConfigError(f"reset returned over {MAX_OBSERVATION_CHARACTERS:,} characters; let it return fewer")
         if len(set(observations)) > 1:
-            if not self._is_revision_1:
-                raise ConfigError(DIFFERENT_PROMPTS)
-            instances[1:] = [_copy(instances[0]) for _ in instances[1:]]
+            raise ConfigError(DIFFERENT_PROMPTS)
         return Opened(
             request.id,
             observation=observations[0],
             tools_json=json.dumps(self._schemas(instances[0])),
-            has_user=not self._is_revision_1 and hasattr(instances[0], USER_REPLY),
+            has_user=hasattr(instances[0], USER_REPLY),
         )
 
     def _reset(self, instance: Any, row: dict[str, Any], seed: int) -> str:
@@ -176,20 +170,16 @@ class Toolbox:
             return ""
         if isinstance(instance, OpenEnvSession):
             instance.rules = self._setup.rules
-        if not self._is_revision_1:
-            _renew(instance, seed)
+        _renew(instance, seed)
         observation = instance.reset(**accepted(instance.reset, copy.deepcopy(row)))
         if inspect.iscoroutine(observation):
             observation = self._functions.runner.run(observation)
         return "" if observation is None else as_text(observation, self._setup, MAX_OBSERVATION_CHARACTERS)
 
-    def _own_draws(self, group: _Group) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if self._is_revision_1 else own_draws(group.random_states)
-
     def _is_done(self, instance: Any) -> bool:
         if isinstance(instance, OpenEnvSession):
             return instance.done
-        return not self._is_revision_1 and bool(getattr(instance, EPISODE_OVER, False))
+        return bool(getattr(instance, EPISODE_OVER, False))
 
     def _failure(self, finished: Sequence[tuple[ToolCall, Any]]) -> str:
         """Describe the first call that failed."""
@@ -199,7 +189,7 @@ class Toolbox:
     def _methods(self, instance: Any) -> dict[str, Tool]:
         if isinstance(instance, OpenEnvSession):
             return instance.tools
-        ours = ("reset", "get_reward") if self._is_revision_1 else ("reset", "get_reward", USER_REPLY)
+        ours = ("reset", "get_reward", USER_REPLY)
         names = (name for name, _ in inspect.getmembers(type(instance), inspect.isfunction))
         return {name: getattr(instance, name) for name in names if name[0] != "_" and name not in ours}
 
@@ -257,10 +247,3 @@ def _schema(tool: Tool) -> dict[str, Any]:
             "docstring with a section Args, or hide it by a name that begins with _"
         )
     return schema
-
-
-def _copy(instance: Any) -> Any:
-    copied = None if isinstance(instance, OpenEnvSession) else attempt(copy.deepcopy, instance)
-    if copied is None or isinstance(copied, BaseException):
-        raise ConfigError(DIFFERENT_PROMPTS)
-    return copied

@@ -18,7 +18,6 @@ from p2prl.cli.render import echo, format_duration, table
 from p2prl.cli.terminal import Terminal
 from p2prl.data.files import HUB_PREFIX
 from p2prl.environments import inspection
-from p2prl.environments.graders.revisions import NEWEST_REVISION
 from p2prl.errors import ConfigError
 from p2prl.operations.inputs.data import store_data
 from p2prl.operations.inputs.task import checked_params
@@ -227,8 +226,6 @@ def _spec(ctx: click.Context, name: str, assignments: Sequence[str]) -> "Spec":
     file = os.path.expanduser(name.removeprefix("dataset:"))
     if os.path.isfile(file) or (os.path.isdir(file) and ("/" in file or name != file)):
         name = f"dataset:{os.path.abspath(file)}"
-    if name.startswith("dataset:") and "hash" not in params:  # read it as `recipe new` would
-        params = {"revision": NEWEST_REVISION} | params
     return Spec((Member(name, params=params),), folders=_folders(ctx))
 
 

@@ -2,26 +2,22 @@
 
 With `same_form`, an answer must also be simplified as far as the reference. With `no_copy`, a copy of most of the prompt
 earns nothing, and where the prompt has an expression equal to the reference, notation counts: a fraction is then no
-decimal. Without these options, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". They are
-off by default so that older recipes keep their rewards.
+decimal. Without these options, a copy of the question earns 1 in tasks like "simplify", "expand" and "compute". `recipe new`
+sets both.
 
 math-verify's own time limits are off, because they use the same alarm as `LimitGuard`, which limits this code instead. Only
-the last `_MAX_CHARACTERS` of an answer are read.
+the last `MAX_CHARACTERS` of an answer are read.
 """
 
 import logging
 import re
 from typing import Any, NamedTuple
 
-from p2prl.environments.graders.math_forms import (
-    has_form,
-    is_reduced,
-)
-from p2prl.environments.graders.text import Grader
+from p2prl.environments.graders.math_forms import has_form, is_reduced
+from p2prl.environments.graders.text import MAX_CHARACTERS, Grader, without_emphasis
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
 
-_MAX_CHARACTERS = 4000
 # Sympy evaluates powers and factorials in C, where no alarm interrupts it. A case that these patterns miss kills the
 # process.
 _HUGE = (
@@ -32,6 +28,11 @@ _HUGE = (
 )
 _EXPRESSION = re.compile(r"\$+([^$]+)\$+|\\[(\[](.+?)\\[)\]]|(-?[0-9.]*[0-9](?: ?[/:] ?[0-9.]*[0-9]| ?%)?)", re.DOTALL)
 _DIVISION = re.compile(r"frac|\\div|\\over\b|[/:÷]")
+_MATH_MODE = re.compile(r"\$[^$]+\$|\\[(\[]|\\boxed")
+_TEXT_COMMAND = re.compile(r"\\(?:text|mathrm|mbox|begin|end)[a-z]*\{[^{}]*\}|\\[A-Za-z]+")
+_WORD = re.compile(r"\b(?!(?:sqrt|sin|cos|tan|log|exp)\b)[A-Za-z]{3,}|\b(?:is|so|it|be|of|to|we)\b", re.IGNORECASE)
+_BARE_LATEX = re.compile(r"(?<!\S)(\S*\\[A-Za-z]+(?:\S*[^\s.,;:!?])?)")
+_EXCLAMATION = re.compile(r"!+(?=\s|\Z)")
 
 
 class Gold(NamedTuple):
@@ -73,8 +74,9 @@ class MathGrader(Grader):
 
     def grade(self, gold: Gold, answer: str) -> tuple[float, str]:
         text, parsed, prompt = gold
-        tail = answer[-_MAX_CHARACTERS:]
-        if is_copy(answer, prompt):
+        marked = _as_latex(without_emphasis(answer[-MAX_CHARACTERS:]).strip())
+        tail = marked[-MAX_CHARACTERS:]
+        if is_copy(answer, prompt) or is_copy(marked, prompt):
             return 0.0, "a copy of the prompt"
         if _too_large(tail):
             return 0.0, "a number, power or factorial too large to work out"
@@ -95,7 +97,7 @@ class MathGrader(Grader):
 
     def _appears_in(self, prompt: str, expected: list[Any]) -> bool:
         """Whether an expression near the end of the prompt equals the reference."""
-        texts = {"".join(groups) for groups in _EXPRESSION.findall(prompt[-_MAX_CHARACTERS:])}
+        texts = {"".join(groups) for groups in _EXPRESSION.findall(prompt[-MAX_CHARACTERS:])}
         parsed = (self._parse(f"${text}$", parsing_timeout=0) for text in sorted(texts) if not _too_large(text))
         return any(self._same(expected, expression) for expression in parsed)
 
@@ -116,7 +118,17 @@ class MathGrader(Grader):
         return right if left.is_Symbol or self._same(left, right) else expression
 
     def reference(self, gold: Gold) -> str:
-        return _in_math_mode(gold.text)
+        return gold.text
+
+
+def _as_latex(answer: str) -> str:
+    """Mark the mathematics, since math-verify reads only plain arithmetic outside $...$."""
+    is_prose = bool(_WORD.search(_TEXT_COMMAND.sub("", answer))) or "\n" in answer
+    if is_prose:
+        answer = _EXCLAMATION.sub(".", answer)  # "It is 1500!" is no factorial
+    if _MATH_MODE.search(answer):
+        return answer
+    return _BARE_LATEX.sub(r"$\1$", answer) if is_prose else f"${answer.removesuffix('.').lstrip('$')}$"
 
 
 def is_copy(answer: str, prompt: str) -> bool:

@@ -1,23 +1,27 @@
-"""Grade completions against the rows of a data file.
+"""The graders that compare texts, numbers and letters. They read a completion as a careful person would.
 
-`math` and `python_tests` have files of their own. A grader checks each reference when the data file is loaded, so
-that a bad row is found before it is sampled. The options of a grader are its keyword arguments.
-
-Invariant: a grader gives the same rewards in every release, since the nodes of a swarm recompute them. These are revision 1;
-corrections are in `revision2`.
+A grader's options are its keyword arguments, and a gold is a reference answer as the grader has parsed it.
+Nodes recompute each other's rewards, so all members of a swarm must grade alike.
 """
 
 import re
+import string
+import unicodedata
 from abc import ABC, abstractmethod
-from decimal import Decimal, InvalidOperation
+from collections import Counter
+from fractions import Fraction
 from typing import Any
 
+from p2prl.data.extract import extract
+from p2prl.data.numbers import last_number, only_number
 from p2prl.errors import ConfigError
+from p2prl.models.chat.thoughts import THINK_CLOSE, THINK_OPEN
 
-_NUMBER = re.compile(
-    r"(?:(?<![0-9)\]A-Za-z.])[-+])?(?:[0-9]{1,3}(?:,[0-9]{3})+|[0-9]+)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]{1,3})?"
-)
-_MAX_NUMBER_CHARACTERS = 100
+UNFINISHED = "the completion ends inside its reasoning"
+MAX_CHARACTERS = 4000  # at the end of a completion, which `number` and `math` read
+_EMPHASIS = re.compile(r"(?<![\w)}*])(\*\*|__|\*|`)(?=[^\s*])([^\n]{1,300}?)(?<=\S)\1(?![\w(])")
+_PUNCTUATION = str.maketrans("", "", string.punctuation + "\u2018\u2019\u201c\u201d«»¿¡。、\uff0c\uff01\uff1f")
+_HAN_AND_KANA = re.compile("([\u3040-\u30ff\u4e00-\u9fff])")  # these scripts have no spaces, so each sign is a word
 _WORD_FOLLOWS = r"[ \t]{1,4}(?!(?:is|was|because|since|as|and|or)\b)\w"  # after "A" and "I": then they are words
 # After "the answer is", any capital counts. A lower-case letter must precede punctuation or the end, since "a" is a word.
 _STATED_CHOICE = re.compile(
@@ -53,46 +57,71 @@ def verdict(right: bool, gold: object) -> tuple[float, str]:
     return (1.0, "right") if right else (0.0, f"expected {gold}"[:200])
 
 
+def after_reasoning(completion: str) -> str | None:
+    """Return what follows the last </think>; None if the completion ends inside <think>."""
+    rest = completion.rpartition(THINK_CLOSE)[2]
+    return None if THINK_OPEN in rest else rest
+
+
+def without_emphasis(answer: str) -> str:
+    return _EMPHASIS.sub(r"\2", answer)
+
+
 class Exact(Grader):
-    """Accepts the same text, apart from blanks at the ends and, with `ignore_case`, case."""
+    """Accepts the same text, apart from spaces, emphasis, Unicode's normal forms and a final full stop."""
 
     def __init__(self, ignore_case: bool = False) -> None:
         self._ignore_case = ignore_case
 
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
-        candidate = answer.strip()
-        return verdict(candidate.casefold() == gold.casefold() if self._ignore_case else candidate == gold, gold)
+        ignores_case = self._ignore_case or gold in ("true", "false")
+        wanted = _comparable(gold, ignores_case)
+        is_right = any(_comparable(variant, ignores_case) == wanted for variant in (answer, without_emphasis(answer)))
+        return verdict(is_right, gold)
+
+
+def _comparable(answer: str, ignores_case: bool) -> str:
+    plain = " ".join(unicodedata.normalize("NFC", answer).split())
+    plain = plain.removesuffix(".") or plain
+    return plain.casefold() if ignores_case else plain
 
 
 class Number(Grader):
-    """Accepts an answer whose last number is the right one, within the relative `tolerance`."""
+    """Accepts a completion whose boxed or last number is the reference, within the relative `tolerance`.
 
-    def __init__(self, tolerance: float = 0.0) -> None:
-        if not 0 <= tolerance < 1:  # true for NaN too
+    With `decimal_comma`, 1,125 is 9/8. A point before three digits may then separate decimals or thousands.
+    """
+
+    def __init__(self, tolerance: float = 0.0, decimal_comma: bool = False) -> None:
+        if not 0 <= tolerance < 1:
             raise ConfigError(f"tolerance = {tolerance} is not in 0 to 1; change it in the recipe")
-        self._tolerance = Decimal(str(tolerance))
+        self._tolerance = Fraction(str(tolerance))
+        self._decimal_comma = decimal_comma
 
-    def gold(self, value: object, where: str) -> Decimal:
-        number = last_number(str(value))
+    def gold(self, value: object, where: str) -> tuple[Fraction, str]:
+        number = only_number(str(value))
         if number is None:
-            raise ConfigError(f"the answer of {where}, {str(value)[:50]!r}, holds no number; correct it")
-        return number
+            raise ConfigError(f"the answer of {where}, {str(value)[:50]!r}, is not one number; correct it")
+        return number, str(value)
 
-    def grade(self, gold: Decimal, answer: str) -> tuple[float, str]:
-        candidate = last_number(answer)
+    def grade(self, gold: tuple[Fraction, str], answer: str) -> tuple[float, str]:
+        if not self._decimal_comma:
+            return self._compare(gold, answer)
+        thousands = r"(?<![0-9.,])[1-9][0-9]{0,2}(?:\.[0-9]{3})+(?![0-9])"
+        readings = [re.sub(thousands, lambda number: number[0].replace(".", ""), answer)]
+        readings += [] if re.search(r"[0-9]\.[0-9]{3}[.,][0-9]", answer) else [answer]
+        return max(self._compare(gold, re.sub(r"(?<=[0-9])(?:,|\{,\})(?=[0-9])", ".", reading)) for reading in readings)
+
+    def _compare(self, gold: tuple[Fraction, str], answer: str) -> tuple[float, str]:
+        number, written = gold
+        end = answer[-MAX_CHARACTERS:]
+        candidate = last_number(extract("boxed", end) or without_emphasis(end))
         if candidate is None:
-            return 0.0, "no number in the answer"
-        return verdict(abs(candidate - gold) <= self._tolerance * abs(gold), gold)
+            return 0.0, "no plain number in the answer"
+        return verdict(abs(candidate - number) <= self._tolerance * abs(number), written)
 
-
-def last_number(text: str) -> Decimal | None:
-    matches = _NUMBER.findall(text.replace("\u2212", "-"))
-    if not matches or len(matches[-1]) > _MAX_NUMBER_CHARACTERS:
-        return None
-    try:
-        return Decimal(matches[-1].replace(",", ""))
-    except InvalidOperation:
-        return None
+    def reference(self, gold: tuple[Fraction, str]) -> str:
+        return gold[1]
 
 
 class Regex(Grader):
@@ -150,7 +179,7 @@ class Choice(Grader):
         return letter
 
     def grade(self, gold: str, answer: str) -> tuple[float, str]:
-        candidate = chosen_letter(answer)
+        candidate = chosen_letter(extract("boxed", answer) or without_emphasis(answer))
         return (0.0, "no letter in the answer") if candidate is None else verdict(candidate == gold, gold)
 
 
@@ -161,3 +190,20 @@ def chosen_letter(answer: str) -> str | None:
         return "".join(stated[-1]).upper()
     alone = _LONE_LETTER.findall(answer)
     return alone[-1] if alone else None
+
+
+class F1(Grader):
+    """Pays the overlap of words, as SQuAD's evaluation does (Rajpurkar et al. 2016)."""
+
+    def grade(self, gold: str, answer: str) -> tuple[float, str]:
+        wanted = _words(gold)
+        if not wanted:  # the reference is an article or a sign
+            return verdict(answer.strip().lower() == gold.lower(), gold)
+        given = _words(answer)
+        score = 2 * (wanted & given).total() / (wanted.total() + given.total())
+        return score, verdict(score == 1.0, gold)[1]
+
+
+def _words(answer: str) -> Counter[str]:
+    bare = unicodedata.normalize("NFC", answer).lower().translate(_PUNCTUATION)
+    return Counter(word for word in _HAN_AND_KANA.sub(r" \1 ", bare).split() if word not in ("a", "an", "the"))

@@ -1,8 +1,4 @@
-"""A data set as an environment from grader revision 2 on: chats and lists of references from a canonical file.
-
-The canonical file is the JSON Lines form that `recipe new` converts data to. A recipe pins the revision of the grading
-rules. A gold is a reference answer as the grader has parsed it.
-"""
+"""A data set as an environment: chats and lists of references from the canonical file that `recipe new` writes."""
 
 import json
 from functools import lru_cache
@@ -12,18 +8,16 @@ from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SYSTEM, TOOLS, Ca
 from p2prl.data.extract import MISSING, extract, wrap
 from p2prl.data.guesses import Guess
 from p2prl.data.prompt_template import Message, render, transcript
-from p2prl.environments.graders.revisions import UNFINISHED, after_reasoning
-from p2prl.environments.graders.text import Grader
+from p2prl.environments.graders.text import UNFINISHED, Grader, after_reasoning
 from p2prl.environments.protocol import package_version
 from p2prl.models.chat.tool_messages import with_calls_as_text
 
 
-def row_messages(row: dict[str, Any], where: str, template: str, revision: int) -> list[Message]:
-    """Return the prompt of a canonical row. In revision 2, the columns CHAT and TOOLS are the user's own."""
-    own = {} if revision == 2 else row
-    messages: list[Any] = json.loads(own[CHAT]) if CHAT in own else render(template, row, where)
-    if TOOLS in own:  # see `models.tool_messages`
-        messages[-1]["tools"] = json.loads(own[TOOLS])
+def row_messages(row: dict[str, Any], where: str, template: str) -> list[Message]:
+    """Return the prompt of a canonical row."""
+    messages: list[Any] = json.loads(row[CHAT]) if CHAT in row else render(template, row, where)
+    if TOOLS in row:  # see `models.tool_messages`
+        messages[-1]["tools"] = json.loads(row[TOOLS])
     if SYSTEM in row and messages[0]["role"] != "system":
         return [{"role": "system", "content": str(row[SYSTEM])}, *messages]
     return messages
@@ -32,17 +26,11 @@ def row_messages(row: dict[str, Any], where: str, template: str, revision: int) 
 class CanonicalRows:
     """Implements `Environment`, `Answered`, `ChatEnvironment` and `TabularEnvironment` of `protocol`."""
 
+    skips_thoughts = True
+
     def __init__(
-        self,
-        name: str,
-        file: CanonicalFile,
-        template: str,
-        grader: Grader,
-        rule: str,
-        data_hash: str,
-        revision: int = 2,
+        self, name: str, file: CanonicalFile, template: str, grader: Grader, rule: str, data_hash: str
     ) -> None:
-        self.revision = revision
         self.name = name
         self.version = package_version(grader.package)
         self.data_hash = data_hash
@@ -53,7 +41,6 @@ class CanonicalRows:
         self.unused_columns: tuple[str, ...] = ()
         self.guesses: tuple[Guess, ...] = ()
         self.params_in_force: dict[str, Any] = {}
-        self._own_columns = OWN_COLUMNS if revision == 2 else (*OWN_COLUMNS, CHAT, TOOLS)
         self._file = file
         self._template = template
         self._grader = grader
@@ -61,7 +48,7 @@ class CanonicalRows:
         self._golds = lru_cache(maxsize=256)(self._read_golds)  # the completions of a group share them
 
     def messages(self, index: int) -> list[Message]:
-        return row_messages(*self._file.row(index), self._template, self.revision)
+        return row_messages(*self._file.row(index), self._template)
 
     def prompt(self, index: int) -> str:
         messages: list[Any] = self.messages(index)
@@ -74,7 +61,7 @@ class CanonicalRows:
     def columns(self, index: int) -> dict[str, Any]:
         row, _ = self._file.row(index)
         reference = {"reference": row[REFERENCE][0]} if row.get(REFERENCE) else {}
-        return reference | {name: value for name, value in row.items() if name not in self._own_columns}
+        return reference | {name: value for name, value in row.items() if name not in (*OWN_COLUMNS, CHAT, TOOLS)}
 
     def answer(self, index: int) -> str | None:
         golds = self._golds(index)

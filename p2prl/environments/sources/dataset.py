@@ -1,10 +1,9 @@
 """Prompts from a data file: `dataset:FILE`.
 
-Parameters are `revision` (of the graders), `hash` (of the file), `template` (text with {column} in it), `extract` (the
-part of a completion that counts), `grader` and that grader's options.
+Parameters are `hash` (of the file), `template` (text with {column} in it), `extract` (the part of a completion that counts),
+`grader` and that grader's options. `revision` marks the file as converted; its values 2 and 3 are read and graded alike.
 
-Revisions 2 and 3 read the canonical file that `recipe new` writes; `p2prl env` also takes any other and converts it on the
-fly. Revision 1 is the default, so that older recipes keep their rewards.
+A recipe names the canonical file that `recipe new` writes. `p2prl env` also takes any other, and converts it on the fly.
 """
 
 import tempfile
@@ -16,23 +15,22 @@ from p2prl.data import canonical, rows
 from p2prl.data.convert import READER_PARAMS, Converted, convert, convert_options
 from p2prl.data.extract import checked_rule
 from p2prl.data.files import find_files
-from p2prl.environments.graders import revision2, revision3, revisions
 from p2prl.environments.graders.code import PythonTests
+from p2prl.environments.graders.json_values import Json
 from p2prl.environments.graders.math import MathGrader
-from p2prl.environments.graders.text import Choice, Exact, Grader, Number, Regex
-from p2prl.environments.protocol import keywords, refuse_unknown
+from p2prl.environments.graders.text import F1, Choice, Exact, Grader, Number, Regex
+from p2prl.environments.protocol import checked_revision, keywords, refuse_unknown
 from p2prl.environments.sources.canonical_rows import CanonicalRows
-from p2prl.environments.sources.dataset_revision1 import RowsEnvironment, load_rows
 from p2prl.errors import ConfigError
 from p2prl.runtime.text import nearest
 
 GRADERS: dict[str, type[Grader]] = {
-    "exact": Exact, "number": Number, "regex": Regex, "choice": Choice, "math": MathGrader, "python_tests": PythonTests
+    "exact": Exact, "number": Number, "regex": Regex, "choice": Choice, "math": MathGrader, "python_tests": PythonTests,
+    "f1": F1, "json": Json,
 }  # fmt: skip
 _DEFAULTS = {"hash": "", "template": "{question}", "answer": "answer", "extract": "all", "grader": "exact"}
-_REVISION = {"revision": 1}
-_ANY_OPTION = frozenset(name for grader in revision3.GRADERS.values() for name in keywords(grader))
-_GRADERS_BY_REVISION = {1: GRADERS, 2: revision2.GRADERS, 3: revision3.GRADERS}
+_REVISION = {"revision": 2}
+_ANY_OPTION = frozenset(name for grader in GRADERS.values() for name in keywords(grader))
 
 
 def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
@@ -41,35 +39,34 @@ def entries(folders: Sequence[Path]) -> list[tuple[str, str, str]]:
 
 def parameters(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return all parameters, with the values in force."""
-    grader = _GRADERS_BY_REVISION[params.get("revision", 1)][params.get("grader", _DEFAULTS["grader"])]
+    grader = GRADERS[params.get("grader", _DEFAULTS["grader"])]
     return {key: params.get(key, default) for key, default in (_DEFAULTS | _REVISION | keywords(grader)).items()}
 
 
-def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> RowsEnvironment | CanonicalRows:
+def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> CanonicalRows:
     """Raises ConfigError for a missing or different file, a missing column, a bad row or an unknown parameter."""
     owner = f"environment dataset:{name}"
     settings = {**_DEFAULTS, **{key: value for key, value in params.items() if key in _DEFAULTS}}
     for key, value in settings.items():
         if not isinstance(value, str):
             raise ConfigError(f"{owner}: {key} = {value!r} is not text; change it in the recipe")
-    revision = revisions.checked_revision(params.get("revision", 1), owner)
-    if (kind := settings["grader"]) not in _GRADERS_BY_REVISION[revision]:
-        hint = (
-            "it needs revision = 3"
-            if kind in revision3.GRADERS
-            else f"did you mean {nearest(kind, revision3.GRADERS)!r}?"
-        )
-        raise ConfigError(f"{owner} has no grader {kind!r}; {hint}")
+    _revision_of(params, owner)
+    if (kind := settings["grader"]) not in GRADERS:
+        raise ConfigError(f"{owner} has no grader {kind!r}; did you mean {nearest(kind, GRADERS)!r}?")
     # A conversion takes more parameters, and may choose the grader.
-    refuse_unknown(
-        params, {*parameters(name, params), *((*_ANY_OPTION, *READER_PARAMS) if revision > 1 else ())}, owner
-    )
-    rule = checked_rule(settings["extract"], owner)
-    if revision > 1:
-        return _load_canonical(name, params, rule, rows.find_data(name, folders))
-    grader = make_grader(settings["grader"], _options(params), owner)
-    path = rows.find_data(name, folders)
-    return load_rows(name, path, _checked_hash(path, settings["hash"]), settings, grader, rule)
+    refuse_unknown(params, {*parameters(name, params), *_ANY_OPTION, *READER_PARAMS}, owner)
+    return _load_canonical(name, params, checked_rule(settings["extract"], owner), rows.find_data(name, folders))
+
+
+def _revision_of(params: Mapping[str, Any], owner: str) -> int:
+    """Refuse the data of an outdated recipe, which pins a file that is not converted."""
+    revision = checked_revision(params.get("revision", 1 if params.get("hash") else 2), owner)
+    if revision == 1:
+        raise ConfigError(
+            f"{owner} has a grader of revision 1, which misjudges answers and no longer runs. Convert the data with "
+            "`p2prl recipe continue`, or with `p2prl recipe new NAME --data FILE` and no parameter revision or hash"
+        )
+    return revision
 
 
 def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path) -> CanonicalRows:
@@ -81,7 +78,7 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
     elif expected_hash:
         _checked_hash(path, expected_hash)
         raise ConfigError(
-            f"revision {params['revision']} reads {path.name} as `p2prl recipe new --data FILE` converts it, which also "
+            f"a recipe reads {path.name} only as `p2prl recipe new --data FILE` converts it, which also "
             "chooses the column of answers; make the recipe with that command"
         )
     else:
@@ -92,11 +89,9 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
         params = new_params(params, result)
     owner = f"environment dataset:{name}"
     refuse_unknown(params, parameters(name, params), owner)
-    grader = make_grader(
-        params.get("grader", "exact"), _options(params), owner, _GRADERS_BY_REVISION[params["revision"]]
-    )
+    grader = make_grader(params.get("grader", "exact"), _options(params), owner)
     template = params.get("template", _DEFAULTS["template"])
-    environment = CanonicalRows(f"dataset:{name}", file, template, grader, rule, digest, params["revision"])
+    environment = CanonicalRows(f"dataset:{name}", file, template, grader, rule, digest)
     environment.notes = result.notes
     environment.unused_columns = result.unused_columns
     environment.guesses = result.guesses
@@ -111,7 +106,7 @@ def new_params(user_params: Mapping[str, Any], converted: Converted) -> dict[str
             f"column {converted.answer!r} holds tests, so every member's machine would run what the model writes, in a "
             "sandbox. If you want that, add --param sandbox=bubblewrap"
         )
-    revision = max(converted.revision, revisions.checked_revision(user_params.get("revision", 2), "the data"))
+    revision = max(converted.revision, _revision_of(_REVISION | dict(user_params), "the data"))
     params: dict[str, Any] = {"revision": revision, "template": converted.template}
     if converted.grader:
         params["grader"] = converted.grader
@@ -137,15 +132,13 @@ def _checked_hash(path: Path, expected_hash: str) -> str:
     return digest
 
 
-def make_grader(
-    kind: str, options: Mapping[str, Any], owner: str, graders: Mapping[str, type[Grader]] = GRADERS
-) -> Grader:
-    for name, default in keywords(graders[kind]).items():
+def make_grader(kind: str, options: Mapping[str, Any], owner: str) -> Grader:
+    for name, default in keywords(GRADERS[kind]).items():
         value = options.get(name, default)
         wanted = type(default)
         if not isinstance(value, wanted) and not (wanted is float and type(value) is int):
             raise ConfigError(f"{owner}: {name} = {value!r} is not a valid {wanted.__name__}; change it in the recipe")
     try:
-        return graders[kind](**options)
+        return GRADERS[kind](**options)
     except ConfigError as error:
         raise ConfigError(f"{owner}: {error}") from error

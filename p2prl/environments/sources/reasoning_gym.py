@@ -2,6 +2,7 @@
 
 Beside a data set's own parameters, `score = "last_integer"` compares the completion's last integer with the reference
 instead of using the data set's score, `extract` names the part that counts, and `template` is text around `{question}`.
+With `revision = 2`, only the text after a model's thoughts is graded.
 
 Each index has its own seed. A tenth of the questions, chosen by their text, is held out: indices from `HELD_OUT_FROM`
 on sample again until they find one of those, lower indices until they find another, at most `_MAX_TRIES` times. So a data
@@ -24,8 +25,8 @@ from typing import Any, NoReturn, Union, get_args, get_origin, get_type_hints
 
 from p2prl.data.extract import MISSING, checked_rule, extract, wrap
 from p2prl.data.split import held_out
-from p2prl.environments.graders.revisions import UNFINISHED, after_reasoning, checked_revision
-from p2prl.environments.protocol import HELD_OUT_FROM, package_version, refuse_unknown
+from p2prl.environments.graders.text import UNFINISHED, after_reasoning
+from p2prl.environments.protocol import HELD_OUT_FROM, checked_revision, package_version, refuse_unknown
 from p2prl.errors import ConfigError
 from p2prl.runtime.program import install_command
 from p2prl.runtime.text import nearest, quote
@@ -63,7 +64,7 @@ class ReasoningGym:
         self._score = options["score"]
         self._extract = options["extract"]
         self._template = options["template"]
-        self.revision: int = options["revision"]  # from 2 on, only the text after </think> is graded
+        self.skips_thoughts: bool = options["revision"] > 1
         self._reseeded: Any = None  # the one instance, for a data set in _RESEEDED
         self._sampled = lru_cache(maxsize=256)(self._sample)  # a group's completions share one question
 
@@ -101,7 +102,7 @@ class ReasoningGym:
 
     def reward(self, index: int, answer: str) -> tuple[float, str]:
         data, entry = self._sampled(index)
-        final = answer if self.revision == 1 else after_reasoning(answer)
+        final = after_reasoning(answer) if self.skips_thoughts else answer
         if final is None:
             return 0.0, UNFINISHED
         final = final if final == answer else final.strip()

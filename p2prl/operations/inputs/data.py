@@ -3,6 +3,8 @@
 import os
 import re
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -42,28 +44,39 @@ def store_data(
     files = source_files(source, reporter) if source else []
     if test:
         files = [*(file for file in files if file.split in ("", TRAIN)), *_test_files(test, reporter)]
-    home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=home.datasets, prefix=".") as folder:
-        staged = Path(folder) / "rows.jsonl"
-        options = replace(
-            convert_options(params, has_reward, num_shots),
-            is_test_only=not source,
-            has_reset=has_reset,
-            earlier=earlier,
-            demonstrated=demonstrated,
-        )
+    options = replace(
+        convert_options(params, has_reward, num_shots),
+        is_test_only=not source,
+        has_reset=has_reset,
+        earlier=earlier,
+        demonstrated=demonstrated,
+    )
+    with staged_file(home) as staged:
         converted = convert(files, staged, options, lambda count: reporter.note(f"{count:,} rows converted"))
-        digest = rows.data_hash(staged)
-        stem = re.sub(r"[^A-Za-z0-9_-]+", "-", Path((source or test).rstrip("/")).name.partition(".")[0]).strip("-")
-        name = f"{stem[:48] or 'data'}-{digest[:8]}.jsonl"
-        os.replace(staged, home.datasets / name)
+        name, digest = keep_file(home, staged, source or test)
     counts = converted.counts
     scorer = f"the grader is {converted.grader}" if converted.grader else "your functions score the completions"
     sizes = f"{counts[TRAIN]:,} rows to train on, {counts[TEST]:,}" if source else f"{counts[TEST]:,} rows"
     reporter.note(f"{sizes} to test on; {scorer}.")
     for note in converted.notes:
         reporter.warn(note)
-    return StoredData(f"dataset:{name}", new_params(params, converted) | {"hash": digest}, converted)
+    return StoredData(name, new_params(params, converted) | {"hash": digest}, converted)
+
+
+@contextmanager
+def staged_file(home: Home) -> Iterator[Path]:
+    home.datasets.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=home.datasets, prefix=".") as folder:
+        yield Path(folder) / "rows.jsonl"
+
+
+def keep_file(home: Home, staged: Path, source: str) -> tuple[str, str]:
+    """Move a canonical file among the home's data sets. Returns the name of its environment, and its hash."""
+    digest = rows.data_hash(staged)
+    stem = re.sub(r"[^A-Za-z0-9_-]+", "-", Path(source.rstrip("/")).name.partition(".")[0]).strip("-")
+    name = f"{stem[:48] or 'data'}-{digest[:8]}.jsonl"
+    os.replace(staged, home.datasets / name)
+    return f"dataset:{name}", digest
 
 
 def source_files(source: str, reporter: Reporter, *, is_test: bool = False) -> list[DataFile]:

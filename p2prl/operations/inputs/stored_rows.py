@@ -26,7 +26,7 @@ class StoredRows(NamedTuple):
     params: dict[str, Any]
 
     def messages(self, index: int) -> list[Message]:
-        return row_messages(*self.file.row(index), self.params["template"], self.params["revision"])
+        return row_messages(*self.file.row(index), self.params["template"])
 
     def digests(self, first: int, count: int) -> Iterator[bytes]:
         """Name the prompts, whatever their system messages."""

@@ -45,8 +45,7 @@ def make_task(
 ) -> Task:
     """Return the task for an environment's name, or for a data set, which is converted."""
     params = checked_params(params)
-    # Graders of revision 1 read a data file as it is. Later ones need it converted.
-    if name.startswith("dataset:") and params.get("revision") != 1:
+    if name.startswith("dataset:"):
         file = name.removeprefix("dataset:")
         name = os.path.abspath(file if os.path.exists(file) else find_data(file, data_folders((home.datasets,))))
     elif name.endswith(".py") or ".py:" in name:
@@ -127,7 +126,7 @@ def task_section(home: Home, name: str, params: dict[str, Any]) -> dict[str, Any
         section["version"] = shown.version
     if shown.data_hash:
         params = params | {"hash": shown.data_hash}
-    # Revision 2 doesn't extract answers from a model's reasoning.
+    # This keeps answers from being extracted from a model's thoughts.
     if shown.name.startswith("reasoning_gym:") and "extract" in params:
         params = {"revision": 2} | params
     if shown.unsafe:  # its prompts differ between Python versions

@@ -90,11 +90,11 @@ def test_check_draws_and_scores(home: Path) -> None:
 def test_check_finds_a_file_with_nothing_to_learn(home: Path, tmp_path: Path) -> None:
     folder = home / "config" / "datasets"
     folder.mkdir(parents=True)
-    (folder / "one.jsonl").write_text('{"question": "q", "answer": "7"}')
+    (folder / "one.jsonl").write_text('{"_split":"train","_reference":["7"],"question":"q"}')
     recipe = tmp_path / "vain.toml"
     recipe.write_text(
         f'name = "vain"\n[model]\nsource = "builtin:addition"\nhash = "{"0" * 64}"\n[environment]\n'
-        f'name = "dataset:one.jsonl"\nparams = {{ hash = "{data_hash(folder / "one.jsonl")}" }}\n'
+        f'name = "dataset:one.jsonl"\nparams = {{ revision = 2, hash = "{data_hash(folder / "one.jsonl")}" }}\n'
     )
     result = p2prl(home, "check", str(recipe))
     assert result.exit_code == 1

@@ -62,8 +62,8 @@ def test_an_altered_answer_keeps_its_markup(right: str, other: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("same_form", [False, True])
-def test_school_maths_paid_for_copies_until_answers_had_to_be_worked_out(same_form: bool) -> None:
-    params = {"grader": "math", "template": "{question}"} | ({"same_form": True} if same_form else {})
+def test_school_maths_pays_for_copies_unless_answers_must_be_worked_out(same_form: bool) -> None:
+    params = {"grader": "math", "template": "{question}"} | {"same_form": same_form, "no_copy": False}
     task = load("school-maths.jsonl", params, data_folders())
     tasks = [Task(task.prompt(index), task.answer(index) or "") for index in range(60)]
     found, problems = baseline_rewards(tasks, lambda place, answer: task.reward(place, answer)[0])

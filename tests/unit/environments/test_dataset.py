@@ -7,7 +7,6 @@ import pytest
 from p2prl.data.rows import data_hash
 from p2prl.environments.protocol import HELD_OUT_FROM, Environment
 from p2prl.environments.registry import load_environment
-from p2prl.environments.sources import dataset_revision1
 from p2prl.errors import ConfigError
 
 Load = Callable[..., Environment]
@@ -66,28 +65,31 @@ def test_a_single_row_is_on_both_sides(load: Load) -> None:
 
 
 def test_another_file_than_the_recipes_is_refused(load: Load, tmp_path: Path) -> None:
-    load(ROWS)
-    found = data_hash(tmp_path / "rows.jsonl")
-    assert load(ROWS, hash=found).prompt(0)
+    rows = [{"_split": "train", "_reference": ["1"], **row} for row in ROWS]
+    path = tmp_path / "converted.jsonl"
+    path.write_text("".join(json.dumps(row, separators=(",", ":")) + "\n" for row in rows))
+    params = {"revision": 2, "hash": data_hash(path)}
+    assert load_environment(f"dataset:{path}", params).prompt(0) == "What is 0 + 1?"
     with pytest.raises(ConfigError, match="it is another file or another version"):
-        load(ROWS[:-1], hash=found)
+        load(ROWS, **params)
+
+
+@pytest.mark.parametrize("params", [{"revision": 1}, {"hash": "0" * 64}])
+def test_the_data_of_an_outdated_recipe_is_refused(load: Load, params: dict) -> None:
+    with pytest.raises(ConfigError, match="recipe continue"):
+        load(ROWS, **params)
 
 
 @pytest.mark.parametrize(
     ("rows", "params", "message"),
     [
         ([], {}, "has no rows"),
-        ([{"question": "q"}], {}, "row 1 of rows.jsonl has no column 'answer'; did you mean 'question'"),
+        ([{"question": "q"}], {}, "none is known as the answer"),
         ([{"question": "q", "answer": None}], {}, "has nothing in column 'answer'"),
-        ([{}], {}, "has nothing in column"),
-        (
-            [{"question": "q", "answer": "a"}],
-            {"template": "{questoin}"},
-            "no column 'questoin'; did you mean 'question'",
-        ),
-        ([{"question": "", "answer": "a"}], {}, "the prompt of row 1 of rows.jsonl has 0 characters"),
+        ([{"question": "q", "answer": "a"}], {"template": "{questoin}"}, "no column 'questoin'; it has question"),
+        ([{"question": "", "answer": "a"}], {}, "has nothing in column 'question'"),
         ([{"question": "q", "answer": "a"}], {"grader": "numbr"}, "no grader 'numbr'; did you mean 'number'"),
-        ([{"question": "q", "answer": "a"}], {"grader": "number"}, "'a', holds no number"),
+        ([{"question": "q", "answer": "a"}], {"grader": "number"}, "'a', which is not one number"),
         ([{"question": "q", "answer": "a"}], {"tolerance": 0.1}, "no parameter 'tolerance'"),
         ([{"question": "q", "answer": "a"}], {"extract": "tags"}, "extract = 'tags' is unknown"),
         ([{"question": "q", "answer": "a"}], {"template": 3}, "template = 3 is not text"),
@@ -96,35 +98,3 @@ def test_another_file_than_the_recipes_is_refused(load: Load, tmp_path: Path) ->
 def test_errors_are_sentences(load: Load, rows: list[dict], params: dict, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(rows, **params)
-
-
-def test_a_list_has_no_more_items_than_letters(tmp_path: Path) -> None:
-    (tmp_path / "many.jsonl").write_text(json.dumps({"question": list(range(27)), "answer": "A"}))
-    with pytest.raises(ConfigError, match="list of 27"):
-        load_environment("dataset:many.jsonl", {}, [tmp_path])
-
-
-def test_a_template_that_makes_too_much_of_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dataset_revision1, "_MAX_CHARACTERS", 100)
-    (tmp_path / "rows.jsonl").write_text('{"question": "q", "answer": "A"}\n' * 20)
-    with pytest.raises(ConfigError, match="more than 100 characters"):
-        load_environment("dataset:rows.jsonl", {"template": "{question}" + "x" * 10}, [tmp_path])
-
-
-def test_a_row_is_on_the_same_side_with_every_template(load: Load, tmp_path: Path) -> None:
-    """Otherwise one member of a mixture would train on rows that another one holds out."""
-    rows = [{"question": f"What is {number % 150} + 1?", "answer": number % 150 + 1} for number in range(200)]
-    plain = load(rows, grader="number")
-    other = load_environment("dataset:rows.jsonl", {"grader": "number", "template": "Say: {question} "}, [tmp_path])
-    (tmp_path / "again.jsonl").write_text((tmp_path / "rows.jsonl").read_text())
-    copied = load_environment("dataset:again.jsonl", {}, [tmp_path])
-
-    def sides(environment: Environment) -> tuple[set[str], set[str]]:
-        assert environment.num_prompts is not None
-        training = {environment.prompt(index) for index in range(environment.num_prompts)}
-        return training, {environment.prompt(HELD_OUT_FROM + index) for index in range(200)}
-
-    trained, held_out = sides(plain)
-    assert len(held_out) > 5 and not trained & held_out and len(trained | held_out) == 150
-    assert sides(other) == ({f"Say: {text} " for text in trained}, {f"Say: {text} " for text in held_out})
-    assert sides(copied) == (trained, held_out)

@@ -73,7 +73,11 @@ def guessed(environment):
 )
 def test_these_layouts_need_no_new_revision(load, content, params, prompt, reference):
     environment = load(content, **params)
-    assert (environment.prompt(0), environment.answer(0), environment.revision) == (prompt, reference, 2)
+    assert (environment.prompt(0), environment.answer(0), environment.params_in_force["revision"]) == (
+        prompt,
+        reference,
+        2,
+    )
     assert rewards(environment, reference) == [1.0]
 
 
@@ -177,7 +181,6 @@ def test_a_cell_counts_as_it_is_shown_and_explanations_are_no_data(load, value, 
         (answers(["f(1) is 2"]), {"sandbox": "bubblewrap"}, "row 1.*like assert"),
         (answers("def check(f):\n assert f(1)"), {"sandbox": "bubblewrap"}, "nothing calls check"),
         ([{"prompt": [ASKS | {"content": [{"type": "image"}]}], "answer": 1}], {}, "rows.json holds an image"),
-        (answers("x"), {"grader": "f1"}, "revision = 3"),
     ],
 )
 def test_a_refusal_names_the_place_and_the_remedy(load, content, params, message):
@@ -199,7 +202,7 @@ def test_a_small_file_that_expands_past_the_limit_is_refused(load, tmp_path, mon
 
 def test_squads_questions_are_paid_by_their_overlap_of_words(load):
     environment = load(SQUAD)
-    assert (environment.prompt(0), environment.num_prompts, environment.revision) == ("C\n\nQ", 1, 3)
+    assert (environment.prompt(0), environment.num_prompts, environment.params_in_force["revision"]) == ("C\n\nQ", 1, 3)
     assert rewards(environment, "City of **Lima**.", "Lima", "Lima Lima Lima", "") == [1.0, 0.5, 1 / 3, 0.0]
     assert any("1 questions have no answer" in note for note in environment.notes)
 

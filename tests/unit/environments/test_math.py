@@ -68,7 +68,7 @@ def test_with_same_form_an_answer_must_be_worked_out(
     for answer in (*worked_out, strict.reference(gold)):
         assert strict.grade(gold, answer) == (1.0, "right"), answer
     for answer in not_worked_out:
-        assert grader.grade(gold, answer)[0] == 1.0, answer  # as in recipes of earlier releases
+        assert grader.grade(gold, answer)[0] == 1.0, answer
         assert "not worked out" in strict.grade(gold, answer)[1], answer
 
 

@@ -156,14 +156,13 @@ async def test_a_recipe_chooses_the_last_reward_and_the_fields(tmp_path, server)
 
 
 @pytest.mark.parametrize(
-    ("observation", "revision", "first", "later"),
+    ("observation", "first", "later"),
     [
-        ({"metadata": {"question": "Why?", "session_id": "7"}}, 2, "Why?", "Why?"),
-        ({"board": "x.o", "metadata": {"goal": "Win."}}, 2, '{"board": "x.o", "goal": "Win."}', "x.o"),
-        ({"board": "x.o", "note": "", "metadata": {"goal": "Win."}}, 1, "x.o", "x.o"),
-        ({"metadata": {"question": "Why?"}}, 1, "", ""),
+        ({"metadata": {"question": "Why?", "session_id": "7"}}, "Why?", "Why?"),
+        ({"board": "x.o", "metadata": {"goal": "Win."}}, '{"board": "x.o", "goal": "Win."}', "x.o"),
+        ({"board": "x.o", "note": ""}, "x.o", "x.o"),
     ],
 )
-def test_the_task_reaches_the_model_wherever_the_observation_holds_it(observation, revision, first, later):
-    texts = [observation_text(observation, ToolRules(revision), is_first=is_first) for is_first in (True, False)]
+def test_the_task_reaches_the_model_wherever_the_observation_holds_it(observation, first, later):
+    texts = [observation_text(observation, ToolRules(), is_first=is_first) for is_first in (True, False)]
     assert texts == [first, later]

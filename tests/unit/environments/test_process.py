@@ -170,7 +170,7 @@ params = {{ secret = "{secret}" }}
 [[environment.mix]]
 name = "dataset:tests.jsonl"
 weight = 1e-6
-params = {{ grader = "python_tests", sandbox = "bubblewrap", template = "7", answer = "tests", hash = "{data}" }}
+params = {{ grader = "python_tests", sandbox = "bubblewrap", template = "7", revision = 2, hash = "{data}" }}
 """
 
 
@@ -188,7 +188,7 @@ async def test_environments_reach_nothing_of_the_user_and_still_run_programs(
         file.write_text("a key")
     home.datasets.mkdir()
     data = home.datasets / "tests.jsonl"
-    data.write_text('{"tests": [{"input": "", "output": "7"}]}\n' * 20)
+    data.write_text('{"_split":"train","_reference":[[{"input": "", "output": "7"}]]}\n' * 20)
     text = PROGRAMS.format(hash="0" * 64, secret=secret, data=data_hash(data))
     client = EnvironmentClient(recipe.parse(text, "x"), home)
     try:

@@ -2,13 +2,10 @@ import json
 import os
 from pathlib import Path
 
-import pyarrow
-import pyarrow.parquet
 import pytest
 
 from p2prl.data import rows
-from p2prl.data.rows import data_files, data_hash, find_data
-from p2prl.environments.sources.dataset_revision1 import read_rows
+from p2prl.data.rows import data_files, data_hash, find_data, parts
 from p2prl.errors import ConfigError
 
 ROWS = [{"question": f"q{number}", "answer": str(number), "choices": ["a", "b"]} for number in range(6)]
@@ -21,27 +18,13 @@ def jsonl(tmp_path: Path) -> Path:
     return path
 
 
-def test_json_lines(jsonl: Path) -> None:
-    assert read_rows(jsonl) == ROWS
-
-
-def test_parquet_and_both_kinds_of_arrow(tmp_path: Path) -> None:
-    table = pyarrow.Table.from_pylist(ROWS)
-    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
-    for name, make in (("stream", pyarrow.ipc.new_stream), ("file", pyarrow.ipc.new_file)):
-        with make(str(tmp_path / f"{name}.arrow"), table.schema) as writer:
-            writer.write_table(table)
-    for name in ("rows.parquet", "stream.arrow", "file.arrow"):
-        assert read_rows(tmp_path / name) == ROWS
-
-
 def test_a_folder_is_its_data_files_in_order(tmp_path: Path) -> None:
     folder = tmp_path / "saved"
     folder.mkdir()
     (folder / "state.json").write_text("{}")
     for number in (2, 1):
         (folder / f"data-{number}.jsonl").write_text(json.dumps({"question": number}))
-    assert read_rows(folder) == [{"question": 1}, {"question": 2}]
+    assert parts(folder) == [folder / "data-1.jsonl", folder / "data-2.jsonl"]
     assert find_data("saved", [tmp_path]) == folder
     before = data_hash(folder)
     (folder / "state.json").write_text('{"other": 1}')  # not a row
@@ -55,32 +38,6 @@ def test_the_hash_is_of_the_bytes(jsonl: Path, tmp_path: Path) -> None:
     assert data_hash(jsonl) == data_hash(tmp_path / "copy.jsonl")
     (tmp_path / "copy.jsonl").write_bytes(jsonl.read_bytes() + b"\n")
     assert data_hash(jsonl) != data_hash(tmp_path / "copy.jsonl")
-
-
-@pytest.mark.parametrize(
-    ("content", "message"),
-    [
-        (b"", "has no rows"),
-        (b"\n \n", "has no rows"),
-        (b'{"a": 1}\n{"a": ', "line 2 of .* is not JSON"),
-        (b'{"a": 1}\n\xff\xfe', "line 2 of .* is not JSON"),
-        (b"[" * 100_000, "line 1 of .* is not JSON"),
-        (b"[1, 2]", "line 1 of .* is list, not an object"),
-        (b" " * (2**24 + 2), "line 1 of .* is longer than"),
-    ],
-)
-def test_a_broken_file_is_a_sentence(tmp_path: Path, content: bytes, message: str) -> None:
-    path = tmp_path / "broken.jsonl"
-    path.write_bytes(content)
-    with pytest.raises(ConfigError, match=message):
-        read_rows(path)
-
-
-@pytest.mark.parametrize("name", ["cut.parquet", "cut.arrow"])
-def test_a_table_cut_short_is_a_sentence(tmp_path: Path, name: str) -> None:
-    (tmp_path / name).write_bytes(b"PAR1 and no more")
-    with pytest.raises(ConfigError, match="can't be read"):
-        read_rows(tmp_path / name)
 
 
 def test_a_name_is_looked_up_in_the_folders_in_turn(jsonl: Path, tmp_path: Path) -> None:
@@ -117,18 +74,18 @@ def test_a_folder_of_splits_is_asked_for_one(tmp_path: Path) -> None:
         (tmp_path / "both" / split / "data.jsonl").write_text(json.dumps({"question": split}))
     (tmp_path / "both" / "dataset_dict.json").write_text("{}")
     with pytest.raises(ConfigError, match="name one of them: both/test, both/train"):
-        read_rows(find_data("both", [tmp_path]))
-    assert read_rows(find_data("both/train", [tmp_path])) == [{"question": "train"}]
+        parts(find_data("both", [tmp_path]))
+    assert parts(find_data("both/train", [tmp_path])) == [tmp_path / "both/train/data.jsonl"]
     with pytest.raises(ConfigError, match="there is no data file"):
         find_data("both/../../secret", [tmp_path / "both"])
 
 
 def test_an_empty_folder_and_another_ending_are_sentences(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="holds no"):
-        read_rows(tmp_path)
+        parts(tmp_path)
     (tmp_path / "rows.csv").write_text("a,b")
     with pytest.raises(ConfigError, match="ends in none of"):
-        read_rows(tmp_path / "rows.csv")
+        parts(tmp_path / "rows.csv")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What revision 2 of a recipe changes in its data: the test set of few rows, and images."""
+"""The test set of few rows, and images in data."""
 
 import json
 

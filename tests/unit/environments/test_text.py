@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2prl.environments.graders.text import last_number
+from p2prl.data.numbers import last_number
 from p2prl.environments.isolation.limits import LimitGuard, Limits
 from p2prl.environments.sources.dataset import GRADERS, make_grader
 from p2prl.errors import ConfigError
@@ -33,7 +33,7 @@ def test_exact(right: object, answer: str, options: dict, reward: float) -> None
     ("right", "answer", "tolerance", "reward"),
     [
         ("42", "so it is 42.", 0, 1.0), (42, "42.0", 0, 1.0), ("1,234", "1234", 0, 1.0), ("-3", "it is \u22123", 0, 1.0),
-        ("3", "8-3", 0, 1.0), ("0.5", ".5", 0, 0.0), ("3.14", "3.1416", 0, 0.0), ("3.14", "3.1416", 0.001, 1.0),
+        ("3", "8-3", 0, 1.0), ("0.5", ".5", 0, 1.0), ("3.14", "3.1416", 0, 0.0), ("3.14", "3.1416", 0.001, 1.0),
         ("1e3", "1000", 0, 1.0), ("5", "", 0, 0.0), ("5", "nothing", 0, 0.0), ("5", "9" * 5000, 0, 0.0),
         ("5", "5 apples and 6 pears", 0, 0.0),
     ],
@@ -43,8 +43,8 @@ def test_number(right: object, answer: str, tolerance: float, reward: float) -> 
 
 
 @given(st.text(max_size=50), st.decimals(-(10**6), 10**6, places=3))
-def test_a_number_after_a_blank_is_found_behind_any_text(text: str, value: Decimal) -> None:
-    assert last_number(f"{text} {value}") == value
+def test_a_number_after_a_word_is_found_behind_any_text(text: str, value: Decimal) -> None:
+    assert last_number(f"{text} is {value}") == value
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_choice(right: object, answer: str, reward: float) -> None:
 @pytest.mark.parametrize(
     ("kind", "right", "options", "message"),
     [
-        ("number", "no number", {}, "the answer of row 1, 'no number', holds no number"),
+        ("number", "no number", {}, "the answer of row 1, 'no number', is not one number"),
         ("choice", "BC", {}, "is neither a letter"),
         ("regex", "(", {}, "is not a valid regular expression"),
         ("regex", "7", {"pattern": "["}, "pattern, '\\[', is not a valid regular expression"),
@@ -119,7 +119,7 @@ def test_the_reference_earns_everything(kind: str, right: object) -> None:
 
 
 def test_every_grader_has_a_case_here() -> None:
-    assert set(GRADERS) == {*PLAIN, "math", "python_tests"}
+    assert set(GRADERS) == {*PLAIN, "math", "python_tests", "f1", "json"}
 
 
 @pytest.mark.parametrize("answer", ["answer is" + " " * 20_000, "answer is " * 5_000, "answer" + " :=*" * 10_000])

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from p2prl.environments.graders.revisions import after_reasoning
+from p2prl.environments.graders.text import after_reasoning
 from p2prl.environments.messages import ScoringItem
 from p2prl.environments.registry import load_environment
 from p2prl.environments.scorer import PromptRules, Scorer
@@ -27,12 +27,12 @@ MARKS = [
 ]
 
 
-def rewards(folder: Path, template, texts, knows_marks=True):
+def rewards(folder: Path, template, texts):
     write_tokenizer(folder, "{{ messages[0].content }}" + template)
     tokenizer = FolderTokenizer(folder)
     (folder / "rows.jsonl").write_text('{"question": "3+4?", "answer": "7"}\n')
     rows = load_environment("dataset:rows.jsonl", {"revision": 2}, [folder])
-    thoughts = tokenizer.thought_marks if knows_marks else None
+    thoughts = tokenizer.thought_marks
     scorer = Scorer(
         rows, tokenizer, lambda work: work(), prompts=PromptRules(keeps_special_tokens=True), thoughts=thoughts
     )
@@ -54,6 +54,5 @@ def test_a_switch_opens_no_thought(tmp_path, switch):
     assert rewards(tmp_path, switch, ["7", f"{switch}<answer>7</answer>"]) == (1, 1)
 
 
-def test_revision_1_and_tags_that_are_not_the_models_keep_their_rewards(tmp_path):
-    assert rewards(tmp_path, "", ["[THINK]Maybe 7"], knows_marks=False) == (1,)
+def test_tags_that_are_not_the_models_mark_no_thought(tmp_path):
     assert rewards(tmp_path, "", ["7 <reasoning>It is a sum.</reasoning>"]) == (1,)

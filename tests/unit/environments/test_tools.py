@@ -12,6 +12,7 @@ from p2prl.api.recipes import _code_options
 from p2prl.api.reward_source import reward_module
 from p2prl.cli.code_consent import question
 from p2prl.config import NodeConfig
+from p2prl.environments.spec import Member, Spec, open_environment
 from p2prl.errors import ConfigError
 from p2prl.founder_code.episodes import EpisodesLost, ProcessLost, SampledTurn, ToolsCrashed
 from p2prl.operations.consent import require_consent
@@ -96,13 +97,11 @@ async def test_each_episode_has_its_own_instance_and_its_group_one_prompt(tmp_pa
     rows = [{"environment": "counter", "start": 5, "dice": dice} for dice in ("seeded", "own")]
     rows += [{"environment": "silent"}, {"environment": "other"}, {"environment": "counter"}]
     options = {"reward": "rewards.py", "environment_factory": "game.py:factories"}
-    async with tool_client(tmp_path, {"concurrency": 1}, rows, {"tools": {"revision": 1}}, **options) as client:
-        seeded, again, copied, silent = await asyncio.gather(
-            *(client.open_episodes(row, 2, 7, 0) for row in (0, 0, 1, 2))
-        )
+    async with tool_client(tmp_path, {"concurrency": 1}, rows, **options) as client:
+        seeded, again, silent = await asyncio.gather(*(client.open_episodes(row, 2, 7, 0) for row in (0, 0, 2)))
         assert seeded.transcript.prompt == again.transcript.prompt
         assert "How far." in await client.verbatim(seeded.transcript.prompt.token_ids)
-        for episodes in (seeded, copied):
+        for episodes in (seeded, again):
             assert await client.say(episodes, call("add", step=1) * 2, call("add", step=10)) == ["6\n7", "15"]
         assert await client.say(seeded, "Done.", call("reset")) == ["", "{'error': 'Tool reset not found.'}"]
         assert "unexpected keyword" in (await client.say(seeded, call("add", by=1)))[0]
@@ -114,9 +113,14 @@ async def test_each_episode_has_its_own_instance_and_its_group_one_prompt(tmp_pa
         cut = SampledTurn(client.turn(call("add", step=1)).token_ids[:-1], is_cut=True)
         assert await silent.reply([cut, client.turn("<tool_call>{oops</tool_call>")]) == ((), ())
         assert silent.outcome.scores.values == ((11, 0, None), (1, 0, None)) and silent.outcome.num_failed_calls == 1
-        for row, why in ((3, "one of counter, silent"), (4, "reset raised TypeError")):
+        for row, why in ((1, "different prompts"), (3, "one of counter, silent"), (4, "reset raised TypeError")):
             with pytest.raises(EpisodesLost, match=why):
                 await client.open_episodes(row, 2, 7, 0)
+
+
+def test_tools_of_revision_1_are_refused():
+    with pytest.raises(ConfigError, match="recipe continue"):
+        open_environment(Spec((Member("addition"),), has_tools=True, tools_revision=1))
 
 
 async def test_a_failing_tool_costs_only_its_own_call(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""The graders of revision 2 agree with a careful person, and those of revision 1 keep their rewards."""
+"""The graders agree with a careful person."""
 
 import json
 
@@ -54,11 +54,7 @@ def load(tmp_path, reference, **params):
 
 @pytest.mark.parametrize(("grader", "rule", "reference", "completion", "reward"), CASES)
 def test_a_completion_earns_what_it_deserves(tmp_path, grader, rule, reference, completion, reward):
-    assert load(tmp_path, reference, revision=2, grader=grader, extract=rule).reward(0, completion)[0] == reward
-
-
-def test_a_recipe_without_a_revision_keeps_its_rewards(tmp_path):
-    assert load(tmp_path, "25", grader="number").reward(0, "It is .25")[0] == 1
+    assert load(tmp_path, reference, grader=grader, extract=rule).reward(0, completion)[0] == reward
 
 
 class TagTokenizer:
@@ -83,7 +79,7 @@ class TagTokenizer:
     ("prompt", "completion", "reward"), [((0,), (3, 5, 4), 1), ((0, 1), (3, 5, 4), 0), ((0, 1), (2, 3, 5, 4), 1)]
 )
 def test_tags_that_are_special_tokens_reach_the_grader(tmp_path, prompt, completion, reward):
-    environment = load(tmp_path, "7", revision=2, extract="tag")
+    environment = load(tmp_path, "7", extract="tag")
     scorer = Scorer(
         environment, TagTokenizer(prompt), lambda work: work(), prompts=PromptRules(keeps_special_tokens=True)
     )
