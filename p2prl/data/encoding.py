@@ -1,9 +1,8 @@
-"""Open a user's text file, whatever it was saved as: gzip, UTF-8, UTF-16, UTF-32 or Windows-1252."""
+"""Open a user's text file, which may be gzipped, as UTF-8 or in the encoding that the user names."""
 
 import codecs
 import gzip
 import io
-import re
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,71 +14,29 @@ from p2prl.errors import ConfigError
 MAX_BYTES = 2**31  # of a file, after decompression
 MAX_EXPANSION = 100  # times a compressed file's size, beyond FREE_EXPANSION_BYTES; text reaches about 10
 FREE_EXPANSION_BYTES = 2**27
-LEGACY = "cp1252"
 _BLOCK_BYTES = 2**20
-_BYTE_ORDER_MARKS = (  # UTF-32's little-endian mark begins with UTF-16's
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-# Western text has single accented letters among ASCII. Runs of high bytes are another script, or damaged UTF-8.
-_NOT_WESTERN = re.compile(rb"[\x80-\xff]{4}|[\xc2\xc3][\x80-\xbf]|\xe2\x80[\x80-\xbf]|[\x81\x8d\x8f\x90\x9d]")
 
 
 @contextmanager
-def open_text(path: Path, encoding: str = "") -> Iterator[TextIO]:
+def open_text(path: Path, encoding: str = "", remedy: str = "save it as UTF-8") -> Iterator[TextIO]:
     """Open the file with every line ending read as "\\n". Raises ConfigError, also for faults met while reading."""
     try:
-        encoding = detect_encoding(path, encoding)
-        with io.TextIOWrapper(_open_bytes(path), encoding=encoding) as file:
+        codec = _codec(encoding)
+        _check_bytes(path, codec)
+        with io.TextIOWrapper(_open_bytes(path), encoding=codec) as file:
             yield file
-    except UnicodeError as error:
-        raise ConfigError(f"{path.name} is not readable text ({error}); save it as UTF-8") from None
+    except UnicodeError:
+        raise ConfigError(f"{path.name} is not text in {encoding or 'UTF-8'}; {remedy}") from None
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise ConfigError(f"{path.name} can't be decompressed: {error}; download or compress it again") from None
 
 
-def detect_encoding(path: Path, legacy: str = "") -> str:
-    """Return the name of the file's codec. `legacy` is the user's, for a file that is not Unicode. Raises ConfigError."""
-    with _open_bytes(path) as file:
-        start = file.read(64)
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if start.startswith(mark)), "")
-    if not encoding and start.count(0) > len(start) // 4:  # many zero bytes: UTF-16 without a byte order mark
-        encoding = "utf-16-be" if start[0] == 0 else "utf-16-le"
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    is_utf8 = True
-    for block in _blocks(path):
-        try:
-            decoder.decode(block if is_utf8 and not encoding else b"")
-        except UnicodeDecodeError:
-            is_utf8 = False
-    if encoding or is_utf8:
-        return encoding or "utf-8-sig"
-    if legacy:
-        try:
-            "a".encode(legacy)
-        except (LookupError, ValueError):
-            raise ConfigError(
-                f"the encoding {legacy!r} is unknown; name it like cp1250, mac_roman or shift_jis"
-            ) from None
-        return legacy
-    if any(_NOT_WESTERN.search(block) for block in _blocks(path)):
-        raise ConfigError(
-            f"{path.name} is neither UTF-8, UTF-16 nor Windows-1252; save it as UTF-8, or for data set --param encoding=NAME"
-        )
-    return LEGACY
-
-
-def legacy_guess(path: Path) -> str:
-    """Return a sentence that shows a word of the file in Windows-1252, and in the encodings that it is mistaken for."""
-    words = (re.findall(rb"[A-Za-z]{0,12}[\x80-\xff][A-Za-z\x80-\xff]{0,12}", block) for block in _blocks(path))
-    sample = b" ".join(list(dict.fromkeys(next(filter(None, words), [])))[:5])
-    others = ", ".join(f"{name} gives {sample.decode(name, 'replace')!r}" for name in ("cp1250", "mac_roman"))
-    return (
-        f"{path.name} is not UTF-8. Windows-1252 is a guess, which gives {sample.decode(LEGACY, 'replace')!r}. If that is "
-        f"wrong, set --param encoding=NAME: {others}"
-    )
+def _codec(encoding: str) -> str:
+    try:
+        "a".encode(encoding or "utf-8")
+    except (LookupError, ValueError):
+        raise ConfigError(f"the encoding {encoding!r} is unknown; name it like cp1252, utf-16 or shift_jis") from None
+    return "utf-8-sig" if codecs.lookup(encoding or "utf-8").name == "utf-8" else encoding
 
 
 def check_expansion(path: Path, num_bytes: int) -> None:
@@ -93,13 +50,14 @@ def check_expansion(path: Path, num_bytes: int) -> None:
         )
 
 
-def _blocks(path: Path) -> Iterator[bytes]:
+def _check_bytes(path: Path, codec: str) -> None:
     num_bytes = 0
     with _open_bytes(path) as file:
         while block := file.read(_BLOCK_BYTES):
+            if not num_bytes and codec == "utf-8-sig" and 0 in block[:4]:
+                raise UnicodeError  # UTF-16 and UTF-32 without a byte order mark can be valid UTF-8.
             num_bytes += len(block)
             check_expansion(path, num_bytes)
-            yield block
 
 
 def _open_bytes(path: Path) -> BinaryIO:

@@ -6,7 +6,7 @@ import msgspec
 
 
 class Guess(msgspec.Struct, frozen=True):
-    """`kind` is a stable word, such as "encoding". `text` names the first place, and the way to decide otherwise."""
+    """`kind` is a stable word, such as "numbering". `text` names the first place, and the way to decide otherwise."""
 
     kind: str
     text: str

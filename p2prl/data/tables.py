@@ -12,12 +12,12 @@ import json
 import re
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TextIO
 
-from p2prl.data.encoding import LEGACY, legacy_guess, open_text
+from p2prl.data.encoding import open_text
 from p2prl.data.guesses import Guesses
 from p2prl.data.totals import mark_totals
 from p2prl.errors import ConfigError
@@ -43,12 +43,9 @@ class Reading:
     guesses: Guesses = field(default_factory=Guesses)
     images: str = "text"  # one of `images.MODES`, or "" to decide by the column
 
-    @contextmanager
-    def open(self, path: Path) -> Iterator[TextIO]:
-        with open_text(path, self.encoding) as file:
-            if file.encoding == LEGACY and not self.encoding:
-                self.guesses.add("encoding", legacy_guess(path), path.name)
-            yield file
+    def open(self, path: Path) -> AbstractContextManager[TextIO]:
+        remedy = "save it as UTF-8, or name its encoding, like --param encoding=cp1252 or encoding=utf-16"
+        return open_text(path, self.encoding, remedy)
 
 
 class _BadQuotes(ConfigError):

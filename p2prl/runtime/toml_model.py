@@ -1,6 +1,5 @@
 """Strict pydantic models for TOML sections, with readable validation errors. Shared by recipes and config.toml."""
 
-import codecs
 import difflib
 from collections.abc import Mapping
 from typing import get_args
@@ -19,9 +18,12 @@ class Section(BaseModel):
 
 
 def decode_toml(data: bytes) -> str:
-    """Return a file's text, also with the byte order mark of Notepad or PowerShell. Raises UnicodeDecodeError."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_utf16 else "utf-8-sig").replace("\r\n", "\n")
+    """Return the text of a file in UTF-8, also with Notepad's byte order mark. Raises UnicodeDecodeError."""
+    try:
+        return data.decode("utf-8-sig").replace("\r\n", "\n")
+    except UnicodeDecodeError as error:
+        error.reason = "save the file as UTF-8"
+        raise
 
 
 def explain(error: ValidationError, model: type[BaseModel], advice: Mapping[str, str] = {}) -> str:

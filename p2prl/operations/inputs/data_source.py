@@ -29,11 +29,11 @@ class DataSource(msgspec.Struct, frozen=True, kw_only=True):
         return are_here and file_states(self.train, self.test) != self.files
 
     def chosen_params(self, environment: EnvironmentSection) -> dict[str, Any]:
-        """Return the parameters that the user chose, at the conversion or by editing the recipe."""
+        """Return the parameters that the user chose, at the conversion or by editing the recipe, for any file."""
         current = environment.params
         kept = {key: value for key, value in self.params.items() if key in current or key not in self.written}
         edits = {key: value for key, value in current.items() if value != self.written.get(key)}
-        return {key: value for key, value in (kept | edits).items() if key not in ("hash", "revision")}
+        return {key: value for key, value in (kept | edits).items() if key not in ("hash", "revision", "encoding")}
 
 
 def absolute(name: str) -> str:
@@ -53,7 +53,7 @@ def remember(home: Home, environment: str, source: DataSource) -> None:
 
 
 def recall(home: Home, environment: str) -> DataSource | None:
-    """Return None if the data was converted on another machine, or by an earlier release."""
+    """Return None if the data was converted on another machine, or has no such record."""
     try:
         return msgspec.json.decode(_record(home, environment).read_bytes(), type=DataSource)
     except (OSError, ValueError, msgspec.DecodeError):

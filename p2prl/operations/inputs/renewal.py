@@ -122,6 +122,8 @@ def renew_data(
         source = DataSource(train=name)
     else:
         params = source.chosen_params(recipe.environment)
+        if not given.train and "encoding" in source.params:  # It belongs to that file.
+            params["encoding"] = source.params["encoding"]
         if known is None and not given.test:
             reporter.warn("If the run has a test set of its own, name it again with --test.")
     reward = reward_file_of(home, recipe, folder) if recipe.has_reward_code else None

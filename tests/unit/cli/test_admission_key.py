@@ -49,12 +49,11 @@ def test_the_key_is_no_part_of_the_id_and_only_its_home_can_write_it_again():
     assert write() == (swarm, b"")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(("start", "admits"), [("\t'admission_key'=", True), ("# admission_key = ", False)])
-def test_the_key_is_stripped_however_the_file_was_saved(encoding, start, admits):
+def test_the_key_is_stripped_however_the_file_was_saved(start, admits):
     _, key = write()
     clean = recipes.find(str(FILE))
-    FILE.write_text(FILE.read_text().replace("admission_key = ", start), encoding, newline="\r\n")
+    FILE.write_text(FILE.read_text().replace("admission_key = ", start), "utf-8-sig", newline="\r\n")
     assert recipes.find(str(FILE)) == recipes.find("sums", (Path(),)) == clean
     assert key.hex() not in clean[1]
     assert recipes.find_key("sums", (Path(),)) == (key if admits else b"")

@@ -64,7 +64,7 @@ def test_offers_are_accepted_by_name_or_all_at_once_but_a_shared_name_is_refused
     assert helpers_of(root).accepted == {ANN, BOB, EVE}
 
 
-@pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n")])
 def test_an_offline_key_revokes_a_helper_and_goes_back_with_one_file(tmp_path, encoding, newline):
     key = ("--key", str(tmp_path / "founder.key"))
     file = tmp_path / "signed.txt"

@@ -118,10 +118,9 @@ def test_a_last_message_of_the_assistant_is_continued(suited, tmp_path):
 
 
 @pytest.mark.parametrize("template", [CHAT, None])
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_recipe_has_its_own_chat_template(suited, tmp_path, template, encoding):
+def test_a_recipe_has_its_own_chat_template(suited, tmp_path, template):
     own = "Q:\r\n{% for each in messages %}{{ each.content }}{% endfor %} A:\r\n"
-    (tmp_path / "own.jinja").write_bytes(own.encode(encoding))
+    (tmp_path / "own.jinja").write_bytes(own.encode("utf-8-sig"))
     recipe, notes = suited(template, model={"chat_template": read_chat_template(str(tmp_path / "own.jinja"))})
     assert seen(tmp_path, recipe, "Hi") == "Q:\nHi A:" and "sampling.stop" in notes
 
@@ -161,7 +160,6 @@ def test_a_special_token_among_the_stop_strings_becomes_an_end_token(suited):
     assert (recipe.model.end_tokens, recipe.needs) == (("<end>", "<pad>"), "0.5.0")
 
 
-@pytest.mark.parametrize(("revision", "ends", "said"), [(3, ("<pad>",), "end_tokens"), (2, (), "sampling.stop")])
-def test_completions_end_where_the_models_own_template_ends_a_turn(suited, revision, ends, said):
-    recipe, notes = suited(CHAT.replace("<end>", " <pad>"), revision=revision)
-    assert recipe.model.end_tokens == ends and said in notes
+def test_completions_end_where_the_models_own_template_ends_a_turn(suited):
+    recipe, notes = suited(CHAT.replace("<end>", " <pad>"))
+    assert recipe.model.end_tokens == ("<pad>",) and "end_tokens" in notes

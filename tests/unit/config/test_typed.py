@@ -97,14 +97,16 @@ def test_a_forgotten_unit_is_refused(tmp_path: Path, line: str) -> None:
         config.load(file, {})
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_of_windows_editors_are_read(tmp_path: Path, encoding: str) -> None:
+def test_files_of_windows_editors_are_read(tmp_path: Path) -> None:
     file = tmp_path / "saved.toml"
-    file.write_text("[web]\nport = 1\n", encoding, newline="\r\n")
+    file.write_text("[web]\nport = 1\n", "utf-8-sig", newline="\r\n")
     assert config.load(file, {})[0].web.port == 1
     shipped, text = recipe.find("addition")
-    file.write_text(text, encoding, newline="\r\n")
+    file.write_text(text, "utf-8-sig", newline="\r\n")
     assert recipe.find(str(file)) == (shipped, text)
+    file.write_text(text, "utf-16")
+    with pytest.raises(ConfigError, match="saved.toml.*UTF-8"):
+        config.load(file, {})
 
 
 def test_a_deeply_nested_config_is_an_error_of_the_user(tmp_path: Path) -> None:

@@ -43,16 +43,15 @@ def load(tmp_path, rows, **params):
 
 SAVED = {
     "bom.jsonl": jsonl(ROWS).encode("utf-8-sig"),
-    "utf16.jsonl": jsonl(ROWS).encode("utf-16"),
-    "windows.JSONL": jsonl(ROWS).replace("\n", "\r\n\r\n").encode("cp1252"),
+    "windows.JSONL": jsonl(ROWS).replace("\n", "\r\n\r\n").encode(),
     "lines.json": jsonl(ROWS).encode(),
     "array.json": json.dumps(ROWS, indent=1).encode(),
     "wrapped.json": json.dumps({"data": ROWS}).encode(),
     "pandas.json": json.dumps({key: {str(n): row[key] for n, row in enumerate(ROWS)} for key in ROWS[0]}).encode(),
     "packed.jsonl.gz": gzip.compress(jsonl(ROWS).encode()),
     "plain.csv": table().encode(),
-    "semicolons.csv": table(";").encode("cp1252"),
-    "unicode.tsv": table("\t").encode("utf-16"),
+    "semicolons.csv": table(";").encode(),
+    "tabs.tsv": table("\t").encode(),
     "titled.csv": table(header=(" Question", "ANSWER"), above=[["My quiz, 1"], []], below=[["", ""], []]).encode(),
 }
 
@@ -67,6 +66,21 @@ def clean(tmp_path):
 def test_a_file_gives_the_same_bytes_however_it_was_saved(tmp_path, clean, name):
     (tmp_path / name).write_bytes(SAVED[name])
     assert converted(tmp_path / name)[1] == clean
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le", "utf-32-be"])
+@pytest.mark.parametrize(("name", "text"), [("rows.jsonl", jsonl(ROWS)), ("rows.csv", table(";"))])
+def test_another_encoding_than_utf_8_must_be_named(tmp_path, clean, name, text, encoding):
+    (tmp_path / name).write_bytes(text.encode(encoding))
+    with pytest.raises(ConfigError, match=f"{name} is not text in UTF-8.*--param encoding="):
+        converted(tmp_path / name)
+    assert converted(tmp_path / name, encoding=encoding)[1] == clean
+
+
+def test_an_unknown_encoding_is_refused(tmp_path):
+    (tmp_path / "rows.csv").write_text(table())
+    with pytest.raises(ConfigError, match="'ansi-9' is unknown"):
+        converted(tmp_path / "rows.csv", encoding="ansi-9")
 
 
 def test_xlsx_and_parquet_give_the_same_bytes(tmp_path, clean):

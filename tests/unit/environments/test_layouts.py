@@ -136,13 +136,6 @@ def test_a_reference_that_may_pay_the_wrong_answer_is_pointed_out(load, value, s
     assert any(said in note for note in load(answers(value)).notes)
 
 
-@pytest.mark.parametrize(("word", "codec"), [("Wisła", "cp1250"), ("Orléans", "mac_roman")])
-def test_a_guessed_encoding_is_shown_and_can_be_corrected(load, word, codec):
-    content = f"question;answer\nQ;{word}".encode(codec)
-    assert f"{codec} gives '{word}'" in guessed(load(content, "a.csv"))["encoding"]
-    assert load(content, "a.csv", encoding=codec).answer(0) == word
-
-
 def workbook(value, number_format="General"):
     book = openpyxl.Workbook()
     book.active.append(["question", "answer"])

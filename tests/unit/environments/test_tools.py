@@ -234,9 +234,8 @@ def test_one_consent_covers_the_tools_and_an_edit_needs_it_again(tmp_path):
     assert after.reward.functions == ("messages", "is_counter", "Counter")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_tools_file_gives_the_same_bundle_however_it_was_saved(encoding):
+def test_a_tools_file_gives_the_same_bundle_however_it_was_saved():
     request = CodeRequest(reward="rewards.py", tools="faults.py", environment_factory="game.py:Counter")
     usual = read_code(request, "test", Reporter())[0].hash
-    Path("faults.py").write_text(FAULTS, encoding, newline="\r\n")
+    Path("faults.py").write_text(FAULTS, "utf-8-sig", newline="\r\n")
     assert read_code(request, "test", Reporter())[0].hash == usual

@@ -82,9 +82,8 @@ hub_token: private
 """
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_yaml_file_is_translated_with_one_list_of_the_rest(tmp_path, encoding):
-    (tmp_path / "grpo.yaml").write_text(YAML, encoding)
+def test_a_yaml_file_is_translated_with_one_list_of_the_rest(tmp_path):
+    (tmp_path / "grpo.yaml").write_text(YAML, "utf-8-sig")
     for name, numbers in (("train", range(20)), ("test", range(20, 24))):
         (tmp_path / f"{name}.csv").write_text("prompt,answer\n" + "".join(f"{n}+1=,{n + 1}\n" for n in numbers))
     request = RecipeRequest(
