@@ -61,7 +61,7 @@ class DecodedGroup(msgspec.Struct, frozen=True):
 
     index: int
     prompt: str
-    answers: tuple[DecodedCompletion, ...] = ()  # the completions, under their released JSON key
+    answers: tuple[DecodedCompletion, ...] = ()  # the completions, under the key that JSON output has
     error: str = ""
 
     @property
@@ -85,7 +85,7 @@ def readable_reply(text: str, recipe: "Recipe") -> str:
 
 
 def with_endings(completions: Sequence[DecodedCompletion], endings: Sequence[str]) -> tuple[DecodedCompletion, ...]:
-    """Only episodes with tools have `endings`, and none from a host of 0.4.0."""
+    """Only episodes with tools have `endings`, and some stored ones lack them."""
     if len(endings) != len(completions):
         return tuple(completions)
     return tuple(

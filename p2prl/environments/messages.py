@@ -27,7 +27,6 @@ class ScoringItem(msgspec.Struct, frozen=True, array_like=True):
     finishes: tuple[str, ...] = ()
     runs: tuple[tuple[int, ...], ...] = ()
     step: int = 0  # `trainer_state.global_step` for reward code
-    is_retry: bool = False  # reward code has failed on this group before
 
 
 def scoring_item(prompt: Prompt, completions: Sequence[Completion], step: int = 0) -> ScoringItem:
@@ -82,7 +81,6 @@ class RewardInput(msgspec.Struct, frozen=True):
     completions: tuple[str, ...]
     completion_ids: tuple[tuple[int, ...], ...]
     step: int = 0
-    is_retry: bool = False
     chats_json: str = "[]"  # each completion as a list of messages, where it has more than its text
     num_rows: int | None = None  # that are trained on; None for a generator or a mixture
     is_padded: bool = True  # Reward functions get a smaller group filled up with copies.

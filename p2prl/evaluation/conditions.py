@@ -1,6 +1,6 @@
 """The conditions under which every version is evaluated: the prompts, the size of groups, and the reward's step.
 
-From revision 2 on all members of a swarm must agree on these, so a change here is a new revision.
+All members of a swarm must agree on these, since they compare their scores.
 """
 
 import heapq

@@ -1,4 +1,4 @@
-"""Finds the reward functions whose value for a completion depends on more than that completion and its row."""
+"""Finds the reward functions whose value for a completion depends on the other completions of its group."""
 
 from collections.abc import Sequence
 
@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from p2prl.core.ports import EnvironmentPort
 from p2prl.environments.messages import ScoringItem
-from p2prl.evaluation.conditions import reward_step
 from p2prl.evaluation.reward_code import score_all
 from p2prl.recipe import Recipe
 
@@ -21,12 +20,6 @@ async def comparing_functions(environment: EnvironmentPort, recipe: Recipe, item
         other = next((each.completions[0] for each in items if each.completions[0] != own), own + own)
         groups = [(own, *[rest] * (recipe.sampling.group_size - 1)) for rest in (own, other)]
         pairs.append([replace(item, completions=group, finishes=(), runs=()) for group in groups])
-    return await _affected(environment, recipe, pairs)
-
-
-async def scheduled_functions(environment: EnvironmentPort, recipe: Recipe, items: Sequence[ScoringItem]) -> list[str]:
-    """Return the functions that value a completion differently at the start and at the end of the run."""
-    pairs = [[replace(item, step=step) for step in (0, reward_step(recipe))] for item in items[:NUM_PROBES]]
     return await _affected(environment, recipe, pairs)
 
 

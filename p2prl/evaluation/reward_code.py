@@ -9,8 +9,6 @@ import math
 from collections.abc import Sequence
 from statistics import fmean
 
-from msgspec.structs import replace
-
 from p2prl.core.ports import EnvironmentPort
 from p2prl.core.supervisor import run_all
 from p2prl.environments.messages import ScoringItem
@@ -62,7 +60,7 @@ async def score_all(environment: EnvironmentPort, items: Sequence[ScoringItem]) 
     async def score(item: ScoringItem) -> GroupScores:
         scores = await environment.run_reward_code(item)
         has_failed = scores.is_unscored and scores.failure
-        return await environment.run_reward_code(replace(item, is_retry=True)) if has_failed else scores
+        return await environment.run_reward_code(item) if has_failed else scores
 
     return await run_all(map(score, items))
 

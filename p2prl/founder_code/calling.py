@@ -29,20 +29,14 @@ class BadResult(Exception):
 
 @dataclass(frozen=True)
 class TrainerState:
-    """The fields of transformers' class that have a meaning in a swarm."""
+    """The fields of transformers' class that have a meaning in a swarm. `epoch` is None for generated or mixed prompts."""
 
     global_step: int
     max_steps: int
+    epoch: float | None
+    num_train_epochs: int
     is_world_process_zero: bool = True
     is_local_process_zero: bool = True
-
-
-@dataclass(frozen=True)
-class StateWithEpoch(TrainerState):
-    """The state from revision 2 on. `epoch` is None where the prompts are generated or mixed."""
-
-    epoch: float | None = None
-    num_train_epochs: int = 0
 
 
 def padded_groups(positions: Sequence[int], size: int) -> list[list[int]]:
@@ -77,25 +71,23 @@ class RewardFunctions:
     ) -> tuple[tuple[tuple[float | None, ...], ...], tuple[str, ...]]:
         """Return each completion's values by function, and its error or "".
 
-        From revision 2 on, every call has `group_size` completions, however many there are. `chats` replace the group's own.
+        Every call has `group_size` completions, however many there are. `chats` replace the group's own.
         """
         self.warning = ""
         arguments = self._arguments(group, chats or json.loads(group.chats_json))
         arguments |= {"environments": list(environments)} if environments else {}
         count = len(group.completions)
-        size = self._setup.group_size if self._setup.calls_rewards_like_trl and group.is_padded else max(1, count)
+        size = self._setup.group_size if group.is_padded else max(1, count)
         state = self._state(group)
         parts = [_select(arguments, positions) for positions in padded_groups(range(count), size)]
         calls = [(name, part) for part in parts for name in self._functions]
         columns: dict[str, list[Cell]] = {name: [] for name in self._functions}
         for (name, part), outcome in zip(calls, self._call_all(calls, state), strict=True):
             cells = self._cells(name, outcome, size)
-            if size > 1 and not isinstance(outcome, list | BadResult) and not self.ran_out_of_memory:
-                # More calls would add to the load and the cost of a judge that is failing.
-                if not self._setup.calls_rewards_like_trl and (group.is_retry or not self._setup.network):
-                    cells = self._score_alone(name, part, state, cells)
-                elif not self._setup.network:
-                    cells = self._score_without_failing(name, part, state, cells)
+            has_raised = not isinstance(outcome, list | BadResult)
+            # With a network, more calls would add to the load and the cost of a judge that is failing.
+            if has_raised and size > 1 and not self.ran_out_of_memory and not self._setup.network:
+                cells = self._score_without_failing(name, part, state, cells)
             columns[name] += cells
         rows = list(zip(*columns.values(), strict=True))[:count]
         values = tuple(tuple(value for value, _ in row) for row in rows)
@@ -103,26 +95,13 @@ class RewardFunctions:
 
     def _state(self, group: RewardInput) -> TrainerState:
         setup = self._setup
-        if not setup.calls_rewards_like_trl:
-            return TrainerState(global_step=group.step, max_steps=setup.max_steps)
         epoch = group.step * setup.groups_per_step / group.num_rows if group.num_rows else None
         num_epochs = 0
         if epoch is not None and group.num_rows and setup.max_steps:
             # The rows that only fill up the last step begin no new epoch.
             num_epochs = (setup.max_steps - 1) * setup.groups_per_step // group.num_rows + 1
             epoch = min(epoch, float(num_epochs))
-        return StateWithEpoch(group.step, setup.max_steps, epoch=epoch, num_train_epochs=num_epochs)
-
-    def _score_alone(self, name: str, group: Arguments, state: TrainerState, failed: list[Cell]) -> list[Cell]:
-        """Revision 1 calls a function that raised again, for each completion alone."""
-        singles = [(name, _select(group, [position])) for position in range(len(failed))]
-        cells = [self._cells(name, outcome, 1)[0] for outcome in self._call_all(singles, state)]
-        if not any(error for _, error in cells):
-            self.warning = (
-                f"{failed[0][1][:135]}. Each completion was then scored alone, which is wrong for a ranking. "
-                "Remedy: p2prl recipe continue --set revision=2"
-            )
-        return cells
+        return TrainerState(group.step, setup.max_steps, epoch=epoch, num_train_epochs=num_epochs)
 
     def _score_without_failing(
         self, name: str, group: Arguments, state: TrainerState, failed: list[Cell]
@@ -275,9 +254,6 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def _schedule_advice(error: BaseException, frames: Sequence[traceback.FrameSummary], setup: Setup) -> str:
-    missing = error.name if isinstance(error, AttributeError) and isinstance(error.obj, TrainerState) else ""
-    if missing in ("epoch", "num_train_epochs"):
-        return ". It needs: p2prl recipe continue --set revision=2"
     lines = (line for frame in frames for line in linecache.getlines(frame.filename))
     ends = (name for line in lines for name in ("max_steps", "num_train_epochs") if name in line)
     if isinstance(error, ZeroDivisionError) and not setup.max_steps and (end := next(ends, "")):

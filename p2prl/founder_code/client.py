@@ -154,14 +154,12 @@ class RewardClient:
             rules=messages.ToolRules(tools.observation, takes_last_reward=tools.step_rewards == "last"),
             tool_timeout_s=self._settings.tool_timeout_s,
             max_result_characters=CHARACTERS_A_TOKEN * self._recipe.environment.max_given_tokens,
-            calls_rewards_like_trl=self._recipe.rules.calls_rewards_like_trl,
             group_size=self._recipe.sampling.group_size,
             groups_per_step=self._recipe.learner.groups_per_step,
             agent=tools.agent,
             failure_reward=tools.failure_reward,
             stop=self._recipe.sampling.stop,
             timeout_s=self._settings.timeout_s,
-            is_like_servers=self._recipe.rules.answers_like_servers or tools.thoughts == "in_text",
         )
 
     async def score(self, group: RewardInput) -> GroupScores:
@@ -178,9 +176,7 @@ class RewardClient:
         reward = self._recipe.reward
         shape = len(group.completions), len(reward.functions)
         # A larger group has the time of as many plain groups as it holds.
-        sampling = self._recipe.sampling
-        size = sampling.group_size if self._recipe.rules.calls_rewards_like_trl else sampling.max_group_size
-        timeout_s = self._settings.timeout_s * max(1.0, len(group.completions) / size)
+        timeout_s = self._settings.timeout_s * max(1.0, len(group.completions) / self._recipe.sampling.group_size)
         now = asyncio.get_running_loop().time
         asked_at = now()
         async with self._pool.lease(holder) as child:

@@ -40,7 +40,7 @@ class Episode(NamedTuple):
 
 
 def summarise(turns: Sequence[int], endings: Sequence[str], num_calls: int, num_failed_calls: int) -> dict[str, float]:
-    """Return the metrics of some episodes. Hosts of 0.4.0 give no `endings`."""
+    """Return the metrics of some episodes."""
     shares = {metric: endings.count(limit) / len(endings) for limit, (metric, _) in LIMITS.items() if endings}
     if AGENT in endings or AGENT_FAILURE in endings:
         shares[AGENT_FAILURES] = endings.count(AGENT_FAILURE) / len(endings)

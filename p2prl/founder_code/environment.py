@@ -67,7 +67,7 @@ class EnvironmentWithCode(EnvironmentClient):
                 await self.open_episodes(item.index, len(turns), item.index, item.step), turns, item.finishes
             )
         reward_input = await self.reward_input(item)
-        return await self._rewards.score(msgspec.structs.replace(reward_input, step=item.step, is_retry=item.is_retry))
+        return await self._rewards.score(msgspec.structs.replace(reward_input, step=item.step))
 
     async def open_episodes(self, index: int, size: int, seed: int, step: int) -> Episodes:
         """Begin a group's episodes with the recipe's tools. Raises EpisodesLost, or as `run_reward_code` does."""

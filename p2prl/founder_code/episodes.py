@@ -250,7 +250,6 @@ class LocalEpisodes:
                 completion_ids=item.completions,
                 chats_json=json.dumps(self.messages),
                 step=self._step,
-                is_retry=True,  # there is no later try, so one failing completion must not cost the others their rewards
             )
         )
 

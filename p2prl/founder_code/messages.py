@@ -37,14 +37,12 @@ class Setup(msgspec.Struct, frozen=True, tag=True):
     rules: ToolRules = ToolRules()
     tool_timeout_s: float = 10.0
     max_result_characters: int = 0
-    calls_rewards_like_trl: bool = False  # this and the next two are the recipe's
-    group_size: int = 1
+    group_size: int = 1  # this and the next are the recipe's
     groups_per_step: int = 1
     agent: str = ""  # this and the next as in the recipe's [tools]
     failure_reward: float = 0.0
     stop: tuple[str, ...] = ()
     timeout_s: float = 60.0
-    is_like_servers: bool = False  # see `chat_api`
 
     @property
     def agent_name(self) -> str:

@@ -214,7 +214,7 @@ class ScoringLoop:
             return None
         retry = self._retry(row)
         step = self._step()
-        item = replace(scoring_item_of(group), step=step, is_retry=row.id in self._retries)
+        item = replace(scoring_item_of(group), step=step)
         if group.receipt:  # its host has scored the live environments, which can't be repeated
             scores = scores_of(receipt_of(group))
         else:

@@ -21,7 +21,6 @@ from p2prl.core.ports import ChildPort, EnvironmentPort
 from p2prl.core.supervisor import end_tasks
 from p2prl.environments.display import DecodedGroup, decode_completions, trajectories_of, with_endings
 from p2prl.environments.messages import ScoringItem, ScoringResult
-from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import P2prlError
 from p2prl.evaluation import conditions, probes
 from p2prl.evaluation.summary import join_by_prompt, rewards_by_prompt
@@ -69,8 +68,6 @@ class StandaloneRollouts:
         self._outcomes: list[Outcome] = []  # of the groups with tools so far
         self._num_turns: list[int] = []  # of their episodes
         self._greedy_items: list[ScoringItem] = []  # some groups that reward code got as copies of one completion
-        # A probe of the reward code must neither play episodes nor call a service, which may charge for it.
-        self.may_probe = not recipe.has_tools and not config.reward.network
         self._files = contextlib.ExitStack()  # that the engine may read until it stops
 
     def _on_skip(self, prompt: Prompt, why: str) -> None:
@@ -216,26 +213,17 @@ class StandaloneRollouts:
         """The size of the test set; None where prompts are generated."""
         return self._environment.ready.num_held_out if self._environment.ready else None
 
-    async def held_out(
-        self, count: int, num_samples: int, seed: int, *, is_revised: bool = True
-    ) -> AsyncIterator[list[DecodedGroup]]:
+    async def held_out(self, count: int, num_samples: int, seed: int) -> AsyncIterator[list[DecodedGroup]]:
         """Yield scored completions to a sample of `count` test prompts, in batches of similar length.
 
-        With reward code, `num_samples` is rounded up to whole groups. Without `is_revised`, the rules of revision 1 hold:
-        the prompts are the first ones, and only code that is seen to compare completions gets whole groups.
+        With reward code, `num_samples` is rounded up to whole groups.
         """
         recipe = self._recipe
         sampler = self._sampler.at_step(conditions.reward_step(recipe))
-        if is_revised:
-            rows = await conditions.held_out_sample(self._environment, recipe, count)
-        else:
-            rows = list(range(HELD_OUT_FROM, HELD_OUT_FROM + count))
+        rows = await conditions.held_out_sample(self._environment, recipe, count)
         prompts = await self._environment.prompts(rows)
         indices = [prompt.index for prompt in sorted(prompts, key=lambda prompt: len(prompt.token_ids))]
-        needs_whole_groups = is_revised or await self._compares_completions(sampler, indices)
-        num_groups, group_size = (
-            conditions.whole_groups(recipe, num_samples) if needs_whole_groups else (1, num_samples)
-        )
+        num_groups, group_size = conditions.whole_groups(recipe, num_samples)
         is_copied = recipe.sampling.top_k == 1 and recipe.has_reward_code and not recipe.has_tools
         num_copies = group_size if is_copied else 1  # a greedy completion is generated only once
         size = group_size // num_copies
@@ -247,14 +235,6 @@ class StandaloneRollouts:
             if num_copies > 1 and not self._greedy_items:
                 self._greedy_items = [item for batch in batches for item in sampler.reward_items(batch).values()]
             yield join_by_prompt(await self._decode_all(batches))
-
-    async def _compares_completions(self, sampler: Sampler, indices: Sequence[int]) -> bool:
-        if not self._recipe.has_reward_code or not self.may_probe:
-            return False
-        batches = await complete(sampler, indices[: probes.NUM_PROBES], 1, seed=0)
-        self._skipped = []  # the evaluation meets these prompts again
-        items = [item for batch in batches for item in sampler.reward_items(batch).values()]
-        return bool(await probes.comparing_functions(self._environment, self._recipe, items))
 
     async def greedy_warnings(self) -> list[str]:
         """Name the reward functions that a greedy `held_out` has misread."""

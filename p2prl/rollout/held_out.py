@@ -1,8 +1,4 @@
-"""Scores the weights that the engine has loaded, on prompts that are never trained on.
-
-A swarm of revision 1 keeps the conditions of its older nodes: the first rows, groups of any size, and each version's own
-step. Otherwise those of `evaluation/conditions.py` hold.
-"""
+"""Scores the weights that the engine has loaded, on held-out prompts, under the conditions of `evaluation/conditions.py`."""
 
 from collections.abc import Sequence
 from statistics import fmean
@@ -14,9 +10,8 @@ from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
 from p2prl.environments.display import DecodedCompletion, DecodedGroup, decode_completions, trajectories_of
 from p2prl.environments.messages import ScoringItem, ScoringResult
-from p2prl.environments.protocol import HELD_OUT_FROM, SET_SIZE, SETS_FROM
 from p2prl.errors import P2prlError
-from p2prl.evaluation import conditions, probes
+from p2prl.evaluation import conditions
 from p2prl.evaluation.answers import count_answers
 from p2prl.evaluation.conditions import EVAL_COMPLETIONS
 from p2prl.evaluation.details import TOTAL, Answers, Details, set_column
@@ -83,13 +78,11 @@ class HeldOutScorer:
     ) -> None:
         self._context = context
         self._recipe = context.recipe
-        self._is_revised = context.recipe.rules.has_fixed_evaluations
-        self._sampler = sampler.at_step(conditions.reward_step(context.recipe)) if self._is_revised else sampler
+        self._sampler = sampler.at_step(conditions.reward_step(context.recipe))
         # The key is the number of an evaluation set, or None for the recipe's own test set.
         self._samples: dict[int | None, list[int]] = {}
         self._references: dict[int, str] = {}
         self._size = min(context.recipe.eval.completions, context.recipe.sampling.group_size) or EVAL_COMPLETIONS
-        self._has_probed = False
         self._environment = environment
         self._evaluator = evaluator
         self._private_control = RewardControl(environment, context.log)
@@ -143,27 +136,6 @@ class HeldOutScorer:
         error = round(scored.score.error, 4)
         self._context.log.info("evaluated", version=str(job.head.version), reward=reward, standard_error=error)
 
-    async def warn_if_misleading(self, scored: Scored) -> None:
-        """Tell a learner's owner, once, where the conditions of revision 1 distort this recipe's score."""
-        if self._is_revised or self._has_probed or not self._context.can_learn:
-            return
-        self._has_probed = True
-        recipe = self._recipe
-        environment = self._environment
-        assert environment.ready is not None
-        items = self._reward_items(scored.held_out)
-        flaws = []
-        if (size := environment.ready.num_held_out or 0) > recipe.eval.prompts:
-            flaws.append(f"it covers only the first {recipe.eval.prompts} of {size} test rows")
-        for name in await probes.scheduled_functions(environment, recipe, items):
-            flaws.append(f"{name} depends on trainer_state.global_step, which differs between versions")
-        if recipe.sampling.group_size != EVAL_COMPLETIONS:
-            for name in await probes.comparing_functions(environment, recipe, items):
-                flaws.append(f"{name} compares completions, and gets groups of another size than in training")
-        if flaws:
-            fix = "The founder can correct it with `p2prl recipe continue --set revision=2`"
-            self._context.log.notice("eval_misleads", f"the held-out reward may mislead: {'; '.join(flaws)}", fix)
-
     async def mean_reward(self) -> float:
         """Return the reward on the recipe's own test set."""
         completed = await self._complete(await self._sample(None), self._group_size(self._size))
@@ -202,15 +174,13 @@ class HeldOutScorer:
         return score_of(completed.groups, ())
 
     def _group_size(self, num_completions: int) -> int:
-        is_whole = self._is_revised and not self._recipe.eval.completions
-        return conditions.whole_groups(self._recipe, num_completions)[1] if is_whole else num_completions
+        if self._recipe.eval.completions:
+            return num_completions
+        return conditions.whole_groups(self._recipe, num_completions)[1]
 
     async def _sample(self, set_index: int | None) -> Sequence[int]:
         """Return a prompt index for each group. The rows of a small test set get several groups each, against noise."""
         count = self._recipe.eval.prompts
-        if not self._is_revised:
-            first = HELD_OUT_FROM if set_index is None else SETS_FROM + set_index * SET_SIZE
-            return range(first, first + count)
         if set_index not in self._samples:
             if set_index is None:
                 rows = await conditions.held_out_sample(self._environment, self._recipe, count)
@@ -236,7 +206,7 @@ class HeldOutScorer:
         batches = await complete(self._sampler, indices, size, seed)
         groups = [DecodedGroup(index, "") for index in indices]
         for group, result in (pair for batch in batches for pair in batch.groups):
-            if not (result.refused and self._is_revised):
+            if not result.refused:
                 groups[group.choice.counter] = _rewards_only(group.prompt, result)
         return Completed(batches, groups)
 

@@ -513,7 +513,6 @@ class RolloutLoop:
             await keep_evaluated(self._context, self._environment, head.version, groups, prompts, scored.endings)
             if averaged:
                 await self._evaluate_average(job)
-            await self._held_out.warn_if_misleading(scored)
         except (P2prlError, OSError) as error:
             log.warning("evaluation is incomplete", why=str(error)[:200])
 

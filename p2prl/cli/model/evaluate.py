@@ -39,7 +39,7 @@ from p2prl.runtime.text import counted, escape
     "--limit",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Only a fixed random sample of N test prompts; with revision 1, the first N.",
+    help="Only a fixed random sample of N test prompts.",
 )
 @click.option(
     "--max-new-tokens", type=click.IntRange(1, 65536), help="The longest completion. Default: the recipe's limit."

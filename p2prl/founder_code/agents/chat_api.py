@@ -2,8 +2,8 @@
 
 Messages come out as chat templates take them: with one text, with parsed arguments, and with a result's tool named.
 
-`is_like_servers` follows vLLM and OpenAI more closely: a thought is also named `reasoning`, a stream's usage has a chunk of
-its own, and a history may lack a thought or the text after a stop string. That changes rewards, so the recipe decides.
+As with vLLM and OpenAI, a thought is also named `reasoning`, a stream's usage has a chunk of its own, and a history may lack
+a thought or the text after a stop string.
 """
 
 import json
@@ -154,9 +154,7 @@ def _contrast(before: str, after: str) -> str:
     return f"had {before[start : start + 50]!r}, and then {after[start : start + 50]!r}"
 
 
-def appended(
-    previous: ChatRequest, turn: Message, request: ChatRequest, stop: Sequence[str], *, is_like_servers: bool
-) -> list[Message]:
+def appended(previous: ChatRequest, turn: Message, request: ChatRequest, stop: Sequence[str]) -> list[Message]:
     """Return the messages that a request adds after the model's `turn`. Raises Refused if it changes anything else.
 
     Training keeps the sampled tokens, so a client may respace the turn, drop its reasoning, or leave out an empty one.
@@ -165,7 +163,7 @@ def appended(
     for echo in request.messages[len(expected) : len(expected) + 1]:
         is_empty = not (turn["content"].strip() or turn.get("tool_calls"))
         if echo["role"] == "assistant" or not is_empty:
-            is_faithful = is_same(echo, turn) or (is_like_servers and is_fair_trim(echo, turn, stop))
+            is_faithful = is_same(echo, turn) or is_fair_trim(echo, turn, stop)
             if not is_faithful and (trim := describe_trim(echo, turn, stop)):
                 raise Refused(trim)
             expected.append(echo if is_faithful else turn)
@@ -193,10 +191,10 @@ def as_delivered(turn: AgentTurn, request: ChatRequest) -> Message:
     return message
 
 
-def completion(turn: AgentTurn, request: ChatRequest, created_at: int, *, is_like_servers: bool) -> Response:
+def completion(turn: AgentTurn, request: ChatRequest, created_at: int) -> Response:
     """A stream has the whole turn in its first chunk."""
     message = as_delivered(turn, request)
-    if is_like_servers and (thought := message.get("reasoning_content") or message.get("thinking")):
+    if thought := message.get("reasoning_content") or message.get("thinking"):
         message |= {"reasoning": thought, "reasoning_content": thought}
     number = len(request.messages)
     for index, call in enumerate(message.get("tool_calls", ())):
@@ -218,7 +216,7 @@ def completion(turn: AgentTurn, request: ChatRequest, created_at: int, *, is_lik
     head["object"] = "chat.completion.chunk"
     first = head | {"choices": [{"index": 0, "delta": message, "finish_reason": None}]}
     last = head | {"choices": [{"index": 0, "delta": {}, "finish_reason": reason}]}
-    if is_like_servers and request.wants_usage:
+    if request.wants_usage:
         chunks = [first, last, head | {"choices": [], "usage": usage}]
     else:
         chunks = [first, last | {"usage": usage}]

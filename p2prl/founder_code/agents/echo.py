@@ -58,7 +58,7 @@ def describe_trim(echo: Message, turn: Message, stop: Sequence[str]) -> str:
     if not mark:
         return f"cuts a turn in its history, before {rest[:30]!r}. Put the text at which it cuts into sampling.stop"
     if mark in stop:
-        return f"cuts a turn in its history at {mark!r}. Give its requests that stop string too, or set revision=5"
+        return f"cuts a turn in its history at {mark!r}. Give its requests that stop string too"
     strings = shlex.quote(json.dumps([*stop, mark]))
     return f"cuts a turn in its history at {mark!r}. Let the model stop there: set sampling.stop={strings}"
 

@@ -131,7 +131,7 @@ class AgentRun:
         turn = await asyncio.shield(self._turn)
         if turn is None:
             return NO_ROOM
-        return chat_api.completion(turn, request, int(time.time()), is_like_servers=self._setup.is_like_servers)
+        return chat_api.completion(turn, request, int(time.time()))
 
     def _accept(self, request: ChatRequest) -> None:
         """Make it the newest request, unless it is a retry. Raises Refused."""
@@ -147,9 +147,7 @@ class AgentRun:
         else:
             delivered = chat_api.as_delivered(turn, self.request)
             setup = self._setup
-            self.added = chat_api.appended(
-                self.request, delivered, request, setup.stop, is_like_servers=setup.is_like_servers
-            )
+            self.added = chat_api.appended(self.request, delivered, request, setup.stop)
             self.request = request
             self._turn = self._server.loop.create_future()
             self._num_repeats = 0

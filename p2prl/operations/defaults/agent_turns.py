@@ -12,7 +12,7 @@ from p2prl.recipe.presets import MAX_LOOP_TURNS, OPEN_LOOP_TURNS
 def agent_turns(recipe: Recipe, habits: Habits, context: int) -> int:
     """Return a new recipe's limit. The turns get up to half of the `context`, and a prompt keeps a quarter."""
     limits = recipe.environment
-    if habits.may_catch_limit:  # Its rewards may rest on the released limit.
+    if habits.may_catch_limit:  # Its rewards may rest on the default limit.
         return limits.max_turns
     loops = habits.loops(recipe.tools.agent)
     wanted = max(loops.rounds + 1, OPEN_LOOP_TURNS if loops.has_open else 0)  # An answer may follow the loop.

@@ -234,14 +234,7 @@ async def _score(
         if (share := _share_failed(groups)) > MANY_LOST:
             reporter.note(f"scoring failed for {share:.0%} of the completions, so the evaluation is repeated")
             groups = min(groups, await _complete(rollouts, recipe, request, reporter), key=share_unscored)
-        warnings = [*rollouts.warnings, *await rollouts.greedy_warnings()]
-        size = recipe.sampling.group_size
-        takes_any_size = bool(recipe.reward.functions) and not recipe.rules.calls_rewards_like_trl
-        if takes_any_size and not rollouts.may_probe and request.samples != size:
-            warnings.append(
-                f"reward functions got groups of {request.samples}; if they compare completions, use --samples {size}"
-            )
-        return groups, warnings
+        return groups, [*rollouts.warnings, *await rollouts.greedy_warnings()]
     finally:
         await rollouts.stop()
 
@@ -252,9 +245,7 @@ async def _complete(
     groups: list[DecodedGroup] = []
     size = rollouts.num_held_out or request.limit or GENERATED_PROMPTS
     count = min(size, request.limit or size)
-    async for batch in rollouts.held_out(
-        count, request.samples, request.seed, is_revised=recipe.rules.has_fixed_evaluations
-    ):
+    async for batch in rollouts.held_out(count, request.samples, request.seed):
         groups += batch
         reporter.count_prompts(len(groups), count)
     return sorted(groups, key=lambda group: group.index)

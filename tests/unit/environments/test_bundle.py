@@ -27,7 +27,7 @@ from tests.unit.environments.test_reward_code import GROUP
 COUNTS = """
 import sqlite3
 def counts(completions):
-    return [sqlite3.connect("data/shop.sqlite").execute("select count(*) from items").fetchone()[0] * FACTOR] * 3
+    return [sqlite3.connect("data/shop.sqlite").execute("select count(*) from items").fetchone()[0] * FACTOR] * len(completions)
 """
 BESIDE = {"rewards.py": "from scale import FACTOR" + COUNTS, "scale.py": "FACTOR = 2"}
 IN_PACKAGE = {

@@ -43,9 +43,10 @@ async def client(tmp_path):
         consent.decide(home, source_hash(code), has_consent)
         functions = outline(code, "rewards.py").functions
         reward = RewardSection(file="rewards.py", hash=source_hash(code), functions=functions, **section)
-        made.append(
-            RewardClient(find("addition")[0].model_copy(update={"reward": reward}), home, settings or Settings(), log)
-        )
+        recipe = find("addition")[0]
+        sampling = recipe.sampling.model_copy(update={"group_size": len(GROUP.completions)})
+        recipe = recipe.model_copy(update={"reward": reward, "sampling": sampling})
+        made.append(RewardClient(recipe, home, settings or Settings(), log))
         return made[-1]
 
     yield make
@@ -142,11 +143,11 @@ async def test_a_function_that_hangs_is_ended(client):
     assert scores.is_unscored and "reward.timeout_s" in scores.errors[0]
 
 
-async def test_a_pool_has_the_time_of_the_groups_that_it_holds(client):
+async def test_a_large_group_has_the_time_of_the_groups_that_it_holds(client):
     source = "import threading\ndef f(completions, **_):\n    threading.Event().wait()\n"
-    size = 4 * find("addition")[0].sampling.max_group_size
-    pool = replace(GROUP, completions=("42",) * size, completion_ids=((1,),) * size)
-    scores = await client(source, settings=Settings(timeout_s=0.05)).score(pool)
+    size = 4 * len(GROUP.completions)
+    large = replace(GROUP, completions=("42",) * size, completion_ids=((1,),) * size)
+    scores = await client(source, settings=Settings(timeout_s=0.05)).score(large)
     assert "more than 0.2 s" in scores.errors[0]
 
 
@@ -189,8 +190,11 @@ def _helper(completions): pass
 def parse(text): pass
 def good(completions, answer, extra=1): return completions[0][0]["content"]
 """
-    (tmp_path / "windows.py").write_bytes(text.replace("\n", "\r\n").encode("utf-16"))
+    (tmp_path / "windows.py").write_bytes(text.replace("\n", "\r\n").encode("utf-8-sig"))
     assert read_source(tmp_path / "windows.py") == text.encode()
+    (tmp_path / "windows.py").write_text(text, "utf-16")
+    with pytest.raises(ConfigError, match="windows.py.*save it as UTF-8"):
+        read_source(tmp_path / "windows.py")
     found = outline(text.encode(), "rewards.py")
     assert (found.functions, found.packages, found.models) == (("good",), ("sympy",), ("people/judge",))
     assert found.reads_messages and found.required["good"] == ("completions", "answer")
@@ -234,14 +238,11 @@ async def test_a_failing_judge_gets_one_call_and_its_error_shows_no_secret(clien
 import itertools, os
 CALLS = itertools.count(1)
 def f(completions):
-    number = next(CALLS)
-    if len(completions) > 1:
-        raise OSError("429 for " + os.environ["JUDGE_KEY"])
-    return [number]
+    raise OSError(f"429 for {os.environ['JUDGE_KEY']} at call {next(CALLS)}")
 """
     rewards = client(source, settings=Settings(network=True, secrets=("JUDGE_KEY",)))
     assert "429 for $JUDGE_KEY" in (await rewards.score(GROUP)).failure
-    assert (await rewards.score(replace(GROUP, is_retry=True))).totals == (3.0, 4.0, 5.0)
+    assert "at call 2" in (await rewards.score(GROUP)).failure
 
 
 @pytest.mark.parametrize("network", [False, True])
@@ -319,7 +320,7 @@ import multiprocessing, os, socket
 os.chdir({str(tmp_path)!r})
 def f(completions):
     eval(completions[0])
-    return [1]
+    return [1] * len(completions)
 """
     rewards = client(source, settings=settings)
 

@@ -9,22 +9,7 @@ from p2prl.environments.messages import RewardInput
 from p2prl.founder_code.calling import RewardFunctions
 from p2prl.founder_code.messages import Setup
 
-SETUP = Setup(
-    str(Path(__file__).parent),
-    "",
-    "",
-    (),
-    False,
-    "/none",
-    (),
-    (),
-    (),
-    (),
-    False,
-    0,
-    calls_rewards_like_trl=True,
-    group_size=4,
-)
+SETUP = Setup(str(Path(__file__).parent), "", "", (), False, "/none", (), (), (), (), False, 0, group_size=4)
 
 
 def caller(function, **changes):
@@ -49,10 +34,10 @@ def rank(completions):
 
 
 @pytest.mark.parametrize(
-    ("texts", "revision", "calls"),
-    [("12345678", 2, ["1234", "5678"]), ("123456", 2, ["1234", "5612"]), ("7", 2, ["7777"]), ("123456", 1, ["123456"])],
+    ("texts", "calls"),
+    [("12345678", ["1234", "5678"]), ("123456", ["1234", "5612"]), ("7", ["7777"])],
 )
-def test_every_call_has_one_whole_group(texts, revision, calls):
+def test_every_call_has_one_whole_group(texts, calls):
     seen = []
 
     def record(completions, environments):
@@ -60,23 +45,15 @@ def test_every_call_has_one_whole_group(texts, revision, calls):
         return environments
 
     numbers = list(map(int, texts))
-    assert score(caller(record, calls_rewards_like_trl=revision > 1), texts, numbers)[0] == numbers
+    assert score(caller(record), texts, numbers)[0] == numbers
     assert seen == calls
 
 
 @pytest.mark.parametrize("broken", ["1x23", "5x55", "xx5x", "xxxx"])
 def test_a_ranking_that_raises_costs_its_own_group_alone(broken):
-    values, errors = score(caller(rank), "4321" + broken, is_retry=True)
+    values, errors = score(caller(rank), "4321" + broken)
     assert values == [4, 3, 2, 1, None, None, None, None]
     assert all("TypeError" in error for error in errors[4:])
-
-
-def test_revision_1_keeps_its_rewards_and_warns():
-    functions = caller(rank, calls_rewards_like_trl=False)
-    assert score(functions, "1x23")[0] == [1] * 4
-    assert "TypeError" in functions.warning and "revision=2" in functions.warning[:256]
-    score(functions, "1234")
-    assert not functions.warning
 
 
 def test_a_function_that_does_not_compare_loses_only_the_odd_completion():
@@ -96,7 +73,6 @@ def test_a_schedule_gets_the_epoch_and_a_remedy_where_it_lacks_something():
         return [trainer_state.global_step / trainer_state.max_steps] * 4
 
     assert score(caller(by_epoch, groups_per_step=10), "1234", step=6, num_rows=40)[0] == [1.5] * 4
-    assert "revision=2" in score(caller(by_epoch, calls_rewards_like_trl=False), "1234")[1][0]
     assert "learner.last_version" in score(caller(by_share), "1234")[1][0]
 
 

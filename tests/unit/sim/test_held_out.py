@@ -26,12 +26,12 @@ def play(monkeypatch):
     recipe_of = swarms.recipe_of
     start = ScriptedEnvironment.start
 
-    def run(program, other, revision=REVISION, best_by="", num_learners=0):
+    def run(program, other, best_by="", num_learners=0):
         def recipe(*args):
             plain = recipe_of(*args)
             reward = plain.reward.model_copy(update={"functions": ("right", "other")})
             section = plain.eval.model_copy(update={"best_by": best_by})
-            return plain.model_copy(update={"revision": revision, "reward": reward, "eval": section})
+            return plain.model_copy(update={"revision": REVISION, "reward": reward, "eval": section})
 
         async def with_rows(self):
             self.ready = replace(await start(self), num_held_out=100)
@@ -86,22 +86,6 @@ def test_evaluations_and_cross_checks_get_whole_groups_of_one_sample_at_one_step
     assert len(rows) == 16 and max(rows) > 75
 
 
-def test_revision_1_keeps_its_conditions_and_says_where_they_mislead(play):
-    def other(item, rights):
-        assert item.index < HELD_OUT_FROM + 16
-        return item.step + len(set(item.completions))
-
-    async def program(swarm):
-        leader, _ = await ended(swarm)
-        now, before = leader.training.eval_functions["other"]
-        assert now > before + 8
-        for fact in ("first 16 of 100", "other depends on trainer_state", "other compares", "revision=2"):
-            assert fact in problems(leader)["eval_misleads"]
-        assert "right" not in problems(leader)["eval_misleads"]
-
-    play(program, other, revision=1)
-
-
 def test_friends_are_warned_of_a_collapse_that_another_function_hides(play, monkeypatch):
     monkeypatch.setattr(scripted_engine, "quality", lambda step: 0.5 + step / 10 if step <= 4 else 0.05)
 
@@ -118,8 +102,8 @@ def test_an_evaluation_that_lost_most_groups_is_repeated_at_once(play):
     calls = Counter()
 
     def other(item, rights):
-        calls[item.index] += not item.is_retry
-        return None if item.index >= HELD_OUT_FROM and calls[item.index] == 2 and not all(rights) else 0.0
+        calls[item.index] += 1
+        return None if item.index >= HELD_OUT_FROM and calls[item.index] in (2, 3) and not all(rights) else 0.0
 
     async def program(swarm):
         await ended(swarm)
