@@ -24,7 +24,7 @@ from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.groups.rewards import gives_gradient
 from p2prl.operations.consent import require_consent
-from p2prl.operations.defaults.presets import is_starter
+from p2prl.operations.defaults.starters import is_starter
 from p2prl.operations.defaults.typical_recipe import with_presets
 from p2prl.operations.document import editable_copy
 from p2prl.recipe import Recipe

@@ -5,7 +5,6 @@ import json
 import re
 import sys
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,35 +15,26 @@ from p2prl.models.adapter_start import merge_layers, save_model
 from p2prl.models.hub import ADAPTER_CONFIG
 
 
-def store_model(
-    model: Any, tokenizer: Any, parent: Path, *, is_dithered: bool = False, older: Sequence[str] = ()
-) -> Path:
-    """Return a folder in `parent` that is named by its content, so that the same weights give the same swarm.
-
-    `older` are the model sources of runs from before adapters were dithered. A model among them is written as it was then.
-    """
+def store_model(model: Any, tokenizer: Any, parent: Path) -> Path:
+    """Return a folder in `parent` that is named by its content, so that the same weights give the same swarm."""
     if not hasattr(model, "get_input_embeddings"):
         raise ConfigError(
             f"a {type(model).__name__} is not a model. Pass a name, a folder, or a model of transformers or peft"
         )
     with tempfile.TemporaryDirectory(dir=parent, prefix=".") as scratch:
         staged = Path(scratch) / "model"
-        may_be_older = is_dithered and hasattr(model, "merge_and_unload") and bool(older)
-        name = _write(model, tokenizer, staged, is_dithered and not may_be_older)
-        if may_be_older and not any(name in source for source in older):
-            name = _write(model, tokenizer, staged, is_dithered)
-        folder = parent / name
+        folder = parent / _write(model, tokenizer, staged)
         if not folder.is_dir():
             staged.rename(folder)
     print(f"Training starts from the model as it is now, with any adapter merged. It is in {folder}.", file=sys.stderr)
     return folder
 
 
-def _write(model: Any, tokenizer: Any, folder: Path, is_dithered: bool) -> str:
+def _write(model: Any, tokenizer: Any, folder: Path) -> str:
     """Return a name for what was written."""
     try:
         _write_tokenizer(tokenizer, model.name_or_path, folder)
-        _write_weights(model, folder, is_dithered)
+        _write_weights(model, folder)
     except ConfigError:
         raise
     except Exception as error:  # model code raises errors of every kind
@@ -83,7 +73,7 @@ def _has_adapter(model: Any) -> bool:
     return True
 
 
-def _write_weights(model: Any, folder: Path, is_dithered: bool) -> None:
+def _write_weights(model: Any, folder: Path) -> None:
     import torch
 
     is_quantised = getattr(model.config, "quantization_config", None) is not None
@@ -103,4 +93,4 @@ def _write_weights(model: Any, folder: Path, is_dithered: bool) -> None:
         (folder / ADAPTER_CONFIG).write_text(json.dumps(config), "utf-8")
     else:  # its base may differ from any checkpoint, so merge a copy, for which the GPU may have no room
         on_cpu = {id(each): torch.nn.Parameter(each.detach().to("cpu", copy=True)) for each in model.parameters()}
-        save_model(merge_layers(copy.deepcopy(model, on_cpu).cpu(), is_dithered=is_dithered), folder)
+        save_model(merge_layers(copy.deepcopy(model, on_cpu).cpu(), is_dithered=True), folder)

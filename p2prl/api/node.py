@@ -75,8 +75,7 @@ class Node:
         swarm = self.status().swarm
         if not swarm.invite:
             raise P2prlError("the node is still connecting and has no address yet. Try again in a few seconds")
-        is_whole = swarm.invite_is_whole  # also in a running node of an earlier release, which lacks the route
-        return swarm.invite if is_whole else self._daemon().read("/api/v1/invite", str)
+        return swarm.invite if swarm.invite_is_whole else self._daemon().read("/api/v1/invite", str)
 
     def metrics(self) -> list[dict[str, float]]:
         """Return the training curves of the whole run: a dict for each step that this home knows, ready for a DataFrame."""
@@ -130,6 +129,9 @@ class Node:
                     f"the run has ended at version {training.step}. To reach version {version}, continue it with a higher "
                     "learner.last_version"
                 )
+            outdated = next((item for item in status.health if item.code == "outdated"), None)
+            if outdated and training.step < version:
+                raise ConfigError(f"{outdated.message}; {outdated.fix}")
             failure = next(
                 (item for item in status.health if (item.code, item.level) == ("reward_failed", "error")), None
             )
@@ -364,14 +366,15 @@ def _run_options(trust_code: bool | None, config: Mapping[str, object]) -> list[
 
 def _announce(home: Home, name: str) -> None:
     """Say beforehand if the recipe starts from the base model again, or is a run that the home has already."""
-    from p2prl.core.runs import find_recipe, same_successor
-    from p2prl.operations.runs.restart import repeat_notice, restart_warning
+    from p2prl.core.runs import recipe_to_run, same_successor
+    from p2prl.operations.runs.restart import check_no_restart, repeat_notice, restart_warning
 
     try:
-        recipe = find_recipe(home, name).recipe
+        recipe = recipe_to_run(home, name).recipe
     except ConfigError:  # an invite, or a mistake that the node reports
         return
     recipe, _ = same_successor(home, recipe) or (recipe, "")
+    check_no_restart(home, name, recipe)
     if warning := restart_warning(home, name, recipe):
         warnings.warn(warning.replace("\n ", ""), stacklevel=3)
     if notice := repeat_notice(home, recipe):

@@ -1,6 +1,5 @@
 """Builds a recipe from a model's name, rows and reward functions."""
 
-import contextlib
 import json
 import os
 import re
@@ -11,19 +10,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2prl import recipe as recipes
 from p2prl.api.loaded_model import store_model
 from p2prl.api.process import StderrReporter, call, toml_value
-from p2prl.api.reward_source import RewardModule, reward_module
+from p2prl.api.reward_source import reward_module
 from p2prl.data import images
 from p2prl.errors import ConfigError
 from p2prl.operations.defaults.trl_config import read_config
 from p2prl.operations.inputs.reward_file import split_choice
 from p2prl.operations.inputs.tool_files import CodeRequest
-from p2prl.operations.new_recipe import RecipeRequest, check_name
-from p2prl.operations.script_recipe import script_recipe
+from p2prl.operations.new_recipe import new_recipe
+from p2prl.operations.recipe_request import RecipeRequest, check_name
 from p2prl.operations.settings import without_none
-from p2prl.recipe.revisions import defaults_of
 from p2prl.runtime.paths import Home
 
 PathLike = str | os.PathLike[str]
@@ -60,8 +57,8 @@ def make_recipe(
 ) -> Path:
     """Write the recipe `folder`/`name`.toml, as `p2prl recipe new` does, and return its path.
 
-    The same arguments give the same swarm, so a script that runs again goes on with its training. A script whose
-    swarm was founded with an earlier release keeps its settings, and is told of the current ones.
+    The same arguments give the same swarm, so a script that runs again goes on with its training. That also holds
+    after an update that has changed a default.
 
     Args:
         model: a name on the Hub, a local folder, or a source such as `builtin:addition`. It may be a PEFT adapter.
@@ -106,17 +103,11 @@ def make_recipe(
         staged = Path(scratch)
         reward_file = f"{name.replace('-', '_')}_rewards.py"
         # An agent is written to the file as a factory is.
-        code = _code_options(rewards, tools, agent or environment_factory, Path(reward_file), reward_module)
+        code = _code_options(rewards, tools, agent or environment_factory, Path(reward_file))
         source = code.reward_source
         files = [reward_files] if isinstance(reward_files, str | os.PathLike) else reward_files
         if not isinstance(model, str | os.PathLike):
-            model = store_model(
-                model,
-                tokenizer,
-                Path(folder).expanduser(),
-                is_dithered=defaults_of(own_settings.get("revision")).dithers_merges,
-                older=_older_folders(Home.locate(home), path),
-            )
+            model = store_model(model, tokenizer, Path(folder).expanduser())
         elif tokenizer is not None:
             raise ConfigError("tokenizer belongs to a loaded model. Pass the model itself, or only a chat_template")
         request = RecipeRequest(
@@ -145,22 +136,12 @@ def make_recipe(
             trl_config=trl_values,
             epochs=None if epochs is None else toml_value(epochs),
         )
-        if look := call(script_recipe, Home.locate(home), request).look:
+        if look := call(new_recipe, Home.locate(home), request).look:
             print(look, file=sys.stderr)
         if source is not None:
             (target / reward_file).write_text(source, "utf-8")
         (staged / path.name).replace(path)
     return path
-
-
-def _older_folders(home: Home, path: Path) -> list[str]:
-    """Return the local models of the known recipes whose adapters were merged without dithering."""
-    known = []
-    for file in (path, home.last_recipe, *home.recipe_files()):
-        with contextlib.suppress(ConfigError):
-            known.append(recipes.load(file))
-    sources = (each.model.source for each in known if not each.defaults.dithers_merges)
-    return [source for source in sources if source.startswith("folder:")]
 
 
 def _model_source(model: PathLike) -> str:
@@ -173,14 +154,12 @@ def _model_source(model: PathLike) -> str:
     return f"folder:{text}" if is_folder else f"hf:{text}"
 
 
-def _code_options(
-    rewards: Any, tools: Any, factory: Any, file: Path, write: Callable[..., RewardModule]
-) -> CodeRequest:
+def _code_options(rewards: Any, tools: Any, factory: Any, file: Path) -> CodeRequest:
     """Return the options that name this code. Whatever is given as objects becomes the text of `file`."""
     reward_path, tools_path, factory_path = (
         os.fspath(each) if isinstance(each, str | os.PathLike) else None for each in (rewards, tools, factory)
     )
-    module = write(
+    module = reward_module(
         [] if reward_path else _listed(rewards), [] if tools_path else _listed(tools), None if factory_path else factory
     )
     for warning in module.warnings:

@@ -99,7 +99,7 @@ class NodeContext:
 
     @property
     def generates(self) -> bool:
-        return self.config.node.role in ("full", "rollout")
+        return self.config.node.role in ("full", "rollout") and not self.recipe.is_outdated
 
     def now(self) -> float:
         """Monotonic seconds, for timeouts and pauses."""

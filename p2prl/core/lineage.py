@@ -79,8 +79,6 @@ def incompatibility(parent: Recipe, recipe: Recipe) -> str:
         return f'it has training = "{recipe.learner.training}", and the weights are of "{parent.learner.training}"'
     if recipe.learner.training == "lora" and recipe.learner.lora != parent.learner.lora:
         return "it has another rank, alpha or targets in [learner.lora] than the trained adapters"
-    if recipe.merges_with_residuals != parent.merges_with_residuals:
-        return f"revision {recipe.revision} would merge the adapters of revision {parent.revision} into other weights"
     if recipe.learner.founder != parent.learner.founder:
         return "it has another founder"
     return ""

@@ -33,6 +33,7 @@ WHY = {  # status text by reason code; a pause caused by the limits has its own,
     "others_are_fresher": "faster machines supply enough rollouts for now, so this one works only now and then",
     "catching_up": "its model is too old for the learner until it has downloaded newer versions",
     "finished": "the run has reached its last version",
+    "outdated": "the run has the rules of an earlier release, so this node only serves its weights",
     "evaluating": "the learner has enough rollouts for now",
 }
 

@@ -97,6 +97,30 @@ def find_recipe(home: Home, name: str) -> Run:
     return Run(*recipes.find(name, (home.recipes,))) if is_shipped else find_run(home, name, as_written=True)
 
 
+def recipe_to_run(home: Home, name: str) -> Run:
+    """Like `find_recipe`, but a run that an earlier release began with a shipped recipe keeps its name."""
+    written = find_recipe(home, name)
+    if (
+        name not in recipes.available()
+        or os.path.isfile(home.recipes / f"{name}.toml")
+        or has_run_here(home, written.recipe)
+    ):
+        return written
+    return next((run for run in runs_called(home, name) if began_outdated(home, run.recipe)), written)
+
+
+def has_run_here(home: Home, recipe: Recipe) -> bool:
+    """Whether the recipe has run in this home, or belongs to a run that has been continued here."""
+    is_stored = any(each.recipe.swarm_id == recipe.swarm_id for each in stored_recipes(home))
+    return is_stored or Lineage(recipe, home).recipe_of(recipe.swarm_id) is not None
+
+
+def began_outdated(home: Home, recipe: Recipe) -> bool:
+    """Whether the first recipe of this one's run is outdated."""
+    first = Lineage(recipe, home).recipe_of(recipe.root_id)
+    return (first[0] if first else recipe).is_outdated
+
+
 def same_successor(home: Home, recipe: Recipe) -> Run | None:
     """Return the successor that `recipe` equals apart from [parent], as when a script rewrites the file."""
     for run in [] if recipe.is_successor else all_runs(home):

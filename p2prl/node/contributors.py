@@ -10,6 +10,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterable
 from itertools import takewhile
+from pathlib import Path
 
 import msgspec
 
@@ -17,7 +18,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import StoreError
 from p2prl.peers.store import Peers
 from p2prl.records import Manifest
-from p2prl.runtime.paths import replace_file
+from p2prl.runtime.paths import Home, replace_file
 from p2prl.trust.reputation import short_peer_hash
 from p2prl.versions.store import Versions
 
@@ -67,10 +68,21 @@ class Contributor(msgspec.Struct, frozen=True):
     has_left: bool
 
 
-class _Saved(msgspec.Struct):
+class Saved(msgspec.Struct):
     tally: Tally = Tally()
     peers: dict[str, Contributor] = {}
     active_s: float = 0.0
+
+
+def _file_of(home: Home, root: bytes) -> Path:
+    return home.state / f"contributors-{root.hex()[:16]}.msgpack"
+
+
+def read_contributors(home: Home, root: bytes) -> Saved:
+    try:
+        return msgspec.msgpack.decode(_file_of(home, root).read_bytes(), type=Saved)
+    except (OSError, msgspec.DecodeError):  # the count begins anew, and says how much it covers
+        return Saved()
 
 
 class Contributors:
@@ -78,11 +90,8 @@ class Contributors:
         self._context = context
         self._peers = peers
         self._versions = versions
-        self._file = context.home.state / f"contributors-{context.recipe.root_id.hex()[:16]}.msgpack"
-        try:
-            saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_Saved)
-        except (OSError, msgspec.DecodeError):  # the count begins anew, and says how much it covers
-            saved = _Saved()
+        self._file = _file_of(context.home, context.recipe.root_id)
+        saved = read_contributors(context.home, context.recipe.root_id)
         self._tally = saved.tally
         self._counts = saved.tally.counts()
         self._head_id = b""
@@ -141,4 +150,4 @@ class Contributors:
 
     def _save(self) -> None:
         with contextlib.suppress(StoreError):  # a full disk has a notice of its own
-            replace_file(self._file, msgspec.msgpack.encode(_Saved(self._tally, self.remembered, self.active_s)))
+            replace_file(self._file, msgspec.msgpack.encode(Saved(self._tally, self.remembered, self.active_s)))

@@ -113,26 +113,14 @@ class Loops:
         self.learner: LearnerLoop | None = None
 
     async def start(self) -> None:
-        """Start the environment first, as the limits on peers' messages depend on it, then the loops."""
+        """Start the loops. The node of an outdated recipe only follows its swarm, and serves what it has."""
         context = self._stores.context
         peers = self._stores.peers
-        versions = self._stores.versions
-        leadership = self._stores.leadership
-        groups = self._stores.groups
-        ports = self._ports
         supervisor = self.supervisor
-        verdicts = self.verdicts
-        ready = await ports.environment.start()
-        groups.prompts.set_period(ready.period)
-        rules = admission.rules_of(
-            context.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
-        )
-        await context.transport.start()
-        self.admission = AdmissionLoop(
-            context, versions, groups, verdicts, ports.environment, rules, self.follower.manifests.learn
-        )
-        self.exchange = GroupExchange(context, peers, versions, leadership, groups, self.admission, verdicts)
-        self.samples = SampleReader(context, peers, leadership, groups, self.exchange, ports.environment)
+        if context.recipe.is_outdated:
+            await context.transport.start()
+        else:
+            await self._open_groups()
         await self.peers.meeting.follow_consent()
         await self.peers.dial()
         await self._check_network()
@@ -152,11 +140,60 @@ class Loops:
         supervisor.start("scrub", self.follower.copies.scrub)
         supervisor.start("anchors", self.follower.copies.restore_anchors)
         supervisor.start("memory", self.follower.copies.free_during_pauses)
-        supervisor.start("receive", self.exchange.run)
-        supervisor.start("admission", self.admission.run)
-        supervisor.start("election", leadership.run)
+        supervisor.start("election", self._stores.leadership.run)
+        # A node without an engine needs it too, to take the scores of others.
+        evaluator = Evaluator(context, peers, self._stores.versions, self._stores.leadership, self._stores.evaluation)
+        self.evaluator = evaluator
+        self._start_catching_up(evaluator)
+        if self.admission and self.exchange:
+            self._start_training(self.admission, self.exchange, evaluator)
+        serve_reach(context.transport)
+        supervisor.start("reach", partial(watch_reach, context, peers))  # whether peers can reach our port
+        if context.rosters.founder:  # strangers may find this swarm, and others through it
+            serve_news(self._stores)  # progress reports for non-members
+            if context.config.node.role != "relay" and not context.recipe.is_outdated:
+                supervisor.start("resting", Resting(self._stores, self.rollout, self.peers.visit).run)
+            supervisor.start("heads", partial(ask_for_heads, self._stores))
+            supervisor.start("split", SplitNotice(self._stores).run)
+            supervisor.start("opinions", self._stores.cross_check.run)  # learners check each other's versions
+            supervisor.start("cards", CardExchange(context, peers).run)  # signed listings of public swarms
+        supervisor.start("lag", self._watch_lag)
+
+    async def _open_groups(self) -> None:
+        """Start the environment before the transport, as the limits on peers' groups depend on it."""
+        context = self._stores.context
+        peers = self._stores.peers
+        versions = self._stores.versions
+        leadership = self._stores.leadership
+        groups = self._stores.groups
+        ports = self._ports
+        verdicts = self.verdicts
+        ready = await ports.environment.start()
+        groups.prompts.set_period(ready.period)
+        rules = admission.rules_of(
+            context.recipe, ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, self._vocab_size
+        )
+        await context.transport.start()
+        self.admission = AdmissionLoop(
+            context, versions, groups, verdicts, ports.environment, rules, self.follower.manifests.learn
+        )
+        self.exchange = GroupExchange(context, peers, versions, leadership, groups, self.admission, verdicts)
+        self.samples = SampleReader(context, peers, leadership, groups, self.exchange, ports.environment)
+
+    def _start_training(self, admitting: AdmissionLoop, exchange: GroupExchange, evaluator: Evaluator) -> None:
+        """Start the loops that generate, exchange, score and train on groups."""
+        context = self._stores.context
+        peers = self._stores.peers
+        versions = self._stores.versions
+        leadership = self._stores.leadership
+        groups = self._stores.groups
+        ports = self._ports
+        supervisor = self.supervisor
+        verdicts = self.verdicts
+        supervisor.start("receive", exchange.run)
+        supervisor.start("admission", admitting.run)
         if context.recipe.has_reward_code:
-            supervisor.start("rewards", self.exchange.rewards.run)
+            supervisor.start("rewards", exchange.rewards.run)
             scoring = ScoringLoop(context, leadership, groups, verdicts, ports.environment, lambda: versions.head.step)
             supervisor.start("scoring", scoring.run)
         if context.recipe.has_reward_code and context.offers_to_learn and not context.recipe.has_tools:
@@ -168,11 +205,7 @@ class Loops:
             hosts = Hosts(context, leadership, self.host, self._vocab_size)
             supervisor.start("episodes", self.host.run)
         if context.offers_to_learn or context.offers_to_help:
-            self._start_learner(self.exchange)
-        # A node without an engine needs it too, to take the scores of others.
-        evaluator = Evaluator(context, peers, versions, leadership, self._stores.evaluation)
-        self.evaluator = evaluator
-        self._start_catching_up(evaluator)
+            self._start_learner(exchange)
         if context.recipe.eval.prompts and context.recipe.learner.last_version:
             supervisor.start("last_score", LastScore(context, versions, leadership, self._stores.evaluation).run)
         if context.generates:
@@ -181,7 +214,7 @@ class Loops:
                 versions,
                 leadership,
                 groups,
-                self.exchange,
+                exchange,
                 evaluator,
                 self._recovery,
                 ports.engine,
@@ -191,17 +224,6 @@ class Loops:
                 hosts,
             )
             supervisor.start("rollout", partial(self._run_unless_paused, self.rollout.run, ports.engine))
-        serve_reach(context.transport)
-        supervisor.start("reach", partial(watch_reach, context, peers))  # whether peers can reach our port
-        if context.rosters.founder:  # strangers may find this swarm, and others through it
-            serve_news(self._stores)  # progress reports for non-members
-            if context.config.node.role != "relay":
-                supervisor.start("resting", Resting(self._stores, self.rollout, self.peers.visit).run)
-            supervisor.start("heads", partial(ask_for_heads, self._stores))
-            supervisor.start("split", SplitNotice(self._stores).run)
-            supervisor.start("opinions", self._stores.cross_check.run)  # learners check each other's versions
-            supervisor.start("cards", CardExchange(context, peers).run)  # signed listings of public swarms
-        supervisor.start("lag", self._watch_lag)
         supervisor.start("prune", self._prune)
 
     def _start_catching_up(self, evaluator: Evaluator) -> None:

@@ -417,7 +417,7 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: La
 
 
 async def _prepare_files(home: Home, config: NodeConfig, recipe: Recipe, known: Sequence[str]) -> PreparedModel:
-    learns = config.node.role in ("full", "learner")
+    learns = config.node.role in ("full", "learner") and not recipe.is_outdated
     await _gather_files(home, config, recipe, known)
     if recipe.has_reward_code and may_score(recipe, home) and learns:
         await try_reward_code(recipe, home, config)

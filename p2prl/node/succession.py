@@ -11,11 +11,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from p2prl.core.context import NodeContext
 from p2prl.core.lineage import VerifiedSuccessor
 from p2prl.founder_code.consent import may_score, stored_consent
 from p2prl.node.stores import Stores
 from p2prl.peers.lineage_exchange import LineageExchange
 from p2prl.recipe import Recipe
+from p2prl.recipe.outdated import why_outdated
 from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.identity import friendly_name, unique_name
 from p2prl.runtime.releases import UPDATE
@@ -30,6 +32,7 @@ LINGER_S = 20.0  # at most, for transfers of the version that the successor star
 QUIET_S = 2.0  # without an upload, after which peers count as served
 NOTICE = "successor"
 CODE_NOTICE = "successor_code"
+OUTDATED_NOTICE = "outdated"
 
 
 class StartFailure(NamedTuple):
@@ -93,6 +96,21 @@ def decide(
         message = f"{signer} continued this run as {description}, but {why}"
         return Decision(message=message, fix=f"to follow now: {follow}", pauses=True)
     return Decision(follow=link)
+
+
+def outdated_notice(context: NodeContext) -> tuple[str, str]:
+    """Say why this node does not train its outdated run, and name the one step."""
+    recipe = context.recipe
+    message = (
+        f"{recipe.name} is outdated, since {why_outdated(recipe)}. This node serves its weights, and does not train"
+    )
+    step = f"{context.home.command} recipe continue --from {recipe.root_id.hex()[:8]}"
+    if recipe.learner.founder and not context.home.founder.exists():
+        return message, "its founder can train it on with `p2prl recipe continue`, and this node then follows"
+    if context.members and context.members.owner != context.me:
+        return message, "its owner can train it on with `p2prl recipe continue`, and this node then follows"
+    fix = f"to train on under today's rules, with the same weights and members: {step}"
+    return message, f"if no other member has done so yet, {fix}" if recipe.is_open_to_all else fix
 
 
 class Succession:
@@ -183,6 +201,12 @@ class Succession:
         else:
             context.log.clear(NOTICE)
         context.pause.hold("the swarm went on in a successor recipe" if outcome.pauses else "")
+        if context.recipe.is_outdated:
+            if outcome.message or self._stores.versions.is_finished:
+                context.log.clear(OUTDATED_NOTICE)
+            else:
+                context.log.notice(OUTDATED_NOTICE, *outdated_notice(context))
+            return
         is_unasked = not context.may_score and stored_consent(context.home, context.recipe.reward.hash) is None
         would_learn = context.config.node.role in ("full", "learner") and context.rosters.may_learn(context.me)
         if context.recipe.is_successor and is_unasked and would_learn:

@@ -6,12 +6,12 @@ from typing import Any
 
 import tomlkit
 from tomlkit import TOMLDocument
-from tomlkit.items import Comment, Table
+from tomlkit.items import Table
 
 from p2prl import recipe as recipes
 from p2prl.errors import ConfigError
 from p2prl.recipe import Recipe
-from p2prl.recipe.needs import oldest_release
+from p2prl.runtime.releases import later_of
 
 Settings = Mapping[str, Any]  # values by their dotted keys, like learner.lora.rank
 
@@ -26,7 +26,7 @@ def editable_copy(recipe_and_text: tuple[Recipe, str]) -> tuple[Recipe, TOMLDocu
     for key, value in recipes.older_defaults(before.schema_).items():
         section, _, key = key.partition(".")
         values = getattr(before, section)
-        if getattr(values, key) != type(values).model_fields[key].default:  # older releases may not know the others
+        if getattr(values, key) != type(values).model_fields[key].default:
             document.setdefault(section, {}).setdefault(key, value)
     return before, document
 
@@ -36,10 +36,9 @@ def recipe_of(document: TOMLDocument, origin: str) -> Recipe:
     return recipes.parse(tomlkit.dumps(document), origin)
 
 
-def set_needs(document: TOMLDocument, origin: str) -> None:
-    """Write the oldest release that can run the recipe into it."""
-    if release := oldest_release(recipe_of(document, origin)):
-        document["needs"] = release
+def set_needs(document: TOMLDocument, release: str = recipes.NEEDS) -> None:
+    """Write the oldest release that can run the recipe into it. It is never lowered."""
+    document["needs"] = later_of(str(document.get("needs", "")), release)
 
 
 def set_values(document: TOMLDocument, settings: Settings) -> None:
@@ -70,7 +69,7 @@ def set_values(document: TOMLDocument, settings: Settings) -> None:
 
 
 def replace_objective(document: TOMLDocument, values: Mapping[str, Any]) -> None:
-    """Replace the objective, and drop the comment above it, which explains the old one."""
+    """Replace all keys of the objective."""
     objective = document.setdefault("objective", {})
     options = tomlkit.inline_table()
     options.update(values.get("options", {}))
@@ -78,20 +77,6 @@ def replace_objective(document: TOMLDocument, values: Mapping[str, Any]) -> None
         objective.update({**values, "options": options})
     for key in set(objective) - set(values):
         del objective[key]
-    drop_objective_comment(document)
-
-
-def drop_objective_comment(document: TOMLDocument) -> None:
-    """Drop the comment above the objective's table, if there is one."""
-    tables = [item for _, item in document.body if isinstance(item, Table)]
-    index = next((index for index, table in enumerate(tables) if table is document.get("objective")), None)
-    above = tables[index - 1] if index else None
-    while above is not None:
-        body = above.value.body
-        if body and isinstance(body[-1][1], Comment):
-            body.pop()
-        else:
-            above = body[-1][1] if body and isinstance(body[-1][1], Table) else None
 
 
 @contextmanager

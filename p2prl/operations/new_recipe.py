@@ -1,18 +1,18 @@
-"""Write a new recipe: an edited copy of an existing one, with its comments.
+"""Write a new recipe, from an empty document or from a copy of another recipe.
 
-This reads the task and the model, and `defaults/resolve.py` settles all other values. Child processes find the model's hash
-and the environment's version, and try the objective.
+This reads the task and the model, and `defaults/resolve.py` settles all other values in one pass. Child processes find the
+model's hash and the environment's version, and try the objective.
 """
 
 import asyncio
 import contextlib
 import os
 import re
-from collections.abc import Mapping
+import shlex
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import tomlkit
 from tomlkit import TOMLDocument
@@ -20,7 +20,7 @@ from tomlkit import TOMLDocument
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
 from p2prl.core.members import Members
-from p2prl.core.runs import find_recipe, stored_recipes
+from p2prl.core.runs import Run, find_run, runs_called, same_successor, stored_recipes
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.founder_code import consent
@@ -36,29 +36,28 @@ from p2prl.operations.checks.first_look import FirstLook, first_look
 from p2prl.operations.checks.objective_check import check_changed_objective
 from p2prl.operations.consent import check_original
 from p2prl.operations.defaults import trl_differences
-from p2prl.operations.defaults.draft import Draft
-from p2prl.operations.defaults.epochs import check_epochs, count_steps
+from p2prl.operations.defaults.draft import Choice, Draft
 from p2prl.operations.defaults.explanations import FIRST_TO_CHANGE, remember_choices
 from p2prl.operations.defaults.facts import Facts
 from p2prl.operations.defaults.gpus import Fit, parse_gpus
 from p2prl.operations.defaults.lookups import HomeLookups
-from p2prl.operations.defaults.presets import is_starter, shape_of
 from p2prl.operations.defaults.protections import default_rate_note, lost_recovery
-from p2prl.operations.defaults.resolve import choices_of, is_from_options, resolve, tell
-from p2prl.operations.defaults.stages import defaults_comment
-from p2prl.operations.defaults.trl_config import (
-    Translation,
-    names_functions,
-    translate,
+from p2prl.operations.defaults.resolve import (
+    AFTER_MODEL,
+    BEFORE_MODEL,
+    Rule,
+    choices_of,
+    is_from_options,
+    resolve,
+    tell,
 )
-from p2prl.operations.defaults.trl_rewards import choose_rewards
-from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
-from p2prl.operations.inputs.adapter import find_adapter, merged_source
+from p2prl.operations.defaults.starters import shape_of
+from p2prl.operations.document import Settings, recipe_of, set_values
+from p2prl.operations.inputs.adapter import Adapter, find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import keep_demonstrations, set_demonstrations
 from p2prl.operations.inputs.model_checks import (
     cached_model,
-    check_source,
     read_chat_template,
     require_room,
     set_model,
@@ -66,46 +65,22 @@ from p2prl.operations.inputs.model_checks import (
 )
 from p2prl.operations.inputs.prompt_format import strings_of
 from p2prl.operations.inputs.renewal import renew_reward_code, reward_file_of
-from p2prl.operations.inputs.reward_file import RewardFile, split_choice
+from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.inputs.task import Task, make_task, names_data
-from p2prl.operations.inputs.tool_files import CodeRequest, is_url, read_code
+from p2prl.operations.inputs.tool_files import read_code
 from p2prl.operations.members.admission import key_for
+from p2prl.operations.origin import Origin, find_origin
+from p2prl.operations.recipe_request import RecipeRequest, check_request
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.request_hash import hash_request, remember, written_before
+from p2prl.operations.request_hash import hash_request, outdated_answer, remember, written_before
 from p2prl.operations.settings import dotted
+from p2prl.operations.trl_request import follow_schedule, given_weights, weigh_rewards, with_trl_config
+from p2prl.operations.upgrade import check_current
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key
-from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
-from p2prl.recipe.revisions import defaults_of
+from p2prl.recipe.presets import STARTERS
 from p2prl.recipe.sections import ToolsSection
 from p2prl.runtime.paths import Home
-
-
-@dataclass(frozen=True, kw_only=True)
-class RecipeRequest(CodeRequest):
-    """The options of `p2prl recipe new`. None keeps what the recipe `origin` has."""
-
-    name: str
-    path: Path
-    origin: str | None = None
-    model: str | None = None
-    base_model: str | None = None  # of the adapter that `model` names
-    chat_template: str | None = None  # Jinja, or its file
-    template_options: Settings = field(default_factory=dict)
-    environment: str | Task | None = None
-    params: Settings = field(default_factory=dict)
-    test: str = ""
-    demonstrations: str | None = None  # a data set, or column:NAME
-    num_shots: int = 0
-    system: str | None = None
-    trust_code: bool | None = None
-    gpus: str | None = None
-    settings: Settings = field(default_factory=dict)
-    trl_config: Settings = field(default_factory=dict)  # by the names of TRL; all other options override it
-    epochs: float | None = None
-    is_draft: bool = False  # only return the recipe
-    options_hash: str = ""  # of a script's options as it gave them, by which it finds the recipe that it wrote before
-    replaces: Path | None = None  # the file that `make_recipe` overwrites with the new one
 
 
 @dataclass(frozen=True)
@@ -119,70 +94,98 @@ class NewRecipe:
 
 def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRecipe:
     """Write the recipe to `request.path`, which must not exist. Raises ConfigError."""
+    asked = request
     if request.environment is None and (request.environment_factory or request.agent):
         request = replace(request, environment=empty.NAME)
-    own = _own_settings(request, reporter)
-    request = _with_trl_config(replace(request, settings=own))
-    _check_request(request)
-    label = str(request.path)
+    own = replace(request, settings=_own_settings(request, reporter))
+    request = with_trl_config(own)
+    check_request(request)
     adapter = find_adapter(home, request.model, request.base_model, reporter) if request.model else None
     if adapter is not None:  # its base model decides on all settings
         request = replace(request, model=_with_rounding(adapter.base, request.model))
     if request.chat_template is not None:
         template = read_chat_template(request.chat_template)
         request = replace(request, settings={"model.chat_template": template, **request.settings})
-    starter = FOR_HUB if (request.model or "").startswith("hf:") else FOR_BUILTIN
-    origin, document = editable_copy(find_recipe(home, request.origin or starter))
-    if origin.has_reward_code and request.origin and not consent.stored_file(origin, home):
-        # The origin may have been written in another home, and some defaults depend on its reward code.
-        with contextlib.suppress(ConfigError):
-            check_original(home, origin, Path(request.origin))
-    _set_revision(document, origin, request)
-    task = _task(home, document, origin, request, reporter)
-    document["name"] = request.name
-    if task is not None:
-        _set_task(document, origin, request, task, reporter)
-    set_demonstrations(home, document, request.demonstrations, request.params, reporter)
-    given = {**({} if request.system is None else {"environment.system": request.system}), **request.settings}
-    facts = _facts(home, document, origin, request, task)
-    early = resolve(document, origin, given, facts)  # A wrong key is refused here, before the model is downloaded.
-    model = request.model
-    if adapter is not None:
-        model = _with_rounding(merged_source(home, adapter, reporter), request.model)
-    if early.fit is not None and early.fit.is_quantised:
-        model = (model or origin.model.source) + ROUNDED
-    fitted, facts = _fit_model(home, early, model, request, task, reporter)
-    if request.trl_config:
-        fitted |= _trl_rewards(early.recipe, replace(request, settings=own), reporter)
-    draft = resolve(document, origin, given, replace(facts, fitted=fitted))
-    document = draft.document
-    _tell_of_origin(draft, request, reporter)
+    origin = find_origin(home, request.origin, request.model, reporter)
+    task = _write_task(home, origin, request, reporter)
+    system = {} if request.system is None else {"environment.system": request.system}
+    rules = [
+        *BEFORE_MODEL,
+        Rule(partial(_prepare_model, home, request, adapter, task, reporter), ()),
+        *([Rule(partial(weigh_rewards, own, reporter), ())] if request.trl_config else ()),
+        *AFTER_MODEL,
+        Rule(partial(_spell_out_targets, home), ()),
+        *([Rule(partial(follow_schedule, own), ("learner.", "eval."))] if request.trl_config else ()),
+    ]
+    given = {**origin.stated, **system, **request.settings}
+    draft = resolve(origin.document, origin.recipe, given, _facts(home, origin, request, task), rules)
+    check_current(draft.recipe)
+    _tell_of_origin(draft, origin, request, reporter)
     tell(draft, reporter)
-    for note in spell_out_targets(document, home):
-        reporter.note(note)
-    _keep_model_path(home, document, request)
-    if request.trl_config:
-        _finish_trl_config(document, replace(request, settings=own), fitted, reporter)
-    _warn_of_replaced(document, own, reporter)
-    set_needs(document, label)
-    recipe = recipe_of(document, label)
-    text = tomlkit.dumps(document)
-    if is_starter(origin):  # A copy of a founder's recipe keeps that one's comment.
-        text = f"{text.rstrip()}\n\n{defaults_comment(document, dotted(request.settings))}\n"
-    if model not in (None, origin.model.source) or task is not None:
-        text = re.sub(r"\A(#.*\n|\s*\n)*", "", text)  # the header comment describes the old model and task
-        text = f"# {_title(recipe)}\n{FIRST_TO_CHANGE}{text}"
-    request_hash = hash_request(request.options_hash, origin, recipe) if request.options_hash else ""
-    earlier = written_before(home, request_hash, request.replaces) if request_hash else None
-    if earlier and earlier[0].swarm_id != recipe.swarm_id:
-        reporter.warn(
-            "This recipe keeps the settings that the same request gave before, so that its swarm goes on. A new recipe "
-            f"would change {'; '.join(changes(earlier[0], recipe))}. To begin a new run with that, set attempt="
-            f"{recipe.attempt + 1}."
-        )
-        recipe, text = earlier
+    _warn_of_replaced(draft.document, own.settings, reporter)
+    request_hash = "" if isinstance(asked.environment, Task) else hash_request(home, asked, origin, draft.recipe)
+    earlier = request_hash and (
+        written_before(home, request_hash, asked, origin, draft.recipe) or outdated_answer(home, draft.recipe, given)
+    )
+    recipe, text = _final(home, Run(draft.recipe, _text(draft, origin, task)), earlier or None, request, reporter)
     if request.is_draft:
         return NewRecipe(recipe=recipe, fit=draft.fit, look=None)
+    if not recipe.is_outdated:
+        _check_settings(home, recipe, origin.recipe, request, reporter)
+    _write(request.path, with_key(text, _admission_key(home, recipe, origin, request, reporter)))
+    remember_choices(home, recipe, choices_of(draft, recipe), origin.recipe)
+    if request_hash:
+        remember(home, request_hash, recipe)
+    if recipe.swarm_id == origin.run.recipe.swarm_id:
+        reporter.note(
+            f"It has the settings of the recipe {origin.recipe.name}: nodes that know that one show its name."
+        )
+    look = None if recipe.is_outdated else _try_task(home, recipe, origin.recipe, request, task, reporter)
+    return NewRecipe(recipe=recipe, fit=draft.fit, look=look)
+
+
+def _text(draft: Draft, origin: Origin, task: Task | None) -> str:
+    """Return the recipe's file. Its first line says what the model learns."""
+    text = tomlkit.dumps(draft.document)
+    keeps_title = task is None and draft.recipe.model.source == origin.recipe.model.source
+    if keeps_title and origin.shipped not in STARTERS:
+        return text
+    title = recipes.title_of(origin.run.text) if keeps_title else _title(draft.recipe)
+    return f"# {title}\n{FIRST_TO_CHANGE}" + re.sub(r"\A(#.*\n|\s*\n)*", "", text)
+
+
+def _final(home: Home, new: Run, earlier: Run | None, request: RecipeRequest, reporter: Reporter) -> Run:
+    """Return the recipe that the same request wrote `earlier`, or else the new one. Say so if a run is concerned."""
+    recipe = new.recipe
+    again = f"set attempt={recipe.attempt + 1}"
+    if earlier and earlier.recipe.is_outdated:
+        step = f"To train it on: {home.command} recipe continue --from {earlier.id}"
+        is_continued = not find_run(home, earlier.id).recipe.is_outdated
+        reporter.warn(
+            f"This is the recipe of the run {earlier.label}, which an earlier release began. To begin a new run with today's "
+            f"defaults, {again}.{'' if is_continued else ' ' + step}"
+        )
+        return earlier
+    if earlier and earlier.recipe.swarm_id != recipe.swarm_id:
+        reporter.warn(
+            "This recipe keeps the settings that the same request gave before, so that its swarm goes on. A new recipe "
+            f"would change {'; '.join(changes(earlier.recipe, recipe))}. To begin a new run with that, {again}."
+        )
+        return earlier
+    namesakes = runs_called(home, recipe.name)
+    is_known = any(run.recipe.root_id == recipe.swarm_id for run in namesakes) or same_successor(home, recipe)
+    if namesakes and not is_known and namesakes[0].recipe.attempt >= recipe.attempt:
+        run = namesakes[0]
+        file = shlex.quote(str(request.replaces or request.path))
+        reporter.warn(
+            f"This home has a run {run.label}, but this recipe differs from it in {'; '.join(changes(run.recipe, recipe))}. "
+            f"So it would begin at version 0. To go on from that run's weights: {home.command} recipe continue {file} "
+            f"--from {run.id}"
+        )
+    return new
+
+
+def _check_settings(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> None:
     require_room(home, recipe)
     _tell_of_protections(home, recipe, request.settings, reporter)
     if request.has_tools:
@@ -193,29 +196,28 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         )
     if recipe.objective != origin.objective and request.settings:
         check_changed_objective(recipe, request.settings, reporter)
-    _write(request.path, with_key(text, _admission_key(home, recipe, origin, request, reporter)))
-    remember_choices(home, recipe, choices_of(draft, recipe), origin)
-    if request_hash:
-        remember(home, request_hash, recipe)
-    if recipe.swarm_id == origin.swarm_id:
-        reporter.note(f"It has the settings of the recipe {origin.name}: nodes that know that one show its name.")
-    shows_data = task is not None and task.is_data and bool(model or cached_model(home, recipe.model.source))
+
+
+def _try_task(
+    home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, task: Task | None, reporter: Reporter
+) -> FirstLook | None:
+    """Check the demonstrations, and call the rewards once. The written file is taken back if that shows it can't train."""
+    shows_data = task is not None and task.is_data and bool(request.model or cached_model(home, recipe.model.source))
     has_new_task = task is not None or bool(request.demonstrations)
     runs_code = has_new_task and _may_call_reward(home, recipe, request, reporter)
     calls_reward = task is not None and runs_code
     if recipe.warm_start.hash:
         keep_demonstrations(home, origin)
         _check_demonstrations(home, recipe, request, reporter, runs_code)
-    look = None
     if shows_data or calls_reward:
         try:
-            look = first_look(home, recipe, reporter, calls_reward=calls_reward)
+            return first_look(home, recipe, reporter, calls_reward=calls_reward)
         except AgentRefused:
             request.path.unlink()
             raise
         except P2prlError as error:
             reporter.warn(str(error))
-    return NewRecipe(recipe=recipe, fit=draft.fit, look=look)
+    return None
 
 
 def _check_demonstrations(
@@ -234,101 +236,16 @@ def _check_demonstrations(
 
 def _own_settings(request: RecipeRequest, reporter: Reporter) -> Settings:
     settings = dotted(request.settings)
-    tables = sorted(request.settings.keys() - settings.keys() - {"objective.options"})
-    flattens_tables = defaults_of(settings.get("revision")).flattens_tables
-    if tables and not flattens_tables:  # the swarms of earlier releases were founded this way
-        reporter.warn(
-            f"In this revision, a table replaces all of {', '.join(tables)}, and may be overruled. Use dotted keys."
-        )
-        return request.settings
     if request.system is not None and settings.get("environment.system", request.system) != request.system:
         reporter.warn("The setting environment.system replaces the system prompt that you gave beside it.")
     return settings
-
-
-def _trl_settings(request: RecipeRequest, translation: Translation) -> Settings:
-    """Return the translated settings that no other option overrides."""
-    options = {
-        "environment.system": request.system,
-        "reward.weights": request.reward_weights or None,
-        "learner.last_version": request.epochs,
-    }
-    overridden = (*request.settings, *(key for key, value in options.items() if value is not None))
-    return {key: value for key, value in translation.settings.items() if not key.startswith(overridden)}
-
-
-def _translate(request: RecipeRequest, last_version: int = 0) -> Translation:
-    is_exact = defaults_of(request.settings.get("revision")).translates_trl_exactly
-    return translate(request.trl_config, last_version, request.settings.get("objective.name"), is_exact=is_exact)
-
-
-def _given_weights(
-    request: RecipeRequest, weights: dict[str, float], tools: Mapping[str, Any], reporter: Reporter
-) -> dict[str, float]:
-    """Return the reward functions' weights as the settings or TRL's config change them."""
-    given = request.settings.get("reward.weights")
-    if isinstance(given, list) and len(given) == len(weights) and all(type(each) in (int, float) for each in given):
-        return dict(zip(weights, given, strict=True))
-    is_open = given is None and not request.reward_weights and "reward.weights" not in _translate(request).settings
-    # An environment or an agent adds its reward to those that the config lists.
-    own = {tools.get(key, "").rpartition(":")[2] for key in ("environment", "agent")}
-    listed = [name for name in weights if name not in own]
-    config = request.trl_config
-    defaults = defaults_of(request.settings.get("revision"))
-    if not (is_open and listed and names_functions(config) and defaults.translates_trl_exactly):
-        return weights
-    choice = split_choice(request.reward or "")
-    rewards = choose_rewards(config, weights, listed, defaults, are_named=bool(choice and choice[1]))
-    if rewards.warning:
-        reporter.warn(rewards.warning)
-    return rewards.weights
-
-
-def _with_trl_config(request: RecipeRequest) -> RecipeRequest:
-    translation = _translate(request)
-    has_end = request.epochs is not None or "learner.last_version" in request.settings
-    settings = {**_trl_settings(request, translation), **request.settings}
-    return replace(request, settings=settings, epochs=request.epochs if has_end else translation.epochs)
-
-
-def _trl_rewards(recipe: Recipe, request: RecipeRequest, reporter: Reporter) -> Settings:
-    """Return what TRL's config changes in the reward functions of a recipe that is copied."""
-    weights = dict(zip(recipe.reward.functions, recipe.reward.all_weights, strict=True))
-    untold = Reporter() if request.has_code else reporter  # New code has had its warning when it was read.
-    given = _given_weights(request, weights, recipe.tools.model_dump(), untold)
-    return {} if given == weights else {"reward.functions": [*given], "reward.weights": [*given.values()]}
-
-
-def _finish_trl_config(document: TOMLDocument, request: RecipeRequest, fitted: Settings, reporter: Reporter) -> None:
-    """Add what depends on the length of the run, and say what became of the config."""
-    recipe = recipe_of(document, str(request.path))
-    translation = _translate(request, recipe.learner.last_version)
-    rewards = {key: value for key, value in fitted.items() if key.startswith("reward.")}
-    settings = {**_trl_settings(request, translation), **rewards}
-    early = _translate(request).settings
-    set_values(document, {key: value for key, value in settings.items() if key not in early})
-    if settings.get("learner.versions"):
-        count_steps(document)
-    listed = ", ".join(f"{key}={value!s:.80}" for key, value in settings.items())
-    reporter.note(
-        f"TRL's config gives {listed or 'no further setting'}. The objective is {recipe.objective.name} (objective.name)."
-    )
-    if request.trl_config.get("use_peft") and "learner.lora.targets" not in {*settings, *request.settings}:
-        reporter.note(
-            "The adapter covers all linear layers. Without target_modules, peft would adapt fewer, usually q_proj and "
-            "v_proj. To choose them, set learner.lora.targets."
-        )
-    if translation.left_out:
-        reporter.warn("These settings of TRL are not applied:")
-    for line in translation.report:
-        reporter.note(line)
 
 
 def _tell_of_protections(home: Home, recipe: Recipe, settings: Settings, reporter: Reporter) -> None:
     if recipe.model.source.startswith("builtin:"):  # Its rate is fixed by default.
         return
     is_fixed = "learner.learning_rate" in settings and not recipe.learner.max_step_kl
-    if is_fixed and recipe.learner.optimiser == "adamw" and recipe.defaults.chooses_training:
+    if is_fixed and recipe.learner.optimiser == "adamw":
         with suppress(ConfigError):  # The model may not be here yet.
             reporter.note(default_rate_note(recipe, shape_of(recipe.model.source, home).size))
     if warning := lost_recovery(recipe, settings):
@@ -365,7 +282,7 @@ def _keep_model_path(home: Home, document: TOMLDocument, request: RecipeRequest)
         set_values(document, {"model.source": same[0].source, "model.files": same[0].files})
 
 
-def _admission_key(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRequest, reporter: Reporter) -> bytes:
+def _admission_key(home: Home, recipe: Recipe, origin: Origin, request: RecipeRequest, reporter: Reporter) -> bytes:
     """Return the file's key. There is none if the founder sets invite_only, or copies a private recipe that has none."""
     if not recipe.invite_only:
         return b""
@@ -376,7 +293,8 @@ def _admission_key(home: Home, recipe: Recipe, origin: Recipe, request: RecipeRe
             )
         return b""
     origin_key = recipes.find_key(request.origin, (home.recipes,)) if request.origin else b""
-    if origin.invite_only and (not origin_key or origin.swarm_id == recipe.swarm_id):
+    copied = origin.run.recipe
+    if copied.invite_only and not origin.shipped and (not origin_key or copied.swarm_id == recipe.swarm_id):
         return origin_key
     return key_for(home, recipe, request.replaces)
 
@@ -403,48 +321,28 @@ def _may_call_reward(home: Home, recipe: Recipe, request: RecipeRequest, reporte
     return False
 
 
-def check_name(name: str) -> None:
-    if not re.fullmatch(recipes.NAME, name):
-        raise ConfigError(
-            f"{name!r} can't be a recipe's name: use up to 64 small letters, digits and hyphens, like my-swarm"
-        )
-
-
-def check_free(path: Path) -> None:
-    if path.exists() or path.is_symlink():
-        raise ConfigError(f"{path} exists already. Remove it, or choose another file with --out")
-
-
-def _check_request(request: RecipeRequest) -> None:
-    check_name(request.name)
-    if not request.is_draft:
-        check_free(request.path)
-    check_epochs(request.epochs, request.settings)
-    if request.model is not None:
-        check_source(request.model)
-    if request.base_model is not None and request.model is None:
-        raise ConfigError("--base-model belongs to --model ADAPTER. Write both")
-    if request.environment is None and request.params:
-        raise ConfigError("--param belongs to --data FILE or --env NAME. Write both")
-    if request.environment is None and (request.test or request.has_code or request.num_shots):
-        raise ConfigError("--test, --reward, --tools and --shots belong to --data DATA. Write both")
-    if (request.reward_weights or request.reward_models or request.reward_files) and not request.has_code:
-        raise ConfigError("--reward-files, --reward-weights and --reward-model belong to --reward FILE. Write both")
-
-
 def _with_rounding(source: str, like: str | None) -> str:
     return source + ROUNDED if (like or "").endswith(ROUNDED) else source
 
 
-def _set_revision(document: TOMLDocument, origin: Recipe, request: RecipeRequest) -> None:
-    """Settle the revision first, since the data's conversion and the defaults depend on it."""
-    default = recipes.REVISION if is_starter(origin) else origin.revision
-    document["revision"] = request.settings.get("revision", default)
-    if not defaults_of(document["revision"]).is_invite_only:
+def _write_task(home: Home, origin: Origin, request: RecipeRequest, reporter: Reporter) -> Task | None:
+    """Write the name, the task and the demonstrations into the origin's document. Return the task if it is new."""
+    document = origin.document
+    copied = origin.recipe
+    if copied.has_reward_code and request.origin and not consent.stored_file(copied, home):
+        # The origin may have been written in another home, and some defaults depend on its reward code.
+        with contextlib.suppress(ConfigError):
+            check_original(home, copied, Path(request.origin))
+    if request.settings.get("learner.founder", copied.learner.founder):
         document.pop("invite_only", None)
-    elif not request.settings.get("learner.founder", origin.learner.founder):
-        document.setdefault("invite_only", True)
-    recipe_of(document, str(request.path))
+    else:
+        document["invite_only"] = True
+    task = _task(home, document, copied, request, reporter)
+    document["name"] = request.name
+    if task is not None:
+        _set_task(document, copied, request, task, reporter)
+    set_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    return task
 
 
 def _task(
@@ -474,7 +372,7 @@ def _task(
     if request.has_code:
         reward, tools = read_code(request, request.name, reporter)
         if reward is not None:
-            reward.weights = _given_weights(request, reward.weights, tools, reporter)
+            reward.weights = given_weights(request, reward.weights, tools, reporter)
     source = recall(home, origin.environment.name) if is_data else None
     kept = source.chosen_params(origin.environment) if source and not request.has_code else {}
     if names := sorted(kept.keys() - request.params.keys()):
@@ -520,52 +418,57 @@ def _set_task(document: TOMLDocument, origin: Recipe, request: RecipeRequest, ta
         reporter.note(f"The system prompt is that of {origin.name}. To remove it, add --system ''")
 
 
-def _facts(home: Home, document: TOMLDocument, origin: Recipe, request: RecipeRequest, task: Task | None) -> Facts:
-    code = task.reward if task is not None and request.agent and not origin.has_tools else None
+def _facts(home: Home, origin: Origin, request: RecipeRequest, task: Task | None) -> Facts:
+    code = task.reward if task is not None and request.agent and not origin.recipe.has_tools else None
     return Facts(
         lookups=HomeLookups(home),
         label=str(request.path),
-        source=request.model or origin.model.source,
-        is_from_starter=is_starter(origin),
+        source=request.model or origin.recipe.model.source,
+        is_fresh=origin.is_fresh,
         names_model=request.model is not None,
         names_origin=request.origin is not None,
         has_task=task is not None,
         has_own_data=task is not None and task.is_data and (request.origin is None or task is request.environment),
-        has_tools="tools" in document,
-        has_server=is_url(request.environment_factory or ""),
+        has_tools="tools" in origin.document,
         agent=Habits(code.bundle) if code else None,
         epochs=request.epochs,
         cards=None if request.gpus is None else parse_gpus(request.gpus),
     )
 
 
-def _fit_model(
-    home: Home, early: Draft, source: str | None, request: RecipeRequest, task: Task | None, reporter: Reporter
-) -> tuple[dict[str, Any], Facts]:
-    """Prepare the model. Return the values that its files and its chat template decide, and the facts with it."""
-    before = early.recipe
-    document = early.edit()
+def _prepare_model(
+    home: Home, request: RecipeRequest, adapter: Adapter | None, task: Task | None, reporter: Reporter, draft: Draft
+) -> None:
+    """A rule: download the model, and set the values that its files and its chat template decide."""
+    length = draft.recipe.sampling.max_new_tokens  # This refuses a wrong key before the download.
+    source = request.model
+    if adapter is not None:
+        source = _with_rounding(merged_source(home, adapter, reporter), request.model)
+    if draft.fit is not None and draft.fit.is_quantised:
+        source = (source or draft.origin.model.source) + ROUNDED
+    document = draft.edit()
     strings = strings_of(home, document, task)
-    for note in set_model(document, source, home, request.template_options, request.settings, strings):
+    for note in set_model(document, source, home, request.template_options, draft.given, strings):
         reporter.note(note)
-    after = early.recipe
-    fitted = {"model": document["model"]}
-    if after.learner.lora != before.learner.lora:
-        fitted["learner.lora.targets"] = list(after.learner.lora.targets)
-    length = after.sampling.max_new_tokens
-    thinking_tokens = length if length != before.sampling.max_new_tokens else None
-    return fitted, replace(early.facts, is_prepared=True, fit=early.fit, thinking_tokens=thinking_tokens)
+    _keep_model_path(home, document, request)
+    if (needed := draft.recipe.sampling.max_new_tokens) != length:
+        draft.reasons["sampling.max_new_tokens"] = Choice(needed, "default", "the model thinks before it answers")
 
 
-def _tell_of_origin(draft: Draft, request: RecipeRequest, reporter: Reporter) -> None:
+def _spell_out_targets(home: Home, draft: Draft) -> None:
+    for note in spell_out_targets(draft.edit(), home):
+        draft.note(note)
+
+
+def _tell_of_origin(draft: Draft, origin: Origin, request: RecipeRequest, reporter: Reporter) -> None:
     if request.origin is None:
         return
-    if not draft.facts.is_from_starter:
+    if not origin.is_fresh:
         reporter.note(f"The settings come from {request.origin}. Without --from, a recipe gets the current defaults.")
     told = {message.text.partition(" = ")[0] for message in draft.messages} | {*dotted(draft.given), "needs"}
-    keys = {each.partition(":")[0]: each for each in changes(draft.origin, draft.recipe)}
+    keys = {each.partition(":")[0]: each for each in changes(origin.run.recipe, draft.recipe)}
     if replaced := [each for key, each in keys.items() if key not in told and not is_from_options(key)]:
-        cause = "Current defaults" if draft.facts.is_from_starter else "Your choices also"
+        cause = "Current defaults" if origin.is_fresh or origin.run.recipe.is_outdated else "Your choices also"
         reporter.note(f"{cause} replace these settings of {request.origin}: {'; '.join(replaced)}.")
 
 

@@ -39,8 +39,8 @@ from p2prl.operations.defaults.facts import Facts
 from p2prl.operations.defaults.lookups import HomeLookups
 from p2prl.operations.defaults.protections import lost_recovery
 from p2prl.operations.defaults.resolve import SUCCESSOR, choices_of, resolve, tell
-from p2prl.operations.defaults.stages import inherit_brake, inherit_evaluations, inherit_training
-from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
+from p2prl.operations.defaults.stages import inherit_open_values
+from p2prl.operations.document import Settings, recipe_of, set_needs, set_values
 from p2prl.operations.inputs.data_source import DataSource
 from p2prl.operations.inputs.demonstrations import (
     has_warm_start,
@@ -53,11 +53,12 @@ from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
 from p2prl.operations.inputs.stored_rows import demonstrated_tasks, num_trained_test_rows
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.lost_training import why_behind, why_not_best
-from p2prl.operations.members.removal import Removal
+from p2prl.operations.members.removal import Removal, former_members
 from p2prl.operations.members.signing import find_signer, sign_successor, stopped_learners
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Successor
 from p2prl.operations.settings import dotted
+from p2prl.operations.upgrade import check_current, check_settings, upgrade, upgrade_successor
 from p2prl.peers.meeting import keep_secret, known_secret
 from p2prl.recipe import Recipe
 from p2prl.recipe.admission_key import with_key, without_key
@@ -111,6 +112,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     if request.best and step is not None:
         raise ConfigError("--best chooses the version by itself: leave out --version")
     check_epochs(request.epochs, request.settings)
+    check_settings(request.settings, request.params)
     parent, parent_text = _run_to_continue(home, request, reporter)
     lineage = Lineage(parent, home)
     keep_demonstrations(home, parent)
@@ -132,13 +134,13 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         has_stored_code=not request.is_dry,
         epochs=request.epochs,
         first_step=step or 0,
-        is_prepared=True,
     )
     resolved = resolve(document, parent, given, facts, SUCCESSOR)
     tell(resolved, reporter)
     document = resolved.document
     extend_decay(document, parent, request.settings, edited or "the edited recipe", reporter)
     draft = recipe_of(document, edited or "the edited recipe")
+    check_current(draft)
     signed = _signed_before(home, lineage, draft, request)
     differences = tuple(changes(parent, draft))
     changed_keys = [change.partition(":")[0] for change in differences]
@@ -197,7 +199,11 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     optimiser_step = carry_optimiser(origin_versions, recipe)
     takes_over = parent.invite_only and request.removal is not None
     link = signed or sign_successor(home, signer, versions, origin_versions, recipe, text, takes_over=takes_over)
-    if removal := request.removal:
+    removal = request.removal
+    if removal is None and parent.is_open_to_all:
+        removal = Removal(keep=former_members(versions, signer.peer_id), remove=())
+        _tell_of_owner(home, recipe, removal, reporter)
+    if removal:
         removed = [*sorted(members.removed - {*removal.keep, *removal.remove}), *removal.remove][-MAX_MEMBERS:]
         members.found(signer, time.time(), known_secret(home, parent), removal.keep, removed)
     remember_choices(home, recipe, choices_of(resolved, recipe), parent)
@@ -281,6 +287,16 @@ def _run_to_continue(home: Home, request: ContinueRequest, reporter: Reporter) -
     return runs[0]
 
 
+def _tell_of_owner(home: Home, recipe: Recipe, removal: Removal, reporter: Reporter) -> None:
+    reporter.note("The swarm had no owner, so anybody could join it. This node owns it from now on.")
+    if removal.keep:
+        reporter.note(
+            f"These members stay: {', '.join(map(unique_name, removal.keep))}. Each accepts the owner once, with: "
+            f"p2prl recipe follow {recipe.swarm_id.hex()[:8]}\nTo remove one: {home.command} swarm revoke NAME"
+        )
+    reporter.note(f"Anybody else needs the new invite: {home.command} invite")
+
+
 def _best_step(versions: StoredVersions, draft: Recipe) -> int:
     """Choose by the successor's `eval.best_by`, where that is new."""
     name = draft.eval.best_by
@@ -357,23 +373,22 @@ def _edited_document(
     edited = request.edited
     is_file = edited is not None and os.path.isfile(edited)
     loaded = _read_edited(home, edited) if edited else None
-    before, document = editable_copy(loaded or (parent, parent_text))
+    before, text = loaded or (parent, parent_text)
+    document = upgrade(home, Run(_with_files_of(parent, before), text), reporter)
+    upgrade_successor(document, parent, reporter)
     if parent.learner.founder and not before.learner.founder:  # the file as it was before `swarm create`
         document["name"] = parent.name
         document.setdefault("learner", {}).pop("learners", None)
         document.setdefault("learner", {})["founder"] = parent.learner.founder
         document.setdefault("sampling", {})["draws"] = parent.sampling.draws  # whether sampling is verifiable
-    if request.settings.get("invite_only", parent.invite_only) != parent.invite_only:
-        raise ConfigError(
-            f"a successor inherits invite_only. To become the owner of a swarm without one: {home.command} swarm revoke"
-        )
-    if parent.invite_only or request.removal:
+    is_private = not parent.learner.founder  # A swarm that had no owner gets one.
+    if request.settings.get("invite_only", is_private) != is_private:
+        raise ConfigError("a swarm among friends has an owner, and a public one has a founder. Leave out invite_only")
+    if is_private:
         document["invite_only"] = True
     else:
         document.pop("invite_only", None)
-    inherit_evaluations(document, parent)
-    inherit_brake(document, parent)
-    inherit_training(home, document, parent, request.settings, reporter)
+    inherit_open_values(home, document, parent, request.settings, reporter)
     before = recipe_of(document, edited or "the edited recipe")
     folder = Path(edited).parent if edited and is_file else None
     in_file = {f"learner.{key}": value for key, value in before.learner if value != getattr(parent.learner, key)}
@@ -504,7 +519,7 @@ def _start_from(
             link_weights(versions, step, staged / home.start.name)
             section["files"] = list_files(staged).hash.hex()
         document["parent"] = section
-        set_needs(document, "the successor")
+        set_needs(document)
         text = tomlkit.dumps(document)
         recipe = recipes.parse(text, "the successor")
         if step:

@@ -180,6 +180,7 @@ class Peers:
     def describe(self, held: Version, sequence: int = 0) -> PeerInfo:
         """Return this node's own directory record; `held` is the version that it serves."""
         context = self._context
+        trains = not context.recipe.is_outdated
         return PeerInfo(
             peer_id=context.me,
             boot_id=self.boot_id,
@@ -188,13 +189,13 @@ class Peers:
             role=context.config.node.role if context.pause.current is None else "resting",
             addresses=to_publish(context.transport.addresses(), map(context.transport.network, self.others()))[:16],
             held=held,
-            can_learn=context.offers_to_learn and context.pause.current is None,
+            can_learn=context.offers_to_learn and context.pause.current is None and trains,
             accelerator_bytes=accelerator_bytes(),
             software=f"p2prl {__version__}",
             wire_schemas=WIRE_SCHEMAS,
             learn_speed=context.measures.learn_speed,
             uplink=context.transport.uplink,
-            can_help=context.offers_to_help and context.pause.is_available,
+            can_help=context.offers_to_help and context.pause.is_available and trains,
             num_setbacks=context.fitness.num_setbacks,
             planned_speed=context.measures.planned_speed,
             offers_gradients=context.offers_gradients,

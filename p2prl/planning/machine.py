@@ -361,34 +361,6 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
     )
 
 
-def plan_for_choice(recipe: Recipe, shape: Shape, hardware: Hardware) -> MachinePlan:
-    """Plan in order to choose a new recipe's settings.
-
-    A script must find its swarm again, so each released revision chooses by the estimates of its time.
-    """
-    if recipe.defaults.has_exact_estimates:
-        return make_plan(recipe, shape, hardware)
-    replace = msgspec.structs.replace
-    if not recipe.defaults.plans_auto_compute and recipe.learner.compute == "auto":
-        recipe = _with_learner(recipe, compute="float32")
-    shape = replace(shape, counts=None)
-    plan = make_plan(recipe, shape, hardware)
-    if hardware.machine.device != "cuda":
-        return plan
-    # Each process converted whole embeddings in RAM.
-    num_engines = hardware.machine.num_gpus * bool(plan.engine.dtype)
-    extra_bytes = num_engines * ((5 if shape.is_tied else 7) * shape.num_embedded - PROBE_BYTES)
-    extra_bytes += (plan.training == "lora") * (5 * shape.num_embedded - PROBE_BYTES)
-    plan = make_plan(recipe, shape, replace(hardware, ram_bytes=hardware.ram_bytes - extra_bytes))
-    if not recipe.defaults.plans_added_checkpointing and plan.adds_checkpointing:
-        return replace(plan, no_learner="it needs gradient checkpointing")
-    # Neither an old card nor a base in 4 bits counted as slow.
-    as_run = _with_learner(recipe, gradient_checkpointing=True) if plan.adds_checkpointing else recipe
-    modern = replace(hardware, machine=replace(hardware.machine, dtypes=WIDE))
-    learn_s = _learn_s(as_run, replace(shape, is_quantised=False), modern, plan.pass_tokens) + plan.turn_s
-    return replace(plan, learn_s=min(plan.learn_s, learn_s))
-
-
 def _with_learner(recipe: Recipe, **values: object) -> Recipe:
     return recipe.model_copy(update={"learner": recipe.learner.model_copy(update=values)})
 

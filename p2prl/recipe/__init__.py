@@ -14,16 +14,17 @@ import re
 import tomllib
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from blake3 import blake3
 from pydantic import Field, ValidationError, field_validator, model_validator
 
 from p2prl import __version__
 from p2prl.errors import ConfigError
-from p2prl.recipe import admission_key
-from p2prl.recipe.presets import TUNED_BATCH
-from p2prl.recipe.revisions import DEFAULTS, REVISION, RULES, Defaults, Rules
+from p2prl.recipe import admission_key, outdated
+from p2prl.recipe.outdated import REVISION
+from p2prl.recipe.presets import MAX_BATCH_SCALE, TUNED_BATCH
+from p2prl.recipe.revisions import RULES, Rules
 from p2prl.recipe.sections import (
     MIXTURE,
     EnvironmentSection,
@@ -39,7 +40,6 @@ from p2prl.recipe.sections import (
     SamplingSection,
     ToolsSection,
     WarmStartSection,
-    WeightsSection,
 )
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import SCHEMA, canonical, older_defaults
@@ -52,6 +52,7 @@ __all__ = [
     "MAX_RECIPE_BYTES",
     "MIXTURE",
     "NAME",
+    "NEEDS",
     "REVISION",
     "SCHEMA",
     "UNSAID",
@@ -66,7 +67,6 @@ __all__ = [
     "Recipe",
     "SamplingSection",
     "Section",
-    "WeightsSection",
     "available",
     "data_folders",
     "explain",
@@ -79,6 +79,7 @@ __all__ = [
 ]
 
 UNSAID = 4  # the schema of a recipe that names none; raising it would move such recipes to another swarm
+NEEDS = "0.9.0"  # The oldest release that can run a new recipe. Raise it with a key or a rule that all members need.
 MAX_RECIPE_BYTES = 32 * 2**10
 NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
 MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
@@ -90,12 +91,13 @@ class Recipe(Section):
     name: str
     """For people; the only key that is not in the swarm id."""
     needs: Annotated[str, Field(pattern=r"^([0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4})?$")] = ""
-    """The oldest release of p2prl that can run the recipe, like 0.2.0; empty: any that knows its keys."""
+    """The oldest release of p2prl that can run the recipe, like 0.9.0. An older node asks its owner to update."""
     revision: Annotated[int, Field(ge=1, le=REVISION, strict=True)] = 1
-    """The rules for prompts, rewards, evaluation and merging, on which all members agree. `p2prl recipe new` writes 5."""
+    """Always 5. A recipe with a lower one is outdated: its run opens, and trains again after `p2prl recipe continue`."""
     invite_only: bool = False
-    """Every connection needs the invite's secret, and the node that began the run can remove members. `p2prl recipe new`
-    writes true, and an `admission_key` by which the file admits too, unless you set this yourself."""
+    """Every connection needs the invite's secret, and the node that began the run can remove members. A new swarm
+    among friends must have true. `p2prl recipe new` also writes an `admission_key` by which the file admits, unless you set
+    this yourself."""
     attempt: Annotated[int, Field(ge=1, le=2**31, strict=True)] = 1
     """Another number makes another run with the same settings, which starts from the base model."""
     model: ModelSection
@@ -107,10 +109,7 @@ class Recipe(Section):
     objective: ObjectiveSection = ObjectiveSection()
     learner: LearnerSection = LearnerSection()
     eval: EvalSection = EvalSection()
-    weights: WeightsSection = WeightsSection()
     parent: ParentSection = ParentSection()
-    wire: Literal[1] = 1
-    """Reserved."""
 
     @field_validator("name")
     @classmethod
@@ -130,6 +129,11 @@ class Recipe(Section):
                 if isinstance(explicit, dict):
                     data = data | {section: {key: value} | explicit}
         return data
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_retired_keys(cls, data: Any) -> Any:
+        return outdated.without_retired_keys(data) if isinstance(data, dict) else data
 
     @model_validator(mode="before")
     @classmethod
@@ -205,9 +209,14 @@ class Recipe(Section):
         return RULES[self.revision]
 
     @property
-    def defaults(self) -> Defaults:
-        """How recipes of this revision are written."""
-        return DEFAULTS[self.revision]
+    def is_outdated(self) -> bool:
+        """Whether the recipe has the rules of an earlier release, under which no node trains."""
+        return bool(outdated.why_outdated(self))
+
+    @property
+    def is_open_to_all(self) -> bool:
+        """Whether its swarm has neither an owner nor a founder, so that whoever finds a member may change the model."""
+        return not self.invite_only and not self.learner.founder
 
     @property
     def is_successor(self) -> bool:
@@ -245,13 +254,12 @@ class Recipe(Section):
     @property
     def undoes_collapses(self) -> bool:
         """Whether the leader goes back to the best weights after a collapse. A public swarm has cross-checks instead."""
-        can_recover = bool(self.learner.max_step_kl and self.eval.prompts)
-        return self.rules.undoes_collapses and can_recover and not self.learner.founder
+        return bool(self.learner.max_step_kl and self.eval.prompts) and not self.learner.founder
 
     @property
     def merges_with_residuals(self) -> bool:
         """Whether adapters are merged with random residuals, which is part of what a stored version means."""
-        return self.learner.training == "lora" and self.rules.merges_with_residuals
+        return self.learner.training == "lora" and not outdated.rounds_to_nearest(self)
 
     @property
     def has_tools(self) -> bool:
@@ -319,7 +327,7 @@ class Recipe(Section):
     def batch_scale(self) -> float:
         """A step's completions, in multiples of the batch on which new recipes' rates were chosen, within bounds."""
         num_completions = self.learner.groups_per_step * self.sampling.group_size
-        return min(max(1.0, num_completions / TUNED_BATCH), self.rules.max_batch_scale)
+        return min(max(1.0, num_completions / TUNED_BATCH), MAX_BATCH_SCALE)
 
     @property
     def needs_base(self) -> bool:

@@ -9,7 +9,7 @@ import re
 NAME = "admission_key"
 KEY_BYTES = 16
 VALUE = f"[0-9a-fA-F]{{{2 * KEY_BYTES}}}"
-WARNING = "Keep this file private: its holder can join the swarm (with 0.7.0 or newer) until the first `swarm revoke`."
+WARNING = "Keep this file private: its holder can join the swarm until the first `swarm revoke`."
 _LINE = re.compile(rf"""^(?P<start>[ \t#]*)["']?{NAME}["']?[ \t]*=[ \t"']*(?P<key>{VALUE})\b.*\n?""", re.MULTILINE)
 
 

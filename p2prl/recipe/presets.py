@@ -1,13 +1,14 @@
-"""The settings that new recipes start from. docs/learning.md explains the objective.
-
-Shipped recipes keep the settings of their release, so that their swarm ids stay the same. A copy of `addition`,
-`smollm2-chain-sum`, `school-maths` or `qwen-five-tasks` gets today's; `smollm2-sums` has those of 0.5.0.
-"""
+"""The settings of new recipes. docs/learning.md explains the objective."""
 
 from typing import Any
 
-FOR_BUILTIN = "addition"  # This recipe and the next are copied if no other is named.
+# Starters are the shipped recipes from which a new one takes only its task and its sizes. Without --from, it is one of the
+# first two.
+FOR_BUILTIN = "addition"
 FOR_HUB = "smollm2-chain-sum"
+SMALL = "school-maths"
+LARGE = "qwen-five-tasks"
+STARTERS = (FOR_BUILTIN, FOR_HUB, SMALL, LARGE, "smollm2-sums")
 # For the built-in model; see `objectives.gepo`. A completion counts as on-policy if the policy has drifted less than `near`
 # from its sampler, and it is at most `near_age` versions stale. Others are clipped above at 1 + `clip_high`. `min_spread`
 # is a floor on the standard deviation that normalises advantages.
@@ -20,29 +21,22 @@ TINY_OBJECTIVE: dict[str, Any] = {
     "solved": "best",  # a group counts as solved at the step's best reward, not only at 1
     "options": DEFAULT_OPTIONS,
 }
-DEFAULT_OBJECTIVE = TINY_OBJECTIVE  # its released name
 # For all other models. See `objectives.regression`.
-REVISION_3_OBJECTIVE: dict[str, Any] = {
+TOKEN_OBJECTIVE: dict[str, Any] = {
     "name": "gepo_token",
     "step_size": "segments",
     "step_power": 0.5,
     "solved": "best",
     "options": {"beta": 1.0, "min_spread": 0.35},
 }
-REVISION_1_OBJECTIVE: dict[str, Any] = REVISION_3_OBJECTIVE | {"name": "gepo_regress"}
-HUB_OBJECTIVE: dict[str, Any] = REVISION_3_OBJECTIVE | {
+HUB_OBJECTIVE: dict[str, Any] = TOKEN_OBJECTIVE | {
     "name": "gepo_explore",
     "step_unsolved": False,
     "options": {"beta": 3.0, "min_spread": 0.35},
 }
-OBJECTIVES = {
-    preset["name"]: preset for preset in (TINY_OBJECTIVE, HUB_OBJECTIVE, REVISION_1_OBJECTIVE, REVISION_3_OBJECTIVE)
-}
+OBJECTIVES = {preset["name"]: preset for preset in (TINY_OBJECTIVE, TOKEN_OBJECTIVE, HUB_OBJECTIVE)}
 MAX_AGE = 256  # maximum staleness: 30 minutes at 10 s a version, plus time queued for a step
 SCREENING = 4  # groups generated per group trained on; most of the gain comes by 4
-HUB_SCREENING = 1  # real models get a surplus instead, which screens too
-HUB_SURPLUS = 32  # Recipes of revision 1 have this in their ids. It acts like a surplus of 4.
-COMPUTE = "auto"  # precision for a Hub model; a committee of revision 1 keeps float32, for its stricter checks
 CHECKPOINT_EVERY = 0  # paced by time: a large model's checkpoints every few steps would wear out an SSD
 RELATIVE_GRAD_NORM = 2.0  # above 1, so that the usual norm can rise again
 PLAIN_VALUES: dict[str, tuple[Any, str]] = {
@@ -51,6 +45,7 @@ PLAIN_VALUES: dict[str, tuple[Any, str]] = {
     "learner.steady": (True, "a long run's scales must not shrink"),
 }
 TINY_LEARNER: dict[str, Any] = {"optimiser": "schedule_free", "learning_rate": 1.5e-3}  # for the built-in model
+TINY_ADAMW_RATE = 2e-4
 # A user's own data needs room for worked answers. Evaluating those is expensive, so evaluations are smaller and rarer.
 OWN_DATA_TOKENS = 256
 OWN_DATA_EVAL = {"prompts": 32, "every": 20, "average": 1}
@@ -61,4 +56,5 @@ OPEN_LOOP_TURNS = 16  # for a loop whose count the source does not show
 MAX_LOOP_TURNS = 32
 TOOL_RESULT_TOKENS = 2048
 USUAL_RATES = {"full": 1e-6, "lora": 1e-5}  # cautious learning rates, from published runs of large models
+MAX_BATCH_SCALE = 16.0  # the largest multiple of `TUNED_BATCH` that raises the rate
 TUNED_BATCH = 16  # completions, on which the rates of small models were chosen (benchmarks/learning/README.md)

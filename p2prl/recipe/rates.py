@@ -1,6 +1,6 @@
-"""The learning rate and the KL limit that a new recipe gets, by the size of its model and of its batch. Pure.
+"""The learning rate that a new recipe gets, by the size of its model and of its batch. Pure.
 
-These values are part of swarm ids, so a revision's rule never changes. docs/learning.md names their sources.
+docs/learning.md names the sources of these values.
 """
 
 import itertools
@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import USUAL_RATES
-from p2prl.recipe.sections import NO_BRAKE
 
 Curve = Sequence[tuple[float, float]]  # A number of parameters and its value, for a `Recipe.batch_scale` of 1.
 
@@ -17,11 +16,7 @@ RATES: dict[str, Curve] = {
     "full": ((1e6, 2e-4), (40e6, 1e-4), (135e6, 3e-5), (600e6, 1e-6), (1.7e9, 5e-7)),
     "lora": ((80e6, 1e-3), (135e6, 6e-4), (600e6, 2.5e-5), (1.7e9, 1.25e-5)),
 }
-SMALL_RATE = 3e-5  # This and the next are the rates of the shipped recipes for a model of 135M parameters.
-LORA_RATE = 3e-4
-LOWEST_SHARE = 1 / 30  # In revision 1, larger models scale those down, but not below this fraction.
 LONG_TOKENS = 128
-MAX_STEP_KL = 0.01
 FULL_BATCH_ENTROPY = 512.0  # nats, for a `Recipe.batch_scale` of 1; benchmarks/learning/README.md has the runs
 SCHEDULE_FREE_FACTOR = 4
 LOW_SHARE = 0.2  # of an adapter's usual rate. Rates for full training are a tenth of it or less.
@@ -32,34 +27,23 @@ LARGE = 400e6  # A larger model is trained on GPUs.
 
 def learning_rate(recipe: Recipe, num_parameters: int) -> float:
     """Return the rate, which grows with the square root of the batch, as is usual for Adam."""
-    if recipe.defaults.rate_follows_curve:
-        curve = RATES[recipe.learner.training]
-        highest = _interpolate(curve, min(SMALL, num_parameters))
-        rate = min(highest, length_factor(recipe) * _interpolate(curve, num_parameters)) * math.sqrt(recipe.batch_scale)
-    else:
-        rate = _rate_of_revision_2(recipe, num_parameters)
+    curve = RATES[recipe.learner.training]
+    highest = _interpolate(curve, min(SMALL, num_parameters))
+    rate = min(highest, length_factor(recipe) * _interpolate(curve, num_parameters)) * math.sqrt(recipe.batch_scale)
     if recipe.learner.optimiser == "schedule_free":
         rate *= SCHEDULE_FREE_FACTOR
     return float(f"{rate:.2g}")
 
 
-def rule_of_thumb(recipe: Recipe, num_parameters: int) -> tuple[float, str]:
-    """Return a learning rate by model size, and the reason. The recipe's own is kept if it is within a factor of 4 of that.
-
-    From revision 3 on it is always kept, since any other rate than the usual one is the founder's choice.
-    """
-    rate = recipe.learner.learning_rate
+def why_this_rate(recipe: Recipe, num_parameters: int) -> str:
+    """Say where the recipe's learning rate comes from. Any other than the usual one is the founder's choice."""
     if recipe.model.source.startswith("builtin:"):
-        return rate, "measured with this model"
-    is_lora = recipe.learner.training == "lora"
-    suggested = (LORA_RATE if is_lora else SMALL_RATE) * max(LOWEST_SHARE, min(1.0, SMALL / num_parameters))
-    if recipe.defaults.chooses_training:
-        suggested = learning_rate(recipe, num_parameters)
-    if recipe.defaults.keeps_given_values and rate != suggested:
-        return rate, f"this recipe's own choice; a new recipe with its batch would get {suggested:g}"
-    with_lora = " with LoRA" if is_lora else ""
-    why = f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
-    return rate if suggested / 4 <= rate <= suggested * 4 else float(f"{suggested:.1g}"), why
+        return "measured with this model"
+    usual = learning_rate(recipe, num_parameters)
+    if recipe.learner.learning_rate != usual:
+        return f"this recipe's own choice; a new recipe with its batch would get {usual:g}"
+    with_lora = " with LoRA" if recipe.learner.training == "lora" else ""
+    return f"a rule of thumb for {num_parameters / 1e6:,.0f}M parameters{with_lora}; larger models want less"
 
 
 def length_factor(recipe: Recipe) -> float:
@@ -67,18 +51,9 @@ def length_factor(recipe: Recipe) -> float:
 
     A completion's KL divergence grows with its length and with the square of the rate, so this keeps it the same.
     """
-    if not recipe.defaults.rate_follows_length or recipe.learner.training != "lora":
+    if recipe.learner.training != "lora":
         return 1.0
     return math.sqrt(max(1.0, LONG_TOKENS / recipe.max_sampled_tokens))
-
-
-def max_step_kl(recipe: Recipe, num_parameters: int) -> float:
-    """Return the limit of the brake. A step's KL divergence grows with the square of its rate, and so with the batch."""
-    if not recipe.defaults.has_brake:
-        return NO_BRAKE
-    if recipe.defaults.large_models_step_kl and num_parameters > LARGE:
-        return recipe.defaults.large_models_step_kl
-    return round(MAX_STEP_KL * recipe.batch_scale, 3)
 
 
 def entropy_limit(entropy: float, recipe: Recipe) -> float:
@@ -95,7 +70,7 @@ def low_rate_warning(recipe: Recipe, num_parameters: int) -> str:
     """Return a warning if an adapter's rate looks as if it was meant for full training, and otherwise ""."""
     learner = recipe.learner
     usual = learning_rate(recipe, num_parameters)
-    if not recipe.merges_with_residuals or learner.learning_rate >= LOW_SHARE * usual:
+    if learner.training != "lora" or learner.learning_rate >= LOW_SHARE * usual:
         return ""
     return (
         f"This recipe trains a LoRA adapter, which will learn very slowly at a rate of {learner.learning_rate:g}. "
@@ -118,7 +93,7 @@ def high_rate_warning(recipe: Recipe, num_parameters: int) -> str:
 def length_warning(recipe: Recipe, num_parameters: int) -> str:
     """Return a warning if an automatic rate looks as if it was chosen for shorter completions, and otherwise ""."""
     learner = recipe.learner
-    follows_length = recipe.defaults.rate_follows_length and learner.training == "lora" and num_parameters > SMALL
+    follows_length = learner.training == "lora" and num_parameters > SMALL
     usual = learning_rate(recipe, num_parameters)
     if not (follows_length and learner.max_step_kl) or learner.learning_rate < 2 * usual:
         return ""
@@ -134,12 +109,3 @@ def _interpolate(curve: Curve, size: float) -> float:
         if size <= larger:
             return before * (after / before) ** math.log(max(1.0, size / smaller), larger / smaller)
     return curve[-1][1]
-
-
-def _rate_of_revision_2(recipe: Recipe, num_parameters: int) -> float:
-    training = recipe.learner.training
-    if num_parameters > LARGE:
-        return USUAL_RATES[training]
-    at_small, highest = (6e-4, 1e-3) if training == "lora" else (3e-5, 1e-4)
-    rate = min(highest, at_small * SMALL / num_parameters)
-    return float(f"{rate:.1g}") * math.sqrt(recipe.batch_scale)

@@ -4,9 +4,8 @@ A version is the weights after a step. Workers generate rollouts, and the leader
 optimiser. An audit is a learner's check that a group was sampled from the version that it names. A successor is a changed
 recipe that continues a run, and a lineage is all recipes of one run. A card is a public swarm's signed listing.
 
-A new key needs only its field here, with a default that changes nothing: swarm ids leave out such a key at its default, and
-`needs.py` sees that a recipe uses it. A key that is meant to improve learning says "Experimental." until a benchmark
-shows a gain.
+A new key needs only its field here, with a default that changes nothing: swarm ids leave out such a key at its default.
+A key that is meant to improve learning says "Experimental." until a benchmark shows a gain.
 """
 
 import re
@@ -195,7 +194,7 @@ class ToolsSection(Section):
     environment: CodeName = ""
     """TRL's `environment_factory`, named likewise. In `reward.functions`, its NAME stands for its `get_reward`."""
     revision: Literal[1, 2] = 1
-    """The rules of episodes, which docs/tools.md lists. `p2prl recipe new` writes 2."""
+    """Always 2. A recipe with tools and 1 is outdated."""
     observation: Annotated[tuple[Name, ...], Field(max_length=32)] = ()
     """The fields of an OpenEnv server's observations that the model sees, like ["board", "metadata.question"]; empty: all."""
     step_rewards: Literal["sum", "last"] = "sum"
@@ -438,7 +437,7 @@ class LearnerSection(Section):
     """Compute layers again in the backward pass instead of storing activations: a third slower, far less memory."""
     committee: Annotated[int, Field(ge=1, le=MAX_COMMITTEE)] = 1
     """The most learners that compute gradients for a version. The leader alone has the optimiser. `p2prl recipe new` writes
-    48 for a real model, except for full training of over 400M parameters. More than 16 needs 0.9.0."""
+    48 for a real model, except for full training of over 400M parameters."""
     members: Literal["roster", "any"] = "roster"
     """roster: only peers that may lead, and helpers whom the founder accepts, compute gradients. any: other peers fill the
     rest of the committee."""
@@ -517,11 +516,6 @@ class EvalSection(Section):
     """More tasks to evaluate on, each like a member of `environment.mix`, whose weight is not used."""
     best_by: Name = ""
     """The reward function whose held-out score decides which version is the best; empty: the weighted sum of all."""
-
-
-class WeightsSection(Section):
-    codec: Literal["anchor"] = "anchor"
-    """Reserved: versions always travel as deltas between full states."""
 
 
 class ParentSection(Section):

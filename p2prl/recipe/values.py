@@ -19,12 +19,31 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from pydantic import BaseModel, BeforeValidator, Field
 
-from p2prl.recipe.released_keys import KEYS_OF_0_1, PARENT_KEYS_OF_0_3, REWARD_KEYS_OF_0_3
+from p2prl.recipe.outdated import RETIRED_KEYS
 
 if TYPE_CHECKING:
     from p2prl.recipe import Recipe
 
+
+def _keys(section: str, names: str) -> frozenset[str]:
+    return frozenset(f"{section}.{name}" for name in names.split())
+
+
 SCHEMA = 5
+# Up to schema 4, an id covers these keys even at their defaults. Those of [reward] and [parent] count where that is used.
+FILLED_IN = (
+    frozenset({"schema", "name"})
+    | _keys("model", "source hash")
+    | _keys("environment", "name version params mix same_python max_turns max_given_tokens")
+    | _keys("sampling", "group_size max_new_tokens temperature top_p top_k stop")
+    | _keys("objective", "name clip baseline step_size step_power prox options")
+    | _keys("learner", "groups_per_step longest_wait_s max_age max_in_flight learning_rate betas weight_decay")
+    | _keys("learner", "max_grad_norm compute training micro_batch_tokens gradient_checkpointing committee")
+    | _keys("learner", "learners checkpoint_every lora.rank lora.alpha lora.targets")
+    | _keys("eval", "prompts every")
+)
+REWARD_KEYS = _keys("reward", "file hash functions weights format packages models")
+PARENT_KEYS = _keys("parent", "swarm root generation step hash files origin")
 NEWER_KEYS = {  # by the schema that added them; `_needs` has two newer values of older keys
     4: ("sampling.stop", "environment.max_turns", "environment.max_given_tokens", "objective.step_power"),
     3: ("environment.mix", "environment.same_python"),
@@ -71,9 +90,9 @@ def canonical(recipe: "Recipe") -> bytes:
     options |= {key: float(option) for key, option in options.items() if type(option) is int}  # 5 and 5.0 are the same
     if omits_defaults:
         return msgspec.msgpack.Encoder(order="sorted").encode(_unsigned_zero(value))
-    filled_in = KEYS_OF_0_1
-    filled_in |= REWARD_KEYS_OF_0_3 if recipe.has_reward_code else set()
-    filled_in |= PARENT_KEYS_OF_0_3 if recipe.is_successor else set()
+    filled_in = FILLED_IN
+    filled_in |= REWARD_KEYS if recipe.has_reward_code else set()
+    filled_in |= PARENT_KEYS if recipe.is_successor else set()
     _drop_later_defaults(recipe, value, filled_in)
     if not recipe.has_reward_code:
         value.pop("reward", None)
@@ -81,7 +100,7 @@ def canonical(recipe: "Recipe") -> bytes:
     for path in (path for schema, paths in NEWER_KEYS.items() if schema > lowest for path in paths):
         section, key = path.split(".")
         del value[section][key]
-    return msgspec.msgpack.Encoder(order="sorted").encode(_unsigned_zero(value | {"schema": lowest}))
+    return msgspec.msgpack.Encoder(order="sorted").encode(_unsigned_zero(value | RETIRED_KEYS | {"schema": lowest}))
 
 
 def _drop_later_defaults(

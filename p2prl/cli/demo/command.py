@@ -48,7 +48,7 @@ POLL_S = 0.5
     help="Kill a learner other than the leader at this version.",
 )
 @click.option("--seed", type=int, help="Give the nodes the same identities each time.")
-@click.option("--recipe", help="The recipe to train. Default: addition, with the settings that new recipes get.")
+@click.option("--recipe", help="The recipe to train. Default: addition.")
 @click.option("--limit", "limit_s", default=600.0, show_default=True, help="Give up after this many seconds.")
 @click.option("--stay", is_flag=True, help="Keep the swarm running after the target, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as one JSON line.")
@@ -62,9 +62,8 @@ def demo(
     end.
     """
     from p2prl import recipe as recipes
-    from p2prl.operations.defaults.typical_recipe import demo_recipe
 
-    text = recipes.find(recipe)[1] if recipe else demo_recipe()  # raises what each node would raise
+    text = recipes.find(recipe or "addition")[1]  # raises what each node would raise
     if learners:
         text = with_committee(text, learners)
     size = recipes.parse(text, f"{recipe or 'addition'} with --learners").learner.committee

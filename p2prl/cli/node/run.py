@@ -109,7 +109,8 @@ def run(
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
     setup = set_up(home, recipe or "", overrides, may_ask=not yes, ipfs=ipfs)
-    offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
+    if not setup.recipe.is_outdated:
+        offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     _settle_reward_code(home, setup, recipe or "", trust_code)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < NUM_FILES:  # a negative limit means unlimited
@@ -134,6 +135,8 @@ def _settle_reward_code(home: Home, setup: "Setup", name: str, flag: bool | None
     if is_unattended:  # --trust-code in a script doesn't cover code that a successor added later
         name = ""
         flag = None if flag else flag
+    if recipe.is_outdated and flag is None:
+        return
     if not recipe.has_reward_code or (flag is None and setup.settings.node.role not in ("full", "learner")):
         return
     if flag is None and not may_score(recipe, home) and _is_volunteer(home, setup):
@@ -322,7 +325,7 @@ def _introduce(home: Home, node: "Node") -> None:
     recipe = context.recipe
     has_joined = is_guest(home, (recipe.root_id, *context.lineage.links))
     echo(describe_learners(recipe, context.rosters, is_guest=has_joined), err=True)
-    if node.plan is not None:
+    if node.plan is not None and not recipe.is_outdated:
         echo(short_text(node.plan), err=True)
         may_help = context.offers_to_help and (recipe.may_learn(context.me) or recipe.learner.members == "any")
         if has_joined and may_help and not recipe.learner.founder:  # a public swarm has asked already

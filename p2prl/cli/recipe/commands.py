@@ -19,6 +19,7 @@ from p2prl.cli.terminal import Terminal
 from p2prl.operations.inputs.model_checks import check_source
 from p2prl.operations.inputs.task import task_section
 from p2prl.operations.inspector import check_environment, check_prompts
+from p2prl.operations.upgrade import check_may_train
 from p2prl.runtime.text import escape
 
 if TYPE_CHECKING:
@@ -105,6 +106,7 @@ def check(ctx: click.Context, name: str | None, as_json: bool) -> None:
     if not name and not home.last_recipe.is_file():
         raise click.UsageError("No recipe has run here yet. Give the name or the file of one.")
     loaded, _ = _find(ctx, name or str(home.last_recipe))
+    check_may_train(home, name or loaded.name, loaded)
     check_source(loaded.model.source)
     model = asyncio.run(prepare_base(loaded, home, learns=True))
     checked = check_environment(home, loaded)
@@ -162,11 +164,6 @@ def _warnings(loaded: "Recipe", home: "Home") -> list[str]:
         if not colon and member.name != "addition":
             warnings.append(
                 f"{member.name} may mean another task elsewhere: write SOURCE:NAME, as `p2prl env list` does"
-            )
-        if kind == "dataset" and member.params.get("revision", 1) == 1 and not loaded.has_reward_code:
-            warnings.append(
-                f"{member.name} has the graders of revision 1, which misread fractions, bold text and reasoning. A recipe "
-                "from `p2prl recipe new --data FILE` has the corrected ones"
             )
         if kind == "dataset" and rest.startswith(("/", "~")):
             warnings.append(

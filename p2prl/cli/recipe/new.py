@@ -18,7 +18,6 @@ from p2prl.operations.checks.trial import NUM_TASKS, TrialRequest, try_recipe
 from p2prl.operations.defaults.trl_config import read_config
 from p2prl.operations.inputs.task import Task
 from p2prl.operations.new_recipe import RecipeRequest, new_recipe
-from p2prl.operations.script_recipe import script_recipe
 from p2prl.recipe import Recipe
 from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
 
@@ -194,8 +193,7 @@ def new(
         trl_config=read_config(trl_config or {}),
         epochs=epochs,
     )
-    write = script_recipe if task is None else new_recipe  # the wizard has converted its data for the newest revision
-    made = write(home_of(ctx), request, Terminal())
+    made = new_recipe(home_of(ctx), request, Terminal())
     if made.fit is not None:
         echo(f"What the computers will do:\n{fit_text(made.fit)}")
     if made.look is not None:

@@ -1,7 +1,6 @@
 """The questions of `p2prl recipe new`: model, task, computers, name.
 
-The answers also choose the origin, the shipped recipe that the new one is copied from: FOR_BUILTIN, FOR_HUB, SMALL or
-LARGE.
+The answers also choose the origin, the starter whose sizes the new recipe gets: FOR_BUILTIN, FOR_HUB, SMALL or LARGE.
 
 Bad input is explained, and the question is asked again.
 """
@@ -22,12 +21,11 @@ from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.shape import find_shape
 from p2prl.operations.defaults.gpus import fit, parse_gpus
-from p2prl.operations.defaults.presets import LARGE, SMALL
 from p2prl.operations.inputs.adapter import find_adapter, merged_source
 from p2prl.operations.inputs.model_checks import check_source
 from p2prl.operations.inputs.task import Task, make_task
-from p2prl.operations.new_recipe import check_free, check_name
-from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB
+from p2prl.operations.recipe_request import check_free, check_name
+from p2prl.recipe.presets import FOR_BUILTIN, FOR_HUB, LARGE, SMALL
 
 MODELS = (
     ("HuggingFaceTB/SmolLM2-135M-Instruct", "learns on computers without a GPU"),

@@ -29,7 +29,7 @@ from p2prl.config import NodeConfig
 from p2prl.core.gate import Gate
 from p2prl.core.lineage import Lineage, VerifiedSuccessor, current_recipe
 from p2prl.core.members import Admission
-from p2prl.core.runs import last_run, remember_run, same_successor
+from p2prl.core.runs import last_run, recipe_to_run, remember_run, same_successor
 from p2prl.errors import ConfigError, P2prlError, PeerError, WrongSwarm
 from p2prl.network.addresses import check, is_public, tcp_endpoint
 from p2prl.network.meeting import Meeting
@@ -37,7 +37,8 @@ from p2prl.network.transport import Transport
 from p2prl.node.storage.stored_versions import versions_of
 from p2prl.operations.members.admission import join_or_found
 from p2prl.operations.new_home import create_home
-from p2prl.operations.runs.restart import repeat_notice, restart_warning
+from p2prl.operations.runs.restart import check_no_restart, repeat_notice, restart_warning
+from p2prl.operations.upgrade import check_may_begin
 from p2prl.peers import recipe_exchange
 from p2prl.peers.cards import Cards, choose
 from p2prl.peers.invites import Invite, is_invite, joined_recipe, parse_invite
@@ -115,10 +116,12 @@ def set_up(
         name = join_swarm(home, target, settings, may_ask=may_ask)
         overrides += (f"swarm.join={[*settings.swarm.join, *target.invite.peers]}",)
         settings, origins = configs.load(home.config_file, os.environ, overrides)
-    recipe, text = choose_recipe(home, name)
+    recipe, text = recipe_to_run(home, name) if name else choose_recipe(home, name)
     named = recipe if name else None
     if name and not target:
         recipe, text = same_successor(home, recipe) or (recipe, text)
+        if not versions_of(home, recipe, "").chain:
+            check_may_begin(home, name, recipe)
         warn_of_restart(home, name, recipe, may_ask=may_ask)
     lineage = Lineage(recipe, home)
     chosen = lineage.chosen()  # the recipe of this lineage that the home has moved on to, if any
@@ -142,6 +145,8 @@ def set_up(
 
 
 def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> None:
+    if may_ask and not is_interactive():
+        check_no_restart(home, name, recipe)
     if notice := repeat_notice(home, recipe):
         echo(f"! {notice}", err=True)
     if warning := restart_warning(home, name, recipe):

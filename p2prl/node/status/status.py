@@ -111,7 +111,7 @@ def make_status(stores: Stores, loops: Loops, rates: Rates) -> status.Status:
     supervisor = loops.supervisor
     rollout = loops.rollout
     learner = loops.learner
-    waiting = rollout.waiting if rollout is not None else ""
+    waiting = rollout.waiting if rollout is not None else "outdated" if context.recipe.is_outdated else ""
     loaded = rollout.version if rollout is not None else None
     pause = context.pause.current
     if stores.versions.is_finished and waiting != "evaluating":

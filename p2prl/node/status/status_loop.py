@@ -93,7 +93,7 @@ class StatusLoop:
         is_cut_off = "no_peers" in context.log.notices  # so it knows nothing of the swarm's machines
         hears_learner = any(infos[peer].can_learn for peer in live if peer in infos)
         is_volunteer = bool(context.rosters.learners()) and not context.rosters.names(context.me)
-        if NotMember.code in context.log.notices:  # the learners are not away, but refuse this node
+        if NotMember.code in context.log.notices or context.recipe.is_outdated:  # No missing learner is the cause.
             context.log.clear(NONE_IS_ABLE)
         elif peers.is_absent(last) and not leadership.is_leader_online and not leadership.candidates():
             consenting = " that agreed to run this swarm's reward code" if context.recipe.has_reward_code else ""

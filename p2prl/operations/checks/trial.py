@@ -26,12 +26,12 @@ from p2prl.operations.checks.reward_baselines import reward_exploits
 from p2prl.operations.consent import require_consent
 from p2prl.operations.defaults.draft import Choice
 from p2prl.operations.defaults.explanations import recall_choices, remember_choices
-from p2prl.operations.defaults.training_choice import FOLLOWS_BATCH, changes_rate, follow_batch
+from p2prl.operations.defaults.training_choice import FOLLOWS_BATCH, changes_rate, rate_for_batch
 from p2prl.operations.document import set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
 from p2prl.recipe import Recipe
-from p2prl.recipe.rates import rule_of_thumb
+from p2prl.recipe.rates import why_this_rate
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
 from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
@@ -42,9 +42,6 @@ GOOD = 0.5  # a good share of groups with signal, that is, with rewards that var
 WEAK = 0.1  # below this share, the model can't learn
 SOLVED = 0.5  # of the highest reward; above it, tasks without signal are too easy rather than too hard
 MANY_CUT = 0.05  # share of truncated completions above which the length limit is doubled
-PROPOSED_KEYS = frozenset(
-    {"sampling.group_size", "sampling.max_new_tokens", "learner.learning_rate", "learner.max_step_kl"}
-)
 TEACH = "A few dozen solved examples can get it started: write the recipe again with --demonstrations FILE."
 NUM_TASKS = 64
 MIN_TASKS = 4
@@ -201,11 +198,7 @@ def cut_share(recipe: Recipe, groups: Sequence[Sequence[DecodedCompletion]]) -> 
     cut = [completion.finish_reason == "length" for completion in completions]
     solved = are_solved([(completion.reward, completion.rewards) for completion in completions])
     both = fmean(map(min, cut, solved))
-    return (
-        0.0
-        if both and recipe.defaults.allows_harmless_cuts and is_cut_harmless(recipe, fmean(cut), both, fmean(solved))
-        else fmean(cut)
-    )
+    return 0.0 if both and is_cut_harmless(recipe, fmean(cut), both, fmean(solved)) else fmean(cut)
 
 
 def propose(
@@ -229,10 +222,12 @@ def propose(
             why = f"{why}, and room for more costs memory"
         proposals.append(Proposal("sampling.max_new_tokens", length, why))
     proposed = with_sampling(recipe, group_size=size, max_new_tokens=length)
-    is_resized = recipe.defaults.rate_follows_curve and changes_rate(proposed, recipe)
-    if is_resized and (values := follow_batch(proposed, recipe, num_parameters)):
-        return proposals + [Proposal(f"learner.{key}", value, FOLLOWS_BATCH) for key, value in values.items()]
-    return [*proposals, rate_for(recipe, num_parameters)]
+    if changes_rate(proposed, recipe) and (rate := rate_for_batch(proposed, recipe, num_parameters)):
+        return [*proposals, Proposal("learner.learning_rate", rate, FOLLOWS_BATCH)]
+    return [
+        *proposals,
+        Proposal("learner.learning_rate", recipe.learner.learning_rate, why_this_rate(recipe, num_parameters)),
+    ]
 
 
 def _group_size(recipe: Recipe, shares: dict[int, float]) -> tuple[int, str]:
@@ -242,10 +237,6 @@ def _group_size(recipe: Recipe, shares: dict[int, float]) -> tuple[int, str]:
     size = next((size for size, share in shares.items() if share >= GOOD), SIZES[-1])
     why = f"only groups whose rewards differ give a gradient. With {size} completions, {shares[size]:.0%} of them do"
     return size, why + (f"; with 8, {shares[8]:.0%}" if size > 8 else "")
-
-
-def rate_for(recipe: Recipe, num_parameters: int) -> Proposal:
-    return Proposal("learner.learning_rate", *rule_of_thumb(recipe, num_parameters))
 
 
 def changes(recipe: Recipe, proposals: Sequence[Proposal]) -> list[Proposal]:

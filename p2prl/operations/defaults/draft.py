@@ -10,7 +10,6 @@ from p2prl.operations.defaults.gpus import Fit
 from p2prl.operations.document import Settings, recipe_of, set_values
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
-from p2prl.recipe.revisions import Defaults, defaults_of
 
 EDITED = "the file was edited"
 
@@ -42,7 +41,7 @@ class Draft:
         self.facts = facts
         self.reasons: dict[str, Choice] = {}  # This has each value that a rule has set.
         self.messages: list[Message] = []
-        self.fit: Fit | None = facts.fit
+        self.fit: Fit | None = None
         self.open_keys: tuple[str, ...] = ()  # These are the keys of the rule that is running.
         self._recipe: Recipe | None = None
 
@@ -53,20 +52,10 @@ class Draft:
             self._recipe = recipe_of(self.document, self.facts.label)
         return self._recipe
 
-    @property
-    def asked(self) -> Defaults:
-        """The defaults of the revision that the founder has named, or else the newest, whichever revision a copy keeps."""
-        return defaults_of(self.given.get("revision"))
-
     def choose(self, key: str, value: Any, why: str) -> None:
         """Set a default, unless the key is given."""
         if key not in self.given:
             self._set(key, Choice(value, "default", why))
-
-    def preset(self, key: str, value: Any, why: str) -> None:
-        """Like `choose`, but a given table counts for all its keys. Only revisions 1 and 2 have such tables."""
-        if key.partition(".")[0] not in self.given:
-            self.choose(key, value, why)
 
     def overrule(self, key: str, value: Any, why: str) -> None:
         """Set a value that another of the founder's options decides."""

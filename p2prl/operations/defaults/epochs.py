@@ -20,18 +20,13 @@ def check_epochs(epochs: object, settings: Settings) -> None:
         raise ConfigError(f"the epochs and {KEY} both say when the run ends. Leave out one of them")
 
 
-def count_steps(document: TOMLDocument) -> None:
-    """Let the run end with exactly its `last_version`."""
-    document.get("learner", {}).pop("counts_rows", None)
-
-
 def extend_decay(document: TOMLDocument, before: Recipe, given: Settings, label: str, reporter: Reporter) -> None:
     """Let a rate that decayed until the run's end decay until its later end. Warn of any other steps at a rate of 0."""
     learner = recipe_of(document, label).learner
     if not learner.versions or 0 < learner.last_version <= learner.versions:
         return
     followed_the_end = learner.versions == before.learner.versions == before.learner.last_version
-    if followed_the_end and before.defaults.extends_decay and "learner.versions" not in given:
+    if followed_the_end and "learner.versions" not in given:
         set_values(document, {"learner.versions": learner.last_version})
         ending = (
             "decays until the run's new end" if learner.last_version else "no longer decays, since the run has no end"

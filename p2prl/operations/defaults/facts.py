@@ -1,12 +1,11 @@
 """What the rules of `resolve.py` know about a request, its model, its data and this machine."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol
 
 from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.shape import Shape
-from p2prl.operations.defaults.gpus import Fit, GpuChoice
-from p2prl.operations.document import Settings
+from p2prl.operations.defaults.gpus import GpuChoice
 from p2prl.planning.machine import Hardware
 from p2prl.recipe import Recipe
 
@@ -50,7 +49,7 @@ class Facts:
     lookups: Lookups
     label: str  # Errors call the recipe by this.
     source: str  # the model as the founder has named it, or else the origin's
-    is_from_starter: bool = False
+    is_fresh: bool = False  # The recipe inherits no way of training, so it gets all defaults.
     names_model: bool = False
     names_origin: bool = False
     edited: Recipe | None = None  # for a successor: the recipe that it is made of, before the options
@@ -58,15 +57,9 @@ class Facts:
     has_task: bool = False  # Otherwise the recipe keeps its origin's.
     has_own_data: bool = False  # The task is a data set, for which no other recipe has chosen the lengths.
     has_tools: bool = False
-    has_server: bool = False  # Episodes are sessions of an OpenEnv server.
     agent: Habits | None = None  # of an agent that is new
     has_stored_code: bool = True  # A dry run stores no new code.
     # The run.
     epochs: float | None = None
     first_step: int = 0
     cards: list[GpuChoice] | None = None
-    # The cards decide which weights to download, so the model's own facts are known only in a second pass.
-    is_prepared: bool = False
-    fit: Fit | None = None
-    fitted: Settings = field(default_factory=dict)  # values that follow from the model's files and the task's code
-    thinking_tokens: int | None = None  # the length that a model needs whose thinking can't be switched off

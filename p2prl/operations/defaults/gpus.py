@@ -11,7 +11,7 @@ from p2prl.engines import BUILT_IN, TRANSFORMERS
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning.engine import Machine
-from p2prl.planning.machine import KNOWN_GPUS, T4, Hardware, MachinePlan, plan_for_choice
+from p2prl.planning.machine import KNOWN_GPUS, T4, Hardware, MachinePlan, make_plan
 from p2prl.recipe import Recipe
 
 MAX_KINDS = 16
@@ -37,7 +37,7 @@ COUNTED = re.compile(
     re.IGNORECASE,
 )
 SIZES = (8, 12, 16, 24, 32, 48, 80, 141)  # of GPUs, in GB
-LOW_MEMORY: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "bfloat16"}
+LOW_MEMORY: Mapping[str, object] = {"gradient_checkpointing": True, "compute": "auto"}
 TrainingMode = tuple[Mapping[str, object], bool]  # [learner] overrides, and whether the model is quantised to 4 bits
 TRAINING_MODES: tuple[TrainingMode, ...] = (  # each needs less memory than the one before
     ({}, False),
@@ -116,17 +116,15 @@ def fit(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit:
 
 def _first_fitting_mode(recipe: Recipe, shape: Shape, gpus: list[GpuChoice]) -> Fit | None:
     for changes, is_quantised in TRAINING_MODES:
-        if "compute" in changes and recipe.defaults.fits_auto_compute:  # A card without bfloat16 then keeps float32.
-            changes = {**changes, "compute": "auto"}
         candidate = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=changes)})
         plans = []
         for gpu in gpus:
             quantises = is_quantised and gpu.hardware.machine.device == "cuda"
             quantised = msgspec.structs.replace(shape, is_quantised=shape.is_quantised or quantises)
             hardware = gpu.hardware
-            if recipe.defaults.knows_old_cards and WITHOUT_BFLOAT16.search(gpu.name):
+            if WITHOUT_BFLOAT16.search(gpu.name):
                 hardware = _without_bfloat16(hardware)
-            plans.append((gpu, plan_for_choice(candidate, quantised, hardware)))
+            plans.append((gpu, make_plan(candidate, quantised, hardware)))
         fitted = Fit(changes, is_quantised, plans)
         # One computer must be able to train, and one to generate. `no_engine` is the reason why it can't, or "".
         if fitted.num_learners and any(not plan.no_engine for _, plan in plans):

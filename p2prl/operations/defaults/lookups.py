@@ -5,7 +5,7 @@ from p2prl.environments.spec import recipe_spec
 from p2prl.evaluation.independence import scores_one_by_one
 from p2prl.founder_code import consent
 from p2prl.models.shape import Shape
-from p2prl.operations.defaults.presets import shape_of
+from p2prl.operations.defaults.starters import shape_of
 from p2prl.operations.defaults.training_choice import idle_machine
 from p2prl.operations.inputs.stored_rows import held_out_size
 from p2prl.operations.inspector import ask_inspector

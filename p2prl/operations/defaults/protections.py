@@ -12,7 +12,7 @@ EXAMPLE_NATS = 0.2  # The entropy of a token, for a model that is fairly sure of
 
 def lost_recovery(recipe: Recipe, given: Collection[str]) -> str:
     """Return a warning if the `given` keys keep the swarm from undoing a collapse, and otherwise ""."""
-    if recipe.undoes_collapses or recipe.learner.founder or not recipe.rules.undoes_collapses:
+    if recipe.undoes_collapses or recipe.learner.founder:
         return ""
     if not recipe.eval.prompts and "eval.prompts" in given:
         return "Without evaluations (eval.prompts), the swarm can neither notice nor undo a collapse."

@@ -2,8 +2,7 @@
 
 This is pure, apart from the read-only `Lookups`. Each key belongs to one rule, and a rule sees the results of those above it.
 
-CONTRIBUTING.md says how to add a default. A released revision must go on giving the same recipes, which
-`tests/e2e/test_swarm_ids.py` checks.
+CONTRIBUTING.md says how to add a default.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,7 +17,7 @@ from p2prl.operations.document import Settings, set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.settings import dotted
 from p2prl.recipe import Recipe
-from p2prl.recipe.revisions import DEFAULTS, defaults_of
+from p2prl.recipe.presets import PLAIN_VALUES
 
 
 class Rule(NamedTuple):
@@ -36,14 +35,18 @@ _RATE = _learner("learning_rate max_step_kl warmup_steps")
 _END = Rule(task_rules.end, _learner("last_version counts_rows"))
 _EVALUATION_SIZE = Rule(task_rules.evaluation_size, ("eval.prompts", "eval.completions"))
 
-NEW = (
+BEFORE_MODEL = (
     Rule(training_rules.objective, ("objective",)),
     Rule(training_rules.optimiser, _learner("optimiser")),
-    Rule(training_rules.plain_values, tuple({key for row in DEFAULTS.values() for key in row.plain_values})),
+    Rule(training_rules.plain_values, tuple(PLAIN_VALUES)),
     Rule(training_rules.long_runs, _learner("screening surplus checkpoint_every")),
     Rule(task_rules.lengths, ("sampling.max_new_tokens", "environment.max_turns", "environment.max_given_tokens")),
     Rule(task_rules.evaluation_interval, ("eval.every", "eval.average")),
-    Rule(training_rules.kind_and_batch, (*_KIND, *_BATCH)),
+    Rule(training_rules.batch_and_cards, (*_KIND, *_BATCH)),
+)
+# `new_recipe` puts a rule between these two that prepares the model, whose files these rules read.
+AFTER_MODEL = (
+    Rule(training_rules.kind_of_training, (*_KIND, *_BATCH)),
     Rule(training_rules.rate, _RATE),
     _END,
     _EVALUATION_SIZE,
@@ -55,32 +58,27 @@ SUCCESSOR = (
     _END,
     _EVALUATION_SIZE,
 )
-# Releases that don't know these keys would refuse them even at their defaults.
-_NEUTRAL = {"learner.screening": 1, "learner.steady": False, "learner.surplus": 1, "tools.revision": 1}
 _FROM_OPTIONS = ("name", "model.", "environment.", "reward.", "tools.", "warm_start.", "eval.sets", "eval.best_by")
 
 
 def resolve(
-    document: TOMLDocument, origin: Recipe, given: Settings, facts: Facts, rules: Sequence[Rule] = NEW
+    document: TOMLDocument,
+    origin: Recipe,
+    given: Settings,
+    facts: Facts,
+    rules: Sequence[Rule] = (*BEFORE_MODEL, *AFTER_MODEL),
 ) -> Draft:
     """Return a finished copy of a document that has the values of `origin` and the new task. Raises ConfigError.
 
     A successor's document has the `given` values already, since its task is read with them.
     """
     draft = Draft(document, origin, given, facts)
-    if rules is NEW:
+    if facts.edited is None:
         training_rules.release_rate(draft)
         set_values(draft.edit(), given)
-        set_values(draft.edit(), facts.fitted)
     for rule in rules:
         draft.open_keys = rule.keys
         rule.apply(draft)
-    if rules is NEW:
-        written = dotted(draft.document.unwrap())
-        for key in (key for key, neutral in _NEUTRAL.items() if written.get(key) == neutral):
-            draft.drop(key)
-        if not defaults_of(written.get("revision", 1)).states_revision:
-            draft.drop("revision")
     return draft
 
 
@@ -103,7 +101,7 @@ def choices_of(draft: Draft, recipe: Recipe) -> dict[str, Choice]:
             return Choice(value, "given")
         if prefixes[-1] in draft.reasons:
             return draft.reasons[prefixes[-1]]._replace(value=value)
-        if key == "needs" or prefixes[-1] == "parent":
+        if key in ("needs", "revision") or prefixes[-1] == "parent":
             return Choice(value, "default", "p2prl writes this itself")
         if key in written and inherited.get(key) != value:
             if edited.get(key) == value:
@@ -113,7 +111,7 @@ def choices_of(draft: Draft, recipe: Recipe) -> dict[str, Choice]:
                 if is_from_options(key)
                 else Choice(value, "default")
             )
-        if draft.facts.is_from_starter or key not in written:
+        if draft.facts.is_fresh or key not in written:
             return Choice(value, "default")
         return Choice(value, "inherited", draft.origin.name)
 

@@ -9,7 +9,6 @@ from p2prl.operations.defaults.agent_turns import agent_turns
 from p2prl.operations.defaults.draft import Draft
 from p2prl.operations.defaults.eval_size import MIN_PROMPTS, affordable_size
 from p2prl.recipe.presets import FOR_HUB, OWN_DATA_EVAL, OWN_DATA_TOKENS, TOOL_RESULT_TOKENS, TOOL_TURNS
-from p2prl.recipe.revisions import defaults_of
 
 LENGTH = "sampling.max_new_tokens"
 TURNS = "environment.max_turns"
@@ -30,19 +29,16 @@ def lengths(draft: Draft) -> None:
     facts = draft.facts
     origin = draft.origin
     is_folder = not facts.source.startswith(("builtin:", "hf:"))
-    is_like_hub = defaults_of(draft.document.get("revision", 1)).treats_folders_like_hub
     if _gets_tools(draft):
         _lengths_of_episodes(draft)
     elif _has_long_completions(draft):
         room = min(OWN_DATA_TOKENS, facts.lookups.shape(facts.source).max_positions // 4)
-        draft.preset(LENGTH, max(origin.sampling.max_new_tokens, room), "a worked answer needs room")
-    elif facts.has_task and is_folder and is_like_hub and not facts.names_origin:
-        draft.preset(LENGTH, recipes.find(FOR_HUB)[0].sampling.max_new_tokens, "it suits a pretrained model")
-    if facts.agent is not None and draft.recipe.defaults.suits_agent:
+        draft.choose(LENGTH, max(origin.sampling.max_new_tokens, room), "a worked answer needs room")
+    elif facts.has_task and is_folder and not facts.names_origin:
+        draft.choose(LENGTH, recipes.find(FOR_HUB)[0].sampling.max_new_tokens, "it suits a pretrained model")
+    if facts.agent is not None:
         turns = agent_turns(draft.recipe, facts.agent, facts.lookups.shape(facts.source).max_positions)
         draft.choose(TURNS, turns, "the agent's source asks for that many, as far as they fit")
-    if facts.thinking_tokens:
-        draft.choose(LENGTH, facts.thinking_tokens, "the model thinks before it answers")
 
 
 def _lengths_of_episodes(draft: Draft) -> None:
@@ -57,16 +53,13 @@ def _lengths_of_episodes(draft: Draft) -> None:
         limits = TOOL_TURNS, min(TOOL_RESULT_TOKENS, context // 4), min(OWN_DATA_TOKENS, context // (2 * TOOL_TURNS))
         why = "four rounds of calls and an answer must fit into the model's context"
     for key, value in zip((TURNS, "environment.max_given_tokens", LENGTH), limits, strict=True):
-        draft.preset(key, value, why)
+        draft.choose(key, value, why)
 
 
 def end(draft: Draft) -> None:
     facts = draft.facts
-    if not facts.is_prepared:
-        return
     recipe = draft.recipe
-    is_kept = recipe.defaults.keeps_given_values or facts.edited is not None
-    is_open = is_kept and recipe.learner.counts_rows and COUNTS_ROWS not in draft.given
+    is_open = recipe.learner.counts_rows and COUNTS_ROWS not in draft.given
     if is_open and (LAST_VERSION in draft.given or _has_schedule(draft)):
         draft.drop(COUNTS_ROWS)
     if facts.epochs is not None:
@@ -100,28 +93,28 @@ def _end_after_epochs(draft: Draft, epochs: float) -> None:
     draft.overrule(LAST_VERSION, last_version, f"your epochs are {why}")
     draft.note(f"{LAST_VERSION} = {last_version}: {why}")
     draft.drop(COUNTS_ROWS)
-    if recipe.defaults.counts_rows and recipe.learner.batch_growth > 1 and not _has_schedule(draft):
+    if recipe.learner.batch_growth > 1 and not _has_schedule(draft):
         draft.overrule(COUNTS_ROWS, True, "your epochs count rows, and the batch may grow")
         draft.note("Where friends make the batches larger, the run ends after the same rows, in fewer versions.")
     if num_rows > 1 and not has_row_order(recipe, num_rows):
         draft.warn(
             "This recipe draws its rows with replacement, so an epoch misses about a third of them. To reach them all, "
-            "it needs revision = 2 or later, and no sampling.by_difficulty"
+            "leave out sampling.by_difficulty"
         )
 
 
 def evaluation_interval(draft: Draft) -> None:
     if _has_long_completions(draft):
         for key in ("every", "average"):
-            draft.preset(f"eval.{key}", OWN_DATA_EVAL[key], "evaluating a real model is costly")
+            draft.choose(f"eval.{key}", OWN_DATA_EVAL[key], "evaluating a real model is costly")
 
 
 def evaluation_size(draft: Draft) -> None:
     if _has_long_completions(draft):
-        draft.preset("eval.prompts", OWN_DATA_EVAL["prompts"], "evaluating a real model is costly")
-    if not draft.facts.is_prepared or not draft.facts.has_stored_code:
+        draft.choose("eval.prompts", OWN_DATA_EVAL["prompts"], "evaluating a real model is costly")
+    if not draft.facts.has_stored_code:
         return
-    if draft.facts.is_from_starter:
+    if draft.facts.is_fresh:
         _spread_evaluations(draft)
     else:
         _recheck_reward_code(draft)
@@ -135,7 +128,7 @@ def _spread_evaluations(draft: Draft) -> None:
     recipe = draft.recipe
     is_given = draft.given.keys() & {"eval.prompts", "eval.completions"}
     is_demo = recipe.model.source.startswith("builtin:") and recipe.environment.name == "addition"
-    if is_given or is_demo or not recipe.defaults.spreads_evaluations or not _allows_single_completions(draft):
+    if is_given or is_demo or not _allows_single_completions(draft):
         return
     prompts, completions = affordable_size(recipe, draft.facts.lookups.held_out_size(recipe))
     if "eval.every" not in draft.given or prompts > recipe.eval.prompts:

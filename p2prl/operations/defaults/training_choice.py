@@ -3,7 +3,7 @@
 The command line, the wizard and the Python API all come here, with a model from the Hub or from a folder.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -12,9 +12,11 @@ from p2prl.config import NodeConfig
 from p2prl.models.shape import Shape
 from p2prl.operations.document import Settings
 from p2prl.planning.engine import IDLE_GPU_SHARE
-from p2prl.planning.machine import Hardware, MachinePlan, make_plan, measure_machine, plan_for_choice
+from p2prl.planning.machine import Hardware, make_plan, measure_machine
 from p2prl.recipe import LearnerSection, Recipe
-from p2prl.recipe.rates import LARGE, learning_rate, length_factor, max_step_kl
+from p2prl.recipe.rates import LARGE, learning_rate, length_factor
+from p2prl.recipe.sections import NO_BRAKE
+from p2prl.records import MAX_COMMITTEE
 from p2prl.runtime.accelerator import first_gpu
 from p2prl.runtime.text import counted
 
@@ -24,7 +26,7 @@ LARGE_BATCH = 128  # completions. With fewer, a GPU's step is mostly fixed costs
 FULL_TRAINING_KEYS = ("learner.learning_rate", "learner.optimiser", "learner.weight_decay", "learner.part_share")
 WARMUP_STEPS = 4
 FOLLOWS_BATCH = "it follows the size of the batch and the length of completions"
-SHARING = {"part_share": 1.0, "batch_growth": 4}
+SHARING = {"committee": MAX_COMMITTEE, "part_share": 1.0, "batch_growth": 4}
 REASONS = {
     "training": "training all weights does not fit this machine",
     "gradient_checkpointing": "training does not fit this machine without it",
@@ -45,7 +47,7 @@ MODES: tuple[Settings, ...] = (  # values of [learner]; each mode needs less mem
 )
 
 
-class Choice(NamedTuple):
+class Training(NamedTuple):
     """`values` are for [learner], and `notes` explain them."""
 
     values: Settings
@@ -76,20 +78,18 @@ def _keys_for_full_training(settings: Settings) -> list[str]:
     return [key for key in FULL_TRAINING_KEYS if key in settings and settings[key] != neutral.get(key)]
 
 
-def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, settings: Settings) -> Choice:
+def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, settings: Settings) -> Training:
     """Choose what the founder's `settings` leave open. Without `hardware`, the kind of training stays. Pure."""
     values: dict[str, object] = {}
     notes = []
     if hardware is not None:
         modes = [{key: value for key, value in mode.items() if f"learner.{key}" not in settings} for mode in MODES]
-        fitting = _first_fitting(recipe, modes, shape, hardware, settings, plan_for_choice)
+        fitting = _first_fitting(recipe, modes, shape, hardware, settings)
         values |= modes[-1] if fitting is None else fitting
-        # A released revision chooses as it always did, but the founder is told what a node finds today.
-        needed = _first_fitting(recipe, modes, shape, hardware, settings, make_plan)
-        if needed is None:
+        if fitting is None:
             notes.append("This machine has too little memory to train the model. Name those that will with --cards.")
-        elif needed:
-            saving = "LoRA" if "training" in needed else "gradient checkpointing"
+        elif fitting:
+            saving = "LoRA" if "training" in fitting else "gradient checkpointing"
             notes.append(
                 f"Training fits this machine only with {saving}. If others will train, name them with --cards."
             )
@@ -104,19 +104,19 @@ def choose_training(recipe: Recipe, shape: Shape, hardware: Hardware | None, set
     )
     if values.get("max_step_kl"):
         notes[-1] += " The leader adapts that rate to each batch, and lowers it where needed."
-    if recipe.defaults.shares_steps and "learner.committee" not in settings:
+    if "learner.committee" not in settings:
         notes[-1] += f" {_sharing_note(learner, shape)}"
     if shape.is_unsure:
         notes.append("This model's memory can't be counted exactly, so it may need more than is planned.")
     if learner.training == "lora" and shape.num_idle:
         notes.append("LoRA leaves this model's experts as they are. To train them too, set learner.training=full.")
     misses_adapter = learner.training == "full" and shape.size > SENDABLE and "learner.training" not in settings
-    if recipe.defaults.prefers_adapter and misses_adapter and (keys := _keys_for_full_training(settings)):
+    if misses_adapter and (keys := _keys_for_full_training(settings)):
         notes.append(
             f"All weights are trained because you set {' and '.join(keys)}. Without that, the recipe gets LoRA: it needs "
             "less memory, writes far less to the disk, and has far smaller gradients for friends to send."
         )
-    return Choice(values, tuple(notes))
+    return Training(values, tuple(notes))
 
 
 def automatic_rate(recipe: Recipe, num_parameters: int, settings: Settings) -> dict[str, object]:
@@ -125,7 +125,7 @@ def automatic_rate(recipe: Recipe, num_parameters: int, settings: Settings) -> d
         return {}
     values: dict[str, object] = {"learning_rate": learning_rate(recipe, num_parameters)}
     if recipe.learner.optimiser == "adamw":
-        values["max_step_kl"] = max_step_kl(recipe, num_parameters)
+        values["max_step_kl"] = NO_BRAKE
         values["warmup_steps"] = recipe.learner.warmup_steps or WARMUP_STEPS
     return {key: settings.get(f"learner.{key}", value) for key, value in values.items()}
 
@@ -135,7 +135,7 @@ def _sharing(recipe: Recipe, mode: Settings, shape: Shape, settings: Settings) -
     is_sendable = mode.get("training", recipe.learner.training) == "lora" or shape.size <= LARGE
     stated = recipe.learner.model_fields_set  # by the founder, here or in the recipe that this one is made from
     fixed = {"batch_growth": 1} if "learner.groups_per_step" in settings else {}
-    values = {"committee": recipe.defaults.committee} | SHARING | fixed
+    values = SHARING | fixed
     if not (recipe.learner.committee > 1 if "committee" in stated else is_sendable):
         values = fixed
     elif not is_sendable and "learner.committee" not in settings:
@@ -159,14 +159,11 @@ def changes_rate(recipe: Recipe, origin: Recipe) -> bool:
     return (recipe.batch_scale, length_factor(recipe)) != (origin.batch_scale, length_factor(origin))
 
 
-def follow_batch(recipe: Recipe, origin: Recipe, num_parameters: int) -> Settings:
-    """Return the rate and the brake for a changed batch, unless the founder has changed either of them. Pure."""
-
-    def chosen(of: Recipe) -> Settings:
-        return {"learning_rate": learning_rate(of, num_parameters), "max_step_kl": max_step_kl(of, num_parameters)}
-
-    is_unchanged = all(getattr(recipe.learner, key) == value for key, value in chosen(origin).items())
-    return chosen(recipe) if is_unchanged else {}
+def rate_for_batch(recipe: Recipe, origin: Recipe, num_parameters: int) -> float | None:
+    """Return the rate for a changed batch; None unless the recipe has the automatic rate of `origin`. Pure."""
+    learner = recipe.learner
+    is_automatic = (learner.learning_rate, learner.max_step_kl) == (learning_rate(origin, num_parameters), NO_BRAKE)
+    return learning_rate(recipe, num_parameters) if is_automatic else None
 
 
 def idle_machine() -> Hardware:
@@ -177,17 +174,12 @@ def idle_machine() -> Hardware:
 
 
 def _first_fitting(
-    recipe: Recipe,
-    modes: Sequence[Settings],
-    shape: Shape,
-    hardware: Hardware,
-    settings: Settings,
-    planner: Callable[[Recipe, Shape, Hardware], MachinePlan],
+    recipe: Recipe, modes: Sequence[Settings], shape: Shape, hardware: Hardware, settings: Settings
 ) -> Settings | None:
     stays_quantised = shape.is_quantised and hardware.machine.device == "cuda"
     for mode in modes:
         learner = recipe.learner.model_copy(update={**mode, **_sharing(recipe, mode, shape, settings)})
-        plan = planner(
+        plan = make_plan(
             recipe.model_copy(update={"learner": learner}), replace(shape, is_quantised=stays_quantised), hardware
         )
         if not plan.no_learner and not plan.only_helps:

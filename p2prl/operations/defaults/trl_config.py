@@ -121,13 +121,10 @@ def _read_object(config: Any) -> dict[str, Any]:
     return values
 
 
-def translate(
-    config: Mapping[str, Any], last_version: int = 0, objective: object = None, *, is_exact: bool = True
-) -> Translation:
+def translate(config: Mapping[str, Any], last_version: int = 0, objective: object = None) -> Translation:
     """`last_version`: the end of the run, of which warm-up and decay are shares; 0 while it is unknown. Pure.
 
     If the founder names another `objective` than the config's, the settings of the loss are left out.
-    `is_exact` is `Defaults.translates_trl_exactly`.
     """
     try:
         given = _Inputs.model_validate(config)
@@ -173,11 +170,11 @@ def translate(
     elif given.eval_strategy == "steps":
         used.add("eval_strategy")
 
-    if is_exact and names_weights(config):  # `weights_by_function` applies them.
+    if names_weights(config):  # `weights_by_function` applies them.
         del settings["reward.weights"]
-    if is_exact and names_functions(config):
+    if names_functions(config):
         used.add("reward_funcs")
-    for names, key, value in _objective(config, given, objective) if is_exact else _loss_of_0_7(given, objective):
+    for names, key, value in _objective(config, given, objective):
         put(names, value, f"objective.{key}")
     if "objective.options.clip_high" not in settings:
         used.discard("epsilon_high")
@@ -221,23 +218,6 @@ def _objective(config: Mapping[str, Any], given: _Inputs, chosen: object) -> lis
     found = [(names, key, value) for key, value in values.items()]
     if name == "vespo":
         found += [(theirs, f"options.{ours}", config.get(theirs)) for theirs, ours in _VESPO_OPTIONS.items()]
-    return found
-
-
-def _loss_of_0_7(given: _Inputs, chosen: object) -> list[tuple[str, str, object]]:
-    """Like `_objective`, with the mistakes that are part of the swarm ids of earlier revisions."""
-    name = "gspo" if given.importance_sampling_level == "sequence" else given.loss_type
-    if name not in (*_OBJECTIVES, "gspo") or chosen not in (None, name):
-        return []
-    found: list[tuple[str, str, object]] = [(_SELECTING_THE_LOSS, "name", name)]
-    high = given.epsilon_high or given.epsilon
-    if name == "gspo":
-        found.append(("epsilon", "options.clip_low", given.epsilon))
-        found.append(("epsilon epsilon_high", "options.clip_high", high))
-    else:
-        found.append(("epsilon", "clip", given.epsilon))
-    if name in ("dapo", "cispo"):  # for cispo, TRL's value is the highest ratio itself
-        found.append(("epsilon_high", "options.clip_high", high - (name == "cispo")))
     return found
 
 

@@ -5,7 +5,6 @@ from typing import Any, NamedTuple
 
 from p2prl.errors import ConfigError
 from p2prl.operations.defaults.trl_config import names_weights, weights_by_function
-from p2prl.recipe.revisions import Defaults
 
 
 class Rewards(NamedTuple):
@@ -14,7 +13,7 @@ class Rewards(NamedTuple):
 
 
 def choose_rewards(
-    config: Mapping[str, Any], weights: dict[str, float], listed: Sequence[str], defaults: Defaults, *, are_named: bool
+    config: Mapping[str, Any], weights: dict[str, float], listed: Sequence[str], *, are_named: bool
 ) -> Rewards:
     """Return the functions to train on. Raises ConfigError.
 
@@ -25,7 +24,7 @@ def choose_rewards(
     except ConfigError as error:
         if not names_weights(config):
             return Rewards(weights, f"All reward functions are used. {error}")
-        if not defaults.keeps_given_rewards or not (paired := _by_position(config["reward_weights"], listed)):
+        if not (paired := _by_position(config["reward_weights"], listed)):
             raise
         pairs = ", ".join(f"{name}={weight:g}" for name, weight in paired.items())
         return Rewards(weights | paired, f"The reward weights are taken by position, as {pairs}. {error}")
@@ -35,7 +34,7 @@ def choose_rewards(
     if not others:
         return Rewards(weights)
     lacks = f"TRL's reward_funcs lacks {', '.join(others)}"
-    if are_named and defaults.keeps_given_rewards:
+    if are_named:
         return Rewards(
             weights, f"{lacks}. All functions that you have named are used, so pass only those that you want."
         )

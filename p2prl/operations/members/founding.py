@@ -8,16 +8,16 @@ from pathlib import Path
 import tomlkit
 
 from p2prl import recipe as recipes
-from p2prl.core.lineage import Lineage, changes
+from p2prl.core.lineage import Lineage
 from p2prl.core.roster import Rosters
+from p2prl.core.runs import Run
 from p2prl.errors import ConfigError
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.node import open_identity
-from p2prl.operations.defaults.presets import is_starter
-from p2prl.operations.defaults.typical_recipe import with_presets
-from p2prl.operations.document import editable_copy, recipe_of, set_needs
+from p2prl.operations.document import recipe_of
 from p2prl.operations.new_home import create_home
 from p2prl.operations.reporter import Reporter
+from p2prl.operations.upgrade import upgrade
 from p2prl.recipe import Recipe
 from p2prl.records import Hash
 from p2prl.runtime import codec
@@ -49,17 +49,13 @@ class Founded:
 
 def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Founded:
     """Write a copy of the recipe that names the founder's key, and sign the first roster. Raises ConfigError."""
-    origin, document = editable_copy(recipes.find(request.recipe, (home.recipes,)))
+    origin, text = recipes.find(request.recipe, (home.recipes,))
     check_peers(request.learners)
+    document = upgrade(home, Run(origin, text), reporter)
     key = request.key or home.founder
     if not request.learners or key == home.founder:
         create_home(home, reporter)
     founder = Identity.load(key) if key.exists() else Identity.create(key)
-    replaced: list[str] = []
-    if is_starter(origin):
-        document = with_presets(document, origin)
-        replaced = changes(origin, recipe_of(document, NEW_RECIPE))
-        set_needs(document, NEW_RECIPE)
     document["name"] = request.name or f"{origin.name[:32]}-{founder.name}"
     document.pop("invite_only", None)
     learner = document.setdefault("learner", {})
@@ -72,8 +68,8 @@ def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Fou
         raise ConfigError(f"there is a recipe {recipe.name!r} already ({path}). Choose another one with --name")
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(tomlkit.dumps(document), "utf-8")
-    if replaced:
-        reporter.note(f"Current defaults replace these settings of {origin.name}: {'; '.join(replaced)}.")
+    if origin.is_outdated:
+        reporter.note(f"{origin.name} is outdated, so its copy gets today's rules.")
     learners = request.learners or origin.learner.learners or (open_identity(home, recipe)[0].peer_id,)
     rosters = open_rosters(home, recipe)
     sign_roster(rosters, founder, until=request.until, add=learners)

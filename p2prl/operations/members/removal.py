@@ -2,14 +2,19 @@
 
 import time
 from collections.abc import Collection, Mapping
+from contextlib import closing
 from dataclasses import dataclass
 
 from p2prl.core.members import Members
 from p2prl.core.roster import Rosters
 from p2prl.errors import ConfigError
+from p2prl.network.addresses import named_peer
+from p2prl.node.contributors import read_contributors
+from p2prl.node.storage.stored_versions import StoredVersions
 from p2prl.recipe import Recipe
-from p2prl.records import Hash
+from p2prl.records import MAX_MEMBERS, Hash
 from p2prl.runtime.clock import SystemClock
+from p2prl.runtime.database import open_database
 from p2prl.runtime.identity import Identity, friendly_name, is_peer_id, unique_name
 from p2prl.runtime.paths import Home
 
@@ -29,6 +34,23 @@ def plan_removal(known: Mapping[str, str], remove: Collection[str], keep: Collec
     if both := set(removed) & set(kept):
         raise ConfigError(f"{unique_name(min(both))} can't both go and stay. Name it once")
     return Removal(keep=kept or tuple(peer for peer in known if peer not in removed), remove=removed)
+
+
+def former_members(versions: StoredVersions, me: str) -> tuple[str, ...]:
+    """Return the other members of a swarm without an owner, as far as this home knows them.
+
+    They have trained a version, sent a group, or answered at an address.
+    """
+    swarms = versions.lineage()
+    known = [manifest.learner for each in swarms for manifest in reversed(each.chain)]
+    with closing(open_database(versions.home.database, time.time())) as database:
+        for each in swarms:
+            workers = database.run("SELECT DISTINCT maker FROM groups WHERE swarm = ?", (each.recipe.swarm_id,))
+            known += (peer for (peer,) in workers)
+        addresses = database.run("SELECT address FROM addresses WHERE swarm = ?", (versions.recipe.root_id,))
+        known += (named_peer(address) for (address,) in addresses)
+    known += read_contributors(versions.home, versions.recipe.root_id).peers
+    return tuple(peer for peer in dict.fromkeys(known) if peer != me and is_peer_id(peer))[: MAX_MEMBERS - 1]
 
 
 def names_owner(members: Members, names: Collection[str]) -> bool:

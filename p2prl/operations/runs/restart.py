@@ -3,7 +3,7 @@
 import shlex
 
 from p2prl.core.lineage import Lineage, changes, incompatibility
-from p2prl.core.runs import all_runs, runs_called
+from p2prl.core.runs import Run, all_runs, began_outdated, runs_called
 from p2prl.errors import ConfigError, StoreError
 from p2prl.node.storage.stored_versions import versions_of
 from p2prl.recipe import Recipe
@@ -20,14 +20,8 @@ def restart_warning(home: Home, name: str, recipe: Recipe) -> str:
             f"{name} was edited after it continued a run. As it is, it would start again from version {recipe.start.step}, "
             f"without the members. To go on from the newest version with your edit: {command}"
         )
-    if is_signed or recipe.is_successor or _newest_step(home, recipe):
-        return ""
-    last_of_model = [run for run in all_runs(home)[:1] if run.recipe.model.hash == recipe.model.hash]
-    similar = runs_called(home, recipe.name) or last_of_model
-    if similar and similar[0].recipe.swarm_id == recipe.swarm_id:  # the founder has been told
-        return ""
-    before = next((run for run in similar if _newest_step(home, run.recipe)), None)
-    if before is None or before.recipe.attempt < recipe.attempt:
+    before = None if is_signed else _run_before(home, recipe)
+    if before is None:
         return ""
     step = _newest_step(home, before.recipe)
     advice = f"To go on from version {step} with this recipe instead: {command} --from {before.id}"
@@ -40,6 +34,28 @@ def restart_warning(home: Home, name: str, recipe: Recipe) -> str:
         f"{name} differs from the run {before.label}, which is at version {step}, in {differences}. It would start "
         f"a new swarm from the base model, without that one's members. The trained weights stay on this disk.\n  {advice}"
     )
+
+
+def check_no_restart(home: Home, name: str, recipe: Recipe) -> None:
+    """Where nobody can be asked, refuse to begin at version 0 in place of a run that an earlier release began."""
+    before = _run_before(home, recipe)
+    if before and before in runs_called(home, recipe.name) and began_outdated(home, before.recipe):
+        raise ConfigError(
+            f"{restart_warning(home, name, recipe)}\n  To begin a new run, write the recipe with another name, or set "
+            f"attempt={before.recipe.attempt + 1}"
+        )
+
+
+def _run_before(home: Home, recipe: Recipe) -> Run | None:
+    """Return the trained run of which an untrained recipe seems to be an edit."""
+    if recipe.is_successor or _newest_step(home, recipe):
+        return None
+    last_of_model = [run for run in all_runs(home)[:1] if run.recipe.model.hash == recipe.model.hash]
+    similar = runs_called(home, recipe.name) or last_of_model
+    if similar and similar[0].recipe.swarm_id == recipe.swarm_id:  # the founder has been told
+        return None
+    before = next((run for run in similar if _newest_step(home, run.recipe)), None)
+    return before if before and before.recipe.attempt >= recipe.attempt else None
 
 
 def repeat_notice(home: Home, recipe: Recipe) -> str:

@@ -1,0 +1,59 @@
+"""What recipes of earlier releases contain, and today's code no longer knows. Pure.
+
+An outdated recipe was written for other rules of drawing, grading or evaluating. It parses and keeps its id, and its run
+can be read and served. It never trains, since its old scores would compete with new ones. `operations/upgrade.py` converts
+it.
+
+There will be no further revision. A new default changes what `recipe new` writes, and a repair applies to every run that
+trains.
+"""
+
+from typing import TYPE_CHECKING, Any
+
+from p2prl.recipe.presets import TOOL_REVISION
+
+if TYPE_CHECKING:
+    from p2prl.recipe import Recipe
+
+REVISION = 5
+FIRST_WITH_RESIDUALS = 3  # Adapters of earlier revisions were merged by rounding to the nearest value.
+RETIRED_KEYS: dict[str, Any] = {"wire": 1, "weights": {"codec": "anchor"}}  # The ids of schemas up to 4 cover them.
+RETIRED_OBJECTIVES = {"gepo_regress": "gepo_token"}  # with what replaces each
+# The ids that `addition`, `smollm2-chain-sum`, `school-maths` and `qwen-five-tasks` had until 0.9.0. Stored requests cover
+# them.
+FORMER_STARTERS = {
+    "addition": "7e9b64552247fc33b2c770a49acabf44e849e1d48b16cf0c82bb7f6decd4b954",
+    "smollm2-chain-sum": "bd6e3ade1d8f43990a8f14ac09884eb7d7561beb51c8ac0e72f61eee33f23377",
+    "school-maths": "aa94e0c99628dba82993ef6ba51fdafb9d0413b651d7bb188de756cbdd60d641",
+    "qwen-five-tasks": "db8693dbe1408d495139ef29fccefade515d0202e1711aecabec23813e4c2756",
+}
+
+
+def without_retired_keys(data: dict[str, Any]) -> dict[str, Any]:
+    """Each of these keys only ever had one value, so any other stays, and is refused."""
+    return {
+        key: value for key, value in data.items() if key not in RETIRED_KEYS or value not in ({}, RETIRED_KEYS[key])
+    }
+
+
+def why_outdated(recipe: "Recipe") -> str:
+    """Return a clause that follows "since", or "" for a recipe with today's rules."""
+    if recipe.revision < REVISION:
+        return f"it has revision {recipe.revision}" if states_revision(recipe) else "it names no revision"
+    for member in (*recipe.environment.members, *recipe.eval.sets):
+        if member.name.startswith("dataset:") and member.params.get("revision", 1) == 1:
+            return "its data has a grader that misjudges answers"
+    if recipe.has_tools and recipe.tools.revision < TOOL_REVISION:
+        return f"it lacks tools.revision = {TOOL_REVISION}"
+    if recipe.objective.name in RETIRED_OBJECTIVES:
+        return f"{RETIRED_OBJECTIVES[recipe.objective.name]} has replaced its objective {recipe.objective.name}"
+    return ""
+
+
+def states_revision(recipe: "Recipe") -> bool:
+    """A recipe without that key was written by hand, or before `recipe new` chose how to train."""
+    return "revision" in recipe.model_fields_set
+
+
+def rounds_to_nearest(recipe: "Recipe") -> bool:
+    return recipe.revision < FIRST_WITH_RESIDUALS
