@@ -24,8 +24,6 @@ from p2prl.cli.terminal import Terminal
 from p2prl.errors import ConfigError
 from p2prl.groups.rewards import gives_gradient
 from p2prl.operations.consent import require_consent
-from p2prl.operations.defaults.starters import is_starter
-from p2prl.operations.defaults.typical_recipe import with_presets
 from p2prl.operations.document import editable_copy
 from p2prl.recipe import Recipe
 from p2prl.records import Group
@@ -110,9 +108,7 @@ def long_run(
 
 
 def _recipe(report: Report, name: str, changes: Sequence[str]) -> Recipe:
-    origin, document = editable_copy(recipes.find(name, (report.home.recipes,)))
-    if is_starter(origin):
-        document = with_presets(document, origin)
+    _, document = editable_copy(recipes.find(name, (report.home.recipes,)))
     return with_changes(document, changes, name)
 
 

@@ -187,7 +187,7 @@ def _with_real_limits(seed: int) -> Scenario:
         **RELEASE_0_5 | {"committee": source.choice((1, 1, 3)), "surplus": 1, "checkpoint_every": 20},
     )
     if learning.committee > 1 and random.Random(f"revision {seed}").random() < 0.5:
-        learning = msgspec.structs.replace(learning, revision=2, committee=16, batch_growth=4)
+        learning = msgspec.structs.replace(learning, committee=16, batch_growth=4)
     if learning.scorers and seed % 2:
         learning = msgspec.structs.replace(learning, tool_turns=3)
     events = list[Event]()
@@ -282,7 +282,7 @@ def _desktop_faults(source: random.Random, until: float, num_nodes: int) -> Iter
 def _with_surplus(scenario: Scenario) -> Scenario:
     """Make workers quick enough for a surplus."""
     pace = replace(scenario.pace, generate_s=scenario.pace.generate_s / 8, group_s=scenario.pace.step_s / 16)
-    return replace(scenario, pace=pace, learning=replace(scenario.learning, group_size=4, surplus=12, revision=2))
+    return replace(scenario, pace=pace, learning=replace(scenario.learning, group_size=4, surplus=12))
 
 
 def _with_publishing(source: random.Random, scenario: Scenario) -> Scenario:

@@ -10,13 +10,12 @@ import msgspec
 
 from p2prl.models.shape import SMOLLM2
 from p2prl.operations.defaults.typical_recipe import typical_recipe
-from p2prl.recipe import presets
 from tests.sim.memory_transport import Conditions, Link
 
 LEADER = -1
 LAST = -2
-# These fields of `Learning` give the recipe that release 0.5.0 wrote for a real model.
-RELEASE_0_5 = {"revision": 1, "committee": 1, "part_share": 0.01, "batch_growth": 1, "surplus": presets.HUB_SURPLUS}
+# These fields of `Learning` give a recipe with one learner, whose surplus exceeds what a leader uses.
+RELEASE_0_5 = {"committee": 1, "part_share": 0.01, "batch_growth": 1, "surplus": 32}
 
 
 class Kill(msgspec.Struct, frozen=True, tag=True):
@@ -293,7 +292,6 @@ class Learning(msgspec.Struct, frozen=True):
     surplus: int = NEW_RECIPE.learner.surplus
     last_version: int = 0
     tool_turns: int = 0  # with any, the recipe has tools, whose episodes the scorers host
-    revision: int = NEW_RECIPE.revision
     batch_growth: int = NEW_RECIPE.learner.batch_growth
     counts_rows: bool = NEW_RECIPE.learner.counts_rows
     max_step_kl: float = NEW_RECIPE.learner.max_step_kl

@@ -27,6 +27,7 @@ from p2prl.data import demonstrations
 from p2prl.founder_code import consent
 from p2prl.leadership.make_roster import make_roster
 from p2prl.recipe import UNSAID, Recipe
+from p2prl.recipe.presets import TOOL_REVISION
 from p2prl.recipe.sections import (
     EnvironmentSection,
     EvalSection,
@@ -159,11 +160,11 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
     return Recipe(
         schema=SCHEMA if scenario.num_learners else UNSAID,
         name="simulated",
-        revision=numbers.revision,
+        revision=NEW_RECIPE.revision,
         invite_only=scenario.is_invite_only,
         model=ModelSection(source="builtin:addition", hash=base_hash.hex()),
         environment=EnvironmentSection(name="addition", max_turns=numbers.tool_turns or 1),
-        tools=ToolsSection(functions=("tool",) if numbers.tool_turns else ()),
+        tools=ToolsSection(functions=("tool",) if numbers.tool_turns else (), revision=TOOL_REVISION),
         reward=RewardSection(file="rewards.py", hash="0" * 64, functions=("f",))
         if numbers.scorers
         else RewardSection(),

@@ -1,6 +1,7 @@
 """Settle the values of a recipe: each is given by the founder, inherited from another recipe, or a default with a reason.
 
-This is pure, apart from the read-only `Lookups`. Each key belongs to one rule, and a rule sees the results of those above it.
+This is pure, apart from the read-only `Lookups`. Each rule names the keys that it may set, and sees the results of those
+above it.
 
 CONTRIBUTING.md says how to add a default.
 """

@@ -164,7 +164,7 @@ def _choose_batch(draft: Draft) -> None:
     if groups_per_step is not None and origin.learner.batch_growth > 1:
         draft.choose(GROWTH, 1, "you have given the batch size")
     if draft.facts.is_fresh and not _is_tiny(draft) and origin.learner.compute == "float32":
-        draft.choose("learner.compute", "auto", "bfloat16 is faster where the hardware has it")
+        draft.choose("learner.compute", presets.COMPUTE, "bfloat16 is faster where the hardware has it")
 
 
 def _prefer_adapter(draft: Draft, source: str) -> None:

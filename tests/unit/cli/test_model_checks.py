@@ -10,7 +10,6 @@ from p2prl.errors import ConfigError
 from p2prl.models.chat.chat_template import as_messages
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.load import prepare
-from p2prl.operations.document import set_needs
 from p2prl.operations.inputs.model_checks import read_chat_template, suit_model
 from tests import families
 from tests.unit.cli.test_own_data import p2prl
@@ -31,7 +30,6 @@ def suited(tmp_path):
         values = {"schema": 5, "name": "mine", "model": model, "environment": {"name": "addition"}} | sections
         document = tomlkit.parse(tomlkit.dumps(values))
         notes = suit_model(document, files.folder, parse_params(options), given, [*map(as_messages, strings)])
-        set_needs(document, "mine")
         return recipes.parse(tomlkit.dumps(document), "mine"), " ".join(notes)
 
     return suit
@@ -53,7 +51,6 @@ def suited(tmp_path):
 def test_the_template_decides_on_thinking_and_length(suited, template, options, written, length, said):
     recipe, notes = suited(template, *options)
     assert (recipe.model.template_options, recipe.sampling.max_new_tokens) == (written, length)
-    assert recipe.needs == ("0.3.0" if written else "")
     assert said in notes if said else not notes
 
 
@@ -95,7 +92,7 @@ def seen(tmp_path, recipe, prompt):
 @pytest.mark.parametrize("template", [CHAT, SWITCHED, ALWAYS])
 def test_a_string_with_the_chat_template_is_not_wrapped_again(suited, tmp_path, template):
     recipe, _ = suited(template, strings=[FORMATTED])
-    assert (seen(tmp_path, recipe, FORMATTED), recipe.needs) == (FORMATTED, "0.4.0")
+    assert seen(tmp_path, recipe, FORMATTED) == FORMATTED
 
 
 def test_a_plain_string_is_wrapped_and_the_switch_is_named(suited, tmp_path):
@@ -157,7 +154,7 @@ def test_the_command_takes_template_options_and_computers(tmp_path):
 
 def test_a_special_token_among_the_stop_strings_becomes_an_end_token(suited):
     recipe, _ = suited(sampling={"stop": ["<pad>", "<end>", "done"]})
-    assert (recipe.model.end_tokens, recipe.needs) == (("<end>", "<pad>"), "0.5.0")
+    assert recipe.model.end_tokens == ("<end>", "<pad>")
 
 
 def test_completions_end_where_the_models_own_template_ends_a_turn(suited):

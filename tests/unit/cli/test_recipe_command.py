@@ -15,7 +15,6 @@ from p2prl.cli.demo.command import why_unfinished, with_committee
 from p2prl.cli.main import group
 from p2prl.cli.recipe.commands import _warnings
 from p2prl.data.rows import data_hash
-from p2prl.operations.defaults.typical_recipe import demo_recipe
 from p2prl.runtime.paths import Home
 
 pytestmark = pytest.mark.usefixtures("prepare_in_process")

@@ -11,7 +11,7 @@ from p2prl.cli.swarm.join import remember_run
 from p2prl.models import load
 from p2prl.operations.new_recipe import RecipeRequest
 from p2prl.operations.request_hash import hash_options
-from p2prl.recipe.revisions import DEFAULTS, REVISION
+from p2prl.recipe.presets import PLAIN_VALUES
 from p2prl.runtime.paths import Home
 from tests import families
 from tests.unit.cli.test_founders_changes import files as files
@@ -36,13 +36,13 @@ def found(monkeypatch):
         """Found a swarm, and then change a default."""
         recipe, _ = write(*words)
         remember_run(Home.locate("home"), *recipes.find(str(FILE)))
-        monkeypatch.setitem(DEFAULTS[REVISION].plain_values, "learner.max_age", (99, ""))
+        monkeypatch.setitem(PLAIN_VALUES, "learner.max_age", (99, ""))
         return recipe
 
     return found
 
 
-@pytest.mark.parametrize("words", [(), ("--set", "revision=3")])
+@pytest.mark.parametrize("words", [(), ("--set", "eval.every=3")])
 def test_the_same_request_keeps_its_recipe_and_its_key(found, words):
     founded = found(*words)
     key = recipes.find_key(str(FILE))
@@ -70,7 +70,7 @@ def test_other_contents_get_a_new_recipe(found, change):
 
 def test_a_recipe_that_never_ran_binds_nobody(monkeypatch):
     write()
-    monkeypatch.setitem(DEFAULTS[REVISION].plain_values, "learner.max_age", (99, ""))
+    monkeypatch.setitem(PLAIN_VALUES, "learner.max_age", (99, ""))
     assert write()[0].learner.max_age == 99
 
 

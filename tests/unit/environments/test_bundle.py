@@ -19,7 +19,6 @@ from p2prl.operations.consent import settle_consent
 from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import find
-from p2prl.recipe.needs import oldest_release
 from p2prl.recipe.sections import RewardSection
 from p2prl.runtime.paths import Home
 from tests.unit.environments.test_reward_code import GROUP
@@ -75,7 +74,7 @@ async def test_imported_modules_and_named_files_travel_under_one_consent(home, c
     recipe, notes = recipe_with(home, code, ["data"])
     assert consent.stored_bundle(recipe, home).files.keys() == {*code, "data/shop.sqlite"}
     assert all(name in notes for name in (*code, "data/.env"))
-    assert not recipe.reward.packages and oldest_release(recipe) == "0.4.0"
+    assert not recipe.reward.packages
     consent.stored_file(recipe, home).unlink()  # as in another home, which has only the originals
     assert settle_consent(home, recipe, "mine.toml", True, NodeConfig(), Reporter())
     edited = {list(code)[-1]: "FACTOR = 3"}
@@ -92,7 +91,7 @@ def test_what_the_code_will_lack_is_named_and_a_lone_file_keeps_its_hash(home):
     text = COUNTS + "import os\nURL = os.getenv('JUDGE_URL')\ndef tidy(texts): pass\n"
     recipe, notes = recipe_with(home, {"rewards.py": text})
     assert all(word in notes for word in ("data/shop.sqlite", "--reward-files", "JUDGE_URL", "tidy"))
-    assert consent.stored_file(recipe, home).read_text() == text and oldest_release(recipe) == "0.3.0"
+    assert consent.stored_file(recipe, home).read_text() == text
 
 
 def test_files_that_only_the_script_part_uses_are_not_named(home):

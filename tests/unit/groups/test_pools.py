@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from p2prl.groups import admission
 from p2prl.groups.difficulty import Difficulty
 from p2prl.recipe import Recipe, find
-from p2prl.recipe.needs import oldest_release
 from p2prl.records import Segment, Trajectory
 from p2prl.runtime import codec
 from tests import factories
@@ -35,7 +34,6 @@ def test_the_recipe_bounds_screening_and_pools_together(recipe, largest, screeni
     assert admission.max_bytes(admission.rules_of(recipe, bytes(32), (), None)) < codec.limit_of(
         type(factories.group())
     )
-    assert oldest_release(recipe) == "0.5.0"
 
 
 @pytest.mark.parametrize(("announced", "size"), [(0, 8), (24, 24), (64, 64), (72, 8), (20, 8), (2**53, 8)])

@@ -10,8 +10,9 @@ import tomlkit
 from p2prl import recipe as recipes
 from p2prl.models.shape import SMOLLM2
 from p2prl.operations.defaults.facts import Facts, KnownShape
-from p2prl.operations.defaults.resolve import NEW, SUCCESSOR, Rule, choices_of, resolve
-from p2prl.operations.document import editable_copy
+from p2prl.operations.defaults.resolve import AFTER_MODEL, BEFORE_MODEL, SUCCESSOR, Rule, choices_of, resolve
+from p2prl.operations.defaults.starters import fresh_document
+from p2prl.operations.document import recipe_of
 from p2prl.recipe.presets import FOR_HUB
 from tests.families import FAMILIES, write
 from tests.unit.cli.test_founders_changes import continued, files, found, run  # noqa: F401
@@ -19,18 +20,18 @@ from tests.unit.cli.test_founders_changes import continued, files, found, run  #
 RATE = "learner.learning_rate"
 
 
-def resolved(given, rules=NEW):
-    starter, document = editable_copy(recipes.find(FOR_HUB))
-    document["revision"] = recipes.REVISION
+def resolved(given, rules=(*BEFORE_MODEL, *AFTER_MODEL)):
+    document = fresh_document(FOR_HUB)
+    starter = recipe_of(document, FOR_HUB)
     before = tomlkit.dumps(document)
-    flags = {"is_from_starter": True, "names_model": True, "is_prepared": True}
+    flags = {"is_fresh": True, "names_model": True}
     facts = Facts(lookups=KnownShape(SMOLLM2), label="mine", source=starter.model.source, **flags)
     draft = resolve(document, starter, given, facts, rules)
     assert tomlkit.dumps(document) == before
     return choices_of(draft, draft.recipe)
 
 
-@pytest.mark.parametrize("rules", [NEW, SUCCESSOR])
+@pytest.mark.parametrize("rules", [BEFORE_MODEL, AFTER_MODEL, SUCCESSOR])
 def test_no_key_has_two_rules(rules):
     for one, other in itertools.permutations(rules, 2):
         assert not [key for key in one.keys if key in other.keys or key.partition(".")[0] in other.keys]
@@ -89,7 +90,7 @@ def test_a_later_recipe_of_the_same_name_invents_no_edit():
 
 @pytest.mark.slow
 def test_a_copy_names_each_value_that_it_loses_once():
-    assert "invite_only: false" in run("recipe", "new", "mine", "--from", "addition")
+    run("recipe", "new", "mine", "--from", "addition")
     task = ("--data", "rows.jsonl", "--epochs", "1")
     said = run("recipe", "new", "copy", "--from", "mine.toml", *task, "--set", "objective.name=grpo")
     assert "objective.options.min_spread" in said and said.count("learner.last_version") == 1

@@ -15,9 +15,9 @@ from p2prl.operations.defaults.epochs import extend_decay
 from p2prl.operations.defaults.trl_config import read_config, translate, weights_by_function
 from p2prl.operations.document import editable_copy, recipe_of, set_values
 from p2prl.operations.inputs.tool_files import read_code
-from p2prl.operations.new_recipe import RecipeRequest, _given_weights, new_recipe
+from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.script_recipe import script_recipe
+from p2prl.operations.trl_request import given_weights
 from p2prl.recipe.trl_settings import COUNTERPARTS
 from p2prl.runtime.paths import Home
 from p2prl.trainer.step_size import remaining_share
@@ -170,12 +170,7 @@ def test_a_script_keeps_its_mistranslated_swarm_and_is_told(tmp_path):
     told = listening()
     assert new_recipe(home, request, told).recipe.reward.weights == (2, 0.2)
     assert "accuracy_reward (weight 2)" in "".join(told.said) and "not applied" not in "".join(told.said)
-    old = new_recipe(home, replace(request, path=tmp_path / "old.toml", settings={"revision": 3}), told).recipe
-    assert (old.reward.weights, old.objective.name, old.objective.options) == ((0.2, 2), "gspo", {})
-    again = replace(request, path=tmp_path / "again.toml", replaces=tmp_path / "old.toml")
-    assert script_recipe(home, again, told).recipe.swarm_id == old.swarm_id
-    assert "reward weights" in told.said[-1] and "clip" in told.said[-1]
-    for name, wanted in (("format", ("format_reward",)), ("other", old.reward.functions)):
+    for name, wanted in (("format", ("format_reward",)), ("other", ("accuracy_reward", "format_reward"))):
         told = listening()
         named = replace(request, path=tmp_path / f"{name}.toml", trl_config={"reward_funcs": [name]})
         assert new_recipe(home, named, told).recipe.reward.functions == wanted
@@ -183,7 +178,7 @@ def test_a_script_keeps_its_mistranslated_swarm_and_is_told(tmp_path):
     (tmp_path / "agent.py").write_text("def solve(model):\n    return 1\n")
     with_agent = replace(request, agent=str(tmp_path / "agent.py"))
     file, tools = read_code(with_agent, "a", told)
-    assert _given_weights(with_agent, file.weights, tools, told) == {
+    assert given_weights(with_agent, file.weights, tools, told) == {
         "accuracy_reward": 2,
         "format_reward": 0.2,
         "solve": 1,
@@ -201,16 +196,12 @@ def test_a_rate_for_supervised_training_gets_a_warning(tmp_path, config, warns):
     assert any("may collapse" in line for line in told.said) == warns
 
 
-@pytest.mark.parametrize(("revision", "end"), [(4, 24), (4, 0), (3, 24)])
-def test_a_decaying_run_that_is_made_longer_goes_on_learning(revision, end):
+@pytest.mark.parametrize("end", [24, 0])
+def test_a_decaying_run_that_is_made_longer_goes_on_learning(end):
     _, document = editable_copy(recipes.find("addition"))
-    set_values(
-        document, {"revision": revision} | translate({"max_steps": 4, "lr_scheduler_type": "linear"}, 4).settings
-    )
+    set_values(document, translate({"max_steps": 4, "lr_scheduler_type": "linear"}, 4).settings)
     before = recipe_of(document, "before")
     set_values(document, {"learner.last_version": end})
     told = listening()
     extend_decay(document, before, {}, "after", told)
-    if revision == 3:  # Its script must sign the same successor as ever, so it only gets advice.
-        set_values(document, parse_params(told.said[0].split()[-1:]))
     assert remaining_share(23, recipe_of(document, "after").learner.versions) > 0
