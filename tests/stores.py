@@ -4,6 +4,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from benchmarks.recipes import plain_recipe
 from p2prl.config import NodeConfig
 from p2prl.core.context import make_context
 from p2prl.core.supervisor import Supervisor
@@ -11,7 +12,7 @@ from p2prl.node.status.control import Control, Launcher
 from p2prl.node.status.status import Rates, make_status
 from p2prl.node.stores import Stores, open_stores
 from p2prl.peers.meeting_loop import MeetingLoop
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.runtime.clock import Clock, SystemClock
 from p2prl.runtime.database import Database, open_database
 from p2prl.runtime.memory_files import MemoryFiles
@@ -49,7 +50,7 @@ def make_stores(
     context = make_context(
         Home.locate(folder),
         config or NodeConfig(),
-        recipe or find("addition")[0],
+        recipe or plain_recipe("addition")[0],
         key,
         clock or SystemClock(),
         database,

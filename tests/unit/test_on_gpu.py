@@ -12,6 +12,7 @@ import torch
 import torchgen
 import yaml
 
+from benchmarks.recipes import plain_recipe
 from p2prl.errors import EngineError
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.builtin import WEIGHTS
@@ -20,7 +21,6 @@ from p2prl.models.load import load_module
 from p2prl.models.lora import find_targets
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.tensors import write_tensors
-from p2prl.recipe import find
 from p2prl.recipe.sections import LoraSection
 from p2prl.records import Sampling, Trajectory, Version
 from p2prl.rollout.module_weights import ModuleWeights
@@ -78,7 +78,7 @@ def cycle(
     torch.set_num_threads(1)
     pretended_gpu.copies.clear()
     tokenizer = CharTokenizer()
-    recipe = find("addition")[0]
+    recipe = plain_recipe("addition")[0]
     sections = {name: getattr(recipe, name).model_copy(update=values) for name, values in changes.items()}
     recipe = recipe.model_copy(update=sections)
     with tempfile.TemporaryDirectory() as name:
@@ -170,7 +170,7 @@ def test_answers_survive_a_sleep_of_the_engine(gpu: ProcessPoolExecutor) -> None
 
 def wake_with_adapters(precision: str, folder: Path) -> None:
     module = load_module("builtin:addition", folder, torch.bfloat16)
-    lora = lora_of(find("addition-lora")[0].model_copy(update={"revision": 3}))
+    lora = lora_of(plain_recipe("addition-lora")[0].model_copy(update={"revision": 3}))
     adapters = {}
     for name, target in find_targets(module, lora.targets).items():
         adapters[f"{name}.lora_a"] = torch.randn(lora.rank, target.num_inputs)

@@ -8,12 +8,12 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from benchmarks.recipes import plain_recipe
 from p2prl.config import NodeConfig
 from p2prl.core.context import NodeContext
 from p2prl.leadership.make_roster import make_roster
 from p2prl.models.state import state_hash
 from p2prl.node.stores import Stores
-from p2prl.recipe import find
 from p2prl.records import Content, Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.clock import Clock, SystemClock
@@ -80,7 +80,7 @@ class Swarm:
         self.folder, self.network = folder, MemoryNetwork(0, Conditions(latency_s=1e-3, jitter_s=0.0))
         folder.mkdir(exist_ok=True)
         base_hash = write_version(folder / "base", words(0))
-        recipe, _ = find("addition")
+        recipe, _ = plain_recipe("addition")
         self.recipe = recipe.model_copy(update={"model": recipe.model.model_copy(update={"hash": base_hash.hex()})})
         if max_age is not None:
             learner = self.recipe.learner.model_copy(update={"max_age": max_age})

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import msgspec
 
+from benchmarks.recipes import plain_recipe
 from p2prl.evaluation.curves.curve_writer import older_scores_file
 from p2prl.evaluation.history import History
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.state import Payload, open_state, state_hash, write_payloads
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Manifest, Version
 from p2prl.runtime import codec
 from p2prl.runtime.database import open_database
@@ -20,7 +21,7 @@ from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
 from tests import factories
 
-RECIPE, TEXT = find("addition")
+RECIPE, TEXT = plain_recipe("addition")
 BASE = Version(0, 0, state_hash(WEIGHTS))
 
 

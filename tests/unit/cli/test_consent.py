@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.config import NodeConfig
 from p2prl.config.limits import Limits
@@ -18,7 +19,7 @@ from p2prl.peers.meeting import consent
 from p2prl.runtime.paths import Home
 from tests.factories import identity
 
-TEXT = recipe.find("addition")[1].replace("[learner]", f'[learner]\nfounder = "{identity(0).peer_id}"')
+TEXT = plain_recipe("addition")[1].replace("[learner]", f'[learner]\nfounder = "{identity(0).peer_id}"')
 JOIN = """
 import fcntl, sys, termios
 from p2prl.cli.swarm import consent, join

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.cli.node import run
 from p2prl.cli.swarm.join import JoinTarget, Setup, check_learners, introduce
@@ -27,7 +28,7 @@ from tests.sim.scenarios import Learning, Scenario
 from tests.sim.swarm import recipe_of
 
 FOUNDER = identity(0)
-FRIENDS, TEXT = recipe.find("addition")
+FRIENDS, TEXT = plain_recipe("addition")
 
 
 def test_a_volunteer_reads_who_rules_the_swarm_and_what_it_gets(tmp_path: Path) -> None:

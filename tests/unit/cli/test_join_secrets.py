@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2prl import recipe
+from benchmarks.recipes import plain_recipe
 from p2prl.cli.swarm.join import check_swarm, find_join_target, set_up
 from p2prl.cli.swarm.swarms import known_cards
 from p2prl.config import NodeConfig
@@ -14,7 +14,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.paths import Home
 from tests import factories
 
-ADDITION, _ = recipe.find("addition")
+ADDITION, _ = plain_recipe("addition")
 SECRET = bytes(range(16))
 
 

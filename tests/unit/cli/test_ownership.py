@@ -3,6 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe as recipes
 from p2prl.cli.main import group
 from p2prl.config import NodeSection
@@ -17,7 +18,7 @@ from p2prl.runtime.paths import Home, replace_file
 from tests.factories import identity
 from tests.successors import sign, successor_of
 
-TEXT = "invite_only = true\n" + recipes.find("addition")[1]
+TEXT = "invite_only = true\n" + plain_recipe("addition")[1]
 RECIPE = recipes.parse(TEXT, "the test")
 ME, ANN, BOB, EVE = (identity(number).peer_id for number in range(4))
 TICKET = Ticket(ANN, 1_800_000_000, bytes(range(16)))

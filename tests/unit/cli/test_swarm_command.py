@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner, Result
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.cli.main import group
 from p2prl.cli.swarm import publish
@@ -50,7 +51,7 @@ def test_one_command_founds_a_swarm_that_this_node_may_lead(tmp_path: Path) -> N
 
 
 def test_a_founder_hears_that_an_open_committee_lets_strangers_change_the_model(tmp_path: Path) -> None:
-    text = recipe.find("addition", ())[1].replace("[learner]", '[learner]\ncommittee = 2\nmembers = "any"')
+    text = plain_recipe("addition", ())[1].replace("[learner]", '[learner]\ncommittee = 2\nmembers = "any"')
     (tmp_path / "open.toml").write_text(text)
     assert "any member" in p2prl(tmp_path / "a", "create", str(tmp_path / "open.toml")).output
     assert "any member" not in p2prl(tmp_path / "b", "create", "addition").output
@@ -240,7 +241,7 @@ def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter
 
 
 def test_a_swarm_from_an_own_recipe_keeps_its_settings(tmp_path: Path) -> None:
-    (tmp_path / "mine.toml").write_text(recipe.find("addition")[1].replace("2e-4", "1e-4"))
+    (tmp_path / "mine.toml").write_text(plain_recipe("addition")[1].replace("2e-4", "1e-4"))
     said = p2prl(tmp_path, "create", str(tmp_path / "mine.toml"), "--name", "sums").output
     mine, _ = recipe.find(str(tmp_path / "mine.toml"))
     founded, _ = recipe.find("sums", (Home.locate(tmp_path).recipes,))

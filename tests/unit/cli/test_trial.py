@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.recipes import plain_recipe
 from p2prl.environments.display import DecodedCompletion, DecodedGroup
 from p2prl.evaluation.summary import score_of
 from p2prl.operations.checks.trial import SIZES, Proposal, changes, propose, signal_share, verdict_on, write_into
-from p2prl.recipe import Recipe, find, load
+from p2prl.recipe import Recipe, load
 from tests.successors import successor_of
 
 
@@ -40,16 +41,16 @@ def test_the_chance_that_a_smaller_group_teaches_is_exact() -> None:
     [(16, "take harder tasks"), (0, "take easier tasks"), (8, "It can learn from them")],
 )
 def test_the_verdict(right: int, says: str) -> None:
-    verdict, _ = judged(*[group(right)] * 8, recipe=find("addition")[0])
+    verdict, _ = judged(*[group(right)] * 8, recipe=plain_recipe("addition")[0])
     assert says in verdict
 
 
 def test_groups_stay_as_they_are_if_larger_ones_would_teach_nothing_either():
-    assert judged(*[group(0, tokens=20)] * 8, recipe=find("smollm2-chain-sum")[0])[1] == {}
+    assert judged(*[group(0, tokens=20)] * 8, recipe=plain_recipe("smollm2-chain-sum")[0])[1] == {}
 
 
 def test_group_size_length_and_learning_rate_have_reasons() -> None:
-    recipe = find("smollm2-chain-sum")[0]
+    recipe = plain_recipe("smollm2-chain-sum")[0]
     assert judged(*[group(8)] * 8, recipe=recipe)[1] == {"sampling.max_new_tokens": 8}
     rare = [group(1, tokens=32, finish="length")] * 8
     assert judged(*rare, recipe=recipe)[1] == {"sampling.max_new_tokens": 64}, "half the groups of 8 teach: it stays"
@@ -63,7 +64,7 @@ def test_group_size_length_and_learning_rate_have_reasons() -> None:
 )
 def test_an_automatic_rate_follows_larger_groups_and_a_founders_rate_stays(tmp_path, given, expected):
     file = tmp_path / "sums.toml"
-    file.write_text("revision = 3\n" + find("smollm2-chain-sum")[1])
+    file.write_text("revision = 3\n" + plain_recipe("smollm2-chain-sum")[1])
     write_into(file, [Proposal("learner.learning_rate", given[0], ""), Proposal("learner.max_step_kl", given[1], "")])
     write_into(file, propose(load(file), [group(0), group(1)], {8: 0.25, 16: 0.5}, 135_000_000))
     changed = load(file)
@@ -73,20 +74,20 @@ def test_an_automatic_rate_follows_larger_groups_and_a_founders_rate_stays(tmp_p
 
 def test_proposals_go_into_the_file_and_comments_stay(tmp_path: Path) -> None:
     file = tmp_path / "sums.toml"
-    file.write_text(find("smollm2-chain-sum")[1])
+    file.write_text(plain_recipe("smollm2-chain-sum")[1])
     groups = [group(0), group(1)] * 4
     shares = {size: signal_share(groups, size) for size in SIZES}
     write_into(file, propose(load(file), groups, shares, 135_000_000))
     changed = load(file)
     assert (changed.sampling.group_size, changed.sampling.max_new_tokens) == (16, 8)
-    assert file.read_text().count("#") == find("smollm2-chain-sum")[1].count("#")
+    assert file.read_text().count("#") == plain_recipe("smollm2-chain-sum")[1].count("#")
     assert changes(changed, propose(changed, groups, shares, 135_000_000)) == []
 
 
 @pytest.mark.parametrize("num_tidy", [8, 16])
 def test_a_format_reward_alone_is_no_success(num_tidy: int) -> None:
     recipe = successor_of(
-        find("addition")[0], reward={"file": "r.py", "hash": "0" * 64, "functions": ["tidy", "right"]}
+        plain_recipe("addition")[0], reward={"file": "r.py", "hash": "0" * 64, "functions": ["tidy", "right"]}
     )
     completions = tuple(replace(each, rewards={"tidy": each.reward, "right": 0.0}) for each in group(num_tidy))
     verdict, _ = judged(*[completions] * 8, recipe=recipe)

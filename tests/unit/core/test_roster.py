@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.core.roster import RosterOutcome, Rosters
 from p2prl.errors import BadRecord, BadSignature, ConfigError, PeerError, Stale, WrongSwarm
@@ -29,7 +30,7 @@ class HandClock:
 
 
 def founded(founder: str = FOUNDER.peer_id) -> Recipe:
-    text = recipe.find("addition")[1]
+    text = plain_recipe("addition")[1]
     assert "schema = 5" in text and "[learner]\n" in text
     return recipe.parse(text.replace("[learner]\n", f'[learner]\nfounder = "{founder}"\n'), "a")
 
@@ -126,7 +127,7 @@ def test_a_new_roster_is_told_to_the_parts_after_it_is_on_disk(rosters: Rosters,
 
 
 def test_a_recipe_without_a_founder_goes_by_itself(tmp_path: Path, clock: HandClock) -> None:
-    friends, _ = recipe.find("addition")
+    friends, _ = plain_recipe("addition")
     rosters = Rosters(friends, tmp_path / "roster", clock)
     assert rosters.may_learn("anybody") and rosters.mark == b""
     with pytest.raises(BadSignature):

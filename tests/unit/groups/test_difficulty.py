@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.recipes import plain_recipe
 from p2prl.environments.mixture import Mixture, period_of
 from p2prl.environments.sources.addition import Addition
 from p2prl.groups import admission
 from p2prl.groups.difficulty import HARD, SOLVED, USUAL, Difficulty
-from p2prl.recipe import find
 from p2prl.recipe.sections import EnvironmentSection, MixMember, SamplingSection
 from p2prl.records import MAX_DIFFICULTY_BYTES
 from p2prl.rollout.group_sampler import PromptChoice, next_batch
@@ -23,7 +23,7 @@ from tests.sim.scenarios import Learning, Pace
 from tests.unit.groups.nodes import three_nodes
 
 SAMPLING = SamplingSection(group_size=2, max_new_tokens=5, by_difficulty=True, hard_group_size=4)
-EVEN = find("addition")[0]
+EVEN = plain_recipe("addition")[0]
 RECIPE = EVEN.model_copy(update={"sampling": SAMPLING})
 
 

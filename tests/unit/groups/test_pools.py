@@ -3,16 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.recipes import plain_recipe
 from p2prl.groups import admission
 from p2prl.groups.difficulty import Difficulty
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Segment, Trajectory
 from p2prl.runtime import codec
 from tests import factories
 
 
 def with_surplus(surplus=32, sampling=None, **learner) -> Recipe:
-    values = find("addition")[0].model_dump(by_alias=True, exclude_unset=True)
+    values = plain_recipe("addition")[0].model_dump(by_alias=True, exclude_unset=True)
     values["learner"] |= {"surplus": surplus} | learner
     values["sampling"] |= {"group_size": 8} | (sampling or {})
     return Recipe.model_validate(values)

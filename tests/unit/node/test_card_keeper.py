@@ -2,6 +2,7 @@
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.node.public.card_keeper import NOTICE, current_addresses, renew_card
 from p2prl.peers.cards import Cards, read_card, swarm_card
@@ -14,7 +15,9 @@ from tests.factories import identity
 from tests.stores import control_of
 
 FOUNDER, ME, OTHER = identity(5), identity(1).peer_id, identity(2).peer_id
-PUBLIC = recipe.parse(recipe.find("addition")[1].replace("[learner]", f'[learner]\nfounder = "{FOUNDER.peer_id}"'), "x")
+PUBLIC = recipe.parse(
+    plain_recipe("addition")[1].replace("[learner]", f'[learner]\nfounder = "{FOUNDER.peer_id}"'), "x"
+)
 
 
 def at(host: str, peer: str = ME) -> str:

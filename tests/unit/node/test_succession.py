@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl.config import NodeConfig, SwarmSection
 from p2prl.core.lineage import Lineage, read_successor
 from p2prl.errors import BadRecord, BadSignature
@@ -15,7 +16,6 @@ from p2prl.node.startup.inheritance import delete_earlier_weights
 from p2prl.node.succession import StartFailure, Succession
 from p2prl.peers.lineage_exchange import fetch_lineage
 from p2prl.planning.demands import extra_demands
-from p2prl.recipe import find
 from p2prl.records import RosterLearner, Version
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.database import MEMORY, Database
@@ -30,7 +30,7 @@ from tests.unit.versions.long_chain import lengthen
 from tests.unit.versions.test_attestation import LENGTH, old_steps, until_it_follows, virtual
 
 FOUNDER = factories.identity(9)
-FRIENDS = find("addition")[0]
+FRIENDS = plain_recipe("addition")[0]
 PUBLIC = type(FRIENDS).model_validate(
     FRIENDS.model_dump(by_alias=True) | {"learner": FRIENDS.learner.model_dump() | {"founder": FOUNDER.peer_id}}
 )

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.node.node import open_identity
 from p2prl.records import Roster, RosterLearner
@@ -11,7 +12,7 @@ from p2prl.runtime.paths import Home, replace_file
 from tests.factories import identity
 
 FOUNDER = identity(0)
-FRIENDS, TEXT = recipe.find("addition")
+FRIENDS, TEXT = plain_recipe("addition")
 
 
 def founded(name: str) -> recipe.Recipe:

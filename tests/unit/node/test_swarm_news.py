@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.allocation import bottleneck
 from p2prl.errors import PeerError
@@ -23,7 +24,7 @@ from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import MemoryNetwork
 
 FOUNDER, LEARNER = identity(0), identity(1)
-TEXT = recipe.find("addition")[1].replace("[learner]", f'[learner]\nfounder = "{FOUNDER.peer_id}"')
+TEXT = plain_recipe("addition")[1].replace("[learner]", f'[learner]\nfounder = "{FOUNDER.peer_id}"')
 SWARM = recipe.parse(TEXT, "x").swarm_id
 
 
@@ -57,7 +58,7 @@ def test_the_facts_are_those_that_founder_and_learners_signed() -> None:
     "card, text, sent, why",
     [
         (listed(2), TEXT, news(), "the card is not by the founder of this swarm"),
-        (listed(), recipe.find("addition")[1], news(), "sent another recipe"),
+        (listed(), plain_recipe("addition")[1], news(), "sent another recipe"),
         (listed(), TEXT, news(roster_by=3), "a roster that is not by the founder"),
         (listed(), TEXT, news(learner=4), "not by a learner of the roster"),
     ],

@@ -4,8 +4,8 @@ from typing import Any
 
 import torch
 
+from benchmarks.recipes import plain_recipe
 from p2prl.objectives import Batch, find_objective
-from p2prl.recipe import find
 
 GROUPS, ANSWERS = 400, 8
 
@@ -26,6 +26,6 @@ def clipped_when_fresh(**options: Any) -> float:
 
 
 def test_a_narrow_clip_takes_the_gradient_of_fresh_answers_and_the_smollm2_recipe_does_not() -> None:
-    section = find("smollm2-chain-sum")[0].objective
+    section = plain_recipe("smollm2-chain-sum")[0].objective
     assert clipped_when_fresh(clip=section.clip, **section.options) < 0.02
     assert clipped_when_fresh(clip=0.2) > 0.25

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed.loop_calls import Still, founded, name_as_learner, peer
 from p2prl.config import NodeConfig, SwarmSection
 from p2prl.core.supervisor import end_tasks
@@ -16,7 +17,6 @@ from p2prl.errors import P2prlError
 from p2prl.node.stores import Stores
 from p2prl.peers.loop import MANY_PEERS, PeersLoop
 from p2prl.peers.record_exchange import READ_S, RecordExchange
-from p2prl.recipe import find
 from p2prl.records import Hello, PeerInfo
 from p2prl.runtime.clock import LoopClock
 from p2prl.runtime.releases import Outdated
@@ -66,13 +66,13 @@ async def test_the_way_into_a_swarm_is_remembered_for_this_swarm(open_node_store
     """Even if nobody answered yet. A home that goes on with another swarm begins it alone."""
     await loop_of(open_node_stores(config=NodeConfig(swarm=SwarmSection(join=(DEAD,))))).dial()
     assert open_node_stores().peers.known_addresses() == (DEAD,)
-    recipe, _ = find("addition")
+    recipe, _ = plain_recipe("addition")
     other = recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"max_age": 8})})
     assert open_node_stores(recipe=other).peers.known_addresses() == ()
 
 
 async def test_the_owner_does_not_miss_a_removed_member(open_node_stores):
-    recipe = find("addition")[0].model_copy(update={"invite_only": True})
+    recipe = plain_recipe("addition")[0].model_copy(update={"invite_only": True})
     await loop_of(open_node_stores(recipe=recipe, config=NodeConfig(swarm=SwarmSection(join=(DEAD,))))).dial()
     stores = open_node_stores(recipe=recipe)
     assert stores.peers.known_addresses() == (DEAD,)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl import config, recipe
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
@@ -14,7 +15,7 @@ from p2prl.peers.meeting_loop import MeetingLoop
 from p2prl.runtime.paths import Home
 from tests.factories import identity
 
-FRIENDS, TEXT = recipe.find("addition")
+FRIENDS, TEXT = plain_recipe("addition")
 PUBLIC = recipe.parse(TEXT.replace("[learner]", f'[learner]\nfounder = "{identity(0).peer_id}"'), "x")
 
 

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl.errors import ConfigError, SwarmUnreachable
 from p2prl.peers.invites import Invite
 from p2prl.peers.recipe_exchange import METHOD, fetch_recipe
@@ -11,7 +12,7 @@ from p2prl.recipe import find
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.memory_transport import MemoryNetwork
 
-RECIPE, TEXT = find("addition")
+RECIPE, TEXT = plain_recipe("addition")
 _, OTHER = find("school-maths")
 PEER = "/memory/p2p/host"
 

@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.recipes import plain_recipe
 from p2prl.config import NodeConfig
 from p2prl.engines import BUILT_IN
 from p2prl.models.shape import BUILTIN, MODELS, SMOLLM2
@@ -60,12 +61,12 @@ def test_vllm_with_named_adapters_sleeps_in_ram() -> None:
 
 def test_a_small_machine_without_a_gpu_runs_the_demo() -> None:
     machine = Machine("cpu", 4 * 10**9, frozenset(["transformers"]))
-    assert make_plan(find("addition")[0], BUILTIN, Hardware(machine, 4 * 10**9)).role == "full"
+    assert make_plan(plain_recipe("addition")[0], BUILTIN, Hardware(machine, 4 * 10**9)).role == "full"
 
 
 @given(st.integers(10**9, 3 * 10**10))
 def test_an_engine_in_ram_leaves_the_learner_its_memory(free_bytes: int) -> None:
-    recipe, _ = find("smollm2-chain-sum")
+    recipe, _ = plain_recipe("smollm2-chain-sum")
 
     def planned(free_bytes: int) -> MachinePlan:
         machine = Machine("cpu", free_bytes, frozenset(["transformers"]))
@@ -107,7 +108,7 @@ def test_score_norms_get_smaller_passes_where_they_need_more_memory() -> None:
 
 
 def test_a_cpu_keeps_a_group_in_one_micro_batch_where_memory_allows() -> None:
-    values = find("smollm2-chain-sum")[0].model_dump(by_alias=True)
+    values = plain_recipe("smollm2-chain-sum")[0].model_dump(by_alias=True)
     values["sampling"]["max_new_tokens"] = 256
     recipe = Recipe.model_validate(values | {"objective": {"name": "gepo_token"}})
     small, large = (

@@ -8,6 +8,7 @@ from typing import cast
 import msgspec
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl.allocation.quota import Quota
 from p2prl.core.gpu_lock import GpuLock
 from p2prl.core.ports import ChildPort
@@ -18,7 +19,6 @@ from p2prl.groups.exchange import GroupExchange
 from p2prl.groups.prompt_assignment import numbers_of, prompt_index
 from p2prl.leadership import election
 from p2prl.node.stores import Stores
-from p2prl.recipe import find
 from p2prl.recipe.sections import MixMember
 from p2prl.records import Group, GroupHeader, Version
 from p2prl.rollout import messages
@@ -113,7 +113,7 @@ async def make_loop(
     sets: tuple[str, ...] = (),
     groups_per_step: int = 32,
 ) -> tuple[RolloutLoop, Stores]:
-    recipe, _ = find("addition")
+    recipe, _ = plain_recipe("addition")
     learner = recipe.learner.model_copy(update={"max_in_flight": max_in_flight, "groups_per_step": groups_per_step})
     sampling = recipe.sampling.model_copy(update={"draws": draws})
     rule = recipe.eval.model_copy(update={"sets": tuple(MixMember(name=name) for name in sets)})

@@ -5,9 +5,10 @@ import numpy
 import pytest
 import torch
 
+from benchmarks.recipes import plain_recipe
 from p2prl.environments.registry import load_environment
 from p2prl.models.chat.char_tokenizer import END_ID, CharTokenizer
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Sampling, Segment, Trajectory, Version
 from p2prl.step_records import StepInput
 from p2prl.trainer.model.policy import Policy
@@ -18,7 +19,7 @@ MAKER = "12D3KooW" + "A" * 44
 
 @pytest.fixture
 def recipe() -> Recipe:
-    return find("addition")[0]
+    return plain_recipe("addition")[0]
 
 
 @pytest.fixture

@@ -8,9 +8,10 @@ import torch
 
 from benchmarks.audits.draw_rates import step_of
 from benchmarks.harness.sampler import Sampler
+from benchmarks.recipes import plain_recipe
 from p2prl.groups.prompt_assignment import numbers_of
 from p2prl.models.load import prepare
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Completion, Group, Segment, Trajectory, Version
 from p2prl.step_records import DeltaBase
 from p2prl.trainer import audits
@@ -73,7 +74,7 @@ def move_on(policy: Policy, folder: Path) -> DeltaBase:
 def test_old_groups_are_judged_under_their_own_versions_and_never_blamed_without_them(
     name: str, tmp_path: Path
 ) -> None:
-    recipe = with_dictated_draws(find(name)[0])
+    recipe = with_dictated_draws(plain_recipe(name)[0])
     policy, sampler = Policy.load(recipe, tmp_path), Sampler(recipe, tmp_path)
     base = DeltaBase(policy.version, str(prepare(recipe.model.source, tmp_path, print).weights))
     states, groups = (base, move_on(policy, tmp_path)), list[Group]()

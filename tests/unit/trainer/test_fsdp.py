@@ -9,10 +9,11 @@ import msgspec
 import pytest
 import torch
 
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed import step_run
 from p2prl.errors import BatchError
 from p2prl.planning.trainer import MicroBatchSize
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.runtime.codec import content_hash
 from p2prl.step_records import DeltaBase, PartFile, StepInput
 from p2prl.trainer import protocol, step
@@ -43,7 +44,7 @@ EXACT = {
 
 
 def learner_of(ranks: Ranks, folder: Path, objective: dict, learner: dict) -> tuple[Trainer, Policy]:
-    given = find("addition")[0].model_dump(by_alias=True)
+    given = plain_recipe("addition")[0].model_dump(by_alias=True)
     given["objective"] |= objective
     given["learner"] |= learner
     given["revision"] = 2 if "max_step_kl" in learner else 1

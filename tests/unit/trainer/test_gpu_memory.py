@@ -8,9 +8,9 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed import step_run
 from p2prl.learner.committee.leader import unit_of
-from p2prl.recipe import find
 from p2prl.step_records import PartFile
 from p2prl.trainer import protocol
 from p2prl.trainer.model.adapters import Adapter
@@ -35,7 +35,7 @@ def run_out_of_memory(*_, **__):
 
 def held_when_emptied(case, folder):
     """Return the kind of reply, and the values on the GPU when torch's cache was last emptied."""
-    recipe = find("addition-lora" if case in ("failed move", "adapters") else "addition")[0]
+    recipe = plain_recipe("addition-lora" if case in ("failed move", "adapters") else "addition")[0]
     policy = Policy.load(recipe, folder, pretended_gpu.NAME, offloads=True)
     trainer = Trainer(recipe, policy, folder / "checkpoints", pass_tokens=64)
     completions = torch.arange(12).view(1, 4, 3)
@@ -78,7 +78,7 @@ def test_nothing_is_left_on_the_gpu(gpu, tmp_path, case, reply):
 
 
 def adapter_trainer(folder, offloads=True, pass_tokens=64):
-    recipe = find("addition-lora")[0]
+    recipe = plain_recipe("addition-lora")[0]
     learner = recipe.learner.model_copy(update={"committee": 2, "part_share": 1.0})
     recipe = recipe.model_copy(update={"revision": 3, "learner": learner})
     policy = Policy.load(recipe, folder, pretended_gpu.NAME, offloads=offloads)

@@ -10,9 +10,10 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from benchmarks.recipes import plain_recipe
 from p2prl.errors import BadRecord, LearnerError
 from p2prl.learner.committee.leader import unit_of
-from p2prl.recipe import Recipe, find, presets
+from p2prl.recipe import Recipe, presets
 from p2prl.step_records import STEERED_RATE, DeltaBase, PartFile
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
@@ -25,7 +26,7 @@ from tests.unit.trainer.test_partials import relative_error
 
 
 def trainer_of(folder, name="addition-lora", objective=presets.HUB_OBJECTIVE, **learner):
-    values = find(name)[0].model_dump(by_alias=True) | {"revision": 2, "objective": objective}
+    values = plain_recipe(name)[0].model_dump(by_alias=True) | {"revision": 2, "objective": objective}
     values["learner"] |= {"committee": 3, "part_share": 1.0, "max_step_kl": 1e-5, "warmup_steps": 8} | learner
     values["learner"] |= {"groups_per_step": 6}
     recipe = Recipe.model_validate(values)

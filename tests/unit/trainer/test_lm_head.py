@@ -7,10 +7,10 @@ import torch
 import transformers
 from huggingface_hub import constants
 
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed import step_run
 from benchmarks.speed.step import Plan
 from p2prl.models.load import load_module
-from p2prl.recipe import find
 from p2prl.trainer.collate import collate
 from p2prl.trainer.model import lm_head as heads
 from p2prl.trainer.model.layers import narrow
@@ -132,7 +132,7 @@ def test_a_real_model_has_the_loss_and_gradient_of_whole_logits(
 ) -> None:
     """SmolLM2's step, against log-probs from the float32 logits of all tokens at once, as other trainers have them."""
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)  # other tests have loaded models in this process
-    recipe, _ = find("smollm2-chain-sum")
+    recipe, _ = plain_recipe("smollm2-chain-sum")
     policy = Policy.load(recipe, tmp_path)
     answers = Plan(
         recipe=recipe.name, num_groups=2, group_size=4, prompt_tokens=24, answer_tokens=16, num_rounds=1, max_s=1

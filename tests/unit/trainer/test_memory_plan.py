@@ -9,13 +9,14 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
 
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed import step_run
 from benchmarks.speed.step import Plan
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.shape import BUILTIN, Shape
 from p2prl.objectives.registry import BUILT_IN
 from p2prl.planning.trainer import learner_memory_use, needs_norms
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import Version
 from p2prl.trainer.collate import collate
@@ -72,7 +73,7 @@ def planned_and_counted(
     folder: Path, shape: Shape, rows: int, prompt: int, answer: int, learner: dict[str, Any], ranks: Ranks | None = None
 ) -> tuple[int, int]:
     """`learner` changes the recipe's; its `norms` asks for score norms."""
-    base, changed = find("addition")[0], {"micro_batch_tokens": rows * (prompt + answer), **learner}
+    base, changed = plain_recipe("addition")[0], {"micro_batch_tokens": rows * (prompt + answer), **learner}
     norms, count = changed.pop("norms", False), ranks.count if ranks else 1
     objective = base.objective.model_copy(update={"baseline": "min_variance" if norms else "mean"})
     recipe = base.model_copy(update={"learner": base.learner.model_copy(update=changed), "objective": objective})
@@ -133,5 +134,5 @@ def test_the_plan_agrees_with_the_bytes_of_each_of_two_processes(tmp_path: Path)
 def test_the_plan_knows_which_objectives_need_score_norms(baseline: Any) -> None:
     for name in BUILT_IN:
         section = ObjectiveSection(name=name, baseline=baseline)
-        recipe = find("addition")[0].model_copy(update={"objective": section})
+        recipe = plain_recipe("addition")[0].model_copy(update={"objective": section})
         assert needs_norms(section) == recipe_objective(recipe).needs_score_norms, name

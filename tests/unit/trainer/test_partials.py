@@ -14,8 +14,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+from benchmarks.recipes import plain_recipe
 from p2prl.objectives.ess import EssState
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.runtime import codec
 from p2prl.step_records import DeltaBase, PartFile, StepInput
 from p2prl.trainer import checkpoint, protocol
@@ -65,7 +66,7 @@ def recipe_with(recipe: Recipe, **over: dict[str, Any]) -> Recipe:
 )
 def test_any_split_gives_the_gradient_of_one_learner(tools, tmp_path, name: str, over: dict[str, Any]) -> None:
     torch.set_num_threads(1)
-    recipe = recipe_with(find(name)[0], **over)
+    recipe = recipe_with(plain_recipe(name)[0], **over)
     policy = Policy.load(recipe, tmp_path / "models")
     step = tools.make_step(policy, NUM_GROUPS, 1, group_size=4)
     with torch.no_grad():  # so that the answers are off-policy
@@ -243,7 +244,7 @@ def test_a_part_passes_where_rounding_put_its_answers_across_the_clip(
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["addition", "addition-lora"])
 def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(tools, tmp_path, name: str) -> None:
-    recipe = find(name)[0]
+    recipe = plain_recipe(name)[0]
     rate = recipe.learner.learning_rate / 40
     recipe = recipe_with(recipe, learner={"compute": "bfloat16", "learning_rate": rate, "part_share": 1.0})
     policy = Policy.load(recipe, tmp_path / "models")
@@ -265,7 +266,7 @@ def test_a_part_of_the_version_before_looks_old_where_it_is_within_the_limits(to
 
 @pytest.mark.parametrize("name", ["addition", "addition-lora"])
 def test_a_member_without_the_version_is_found_by_its_first_part_however_small_the_step(tools, tmp_path, name) -> None:
-    recipe = recipe_with(find(name)[0], learner={"compute": "bfloat16", "learning_rate": 1e-7})
+    recipe = recipe_with(plain_recipe(name)[0], learner={"compute": "bfloat16", "learning_rate": 1e-7})
     policy, old = (Policy.load(recipe, tmp_path / "models") for _ in range(2))
     leader, member = (Trainer(recipe, each, tmp_path / "kept") for each in (policy, old))
     first = reply_to(leader, train_request(1, tools.make_step(policy, 4, 1), tmp_path))
@@ -285,7 +286,7 @@ def test_a_member_without_the_version_is_found_by_its_first_part_however_small_t
 
 def test_adapters_of_version_0_may_be_rounded_differently(tools, tmp_path) -> None:
     """A CPU without AVX2 draws a few of their values one unit apart."""
-    policy = Policy.load(find("addition-lora")[0], tmp_path / "models")
+    policy = Policy.load(plain_recipe("addition-lora")[0], tmp_path / "models")
     unit = tools.make_step(policy, 2, 1)
     before = weights_sample(policy, unit)
     policy.trained[0].detach().mul_(1.01)

@@ -4,8 +4,9 @@ from itertools import product
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl.learner.committee.leader import unit_of
-from p2prl.recipe import Recipe, find, presets
+from p2prl.recipe import Recipe, presets
 from p2prl.trainer import protocol
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.server import reply_to
@@ -17,7 +18,7 @@ from tests.unit.trainer.conftest import make_step, with_reward
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "rate", "share"), [("addition", 3e-5, 0.01), ("addition-lora", 3e-4, 1.0)])
 def test_another_precision_passes_and_an_invented_reward_does_not(tmp_path, monkeypatch, name, rate, share):
-    values = find(name)[0].model_dump(by_alias=True)
+    values = plain_recipe(name)[0].model_dump(by_alias=True)
     values["objective"] = presets.HUB_OBJECTIVE | {"kl_base": 0.04}
     values["learner"] |= {"committee": 2, "compute": "auto", "learning_rate": rate, "part_share": share}
     recipe = Recipe.model_validate(values)

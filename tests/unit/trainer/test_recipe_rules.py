@@ -6,6 +6,7 @@ import msgspec
 import pytest
 import torch
 
+from benchmarks.recipes import plain_recipe
 from p2prl.recipe import find
 from p2prl.trainer.collate import collate
 from p2prl.trainer.logprobs import all_logprobs, with_base
@@ -21,7 +22,7 @@ from tests.unit.trainer.test_step import train
 
 @pytest.mark.parametrize("name", ["addition", "addition-lora"])
 def test_the_kl_penalty_leads_back_to_version_0(tools, tmp_path, name: str) -> None:
-    recipe = recipe_with(find(name)[0], objective={"kl_base": 1.0}, learner={"betas": (0.0, 0.99)})
+    recipe = recipe_with(plain_recipe(name)[0], objective={"kl_base": 1.0}, learner={"betas": (0.0, 0.99)})
     policy = Policy.load(recipe, tmp_path)
     step = tools.make_step(policy, 8, 1)
     rows = collate(step, 64)

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from p2prl.recipe import find
+from benchmarks.recipes import plain_recipe
 from p2prl.recipe.sections import LearnerSection
 from p2prl.records import Version
 from p2prl.trainer import optimiser
@@ -18,7 +18,7 @@ RATE = 1e-5  # a fiftieth of the grid's spacing at 0.1
 
 
 def policy_of(revision, folder):
-    return Policy.load(find("addition")[0].model_copy(update={"revision": revision}), folder)
+    return Policy.load(plain_recipe("addition")[0].model_copy(update={"revision": revision}), folder)
 
 
 @pytest.mark.parametrize(("seed", "share"), [(None, 0), (0, 1), (7, 1)])

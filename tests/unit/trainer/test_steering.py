@@ -7,7 +7,8 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from p2prl.recipe import Recipe, find
+from benchmarks.recipes import plain_recipe
+from p2prl.recipe import Recipe
 from p2prl.recipe.sections import NO_BRAKE
 from p2prl.records import Version
 from p2prl.trainer import divergence, protocol
@@ -26,7 +27,7 @@ LIMIT = 1e-4
 
 
 def braked(**learner):
-    values = find("addition")[0].model_dump(by_alias=True)
+    values = plain_recipe("addition")[0].model_dump(by_alias=True)
     values["learner"] |= {"learning_rate": RATE, "max_step_kl": LIMIT, "groups_per_step": 4} | learner
     return Recipe.model_validate(values | {"revision": 2})
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, TrainerCallback
 
+from benchmarks.recipes import plain_recipe
 from p2prl.learner.warm_start import imitation_requests
 from p2prl.models.state import state_hash
-from p2prl.recipe import find
 from p2prl.recipe.warm_start import Schedule, schedule
 from p2prl.records import Version
 from p2prl.step_records import Episode
@@ -21,7 +21,7 @@ from tests import tiny_model
 from tests.several_ranks import run_ranks
 from tests.snapshots import train_request
 
-ADDITION = find("addition")[0]
+ADDITION = plain_recipe("addition")[0]
 SUMS = [Episode((2 + a, 12, 2 + b, 15), ((2 + a + b, 1),)) for a in range(5) for b in range(5)]
 
 

@@ -8,10 +8,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl.errors import BadRecord, TooLarge, Unreachable
 from p2prl.models.state import Payload, write_payloads
 from p2prl.node.stores import Stores
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import MAX_METRICS, Manifest, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import StepReport
@@ -55,7 +56,7 @@ def steps(versions: Versions) -> list[int]:
 
 def recipe_with(**changes: object) -> Recipe:
     """The recipe addition with other values of its learner."""
-    recipe, _ = find("addition")
+    recipe, _ = plain_recipe("addition")
     learner = recipe.learner.model_copy(update={"max_age": 8} | changes)
     return recipe.model_copy(update={"learner": learner})
 
