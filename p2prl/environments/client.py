@@ -45,10 +45,14 @@ ITEMS_AT_ONCE = 8  # prompts or turns of one request; each request has the whole
 
 
 class EnvironmentClient:
-    """Prompts and the task's own rewards. `founder_code.environment` adds the rest of `ports.EnvironmentPort`."""
+    """Prompts and the task's own rewards. `founder_code.environment` adds the rest of `ports.EnvironmentPort`.
+
+    For an outdated recipe, it only decodes stored groups.
+    """
 
     def __init__(self, recipe: Recipe, home: Home, stderr: IO[bytes] | None = None) -> None:
         spec = recipe_spec(recipe, data_folders(home.data_folders(recipe.swarm_id)))
+        spec = msgspec.structs.replace(spec, only_decodes=recipe.is_outdated)
         self._spec = spec
         self._eval_completions = recipe.eval.completions
         # The process may still score a group for a task that was cancelled.
@@ -112,6 +116,11 @@ class EnvironmentClient:
                 self._report(error)
                 prompts += (await self._request(indices=batch)).prompts
         return tuple(prompts)
+
+    async def prompt_text(self, group: Group) -> str:
+        if self._spec.only_decodes:
+            return (await self._request(prompt_ids=(group.prompt_ids,))).texts[0]
+        return (await self.prompts([group.prompt_index]))[0].text
 
     async def turns(self, items: Sequence[TurnItem]) -> tuple[tuple[int, ...], ...]:
         """Return the environment's tokens before each next turn; () if the conversation is over, or crashes the process."""

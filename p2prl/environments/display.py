@@ -13,7 +13,7 @@ import msgspec
 from p2prl.environments.conversation import turn_lengths
 from p2prl.environments.messages import ScoringResult
 from p2prl.environments.protocol import HELD_OUT_FROM
-from p2prl.records import Completion, Prompt, Trajectory, Version
+from p2prl.records import Completion, Group, Prompt, Trajectory, Version
 from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:  # the environment process loads no pydantic
@@ -106,7 +106,7 @@ class Texts(Protocol):
 
 
 class PromptTexts(Texts, Protocol):
-    async def prompts(self, indices: Sequence[int]) -> tuple[Prompt, ...]: ...
+    async def prompt_text(self, group: Group) -> str: ...
 
 
 async def decode_completions(

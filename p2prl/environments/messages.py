@@ -161,6 +161,7 @@ class Request(msgspec.Struct, frozen=True):
     preview: tuple[int, int] | None = None  # the model's context, and the most tokens of a completion
     openings: tuple[Opening, ...] = ()  # answered in `prompts`
     verbatim: tuple[tuple[int, ...], ...] = ()  # to decode with every special token; answered in `texts`
+    prompt_ids: tuple[tuple[int, ...], ...] = ()  # to decode without the chat template; answered in `texts`
     references: tuple[int, ...] = ()  # The reference answers of these prompts come in `texts`.
     to_read: tuple[TurnToRead, ...] = ()
     to_encode: tuple[ToolResults, ...] = ()  # answered in `given`

@@ -21,7 +21,7 @@ from p2prl.environments.isolation.limits import LimitGuard, Limits, RewardFailed
 from p2prl.environments.messages import Failed, Ready, Request, Result
 from p2prl.environments.mixture import num_held_out_of, period_of
 from p2prl.environments.scorer import Scorer, prompt_rules
-from p2prl.environments.spec import Spec, decode, open_environment
+from p2prl.environments.spec import Spec, UnavailableEnvironment, decode, open_environment
 from p2prl.errors import ConfigError, P2prlError
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
@@ -30,6 +30,8 @@ from p2prl.models.stop_strings import StopStrings
 from p2prl.pipes import BlockingPipe, PipeClosed
 from p2prl.runtime.heap import skip_final_collection
 from p2prl.runtime.text import escape_output
+
+_OUTDATED = ConfigError("an outdated recipe makes no prompts and no rewards. Upgrade it with `p2prl recipe continue`")
 
 
 def main(fd: int, source: str, cache: Path, spec_json: str, stop_json: str = "[]", options_json: str = "{}") -> int:
@@ -66,7 +68,9 @@ def _start(
     spec = decode(spec_json)
     tokenizer = load_tokenizer(source, cache, msgspec.json.decode(options_json), hides_torch=not spec.may_need_torch)
     drop_file_access(spec)
-    environment = open_environment(spec)
+    environment = (
+        UnavailableEnvironment(spec.members[0].name, _OUTDATED) if spec.only_decodes else open_environment(spec)
+    )
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
     stops = StopStrings(stop, tokenizer.decode, tokenizer.stop_ids) if stop else None
     guard = LimitGuard(Limits())
@@ -85,7 +89,8 @@ def _start(
         tool_format=tool_format,
         thoughts=thoughts,
     )
-    scorer.prompt(0)  # fails now if the model can't read the environment's prompts
+    if not spec.only_decodes:
+        scorer.prompt(0)  # fails now if the model can't read the environment's prompts
     if spec.rules.max_turns > 1:
         tokenizer.encode_turn("1", tokenizer.stop_ids[0])  # and if its template takes no second turn
     ready = Ready(
@@ -114,6 +119,7 @@ def handle(scorer: Scorer, request: Request) -> Result | Failed:
             texts=(
                 *scorer.texts(request.parts),
                 *map(scorer.verbatim, request.verbatim),
+                *map(scorer.decode_prompt, request.prompt_ids),
                 *map(scorer.reference, request.references),
             ),
             reward_inputs=tuple(map(scorer.reward_input, request.to_score)),

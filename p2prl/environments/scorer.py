@@ -49,6 +49,7 @@ CHARACTERS_A_TOKEN = 32  # on average, at most: a reply with more characters tha
 MAX_SLOW_COMPLETIONS = 2  # of one group; the others are not scored, here and at the group's worker
 COMPLETION_S = 5.0  # limit for all turns and the reward of one completion
 MEAN_COMPLETION_S = 2.0  # limit for a group's completions on average, apart from its slow ones
+_PROBE = "9081726354"  # Even the built-in model can read digits.
 Within = Callable[[float], AbstractContextManager[object]]  # limits the time of all guarded calls inside, together
 
 
@@ -149,10 +150,18 @@ class Scorer:
     def prompt(self, index: int) -> Prompt:
         """Raises RewardFailed if the environment can't make the prompt, ConfigError if the model can't read it."""
         row_messages = self._messages(index)
+        return Prompt(index, transcript(row_messages), self._encode(row_messages))
+
+    def _encode(self, row_messages: list[Message]) -> tuple[int, ...]:
         messages = with_preamble(self._prompts.preamble, row_messages)
         is_chat = len(messages) > 1 or uses_tools(messages)
-        token_ids = self._tokenizer.encode_prompt(messages if is_chat else messages[0]["content"])
-        return Prompt(index, transcript(row_messages), tuple(token_ids))
+        return tuple(self._tokenizer.encode_prompt(messages if is_chat else messages[0]["content"]))
+
+    def decode_prompt(self, token_ids: Sequence[int]) -> str:
+        """Return a prompt's text without what the chat template and the preamble put around a user's message."""
+        probe = self.verbatim(self._encode([{"role": "user", "content": _PROBE}]))
+        before, _, after = probe.rpartition(_PROBE)
+        return self.verbatim(token_ids).removeprefix(before).removesuffix(after)
 
     def _messages(self, index: int) -> list[Message]:
         return [{**message, "content": _clean(message["content"])} for message in self._environment.messages(index)]

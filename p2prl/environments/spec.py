@@ -54,12 +54,14 @@ class Spec(msgspec.Struct, frozen=True):
     has_reward_code: bool = False
     has_tools: bool = False
     tools_revision: int = 1
+    only_decodes: bool = False  # No environment is opened, so the process can only turn stored tokens into text.
 
     @property
     def may_need_torch(self) -> bool:
         """Whether an environment may be another package's, which could run a model."""
         names = [member.name for member in (*self.members, *self.sets)]
-        return not all(name == "addition" or name.startswith(("dataset:", "reasoning_gym:")) for name in names)
+        are_ours = all(name == "addition" or name.startswith(("dataset:", "reasoning_gym:")) for name in names)
+        return not (are_ours or self.only_decodes)
 
     @property
     def keeps_special_tokens(self) -> bool:

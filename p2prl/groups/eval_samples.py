@@ -137,7 +137,7 @@ async def shown_group(
             receipt = receipt_of(group)
             prompt = receipt.prompt_text
             endings = receipt.endings
-        prompt = prompt or (await environment.prompts([group.prompt_index]))[0].text
+        prompt = prompt or await environment.prompt_text(group)
         completions = await decode_completions(environment, group.trajectories, group.versions)
     except P2prlError as error:
         return DecodedGroup(group.prompt_index, "", error=str(error))

@@ -69,7 +69,7 @@ class SampleReader:
         peers: Peers,
         leadership: Leadership,
         groups: Groups,
-        exchange: GroupExchange,
+        exchange: GroupExchange | None,
         environment: EnvironmentPort,
     ) -> None:
         self._context = context
@@ -99,10 +99,10 @@ class SampleReader:
         leader = self._leadership.leader
         note = ""
         fetched: dict[Hash, Group] = {}
-        if leader not in ("", source):
+        if self._exchange and leader not in ("", source):
             try:
                 async with asyncio.timeout(ASK_S):
-                    fetched = await self._ask(leader, request, SAMPLE if task else limit)
+                    fetched = await self._ask(self._exchange, leader, request, SAMPLE if task else limit)
                     source = leader
             except (PeerError, TimeoutError):
                 note = "the leader did not answer, so these are groups of this node alone"
@@ -152,11 +152,11 @@ class SampleReader:
         """Return the names of this node and its peers, by id."""
         return {self._context.me: self._context.name} | {peer: info.name for peer, info in self._peers.infos().items()}
 
-    async def _ask(self, leader: str, request: SampleRequest, limit: int) -> dict[Hash, Group]:
+    async def _ask(self, exchange: GroupExchange, leader: str, request: SampleRequest, limit: int) -> dict[Hash, Group]:
         """Return the leader's first `limit` groups for a request, by id."""
         reply = codec.decode(await self._context.transport.call(leader, METHOD, codec.encode(request)), SampleReply)
         ids = reply.ids[:limit]
-        signed = [self._verify_record(body) async for body in self._exchange.bodies(leader, ids)] if ids else []
+        signed = [self._verify_record(body) async for body in exchange.bodies(leader, ids)] if ids else []
         groups = {
             verified.id: verified.record
             for verified in signed
@@ -164,7 +164,7 @@ class SampleReader:
         }
         if not self._context.recipe.has_reward_code:
             return groups
-        records = await self._exchange.rewards.fetch(leader, tuple(groups))
+        records = await exchange.rewards.fetch(leader, tuple(groups))
         return {
             group_id: self._groups.rewarded(group_id, groups[group_id], record) for group_id, record in records.items()
         }

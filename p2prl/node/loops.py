@@ -119,6 +119,8 @@ class Loops:
         supervisor = self.supervisor
         if context.recipe.is_outdated:
             await context.transport.start()
+            stores = self._stores
+            self.samples = SampleReader(context, peers, stores.leadership, stores.groups, None, self._ports.environment)
         else:
             await self._open_groups()
         await self.peers.meeting.follow_consent()

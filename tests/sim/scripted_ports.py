@@ -503,6 +503,9 @@ class ScriptedEnvironment:
         await asyncio.sleep(self._pace.judge_s)
         return tuple(self._scorer.prompt(index) for index in indices)
 
+    async def prompt_text(self, group: Group) -> str:
+        return (await self.prompts([group.prompt_index]))[0].text
+
     async def turns(self, items: Sequence[TurnItem]) -> tuple[tuple[int, ...], ...]:
         return tuple(map(self._scorer.turn, items))
 

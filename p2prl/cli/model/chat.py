@@ -23,10 +23,11 @@ from p2prl.errors import P2prlError
 if TYPE_CHECKING:
     from p2prl.config import NodeConfig
     from p2prl.models.chat.tokenizer import Tokenizer
-    from p2prl.node.storage.stored_versions import StoredVersions
     from p2prl.operations.runs.tool_chat import ToolChat
+    from p2prl.recipe import Recipe
     from p2prl.records import Version
     from p2prl.rollout.engine_client import EngineClient
+    from p2prl.runtime.paths import Home
 
 
 @click.command()
@@ -49,8 +50,9 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
     from p2prl.models.load import load_tokenizer
     from p2prl.node.storage.stored_versions import read_versions
     from p2prl.operations.consent import settle_consent
-    from p2prl.operations.runs.export import prepare_base_weights
+    from p2prl.operations.runs.export import merging_recipe, prepare_base_weights, with_merging_of
     from p2prl.operations.runs.tool_chat import ToolChat
+    from p2prl.operations.upgrade import upgraded
     from p2prl.recipe import title_of
     from p2prl.runtime.children import open_log
 
@@ -67,6 +69,8 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
     offers_tools = has_tools and settle_consent(home, recipe, "", trust_code, settings, Terminal())
     if has_tools and not offers_tools:
         echo("The model gets no tools, since their code may not run here. To offer them, add --trust-code", err=True)
+    if offers_tools:
+        recipe, _ = upgraded(home, recipe, versions.recipe_text, Terminal())
     base = prepare_base_weights(versions)  # the engine needs it for any version
     tokenizer = load_tokenizer(recipe.model.source, home.models, recipe.model.tokenizer_options)
     with (
@@ -75,7 +79,9 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
         asyncio.Runner() as runner,
     ):
         weights = versions.weights_file(version, Path(folder), lambda: base)
-        engine = _engine(versions, settings, child_log, is_greedy)
+        engine = _engine(
+            home, with_merging_of(recipe, merging_recipe(versions, version)), settings, child_log, is_greedy
+        )
         environment = EnvironmentWithCode(recipe, home, child_log, settings.reward)  # it starts at its first use
         tools = ToolChat(environment, tokenizer) if offers_tools and isinstance(tokenizer, FolderTokenizer) else None
         try:
@@ -95,17 +101,17 @@ def chat(ctx: click.Context, run: str, step: int | None, is_greedy: bool, trust_
 
 
 def _engine(
-    versions: "StoredVersions", settings: "NodeConfig", child_log: IO[bytes], is_greedy: bool
+    home: "Home", recipe: "Recipe", settings: "NodeConfig", child_log: IO[bytes], is_greedy: bool
 ) -> "EngineClient":
     from p2prl.operations.standalone_rollouts import greedy
     from p2prl.planning.resources import child_threads
     from p2prl.rollout.engine_client import EngineClient, engine_child
 
     threads = child_threads(settings)
-    recipe = greedy(versions.recipe) if is_greedy else versions.recipe
+    recipe = greedy(recipe) if is_greedy else recipe
     child = engine_child(threads, child_log)
     child.on_progress = lambda line: echo(line, err=True)
-    return EngineClient(child, versions.home, settings, recipe, threads, _Log())
+    return EngineClient(child, home, settings, recipe, threads, _Log())
 
 
 class _Log:

@@ -134,8 +134,10 @@ def check(ctx: click.Context, recipe: str, trust_code: bool | None, as_json: boo
     The exit code is 1 if there is a problem.
     """
     from p2prl.operations.checks.reward_baselines import check_task
+    from p2prl.operations.upgrade import upgraded
 
-    reply = check_task(home_of(ctx), choose_recipe(home_of(ctx), recipe)[0], recipe, trust_code, Terminal())
+    current, _ = upgraded(home_of(ctx), *choose_recipe(home_of(ctx), recipe), Terminal())
+    reply = check_task(home_of(ctx), current, recipe, trust_code, Terminal())
     if wants_json(ctx, as_json):
         print_json(reply_of(reply))
     else:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from tomlkit import TOMLDocument
 
+from p2prl.core.runs import has_run_here
 from p2prl.data import canonical
 from p2prl.data.assertions import source_of_tests
 from p2prl.data.convert import Converted
@@ -52,8 +53,7 @@ def convert_raw_data(home: Home, document: TOMLDocument, recipe: Recipe, reporte
             continue
         params = {key: value for key, value in member.params.items() if key != "revision"}
         path = _find(home, recipe, member.name.removeprefix("dataset:"), params.get("hash"))
-        has_run = home.of(recipe.swarm_id).recipe_file.exists()
-        if canonical.is_canonical(path) and "answer" not in params and not has_run:
+        if canonical.is_canonical(path) and "answer" not in params and not has_run_here(home, recipe):
             table["params"]["revision"] = 3  # The file has its own references and split.
             continue
         if member.version.startswith("p2prl=="):

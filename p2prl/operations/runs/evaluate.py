@@ -31,7 +31,7 @@ from p2prl.operations.inputs.stored_rows import num_trained_test_rows
 from p2prl.operations.inputs.task import checked_params
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Difference, Evaluation
-from p2prl.operations.runs.export import prepare_base_weights
+from p2prl.operations.runs.export import merging_recipe, prepare_base_weights, with_merging_of
 from p2prl.operations.runs.other_test_set import with_test_set
 from p2prl.operations.standalone_rollouts import (
     StandaloneRollouts,
@@ -39,6 +39,7 @@ from p2prl.operations.standalone_rollouts import (
     standalone_rollouts,
     with_sampling,
 )
+from p2prl.operations.upgrade import upgraded
 from p2prl.recipe import Recipe
 from p2prl.records import Version
 from p2prl.runtime.children import open_log
@@ -83,13 +84,16 @@ class Model(NamedTuple):
     version: Version | None = None
     state: Path | None = None
     other: Recipe | None = None  # of another run, whose base model and adapters may differ
+    trained_by: Recipe | None = None
 
 
 def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Evaluation:
     """Raises ConfigError for a wrong request, and P2prlError if no completion gets a reward."""
     _check_request(request)
     recipe, text = find_run(home, request.recipe, as_written=True)
+    written = recipe
     choices = choose_models(home, request)
+    recipe, text = upgraded(home, recipe, text, reporter)
     if request.test:
         params = checked_params(dict(request.params))
         recipe = with_test_set(home, (recipe, text), request.test, request.reward, params, reporter)
@@ -110,8 +114,7 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
     with tempfile.TemporaryDirectory(dir=home.scratch) as folder, open_log(home) as log:
         for model in [_find_model(home, request, choice, Path(folder)) for choice in choices]:
             task = _for_model(local, model)
-            # The revision says how adapters are merged.
-            sampled = task.model_copy(update={"revision": (model.other or task).revision})
+            sampled = with_merging_of(task, model.trained_by or written)
             rollouts = standalone_rollouts(sampled, home, settings, reporter.note, log, scored_as=task)
             groups, warnings = asyncio.run(_score(rollouts, recipe, model, request, reporter))
             if model.other and (num_trained := num_trained_test_rows(home, model.other, recipe)):
@@ -218,7 +221,7 @@ def _stored_model(versions: StoredVersions, step: int, scratch: Path) -> Model:
         return Model("base")
     version = versions.version(step)
     state = versions.weights_file(version, Path(tempfile.mkdtemp(dir=scratch)), lambda: prepare_base_weights(versions))
-    return Model(f"version {step}", version=version, state=state)
+    return Model(f"version {step}", version=version, state=state, trained_by=merging_recipe(versions, version))
 
 
 async def _score(

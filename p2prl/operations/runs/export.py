@@ -105,6 +105,18 @@ def export(home: Home, request: ExportRequest, reporter: Reporter) -> Export:
     )
 
 
+def merging_recipe(versions: StoredVersions, version: Version) -> Recipe:
+    """Return the recipe that trained a version, since its rounding decides which weights an adapter gives."""
+    holder = versions.swarm_containing(version.step)
+    origin = holder.of(holder.recipe.parent.origin) if version == holder.base else None
+    return (origin or holder).recipe
+
+
+def with_merging_of(recipe: Recipe, trained_by: Recipe) -> Recipe:
+    """Return the recipe for an engine that merges adapters as `trained_by` does."""
+    return recipe.model_copy(update={"revision": trained_by.revision})
+
+
 def _find_dropped(versions: StoredVersions, request: ExportRequest) -> tuple[StoredVersions, dropped.DroppedBranch]:
     if request.best or request.step is not None or request.average > 1:
         raise ConfigError(
@@ -245,7 +257,7 @@ def build_export_request(
         "state": state,
         "target": str(target),
         "adapter": adapter,
-        "lora": lora_of(recipe),
+        "lora": lora_of(with_merging_of(recipe, merging_recipe(versions, version))),
         "training": training,
         "earlier": earlier,
         "tokenizer_options": recipe.model.tokenizer_options,

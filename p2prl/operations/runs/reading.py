@@ -78,6 +78,7 @@ def _stored_groups(versions: StoredVersions, request: AnswersRequest) -> list[Gr
 
 
 async def _decoded(versions: StoredVersions, groups: list[Group], request: AnswersRequest) -> tuple[TrainedSample, ...]:
+    versions.home.create()
     await prepare_base(versions.recipe, versions.home)
     with open_log(versions.home) as log:
         environment = EnvironmentClient(versions.recipe, versions.home, log)

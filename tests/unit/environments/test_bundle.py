@@ -7,6 +7,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from p2prl.recipe.needs import oldest_release
 
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
@@ -26,7 +27,8 @@ from tests.unit.environments.test_reward_code import GROUP
 COUNTS = """
 import sqlite3
 def counts(completions):
-    return [sqlite3.connect("data/shop.sqlite").execute("select count(*) from items").fetchone()[0] * FACTOR] * len(completions)
+    (count,) = sqlite3.connect("data/shop.sqlite").execute("select count(*) from items").fetchone()
+    return [count * FACTOR] * len(completions)
 """
 BESIDE = {"rewards.py": "from scale import FACTOR" + COUNTS, "scale.py": "FACTOR = 2"}
 IN_PACKAGE = {
