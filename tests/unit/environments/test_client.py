@@ -5,6 +5,7 @@ import os
 import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import psutil
@@ -36,6 +37,7 @@ class Deadly:
 """
 TEXT = """
 name = "deadly"
+revision = 5
 [model]
 source = "builtin:addition"
 hash = "{hash}"
@@ -261,5 +263,22 @@ async def test_a_hub_models_tokenizer_works_without_loading_torch(tmp_path):
         (prompt,) = await client.prompts([0])
         assert list(prompt.token_ids) == tokenizer.encode_prompt(prompt.text)
         assert not any("libtorch" in each.path for each in psutil.Process(client._child.pid).memory_maps())
+    finally:
+        await client.stop()
+
+
+@pytest.mark.slow
+async def test_an_outdated_recipes_groups_are_decoded_without_its_data_and_never_graded(tmp_path):
+    source = f"folder:{families.write(families.FAMILIES['qwen3_5'], tmp_path / 'model')}"
+    home = Home.locate(tmp_path / "home")
+    start = TEXT.replace("builtin:addition", source).partition("[environment]")[0]
+    text = f'{start}[environment]\nname = "dataset:lost.jsonl"\nsystem = "Be brief."'
+    chat = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "6*7?"}]
+    group = SimpleNamespace(prompt_ids=tuple(load_tokenizer(source, home.models).encode_prompt(chat)))
+    client = EnvironmentClient(recipe.parse(text, "x"), home)
+    try:
+        assert await client.prompt_text(group) == "6*7?"
+        (result,) = await client.score_items((ScoringItem(0, group.prompt_ids, ((5,),)),))
+        assert not result.prompt_ok and "recipe continue" in result.details[0]
     finally:
         await client.stop()

@@ -25,6 +25,7 @@ class Doubles:
 """
 RECIPE = f"""
 name = "mine"
+revision = 5
 [model]
 source = "builtin:addition"
 hash = "{"0" * 64}"

@@ -160,6 +160,7 @@ class Curious:
 """
 PROGRAMS = """
 name = "programs"
+revision = 5
 [model]
 source = "builtin:addition"
 hash = "{hash}"

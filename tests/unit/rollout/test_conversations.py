@@ -51,6 +51,7 @@ class Sums:
 """
 TEXT = """
 name = "sums"
+revision = 5
 [model]
 source = "builtin:addition"
 hash = "{hash}"
