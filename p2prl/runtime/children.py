@@ -338,6 +338,7 @@ class Child:
 
 def open_log(home: Home) -> IO[bytes]:
     """Open the owner-only log file for the output of child processes, rotating it first if it is large."""
+    home.logs.mkdir(mode=0o700, parents=True, exist_ok=True)
     if home.children_log.is_file() and home.children_log.stat().st_size > MAX_LOG_BYTES:
         home.children_log.replace(home.children_log.with_suffix(".log.1"))
     return open(home.children_log, "ab", buffering=0, opener=lambda path, flags: os.open(path, flags, 0o600))

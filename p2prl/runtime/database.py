@@ -135,6 +135,9 @@ class Database:
             suspect.unlink(missing_ok=True)
         if 0 < version < len(MIGRATIONS):
             self._keep_copy(self.path.with_name(f"{self.path.name}.before-{version + 1}"))
+        self._migrate(version)
+
+    def _migrate(self, version: int) -> None:
         for number, script in enumerate(MIGRATIONS[version:], version + 1):
             self._connection.executescript(f"BEGIN IMMEDIATE; {script}; PRAGMA user_version = {number}; COMMIT;")
 
@@ -301,7 +304,13 @@ def _notice(path: Path, aside: Path, why: str) -> str:
 
 
 class ReadOnlyDatabase(Database):
-    """Reads a node's file as it is, without checking or migrating it."""
+    """Reads a node's file without checking or changing it. An older schema is migrated in a temporary copy."""
 
     def _prepare(self) -> None:
+        ((version,),) = self.run("PRAGMA user_version")
+        if version < len(MIGRATIONS):
+            with self._locked_with_store_errors(), contextlib.closing(self._connection) as stored:
+                self._connection = sqlite3.connect("", isolation_level=None, check_same_thread=False)
+                stored.backup(self._connection)
+                self._migrate(version)
         self.run("PRAGMA query_only = ON")
