@@ -1,6 +1,6 @@
-"""Describe the signatures of public names, and find what would break a caller of an earlier release.
+"""Describe the signatures of public names, and find what would break a caller of the last release.
 
-At a release, `python -m tests.architecture.signatures` freezes them and the surface in tests/releases.
+At a release, `python -m tests.architecture.signatures` replaces them and the surface in tests/releases.
 """
 
 import importlib
@@ -68,4 +68,6 @@ if __name__ == "__main__":
 
     for kind, frozen in (("signatures", signatures(PUBLIC)), ("surface", surface())):
         rows = ",\n".join(f"{json.dumps(name)}: {json.dumps(value)}" for name, value in frozen.items())
+        for earlier in RELEASES.glob(f"{kind}-*.json"):
+            earlier.unlink()
         (RELEASES / f"{kind}-{p2prl.__version__}.json").write_text(f"{{\n{rows}\n}}\n")

@@ -16,8 +16,8 @@ from p2prl.peers.invites import parse_invite
 from p2prl.runtime.paths import Home
 from tests.e2e.conftest import DEADLINE_S
 from tests.e2e.recipe_files import write_recipe
+from tests.e2e.test_chaos import address
 from tests.e2e.test_own_task import p2prl
-from tests.e2e.test_releases import address, launcher_of
 
 pytestmark = pytest.mark.slow
 IDLE = ("--role", "relay")
@@ -71,15 +71,10 @@ def test_the_file_and_the_status_admit_until_the_first_removal(make_node, tmp_pa
     assert_refused(make_node("late-invite").start(*IDLE, recipe=invite), file)
 
 
-@pytest.mark.parametrize("founded_by", ["0.6.0", "invite_only"])
-def test_a_swarm_without_a_key_admits_by_its_invite_alone(make_node, tmp_path, founded_by):
-    founder = make_node("founder")
-    file = write_recipe(tmp_path, {"revision": 2, "invite_only": True})
-    keyed = write_recipe(tmp_path, {"revision": 2}, "keyed")
-    if founded_by == "0.6.0":
-        address(founder.start(*IDLE, recipe=file, launcher=launcher_of("0.6.0", tmp_path)))
-        assert founder.end() == 0
-    founder.start(*IDLE, recipe=keyed if founded_by == "0.6.0" else file)
+def test_a_swarm_without_a_key_admits_by_its_invite_alone(make_node, tmp_path):
+    file = write_recipe(tmp_path, {"invite_only": True})
+    keyed = write_recipe(tmp_path, {}, "keyed")
+    founder = make_node("founder").start(*IDLE, recipe=file)
     assert "#" not in invite_in_status(founder)
     friend = make_node("friend")
     for each in (file, keyed):

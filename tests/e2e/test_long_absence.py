@@ -9,7 +9,7 @@ import p2prl
 from p2prl.evaluation.best import find_best
 from p2prl.node.storage.stored_versions import read_versions
 from p2prl.runtime.paths import Home
-from tests.e2e.test_releases import address
+from tests.e2e.test_chaos import address
 from tests.long_homes import PEAK_SCORE, write_homes
 
 EVENING, PEAK, MORNING = 150, 300, 2600

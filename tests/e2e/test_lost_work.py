@@ -8,10 +8,10 @@ import pytest
 
 from p2prl import attach
 from tests.e2e.recipe_files import write_recipe
+from tests.e2e.test_chaos import address
 from tests.e2e.test_continue import swarm_of
 from tests.e2e.test_joining import IDLE, owner_at
 from tests.e2e.test_own_task import p2prl
-from tests.e2e.test_releases import address
 
 pytestmark = pytest.mark.slow
 

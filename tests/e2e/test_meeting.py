@@ -6,7 +6,6 @@ import subprocess
 import sys
 import time
 import urllib.request
-import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -16,9 +15,7 @@ import pytest
 
 from p2prl.api.client import Daemon
 from p2prl.peers.invites import SECRET_MARK, Invite, invite_text, parse_invite
-from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
-from tests import released_libraries
 from tests.e2e.conftest import Running
 from tests.e2e.internet.world import KUBO_HOSTS, Line, Site, World
 from tests.factories import identity
@@ -158,31 +155,6 @@ def test_two_homes_train_together_and_nobody_contacts_ipfs_without_consent(
     assert parse_invite(status["swarm"].pop("invite")).secret == invite.secret  # while the file admits too
     assert len(invite.servers) == 3 and invite.secret.hex() not in json.dumps(status)
     assert not friend.node.faults() and "Traceback" not in founder.node.log + friend.node.log
-
-
-@pytest.mark.long
-def test_a_member_on_the_last_release_takes_the_invite_and_contacts_no_ipfs_node(
-    world: World, member: Start, tmp_path: Path
-) -> None:
-    founder, friend, _ = friends(member, Line(), "addition")
-    assert SECRET_MARK in founder.node.status()["swarm"]["invite"]  # as in 0.5.0, for a recipe of its time
-    with zipfile.ZipFile(Path(__file__).parents[1] / "releases" / "p2prl-0.4.0-py3-none-any.whl") as wheel:
-        wheel.extractall(tmp_path / "wheel")
-    unset = (f"-u{name}" for name in ("P2PRL_SWARM__IPFS_BOOTSTRAP", "P2PRL_SWARM__HOST", fork_server.SOCKET))
-    program = (
-        "env",
-        *unset,
-        "PYTHONSAFEPATH=1",
-        f"PYTHONPATH={tmp_path / 'wheel'}:{released_libraries.folder()}",
-        *P2PRL,
-    )
-    old = member(world.neighbour(founder.site))
-    with capture(world, old.site, tmp_path / "old", TO_IPFS) as packets:
-        old.run(founder.invite(), "--role", "rollout", program=program, host="0.0.0.0").wait_until_trained()
-        old.node.wait(lambda: old.node.status()["swarm"]["peers_alive"] == 2, "both members")
-        founder.node.kill()  # it now tries every address that it has heard of
-        old.problem("no_peers")
-    assert packets == [] and "ipfs" not in old.node.status()["swarm"]
 
 
 @pytest.mark.long

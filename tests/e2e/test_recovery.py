@@ -11,8 +11,8 @@ from p2prl.runtime.paths import Home
 from p2prl.step_records import RESTORED_STEP, Recoveries
 from tests.e2e import test_generate
 from tests.e2e.recipe_files import write_recipe
+from tests.e2e.test_chaos import address
 from tests.e2e.test_own_task import p2prl
-from tests.e2e.test_releases import address
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 REWARD = """

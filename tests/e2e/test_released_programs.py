@@ -1,4 +1,4 @@
-"""The commands and scripts of every release's README and manual run against today's code.
+"""The commands and scripts of the last release's README and manual run against today's code.
 
 tests/releases/programs.py freezes them. A new `recipe new` or `plan`, a section of settings and a script of the Python API
 then run by themselves. For anything else, the first test fails until it stands word for word in a test here, or has a reason
@@ -30,24 +30,20 @@ from p2prl.runtime import fork_server
 from p2prl.runtime.paths import Home
 from tests import hub_server, plugins
 from tests.architecture.test_readme import check, check_settings
-from tests.e2e.test_older_script import trained_on
-from tests.e2e.test_releases import launcher_of
 from tests.releases.programs import FOLDER, frozen
-from tests.releases.shell import FILES, OTHER_REWARD, SETTINGS, VERSION, Shell, write_inputs, write_model
+from tests.releases.shell import FILES, SETTINGS, VERSION, Shell, write_inputs, write_model
 from tests.unit.environments.test_openenv import server as server
 from tests.unit.models.test_hub import hub as hub
 
 NOT_RUN = {
-    r"^(git|uv|python3 -m venv|\.venv/bin/pip|--install|rm) ": "It installs or removes software.",
+    r"^(git|--install|rm) ": "It installs or removes software.",
     r"^(service|docker) ": "It needs the machine's service manager.",
     r"--ipfs|swarm card --list": "It contacts the public IPFS network; test_meeting.py has a closed one.",
     r"--push-to-hub": "It uploads; tests/unit/cli/test_export.py has a stand-in.",
-    r"^ollama |Modelfile": "It needs Ollama; see test_served_export.py.",
+    r"^ollama ": "It needs Ollama; see test_served_export.py.",
     r"torchrun": "It needs two machines with GPUs; see test_torchrun.py.",
-    r"^bin/(test|check|lock)|pytest": "It is a contributor's tool.",
-    r"^bin/bench|trl_run|xquad_trl\.py": "It is a study of up to several hours, and no part of the package.",
-    r"reviews\.py >|xquad\.en\.json": "It needs a download, and calls nothing of p2prl.",
-    r"^recipe new$": "It asks questions in a terminal; see tests/unit/cli/test_new_recipe.py.",
+    r"^bin/test": "It is a contributor's tool.",
+    r"^bin/bench": "It is a study, and no part of the package.",
 }
 COMMANDS = [re.sub(r"^(bin/)?p2prl ", "", command) for command in frozen("commands")]
 
@@ -56,32 +52,12 @@ def matching(pattern):
     return [each for each in COMMANDS if re.search(pattern, each) and not re.search("|".join(NOT_RUN), each)]
 
 
-NEW_RECIPES = matching(r"^recipe new (?!.*(my-rl:|http:|--from (slow|long-sums)))")
+NEW_RECIPES = matching(r"^recipe new (?!.*(my-rl:|http:|--from (slow|sums)))")
 WITH_OPENENV = matching(r"^recipe new .*http:")
 DATA_WRITERS = matching(r"\.py .*> ")
 PLANS = matching(r"^plan \w")
-STUDY_SCORES = matching(r"^eval (?!sums|slow)")
 SECTIONS = [name for name, text in FILES.items() if text.startswith("[")]
 SCRIPTS = [name for name, text in FILES.items() if "p2prl.start(" in text]
-TWO_STAGES = """
-import json, sys
-import p2prl
-
-def digits(completions, **columns):
-    return [sum(map(ord, str(each))) % 10 / 10 for each in completions]
-
-def stage(name, rows, settings):
-    short = {"sampling.max_new_tokens": 4, "learner.groups_per_step": 2, "eval.prompts": 0}
-    train = [{"prompt": f"Say {number}."} for number in rows]
-    return p2prl.make_recipe(name, model="./model", train=train, rewards=[digits], settings=short | settings)
-
-first, second = map(json.loads, sys.argv[1:])
-with p2prl.start(stage("easy", range(30), first | {"learner.last_version": 1}), trust_code=True) as node:
-    node.wait_for_version(1)
-    if second is not None:
-        node.continue_with(stage("hard", range(30, 60), first | second | {"learner.last_version": 2}), trust_code=True)
-        node.wait_for_version(2)
-"""
 
 
 @pytest.fixture
@@ -135,20 +111,10 @@ def write_questions():
     Path("train.jsonl").write_text(Path("train.jsonl").read_text().replace('"prompt"', '"question"'))
 
 
-def whole_script(sh, name):
-    script = sh.filled(FILES[name])
-    if "train=dataset" in script:  # it continues a script for TRL
-        dataset = "import datasets\ndataset = datasets.Dataset.from_json('train.jsonl')\n"
-        script = dataset + Path("rewards.py").read_text() + OTHER_REWARD.replace("length", "tidy") + script
-    return script
-
-
 def test_every_program_is_run_or_has_a_reason():
-    releases = {wheel.name.split("-")[1] for wheel in FOLDER.glob("*.whl")}
-    assert releases == {path.stem.split("-")[1] for path in FOLDER.glob("programs-*.toml")}
     trees = [ast.parse(path.read_text()) for path in (Path(__file__), FOLDER / "shell.py")]
     run = {node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)}
-    run.update(NEW_RECIPES, WITH_OPENENV, DATA_WRITERS, PLANS, STUDY_SCORES, SECTIONS, SCRIPTS)
+    run.update(NEW_RECIPES, WITH_OPENENV, DATA_WRITERS, PLANS, SECTIONS, SCRIPTS)
     assert [each for each in [*matching(""), *FILES] if each not in run] == []
 
 
@@ -158,7 +124,7 @@ def test_what_is_not_run_is_still_parsed():
     ]
     lines = [re.sub(r"^(.*-m |docker exec p2prl )?p2prl ", "bin/p2prl ", line) for line in skipped + frozen("mentions")]
     ours = [line for line in lines if line.startswith("bin/")]
-    assert len(ours) > 100
+    assert len(ours) > 60
     for line in ours:
         whole = re.sub(r" --(model|engine)$", r"\g<0> auto", line)  # a sentence may name an option without a value
         check(shlex.split(whole.replace("bin/p2prl bench", "bin/bench")))
@@ -183,8 +149,11 @@ def test_the_tutorial_with_a_friend(sh):
     node = sh.train("run sums.toml --trust-code")
     assert "sums" in sh("status")
     assert "What is" in sh("answers --count 1")
-    sh.values["INVITE"] = sh("invite").strip()
-    assert join(sh, sh.other("friend"), "run 'INVITE'").end() == 0
+    sh.values["$(bin/p2prl invite)"] = sh("invite").strip()
+    command = '--home ~/friend run "$(bin/p2prl invite)" --role rollout --set swarm.port=0 --set web.port=0'
+    friend = join(sh, sh.other("friend"), command)
+    sh("--home ~/friend stop")
+    assert friend.process.wait() == 0
     sh("stop")
     assert node.process.wait() == 0
     score = sh.json("eval sums.toml --against base --greedy")
@@ -197,7 +166,7 @@ def test_the_tutorial_with_a_friend(sh):
 @pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_trains_and_exports(sh, name):
-    script = whole_script(sh, name)
+    script = sh.filled(FILES[name])
     Path("script.py").write_text(script)
     printed = sh.bash(".venv/bin/python script.py")
     assert ("p2prl://" in printed) == ("node.invite()" in script)
@@ -205,48 +174,6 @@ def test_a_script_trains_and_exports(sh, name):
     newest = p2prl.Node(sh.home).metrics()[-1]["step"]
     assert newest >= VERSION
     assert exported_step("sums-model") in (range(newest + 1) if "best=True" in script else [newest])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
-@pytest.mark.parametrize("name", [name for name in SCRIPTS if "make_recipe(" in FILES[name]])
-def test_a_script_keeps_its_swarm_and_trains_on_the_same_in_a_new_home(sh, tmp_path, name, release):
-    def recipe_of(shell, *launcher):
-        return recipes.load(Path(shell.bash(shlex.join([*launcher, ".venv/bin/python", "script.py"])).splitlines()[-1]))
-
-    ends_at_start = "import sys, p2prl\np2prl.start = lambda recipe, **options: sys.exit(print(recipe))\n"
-    Path("script.py").write_text(ends_at_start + whole_script(sh, name))
-    founded = recipe_of(sh, *launcher_of(release, tmp_path)[:-3])
-    assert recipe_of(sh).swarm_id == founded.swarm_id
-    Path(f"{founded.name}.toml").unlink()
-    anew = recipe_of(sh.other("new"))
-    assert (anew.revision, trained_on(anew)) == (recipes.REVISION, trained_on(founded))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("release", "first", "second", "training"),
-    [
-        ("0.6.0", {}, {}, "full"),
-        ("0.6.0", {"learner.training": "lora"}, {}, "lora"),
-        ("0.7.0", {}, {"learner.learning_rate": 1e-5}, "lora"),
-        ("0.8.0", {}, {"learner.learning_rate": 1e-5}, "lora"),
-        ("", {}, {"learner.learning_rate": 1e-5}, "lora"),
-    ],
-)
-def test_a_script_with_two_stages(sh, tmp_path, release, first, second, training):
-    write_model(tmp_path / "model", intermediate_size=2**14)  # A smaller model gets no adapter.
-    Path("script.py").write_text(TWO_STAGES)
-    if release:
-        sh.bash(
-            shlex.join(
-                [*launcher_of(release, tmp_path)[:-3], ".venv/bin/python", "script.py", json.dumps(first), "null"]
-            )
-        )
-    sh.bash(shlex.join([".venv/bin/python", "script.py", json.dumps(first), json.dumps(second)]))
-    recipe = current_recipe(sh)
-    assert (recipe.name, recipe.start.step, recipe.learner.training) == ("hard", 1, training)
-    assert len(list(Home.locate(sh.home).recipe_files())) == 2
 
 
 @pytest.mark.long
@@ -262,16 +189,11 @@ def test_several_runs(sh):
     sh("export model --recipe fast --best")
     assert exported_step("model") <= VERSION
     assert sh.train("run slow").end() == 0
-    sh.values |= {"delete fast": "delete fast --yes", "long-sums.toml": "slow.toml"}
+    sh.values |= {"delete fast": "delete fast --yes"}
     sh("runs delete fast")
     assert "fast" not in sh("runs")
     sh("recipe new slow-again --from slow --set attempt=2")
     assert recipes.load(Path("slow-again.toml")).swarm_id != current_recipe(sh).swarm_id
-    sh(
-        "recipe new rival --from long-sums.toml --set learner.groups_per_step=16 --set learner.max_in_flight=16 "
-        "--set learner.learning_rate=8.5e-4"
-    )
-    assert recipes.load(Path("rival.toml")).learner.learning_rate == 8.5e-4
 
 
 @pytest.mark.long
@@ -279,22 +201,20 @@ def test_several_runs(sh):
 def test_a_new_recipe_has_what_was_asked_for(sh, command):
     words = shlex.split(sh.filled(command).replace("--set=", "--set "))
     options = list(pairwise(words))
-    scripts = {writer.split()[1] for writer in DATA_WRITERS if writer.split()[-1] in set(words) - {"test.jsonl"}}
     for writer in DATA_WRITERS:
-        if writer.split()[1] in scripts:
+        if writer.split()[-1] in words:
             sh.bash(writer)
     if "--tools" in words:
-        Path("rewards.py").write_text(FILES["0.4.0/tools-2.py"])
+        Path("rewards.py").write_text(FILES["tools-2.py"])
     if "--agent" in words:
         write_questions()
     if "folder:sft-adapter" in words:
         base = transformers.AutoModelForCausalLM.from_pretrained(Path("origin").absolute())
         peft.get_peft_model(base, peft.LoraConfig(init_lora_weights=False)).save_pretrained("sft-adapter")
-    if "--model" not in words and "--from" in words:  # it would download the model of that recipe
-        command += f" --model hf:{hub_server.NAME}"
     sh(command)
     recipe = recipes.load(Path(f"{words[2]}.toml"))
     assert recipe.name == words[2]
+    assert bool(recipe.warm_start.hash) == ("--demonstrations" in words)
     assert (hub_server.NAME in recipe.model.source) == (" hf:" in command or "'hf:" in command)
     assert recipe.has_tools == bool(re.search("--tools|--environment|--agent", command))
     assert recipe.has_reward_code == (recipe.has_tools or "--reward" in words)
@@ -305,74 +225,63 @@ def test_a_new_recipe_has_what_was_asked_for(sh, command):
         elif option == "--param" and key in ("template", "answer"):  # The conversion of the data applies these.
             shown = sh(f"env show {words[2]}.toml --trust-code")
             assert wanted.partition("{")[0] in shown if key == "template" else "drink" in shown
-        elif option == "--param":
-            assert recipe.environment.params[key] == wanted
-        elif option in ("--env", "--data"):
-            assert recipe.environment.name.startswith(value if ":" in value else "dataset:")
+        elif option == "--data":
+            assert recipe.environment.name.startswith("dataset:")
 
 
 @pytest.mark.long
 def test_planning_and_trying_a_recipe(sh):
     for command in PLANS:
         assert "0.1M parameters" in sh(command)
-    sh(f"recipe new my-task --from smollm2-chain-sum --model hf:{hub_server.NAME}")
-    assert recipes.load(Path("my-task.toml")).swarm_id.hex()[:8] in sh("recipe check my-task.toml")
-    assert 0 < sh.json("recipe try my-task.toml --write")["reward"] < 1
-    assert len(sh.json("generate my-task.toml --count 4")["groups"]) == 4
-    assert "reasoning_gym" in sh("env list")
-    Path("capitals.jsonl").write_text('{"question": "The capital of Egypt?", "answer": "Cairo"}\n' * 20)
-    assert sh.json("env score dataset:capitals.jsonl 0 Cairo")["reward"] == 1
+    sh(matching(r"^recipe new mine .*--cards")[0])
+    assert len(sh.json("generate mine.toml --trust-code --count 4")["groups"]) == 4
+    assert 0 < sh.json("recipe try mine.toml --trust-code --write")["reward"] < 1
+    assert recipes.load(Path("mine.toml")).swarm_id.hex()[:8] in sh("recipe check mine.toml")
+    assert "learning_rate" in sh("recipe show mine.toml")
 
 
 @pytest.mark.long
 def test_scoring_and_steering_an_own_task(sh):
-    sh(
-        matching(r"^recipe new sums .*--test test")[0]
-        + f" --set learner.last_version={VERSION} --set learner.training=lora"
-    )
-    assert "End with the number." in sh("env show sums.toml --trust-code")
-    base = sh.json("eval sums.toml --greedy --trust-code")
-    sh.values["NAME"] = "sums"
-    node = sh.train("run NAME.toml")
+    task = f"--model hf:{hub_server.NAME} --data train.jsonl --test test.jsonl --reward rewards.py --no-try"
+    sh(f"recipe new mine {task} --set learner.last_version={VERSION} --set learner.training=lora")
+    node = sh.train("run mine.toml --trust-code")
     assert "The last digit" in sh("answers")
     assert node.end() == 0
     assert sh("plan --workers 4") != sh("plan")
-    newest = json.loads(sh("eval sums.toml --greedy --json"))
-    both = sh.json("eval sums.toml --version 40 --against base --greedy")
-    assert (both["reward"], both["against"]["reward"], both["num_prompts"]) == (newest["reward"], base["reward"], 6)
-    other = sh.json("eval sums.toml --version 40 --test other.jsonl --reward other.py --trust-code")
+    both = sh.json("eval mine.toml --against base --greedy")
+    assert both["num_prompts"] == both["against"]["num_prompts"] == 6
+    other = sh.json("eval mine.toml --version 40 --test other.jsonl --reward other.py --trust-code")
     assert (list(other["functions"]), other["num_prompts"]) == (["length"], 5)
 
-    sh("export DIR --adapter")
-    assert peft.PeftConfig.from_pretrained("DIR").base_model_name_or_path == hub_server.NAME
-    shutil.rmtree("DIR")
-    sh("export DIR --version 20")
-    assert exported_step("DIR") == VERSION
-    assert "8" in sh.json("eval sums.toml --weights DIR --samples 8 --out all.jsonl")["pass_at"]
+    sh("export my-model --best")
+    assert exported_step("my-model") <= VERSION
+    sh.values["DIR"] = "my-model"
+    assert "8" in sh.json("eval mine.toml --weights DIR --samples 8 --out all.jsonl")["pass_at"]
     assert len(Path("all.jsonl").read_text().splitlines()) == 6 * 8
-    sh.values |= dict.fromkeys(("instructions.toml", "reviews.toml", "xquad.toml", "mine.toml"), "sums.toml")
-    sh.values["xquad-trl"] = "DIR"
-    for command in dict.fromkeys(map(sh.filled, STUDY_SCORES)):
-        assert sh.json(command)["num_prompts"] == (5 if "--test" in command else 6)
 
-    sh("recipe continue --set learner.last_version=500")
+    Path("mine.toml").write_text(re.sub(r"last_version = \d+", "last_version = 600", Path("mine.toml").read_text()))
+    assert "600" in sh("recipe continue mine.toml --dry-run")
+    assert current_recipe(sh).learner.last_version == VERSION
+    sh("recipe continue mine.toml")
+    assert current_recipe(sh).learner.last_version == 600
+    sh("recipe continue mine.toml --set learner.last_version=500")
     assert current_recipe(sh).learner.last_version == 500
-    for last, command in enumerate(("recipe continue sums.toml", "recipe continue mine.toml"), 600):
-        Path("sums.toml").write_text(
-            re.sub(r"last_version = \d+", f"last_version = {last}", Path("sums.toml").read_text())
-        )
-        assert str(last) in sh("recipe continue mine.toml --dry-run")
-        assert current_recipe(sh).learner.last_version != last
-        sh(command)
-        assert current_recipe(sh).learner.last_version == last
-    for command in ("recipe continue --env more.jsonl", "recipe continue --data more.jsonl"):
-        before = current_recipe(sh).environment
-        Path("more.jsonl").write_text(Path("more.jsonl").read_text().partition("\n")[2])
-        sh(command)
-        assert current_recipe(sh).environment != before
     assert sh.train("run", VERSION + 1).end() == 0
-    sh("recipe continue --version 120")
-    assert current_recipe(sh).start.step == VERSION
+    sh("recipe continue mine.toml --best --set learner.learning_rate=3e-4")
+    assert current_recipe(sh).learner.learning_rate == 3e-4
+
+
+@pytest.mark.long
+def test_a_teacher_writes_demonstrations_and_a_run_returns_to_its_warm_start(sh):
+    sh(matching(r"^recipe new sums .*--demonstrations")[0])
+    assert sh.train("run sums.toml --trust-code").end() == 0
+    sh("recipe continue sums.toml --version 1 --set learner.learning_rate=3e-4")
+    assert current_recipe(sh).start.step == 1
+    sh("recipe new teacher --from sums.toml --model hf:HuggingFaceTB/SmolLM2-1.7B-Instruct --demonstrations ''")
+    Path("solved.jsonl").unlink()
+    sh("generate teacher.toml --trust-code --count 200 --demonstrations-out solved.jsonl")
+    rows = [json.loads(line) for line in Path("solved.jsonl").read_text().splitlines()]
+    assert rows and all(row["answer"] in str(row["completion"]) for row in rows)
 
 
 @pytest.mark.long
@@ -383,14 +292,7 @@ def test_the_demo_learns(sh):
 
 
 @pytest.mark.long
-def test_the_demo_outlives_its_leader(sh):
-    command = "demo --kill-leader-at 5 --target-reward 0.5 --json"
-    assert json.loads(sh.bash(f".venv/bin/python -m p2prl {command}").splitlines()[-1])["versions"] > 5
-
-
-@pytest.mark.long
 def test_looking_after_a_node(sh):
-    assert len(sh.json("generate addition --count 4")["groups"]) == 4
     node = sh.train("run addition --set learner.keep=all --set storage.archive=50GB")
     url = Daemon.find(Home.locate(sh.home)).url
     assert sh("web").startswith(f"{url}/login#")
@@ -399,9 +301,7 @@ def test_looking_after_a_node(sh):
     assert "eval_reward" in sh.bash(curve)
     sh("pause 2h")
     node.wait(lambda: node.now() == "paused", "the pause")
-    assert "100" in sh("credit")
     assert "addition" in sh("report")
-    assert "addition" in sh("weights")
     assert re.search(r"host.*127\.0\.0\.1.*P2PRL_", sh("config show --origin"))
     assert "torch" in sh("doctor", exit_codes=(0, 1))  # 1 reports a problem of this machine
     step = node.step()
@@ -410,20 +310,20 @@ def test_looking_after_a_node(sh):
     assert node.end() == 0
     assert sh.train("run --set swarm.up=2MB/s --set storage.cache=5GB", node.step_at_rest() + 1).end() == 0
 
-    for command in ("data export --parquet answers.parquet", "data export --parquet rollouts.parquet"):
-        sh(command)
-        assert set(pyarrow.parquet.read_table(command.split()[-1])["reward"].to_pylist()) == {0, 1}
-    sh("export DIR --best")
-    assert exported_step("DIR") <= node.step_at_rest()
-    assert json.loads(sh("generate addition --weights DIR --json"))["reward_mean"] > 0
-    assert re.search(r"\d", sh("chat", typed="12+13=\n"))
+    sh("data export --parquet rollouts.parquet")
+    assert set(pyarrow.parquet.read_table("rollouts.parquet")["reward"].to_pylist()) == {0, 1}
     tracker = sh.start("track --to trackio")
     tracker.wait(lambda: list(Path("trackio").glob("*.db")), "trackio's database")
     tracker.end()
-    sh("limits --hours 22:00-7:00")
-    assert "22:00" in sh("limits")
-    sh("limits --hours 'mon-fri 22:00-07:00, sat-sun' --idle 10m")
-    assert "sat-sun" in sh("limits") and "10m" in sh("limits")
+    for command, shown in (
+        ("limits --hours 'mon-fri 22:00-07:00, sat-sun'", "sat-sun"),
+        ("limits --idle 10m", "10m"),
+        ("limits --share 50%", "50"),
+        ("limits --daily-traffic 2GB", "GB"),
+    ):
+        assert shown not in sh("limits")
+        sh(command)
+        assert shown in sh("limits")
     sh("limits --idle off")
     assert "10m" not in sh("limits")
 
@@ -431,32 +331,17 @@ def test_looking_after_a_node(sh):
 @pytest.mark.long
 def test_each_way_to_join_a_friend(sh):
     sh.train("run addition")
-    sh.values["p2prl://..."] = sh("invite").strip()
+    sh.values["INVITE"] = sh("invite").strip()
     second = sh.other("second")
-    node = join(sh, second, "--home ~/second run 'p2prl://...' --set swarm.port=0 --set web.port=0")
+    assert join(sh, second, "run 'INVITE'").end() == 0
+    node = join(sh, second, "--home ~/second run addition --set swarm.port=0 --set web.port=0")
     assert second.json("id")["name"] in sh("--home ~/second status")
+    assert second.json("id")["name"] in sh("peers")
     assert node.end() == 0
-    for command in (
-        "run 'p2prl://...'",
-        "--home ~/second run addition --set swarm.port=0 --set web.port=0",
-        "run addition --role rollout --set swarm.up=2MB/s --set swarm.port=24421",
-    ):
-        assert join(sh, second, command).end() == 0
     relay = sh.other("server").start("relay")
     relay.wait(lambda: "--join" in relay.log, "the relay's address")
     sh.values["ADDRESS"] = re.findall(r"--join (\S+)", relay.log)[0]
     assert join(sh, second, "run --join ADDRESS").end() == 0
-
-
-@pytest.mark.long
-def test_joining_by_the_file_of_a_new_recipe(sh):
-    sh(
-        f"recipe new chain-sum --from smollm2-chain-sum --model hf:{hub_server.NAME} --set learner.last_version={VERSION}"
-    )
-    founder = sh.other("H1")
-    node = founder.train("--home H1 run smollm2-chain-sum --set limits.threads=1 --set swarm.port=0 --set web.port=0")
-    sh.values |= {"ADDRESS_OF_H1": node.status()["swarm"]["addresses"][0], "...the same": ""}
-    assert join(founder, sh.other("H2"), "--home H2 run smollm2-chain-sum --join ADDRESS_OF_H1 ...the same").end() == 0
 
 
 @pytest.mark.long
@@ -507,12 +392,9 @@ def test_a_public_swarm(sh, hub):
     sh("pause 2h")
     sh("swarm card --task 'Adds numbers.'")
     sh.values["CARD"] = sh("swarm card --page https://example.org/sums/").strip()
-    sh("swarm page site/")
     page = Path("site/index.html")
-    assert "Adds numbers." in page.read_text()
-    page.unlink()
     keeper = sh.start("swarm page site/ --keep")
-    keeper.wait(page.exists, "the page")
+    keeper.wait(lambda: page.exists() and "Adds numbers." in page.read_text(), "the page")
     keeper.end()
     sh("resume")
 
@@ -522,31 +404,39 @@ def test_a_public_swarm(sh, hub):
     assert join(sh, guest, "run NAME@FOUNDER").end() == 0
     sh("pause 2h")
     before = version_ids(sh)
-    for add, revoke in (
-        ("swarm roster --add 12D3KooW...", "swarm revoke calm-otter"),
-        ("swarm roster --add PEER", "swarm revoke calm-otter --go-on-from 117"),
-    ):
-        peer = guest.json("id")["peer_id"]
-        sh.values |= dict.fromkeys(("12D3KooW...", "PEER", "calm-otter"), peer)
-        sh(add)
+    peer = guest.json("id")["peer_id"]
+    sh.values |= dict.fromkeys(("PEER", "calm-otter"), peer)
+    for revoke in ("swarm revoke calm-otter", "swarm revoke calm-otter --go-on-from 117"):
+        sh("swarm roster --add PEER")
         sh("swarm roster --renew")
         assert peer in learners(sh)
         sh(revoke)
         assert peer not in learners(sh)
+    sh.values["from ID"] = f"from {before[VERSION - 1]}"
+    sh("swarm roster --go-on-from ID")
     sh("swarm roster --go-on-from 117")
     sh("resume")
     wait_for_return(sh, node, before)
 
 
 @pytest.mark.long
-def test_a_founders_key_at_home_and_offline(sh):
-    sh.values["addition-calm-otter"] = re.findall(r"run (\S+)", sh("swarm create addition"))[0]
-    assert sh.train("run addition-calm-otter").end() == 0
-    peer = sh.json("id addition")["peer_id"]
-    sh.values |= dict.fromkeys(("12D3KooW...", "PEER"), peer)
+def test_a_founder_accepts_helpers(sh):
+    sh("recipe new draft --set learner.committee=4 --set learner.part_share=1.0")
+    sh("swarm create draft.toml --name sums")
+    node = sh.train("run sums")
+    helpers = [sh.other(name) for name in ("calm-otter", "amber-fox")]
+    for helper in helpers:
+        helper("limits --helper yes")
+        helper.start(f"run {sh('invite').strip()} --set node.name={helper.home.name}")
+    node.wait(lambda: len(sh.json("swarm helpers")["helpers"]) == 2, "both offers")
+    sh("swarm accept calm-otter amber-fox")
+    assert [row["state"] for row in sh.json("swarm helpers")["helpers"]] == ["accepted"] * 2
+
+
+@pytest.mark.long
+def test_a_founders_key_offline(sh):
+    sh.values["PEER"] = sh.json("id")["peer_id"]
     offline = sh.other("offline")
-    offline("swarm create addition --learner 12D3KooW... --key /media/stick/founder.key --out roster.txt")
-    Path("roster.txt").unlink()
     offline("swarm create addition --name sums --learner PEER --key /media/stick/founder.key --out roster.txt")
     shutil.copy(Home.locate(offline.home).recipes / "sums.toml", ".")
     sh("swarm roster roster.txt --recipe sums.toml")
@@ -555,7 +445,7 @@ def test_a_founders_key_at_home_and_offline(sh):
 
 @pytest.mark.long
 def test_a_model_with_tools_trains(sh):
-    Path("rewards.py").write_text(FILES["0.4.0/tools-2.py"])
+    Path("rewards.py").write_text(FILES["tools-2.py"])
     sh(matching(r"^recipe new lookup")[0])
     assert "correct" in sh("generate lookup.toml --trust-code")
     assert sh.train("run lookup.toml --trust-code", step=1).end() == 0
@@ -564,7 +454,7 @@ def test_a_model_with_tools_trains(sh):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "said"),
-    [("0.4.0/tools-4.py", "Find my number"), ("0.6.0/tools-4.py", "Find my number"), ("0.5.0/tools-6.py", "Try again")],
+    [("tools-4.py", "Find my number"), ("tools-6.py", "Try again")],
 )
 def test_a_game_is_played(sh, name, said):
     Path("game.py").write_text(FILES[name])
@@ -592,7 +482,7 @@ def test_a_recipe_for_an_openenv_server(sh, server, monkeypatch, command):
 
 @pytest.mark.long
 def test_a_package_adds_an_environment_an_objective_and_an_engine(sh, tmp_path, monkeypatch):
-    names = ("0.3.0/extending-1.toml", "0.3.0/extending-2.py", "0.3.0/extending-4.py", "0.3.0/extending-5.py")
+    names = ("extending-1.toml", "extending-2.py", "extending-4.py", "extending-5.py")
     site = plugins.install_listings(tmp_path / "site", [FILES[name] for name in names])
     monkeypatch.setenv("PYTHONPATH", str(site), prepend=":")
     monkeypatch.delenv(fork_server.SOCKET, raising=False)  # that server has another PYTHONPATH

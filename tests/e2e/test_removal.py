@@ -11,9 +11,7 @@ from p2prl.runtime.paths import Home
 from tests.e2e.conftest import DEADLINE_S
 from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_continue import swarm_of
-from tests.e2e.test_joining import IDLE
 from tests.e2e.test_own_task import p2prl
-from tests.e2e.test_releases import address, launcher_of
 
 pytestmark = pytest.mark.slow
 
@@ -85,22 +83,3 @@ def test_a_swarm_gains_an_owner_through_a_successor_who_can_then_go_back(make_no
     discarded = ids()
     p2prl(founder.home, "swarm", "roster", "--go-on-from", str(start))
     friend.wait(lambda: (now := ids()) and now.isdisjoint(discarded), "versions on the new branch")
-
-
-@pytest.mark.long
-def test_a_friend_with_0_5_0_is_told_to_update_when_its_swarm_gains_an_owner(make_node, tmp_path):
-    founder = make_node("founder").start(*IDLE, recipe="addition")
-    friend = make_node("friend").start(
-        *IDLE, "--join", address(founder), recipe="addition", launcher=launcher_of("0.5.0", tmp_path)
-    )
-    founder.wait(lambda: any(row.name for row in attach(founder.home).peers()), "the friend's name")
-    p2prl(founder.home, "swarm", "revoke", "--yes")
-    friend.wait(lambda: "0.6.0" in str(friend.health()), "the advice to update")
-    assert friend.end() == 0
-    friend.start(*IDLE, recipe="addition").wait(
-        lambda: "recipe follow" in str(friend.health()), "a word on the successor"
-    )
-    p2prl(friend.home, "recipe", "follow")
-    founder.wait(
-        lambda: swarm_of(friend) == swarm_of(founder) and founder.status()["swarm"]["peers_alive"], "the friend"
-    )

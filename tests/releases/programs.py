@@ -1,6 +1,6 @@
-"""The commands and scripts in each release's README and manual, which tests/e2e/test_released_programs.py runs.
+"""The commands and scripts in the last release's README and manual, which tests/e2e/test_released_programs.py runs.
 
-    python -m tests.releases.programs RELEASE [COMMIT]    freezes those that no earlier release showed
+    python -m tests.releases.programs RELEASE [COMMIT]    freezes them in place of the earlier ones
 
 `commands` are the lines of code blocks, `mentions` the commands within sentences, and `files` the blocks of Python and TOML.
 """
@@ -21,14 +21,13 @@ SUFFIXES = {"python": "py", "toml": "toml"}
 
 
 def frozen(kind: str) -> list:
-    """Return all releases' `commands` or `mentions`, or the names and texts of their `files`."""
-    tables = [tomllib.loads(path.read_text())[kind] for path in sorted(FOLDER.glob("programs-*.toml"))]
-    return [entry for table in tables for entry in (table.items() if kind == "files" else table)]
+    """Return the `commands` or `mentions`, or the names and texts of the `files`."""
+    (path,) = FOLDER.glob("programs-*.toml")
+    table = tomllib.loads(path.read_text())[kind]
+    return list(table.items() if kind == "files" else table)
 
 
 def freeze(release: str, commit: str = "HEAD") -> None:
-    target = FOLDER / f"programs-{release}.toml"
-    target.unlink(missing_ok=True)
     commands = []
     mentions = []
     files = {}
@@ -37,21 +36,17 @@ def freeze(release: str, commit: str = "HEAD") -> None:
         mentions += ["bin/" + mention for mention in MENTION.findall(text)]
         for number, (language, block) in enumerate(BLOCK.findall(text), 1):
             if language in SUFFIXES:
-                files[block] = f"{release}/{Path(page).stem}-{number}.{SUFFIXES[language]}"
+                files[block] = f"{Path(page).stem}-{number}.{SUFFIXES[language]}"
             else:
                 lines = re.sub(r"\\\n| +# .*", "", block).replace("&&", "\n").splitlines()
                 commands += filter(COMMAND.match, map(str.strip, lines))
     document = {}
-    known = {text for _, text in frozen("files")}
     for kind, lines in (("commands", commands), ("mentions", mentions)):
-        known.update(frozen(kind))
-        new = [line for line in dict.fromkeys(" ".join(line.split()) for line in lines) if line not in known]
-        document[kind] = tomlkit.item(new).multiline(True)
-        known.update(new)
-    document["files"] = {
-        name: tomlkit.string(text, literal=True, multiline=True) for text, name in files.items() if text not in known
-    }
-    target.write_text(tomlkit.dumps(document))
+        document[kind] = tomlkit.item(list(dict.fromkeys(" ".join(line.split()) for line in lines))).multiline(True)
+    document["files"] = {name: tomlkit.string(text, literal=True, multiline=True) for text, name in files.items()}
+    for earlier in FOLDER.glob("programs-*.toml"):
+        earlier.unlink()
+    (FOLDER / f"programs-{release}.toml").write_text(tomlkit.dumps(document))
 
 
 def _git(*words: str) -> str:

@@ -24,19 +24,17 @@ FILES = dict(frozen("files"))
 VERSION = 2
 SUBSTITUTIONS = {
     # A tiny model on a local stand-in for the Hub, and short runs.
-    r"HuggingFaceTB/SmolLM2-135M-Instruct|Qwen/Qwen3-[\d.]+B|distilbert/distilgpt2": hub_server.NAME,
-    r"run smollm2-chain-sum": "run chain-sum.toml",
+    r"HuggingFaceTB/SmolLM2-[\d.]+[MB]-Instruct|Qwen/Qwen3-[\d.]+B": hub_server.NAME,
     r"(--version |--go-on-from |wait_for_version\(|last_version\": )\d\d+": rf"\g<1>{VERSION}",
+    r"--count 200": "--count 8",
     r"last_version=16": f"last_version={VERSION}",
-    # Rewards that need a large model, or packages that p2prl does not install.
-    r"--reward \S*(reviews|ifeval)\.py": "--reward other.py",
     # Places on the reader's machine.
     r"\.venv/bin/python": sys.executable,
     r"/media/stick/": "",
-    r"port=24421": "port=0",
 }
 SETTINGS = {"SWARM__HOST": "127.0.0.1", "SWARM__IPFS": "false", "SWARM__PORT": 0, "WEB__PORT": 0, "LIMITS__THREADS": 1}
 CHAT = families.CHAT + "{% if enable_thinking is false %}Briefly: {% endif %}"
+SOLVED = [{"prompt": f"The last digit of {n}?", "answer": str(n % 10), "completion": str(n % 10)} for n in range(8)]
 OTHER_REWARD = "def length(completions, **columns):\n    return [len(str(each)) / 100 for each in completions]\n"
 
 
@@ -56,28 +54,27 @@ def write_model(folder, **config):
 
 
 def write_inputs():
-    """Write the files that the manuals assume into the current folder."""
-    for name, count in {"train": 60, "more": 80, "test": 6, "other": 5, "ifeval": 5}.items():
+    """Write the files that the manual assumes into the current folder."""
+    for name, count in {"train": 60, "test": 6, "other": 5}.items():
         rows = [
             {"prompt": f"The last digit of {name} {number}?", "answer": str(number % 10)} for number in range(count)
         ]
         Path(f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     Path("schemas").mkdir()
     texts = {
-        "rewards.py": FILES["0.3.0/own-task-3.py"],
-        "tools.py": FILES["0.4.0/tools-1.py"],
-        "game.py": FILES["0.4.0/tools-4.py"],
-        "agent.py": FILES["0.8.0/tools-8.py"],
+        "rewards.py": FILES["own-task-1.py"],
+        "tools.py": FILES["tools-1.py"],
+        "game.py": FILES["tools-4.py"],
+        "agent.py": FILES["tools-8.py"],
         "receipts.csv": "text,category\n" + "".join(f"Tea {number},drink\nBun {number},food\n" for number in range(30)),
         "other.py": OTHER_REWARD,
-        "reviews.jsonl": Path("train.jsonl").read_text(),
+        "solved.jsonl": "".join(json.dumps(row) + "\n" for row in SOLVED),
         "schemas/shop.sql": "CREATE TABLE products (name);",
         "shop.sqlite": "",
     }
     for name, text in texts.items():
         Path(name).write_text(text)
-    for name in ("configs", "benchmarks"):
-        Path(name).symlink_to(ROOT / name)
+    Path("configs").symlink_to(ROOT / "configs")
 
 
 class Shell:
