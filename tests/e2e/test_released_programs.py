@@ -233,6 +233,7 @@ def test_a_new_recipe_has_what_was_asked_for(sh, command):
 def test_planning_and_trying_a_recipe(sh):
     for command in PLANS:
         assert "0.1M parameters" in sh(command)
+    Path("rewards.py").write_text(FILES["rewards-1.py"])
     sh(matching(r"^recipe new mine .*--cards")[0])
     assert len(sh.json("generate mine.toml --trust-code --count 4")["groups"]) == 4
     assert 0 < sh.json("recipe try mine.toml --trust-code --write")["reward"] < 1

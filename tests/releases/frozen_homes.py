@@ -171,7 +171,7 @@ def freeze(name: str, python: str) -> None:
     (FOLDER / f"{name}.json").write_text(text + "\n")
     if any(file.stat().st_size > MAX_CHECKPOINT_BYTES for file in Path("home/state/checkpoints").rglob("*")):
         shutil.rmtree("home/state/checkpoints")
-    pack(name, "home")
+    pack(name, "home", *(["model"] if name == "0.2.0" else []))  # Its recipe names the user's folder.
 
 
 def read_curve(node: Running) -> object:
