@@ -14,7 +14,6 @@ import msgspec
 from msgspec import Meta
 
 WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that earlier releases can't skip
-WIRE_SCHEMA = WIRE_SCHEMAS[-1]  # a public name of 0.1.0
 PIECE_BYTES = 4 * 2**20
 MAX_UNIT_GROUPS = 256  # in one learner's part of a step
 MAX_DIFFICULTY_BYTES = 4096
@@ -219,8 +218,6 @@ class Group(Wire, frozen=True):
     @property
     def has_advantage(self) -> bool:
         return len({trajectory.reward for trajectory in self.trajectories}) > 1
-
-    teaches = has_advantage  # its released name
 
 
 class Rewards(Wire, frozen=True):
@@ -445,7 +442,6 @@ class Hello(Wire, frozen=True):
 
 # -- one optimiser step, between the daemon and its trainer process ---------------------------------------------------
 
-Indices = tuple[int, ...]  # of some completions of a group, in rising order
 UNIT_RANGE = (0.0, 1.0)
 
 
@@ -463,22 +459,10 @@ class PartFile(msgspec.Struct, frozen=True):
     num_groups: Count
 
 
-class PoolSample(msgspec.Struct, frozen=True):
-    """The type of `StepInput.pools`, which has no effect."""
-
-    weights: tuple[float, ...]  # of the kept completions
-    rewards: tuple[float, ...]  # of all completions that have a token to train on
-    mean_logprobs: tuple[float, ...]  # of the same, as their sampler reported them
-    num_completions: float
-    num_tokens: float
-    signal_share: float  # of the plain groups that the pool consists of, those whose rewards differ
-
-
 class StepInput(msgspec.Struct, frozen=True):
     """The data of one optimiser step. `ages[g][v]` is the staleness of `groups[g].versions[v]`, in versions before `parent`.
 
     Without `parts` the trainer computes the gradient of all groups itself; a member's work unit has its file there.
-    `bases` and `anchor` are released arguments without an effect.
     """
 
     groups: tuple[Group, ...]
@@ -488,16 +472,10 @@ class StepInput(msgspec.Struct, frozen=True):
     term: Count
     rho_on: float  # effective sample size ratio of on-policy data; 0.0: to be measured
     fresh: tuple[Group, ...] = ()  # more on-policy groups, only to measure rho_on
-    bases: tuple[DeltaBase, ...] = ()
-    anchor: bool = False
     parts: tuple[PartFile, ...] = ()  # partial gradients
     fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for rho_on, by engine precision
     chances: dict[Hash, float] = {}  # sampling probability of each group's prompt, relative to uniform
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
-    # The next three are released arguments without an effect.
-    kept: dict[Hash, Indices] = {}
-    pool_multiple: float = 1.0
-    pools: dict[Hash, PoolSample] = {}
     steered_rate: float = 0.0  # the parent's STEERED_RATE; 0.0: it has none
     rate_share: float = 1.0  # Recoveries from collapses have left this share of the learning rate.
     # This is of the whole step before screening, from 0 to 1. None means of `groups`. 0 prevents exploring.

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-# These are defined in `records`, which has exported the input and the report of a step since 0.1.0.
+# These are defined in `records`, from which plugins import them.
 from p2prl.records import UNIT_RANGE as UNIT_RANGE
 from p2prl.records import DeltaBase as DeltaBase
 from p2prl.records import PartFile as PartFile

@@ -24,7 +24,6 @@ CONCERNS = {
     "p2prl/cli/node/": "e2e/test_node.py e2e/test_faults.py e2e/test_roles.py",
     "p2prl/cli/recipe/": "e2e/test_own_task.py e2e/test_continue.py e2e/test_generate.py",
     "p2prl/cli/swarm/": "e2e/test_invite.py e2e/test_founder.py e2e/test_netns.py",
-    "p2prl/compat/": "e2e/test_frozen_homes.py unit/test_extending.py",
     "p2prl/config/": "e2e/test_node.py",
     "p2prl/core/": f"{SWARMS} e2e/test_continue.py",
     "p2prl/data/": "unit/environments/* unit/cli/test_own_data.py e2e/test_own_task.py",

@@ -15,14 +15,12 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationError, field_serializer
 
 from p2prl import engines
-from p2prl.compat.units import RATE, SIZE, UNITS  # noqa: F401
 from p2prl.config.units import MIN_PLAIN_BYTES, parse_bytes
 from p2prl.errors import ConfigError
 from p2prl.runtime.toml_model import Section, decode_toml, explain
 
 ENV_PREFIX = "P2PRL_"
 NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE", "P2PRL_FORCE_SHARING"}
-RESERVED_ENV = NOT_CONFIG  # its released name
 
 
 def parse_amount(value: object, example: str) -> object:

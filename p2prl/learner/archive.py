@@ -55,9 +55,7 @@ class Archive:
             oldest_first = (*sorted(of_others, key=lambda path: path.stat().st_mtime), *list_steps(folder))
             self._files = deque((path, path.stat().st_size) for path in oldest_first)
             self._num_bytes = sum(size for _, size in self._files)
-        data = zstandard.compress(
-            msgspec.msgpack.encode((version, msgspec.structs.replace(step, fresh=(), bases=(), parts=())))
-        )
+        data = zstandard.compress(msgspec.msgpack.encode((version, msgspec.structs.replace(step, fresh=(), parts=()))))
         path = folder / f"{version.step:09}-{version.term}-{version.hash.hex()[:8]}{SUFFIX}"
         staged = path.with_suffix(".staged")
         staged.write_bytes(data)

@@ -47,9 +47,6 @@ class TensorLocation(msgspec.Struct, frozen=True):
     end: int
 
 
-TensorPlace = TensorLocation  # its name in 0.2.0
-
-
 class Payload(msgspec.Struct, frozen=True):
     """A tensor to write: `read` returns its bytes."""
 

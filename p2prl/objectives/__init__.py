@@ -8,15 +8,10 @@ A new objective is a function with the decorator `objective`, in a file of this 
 `registry`).
 """
 
-from p2prl.compat.objectives import lend_module_names
 from p2prl.objectives.batch import Batch
 from p2prl.objectives.ess import EssState, ess_ratio, lr_multiplier
-from p2prl.objectives.gepo import gepo
-from p2prl.objectives.gepo_vcpo import gepo_vcpo
 from p2prl.objectives.objective import Objective, objective
 from p2prl.objectives.registry import BUILT_IN, OBJECTIVES, find_objective
-
-lend_module_names(gepo, "p2prl.objectives.gepo")
 
 __all__ = [
     "BUILT_IN",
@@ -26,8 +21,6 @@ __all__ = [
     "Objective",
     "ess_ratio",
     "find_objective",
-    "gepo",
-    "gepo_vcpo",
     "lr_multiplier",
     "objective",
 ]

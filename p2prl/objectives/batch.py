@@ -21,7 +21,6 @@ from p2prl.objectives.groups import all_equal, group_index, group_logsumexp, gro
 RATIO_LIMIT = 60.0
 # Bounds a completion's summed log-prob: times weights and advantages it must stay finite in float32.
 MAX_LOGPROB_SUM = 1e30
-LARGEST_SUM = MAX_LOGPROB_SUM  # its name in 0.1.0
 SEGMENT_TOKENS = 16
 _PREPARED: Any = None  # until `prepare` computes it
 
@@ -48,9 +47,6 @@ class Batch:
     entropy: Tensor | None = None  # float [B, T], of the policy at each token, without gradient
     step: int = 0  # of the version that is trained further
     is_truncated: Tensor | None = None  # bool [B], ended by the length limit
-    # The trainer sets neither of the next two. They serve callers whose groups are weighted samples of larger ones.
-    sample_weight: Tensor | None = None  # float [B], how many completions each one stands for in sums over its group
-    signal_share: Tensor | float = 1.0  # float [B], a factor on the regression's pull towards the sampler
     mean_reward: float = _PREPARED  # This is of the whole step, before any screening.
     # Exploring holds groups against this. It is `mean_reward`, but 0 if none was given and a reward is neither 0 nor 1.
     pass_rate: float = _PREPARED

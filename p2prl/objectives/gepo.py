@@ -13,7 +13,6 @@ gradient of gepo; equal rewards and groups of one give no gradient, apart from t
 import torch
 from torch import Tensor
 
-from p2prl.compat.objectives import released_is_clipped
 from p2prl.objectives.batch import Batch, token_log_ratio
 from p2prl.objectives.objective import (
     Loss,
@@ -205,7 +204,3 @@ def gepo_vcpo(
         loss = loss + kl * completion_mean(batch, drift(batch, logp))
     share = completion_share(batch, torch.full_like(batch.live, min_variance))
     return loss, weight_metrics(batch, detached_weight, clipped) | {"baseline_min_variance": share}
-
-
-near_answers = near_completions  # its released name
-is_clipped = released_is_clipped(leaves_band, band)

@@ -26,7 +26,7 @@ from p2prl.objectives.batch import Batch, checked_logp, log_ratio
 Metrics = dict[str, float]
 Loss = tuple[Tensor, Metrics]
 Options = dict[str, Any]
-Per = Literal["answer", "token"]  # "answer" is the released name for a mean over completions
+Per = Literal["answer", "token"]  # "answer" means a mean over completions
 WantsNorms = bool | Callable[[Options], bool]
 LogWeights = Callable[[Batch, Tensor, Options], Tensor]
 
@@ -139,16 +139,6 @@ def require_one_of(choices: tuple[str, ...], **options: str) -> None:
             raise ConfigError(f"{name} is {value!r}; {nearest(str(value), list(choices))}")
 
 
-def positive(name: str, value: float | None) -> None:
-    """`require_positive` for one option."""
-    require_positive(**{name: value})
-
-
-def one_of(name: str, value: str, choices: tuple[str, ...]) -> None:
-    """`require_one_of` for one option."""
-    require_one_of(choices, **{name: value})
-
-
 def completion_mean(batch: Batch, terms: Tensor) -> Tensor:
     """(1/B) sum over live completions of terms [B]; 0 with gradient 0 where there are none."""
     return torch.where(batch.live, terms, 0.0 * terms).sum() / max(batch.num_answers, 1.0)
@@ -171,9 +161,3 @@ def completion_share(batch: Batch, chosen: Tensor) -> float:
 
 def token_share(batch: Batch, chosen: Tensor) -> float:
     return float((chosen & batch.mask).sum()) / max(batch.num_tokens, 1.0)
-
-
-# Released names, in which "answer" means completion.
-answer_mean = completion_mean
-answer_share = completion_share
-within_answer = within_completion

@@ -122,8 +122,8 @@ def _coefficients(
     plain_advantage = batch.advantage / batch.group_spread.clamp(min=min_spread)
     advantage = centred(plain_advantage)
     moved = centred(sequence_log_ratio(batch, logp)) / _surprisal(batch)
-    pull = (beta * batch.signal_share * moved).clamp(-advantage.abs(), advantage.abs())
-    coefficient = _balanced(batch, _group_size(batch) * weight * (advantage - pull))
+    pull = (beta * moved).clamp(-advantage.abs(), advantage.abs())
+    coefficient = _balanced(batch, batch.group_size * weight * (advantage - pull))
     anchor = batch.reward.clamp(0, 1).square() * plain_advantage
     is_good = (plain_advantage > 0) & (advantage > -ROUNDING)
     coefficient = torch.where(is_good, torch.maximum(coefficient, anchor), coefficient)
@@ -137,8 +137,7 @@ def tempered_weights(batch: Batch, mean_logp: Tensor) -> Tensor:
     """
     number, index = group_index(batch.group)
     log_weight = WEIGHT_POWER * mean_logp
-    log_counted = log_weight if batch.sample_weight is None else log_weight + batch.sample_weight.log()
-    log_total = group_logsumexp(log_counted, batch.live, index, number)[index]
+    log_total = group_logsumexp(log_weight, batch.live, index, number)[index]
     return torch.where(batch.live, log_weight - log_total, -torch.inf).exp()
 
 
@@ -160,15 +159,10 @@ def _balanced(batch: Batch, coefficient: Tensor) -> Tensor:
 
 
 def _group_mean(batch: Batch, values: Tensor) -> Tensor:
-    return _group_total(batch, values) / torch.where(batch.live, _group_size(batch), 1)
-
-
-def _group_size(batch: Batch) -> Tensor:
-    """[B]: how many completions each one's group stands for."""
-    return batch.group_size if batch.sample_weight is None else _group_total(batch, batch.live)
+    return _group_total(batch, values) / torch.where(batch.live, batch.group_size, 1)
 
 
 def _group_total(batch: Batch, values: Tensor) -> Tensor:
     """[B]: for each completion, the sum of values [B] over its group."""
     number, index = group_index(batch.group)
-    return group_sum(values if batch.sample_weight is None else values * batch.sample_weight, index, number)[index]
+    return group_sum(values, index, number)[index]

@@ -75,8 +75,6 @@ def min_variance_advantage(
     live = batch.live
     number, index = group_index(batch.group)
     size = omega * batch.score_norm / (batch.length if length_norm else 1.0)
-    if batch.sample_weight is not None:
-        size = size * batch.sample_weight.sqrt()
     size = torch.where(live, size, 0.0)
     # The advantage, not the reward, is averaged: the same baseline, and exactly 0 for equal rewards.
     shift = (_mean_of_others if leave_one_out else _weighted_mean)(size, batch.advantage, index, number)

@@ -6,7 +6,6 @@ A `Load` or a `Sleep` overtakes waiting `Generate`s, and takes effect between tw
 
 import msgspec
 
-from p2prl.compat.engine_setup import SetupMeta
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.lora_rule import Lora
 from p2prl.planning.engine import Plan, Wish
@@ -15,7 +14,7 @@ from p2prl.rollout.engine import ANY_LENGTH, Drawn
 from p2prl.runtime.failure import FailureKind
 
 
-class Setup(Wish, frozen=True, tag=True, metaclass=SetupMeta):
+class Setup(Wish, frozen=True, tag=True):
     """The first message: the model to load, and the memory planner's settings (inherited from `Wish`).
 
     `lora`: set if versions are LoRA adapters, None if they are full weights. `adapters`: whether vLLM gets them "merged"
@@ -34,11 +33,6 @@ class Setup(Wish, frozen=True, tag=True, metaclass=SetupMeta):
     stop: tuple[str, ...] = ()
     sleeps: bool = False
     compiles: bool = True
-
-    @property
-    def most_batch_tokens(self) -> int:
-        """The name of `max_batch_tokens` in 0.1.0."""
-        return self.max_batch_tokens
 
 
 class Load(msgspec.Struct, frozen=True, tag=True):

@@ -1,6 +1,7 @@
 """A call, command line or record that worked with the last release still works."""
 
 import json
+import re
 
 import pytest
 
@@ -8,14 +9,40 @@ from tests.architecture.signatures import RELEASES, accepts_calls_of, describe, 
 from tests.architecture.surface import surface
 from tests.architecture.test_public_imports import PUBLIC
 
+# The changelog lists each of these breaks. A removed name also stands for all that is in it.
+REMOVED = """
+    p2prl.groups.lottery p2prl.models.inverse_draw p2prl.rollout.plan
+    p2prl.objectives.baseline p2prl.objectives.gepo_vcpo p2prl.objectives.trust
+    p2prl.objectives:gepo p2prl.objectives:gepo_vcpo p2prl.objectives.gepo:is_clipped
+    p2prl.objectives.objective:answer_mean p2prl.objectives.objective:answer_share p2prl.objectives.objective:within_answer
+    p2prl.objectives.objective:one_of p2prl.objectives.objective:positive
+    p2prl.recipe:Recipe.defaults p2prl.recipe:WeightsSection
+    p2prl.records:Group.teaches p2prl.rollout.messages:Setup.most_batch_tokens
+""".split()
+REMOVED_ARGUMENTS = {
+    "Batch": "sample_weight signal_share",
+    "Recipe": "weights wire",
+    "StepInput": "bases anchor kept pool_multiple pools",
+}
+REMOVED_KEYS = {"wire", "weights.codec"}
+
 
 def frozen(kind):
     (path,) = RELEASES.glob(f"{kind}-*.json")
     return json.loads(path.read_text())
 
 
+def removed_arguments(name):
+    return REMOVED_ARGUMENTS.get(name.partition(":")[2], "").split()
+
+
 def test_released_signatures_are_kept():
-    released = frozen("signatures")
+    is_removed = re.compile(rf"({'|'.join(map(re.escape, REMOVED))})($|[:.])").match
+    released = {
+        name: [each for each in signature if each.partition("=")[0] not in removed_arguments(name)]
+        for name, signature in frozen("signatures").items()
+        if not is_removed(name)
+    }
     current = signatures(PUBLIC)
     assert released.keys() - current.keys() == set()
     assert {name: current[name] for name in released if not accepts_calls_of(released[name], current[name])} == {}
@@ -25,7 +52,7 @@ def test_the_surface_only_grows():
     released = frozen("surface")
     current = surface()
     for part, names in released.items():
-        assert set(names) <= set(current[part]), part
+        assert set(names) - REMOVED_KEYS <= set(current[part]), part
     assert released["errors"].items() <= current["errors"].items()
     for part in ("commands", "api"):
         for name, members in released[part].items():

@@ -10,7 +10,7 @@ from p2prl.errors import StoreError
 from p2prl.learner.archive import Archive, list_steps, read_steps
 from p2prl.node.stores import Stores
 from p2prl.records import Version
-from p2prl.step_records import DeltaBase, StepInput, StepReport
+from p2prl.step_records import PartFile, StepInput, StepReport
 from tests import factories
 from tests.unit.conftest import MakeStores
 
@@ -24,7 +24,7 @@ def step_of(step: int, term: int = 1) -> tuple[StepReport, StepInput]:
     group = factories.group(counter=step, step=step - 1, rewards=(step / 100, 0.0))
     parent, path = factories.version(step - 1), "/states/1"
     given = StepInput(
-        (group,), (factories.signed(group)[0],), ((0,),), parent, term, 0.0, (group,), (DeltaBase(parent, path),)
+        (group,), (factories.signed(group)[0],), ((0,),), parent, term, 0.0, (group,), (PartFile(path, 1),)
     )
     return StepReport(factories.version(step, term), path, (), 0.75, {}, 2, 6, 1.0, ((0.0, 0.0),)), given
 
@@ -51,7 +51,7 @@ async def test_a_step_comes_back_with_its_groups(open_node_stores: MakeStores) -
         given.ages,
         given.parent,
     )
-    assert (step.rho_on, step.bases, step.fresh) == (0.75, (), ())  # paths of this machine are nobody's business
+    assert (step.rho_on, step.parts, step.fresh) == (0.75, (), ())  # paths of this machine are nobody's business
 
 
 async def test_the_oldest_steps_go_when_the_space_is_used_up(open_node_stores: MakeStores) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2prl.objectives import Batch
-from p2prl.objectives.gepo import gepo, is_clipped, log_weight
+from p2prl.objectives.gepo import gepo, leaves_band, log_weight
 from tests.batches import draw, solve
 
 
@@ -78,7 +78,7 @@ def test_the_gradient_is_w_a_over_t_where_it_is_not_clipped(seed: int) -> None:
     prepared = batch.prepare()
     assert prepared.advantage is not None and prepared.num_answers is not None
     weight = torch.exp(log_weight(prepared, logp))
-    kept = prepared.live & ~is_clipped(prepared, weight, 0.8, 1.2)
+    kept = prepared.live & ~leaves_band(prepared, weight, 0.8, 1.2)
     share = torch.where(kept, -weight * prepared.advantage / prepared.length / max(prepared.num_answers, 1), 0.0)
     torch.testing.assert_close(gradient, share[:, None] * prepared.mask)
 

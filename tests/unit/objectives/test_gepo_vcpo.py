@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2prl.objectives.gepo import gepo_vcpo, is_clipped, log_weight
+from p2prl.objectives.gepo import gepo_vcpo, leaves_band, log_weight
 from p2prl.objectives.vcpo import min_variance_advantage
 from tests.batches import draw, solve
 
@@ -27,7 +27,7 @@ def test_baseline_and_loss_use_the_same_weight(leave_one_out: bool) -> None:
     batch = replace(batch, mask=torch.ones_like(batch.mask), reward=torch.tensor([0.0, 1.0] * 6, dtype=torch.float64))
     prepared = batch.prepare()
     weight = torch.exp(log_weight(prepared, logp))
-    clipped = is_clipped(prepared, weight, 0.8, 1.2)
+    clipped = leaves_band(prepared, weight, 0.8, 1.2)
     assert clipped.any() and not clipped.all()
     omega = torch.where(clipped, 0.0, weight)
     advantage = min_variance_advantage(prepared, omega, leave_one_out=leave_one_out)
@@ -58,7 +58,7 @@ def test_over_all_the_baseline_uses_clipped_answers_too(leave_one_out: bool) -> 
     batch = replace(batch, mask=torch.ones_like(batch.mask), reward=torch.tensor([0.0, 1.0] * 6, dtype=torch.float64))
     prepared = batch.prepare()
     weight = torch.exp(log_weight(prepared, logp))
-    live = torch.where(is_clipped(prepared, weight, 0.8, 1.2), 0.0, weight)
+    live = torch.where(leaves_band(prepared, weight, 0.8, 1.2), 0.0, weight)
     advantage = min_variance_advantage(prepared, weight, leave_one_out=leave_one_out)
     gradient = solve("gepo_vcpo", {"leave_one_out": leave_one_out, "baseline_over": "all"}, batch, logp)[1]
     torch.testing.assert_close(gradient, (-live * advantage / 12 / 6)[:, None].expand(12, 6))

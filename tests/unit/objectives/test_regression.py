@@ -8,8 +8,7 @@ import torch
 
 from p2prl.errors import BatchError
 from p2prl.objectives.batch import Batch
-from p2prl.objectives.regression import tempered_weights
-from tests.batches import draw, rows_of, solve
+from tests.batches import draw, solve
 
 
 def coefficients(batch, logp):
@@ -92,21 +91,3 @@ def test_gepo_token_restores_a_step_that_the_policy_has_lost_since_it_was_sample
     fresh, stale = (-solve("gepo_token", {}, batch, logp)[1][:, 0] for logp in (sampled, moved))
     assert fresh.sum().item() == pytest.approx(0.0)
     assert stale.sum().item() == pytest.approx(fresh[0].item() * (1 - np.exp(-5.0)))
-
-
-def test_a_sample_weight_of_two_counts_like_a_repeated_completion():
-    batch, logp = graded(0, num_groups=1)
-    live = batch.live.nonzero()[:, 0]
-    rows = torch.cat([live, live[:1]])
-    weights = torch.ones(len(rows), dtype=torch.float64)
-    repeated = replace(rows_of(batch, rows), sample_weight=weights)
-    weighted = replace(rows_of(batch, live), sample_weight=torch.cat([2 * weights[:1], weights[2:]]))
-    expected = tempered_weights(repeated, logp[rows].mean(1))[:-1]
-    assert tempered_weights(weighted, logp[live].mean(1)).tolist() == pytest.approx(expected.tolist())
-
-
-def test_a_signal_share_scales_the_pull_like_beta():
-    batch, logp = graded(0)
-    halved = solve("gepo_regress", {"beta": 2.0}, replace(batch, signal_share=0.5), logp)[1]
-    assert torch.allclose(halved, solve("gepo_regress", {"beta": 1.0}, batch, logp)[1])
-    assert not torch.allclose(halved, solve("gepo_regress", {"beta": 2.0}, batch, logp)[1])

@@ -14,12 +14,12 @@ from p2prl.trainer.step import apply_gradient, compute_gradient
 SOURCE = """
 import torch
 from p2prl.objectives import objective
-from p2prl.objectives.objective import answer_mean, token_mean
+from p2prl.objectives.objective import completion_mean, token_mean
 
 @objective(per="answer", score_norms=lambda options: options["scale"] > 0)
 def whole_answers(batch, logp, *, scale: float = 1.0):
     norms = torch.ones_like(batch.reward) if batch.score_norm is None else 1 + scale * batch.score_norm
-    return -answer_mean(batch, (logp * batch.mask).sum(1) * batch.advantage / norms), {"seen": float(norms.max())}
+    return -completion_mean(batch, (logp * batch.mask).sum(1) * batch.advantage / norms), {"seen": float(norms.max())}
 
 @objective(per="token", score_norms=True)
 def late_tokens(batch, logp):
