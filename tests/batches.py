@@ -21,7 +21,6 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("gepo_vcpo", {"clip": None, "leave_one_out": True}),
     ("gepo_vcpo", {"baseline": "mean", "near": 0.02, "near_age": 4, "clip_high": 1.0, "kl": 0.005}),
     ("gepo_vcpo", {"baseline": "mean", "min_spread": 0.25}),
-    ("gepo_regress", {"beta": 1.0}),
     ("gepo_token", {}),
     ("gepo_explore", {}),
     ("dapo", {"level": "sequence", "scale": "raw"}),
@@ -43,7 +42,7 @@ SETTINGS: list[tuple[str, dict[str, Any]]] = [
     ("minpro", {}),
     ("r2vpo", {}),
 ]
-NEEDS_WHOLE_GROUPS = {"vcpo", "gepo_vcpo", "gepo_regress", "gepo_token", "gepo_explore"}
+NEEDS_WHOLE_GROUPS = {"vcpo", "gepo_vcpo", "gepo_token", "gepo_explore"}
 
 
 def label(setting: tuple[str, dict[str, Any]]) -> str:

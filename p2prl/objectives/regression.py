@@ -1,11 +1,11 @@
-"""`gepo_regress` and its successors: tempered GEPO weights, with a pull towards the sampler in place of a clip.
+"""`gepo_token` and `gepo_explore`: tempered GEPO weights, with a pull towards the sampler in place of a clip.
 
 A clip ends a completion's gradient after a few steps, so a learner whose rollouts are stale stands still until newer ones
 arrive. Here a completion is pushed up or down until its odds within its group have changed, since it was sampled, by as
 much as its advantage justifies. The regression of log ratios on advantages follows OAPL (arXiv 2602.19362).
 
-Invariants: the sampler's log-probs, which a worker reports, scale a token's on-policy gradient by 0 to 2, or to 4 in
-`gepo_token`, and never reverse it. Equal rewards give no gradient, except where `gepo_explore` explores.
+Invariants: the sampler's log-probs, which a worker reports, scale a token's on-policy gradient by 0 to 4, and never
+reverse it. Equal rewards give no gradient, except where `gepo_explore` explores.
 """
 
 import torch
@@ -17,7 +17,6 @@ from p2prl.objectives.groups import group_index, group_logsumexp, group_max, gro
 from p2prl.objectives.objective import (
     Loss,
     Metrics,
-    completion_mean,
     completion_share,
     objective,
     require_positive,
@@ -33,25 +32,9 @@ MIN_DOUBT = 0.01  # This floor on 1 - P keeps rounding errors from growing.
 ROUNDING = 1e-5  # the advantage of a completion that has all of its group's weight is 0 up to this
 
 
-@objective(per="answer", whole_groups=True, ignores_equal_rewards=True)
-def gepo_regress(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: float = 0.35) -> Loss:
-    """-(1/B) sum_i c_i lp_i with c_i = G v_i (A_i - clip(beta D_i / H, -|A_i|, |A_i|)).
-
-    G is the size of i's group, lp a completion's mean log-prob, and v its `tempered_weights`. A is the reward over
-    max(standard deviation of the group's rewards, `min_spread`), and D the log importance ratio; both are centred on
-    their group's mean under v. H is the group's `_surprisal`: an uncertain sampler, or one of long completions, is left
-    further behind than a confident one. c has no gradient, and is `_balanced` where the clip has acted.
-
-    The regression sees only odds within a group, and misses it when all of a group's completions become unlikely. So a
-    completion above its group's plain mean keeps at least R^2 times that advantage as an anchor; R is from 0 to 1.
-    """
-    coefficient, metrics = _coefficients(batch, logp.detach(), beta, min_spread)
-    return -completion_mean(batch, coefficient * within_completion(batch, logp)), metrics
-
-
 @objective(per="token", whole_groups=True, ignores_equal_rewards=True)
 def gepo_token(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: float = 0.35) -> Loss:
-    """-(1/N) sum_i sum_t c_i sg(w_it) p_it over all N tokens, with the c of `gepo_regress`.
+    """-(1/N) sum_i sum_t c_i sg(w_it) p_it over all N tokens, with the c of `coefficients`.
 
     Every token weighs the same, so a long wrong completion is not punished less than a short one. The pull in c fades as
     completions grow, and each token's importance ratio r takes over: w = min(r^a, 2), with a = min(1, the group's mean
@@ -60,7 +43,7 @@ def gepo_token(batch: Batch, logp: Tensor, *, beta: float = 1.0, min_spread: flo
     Where c is positive, w is at least 1, much as in TOPR (arXiv 2503.14286). A good completion thus restores a token that
     the policy has lost since it was sampled. With w near 0, nothing would do so until newer rollouts arrive.
     """
-    coefficient, metrics = _coefficients(batch, logp.detach(), beta, min_spread)
+    coefficient, metrics = coefficients(batch, logp.detach(), beta, min_spread)
     return _token_loss(batch, logp, coefficient), metrics
 
 
@@ -83,7 +66,7 @@ def gepo_explore(
     require_positive(explore=explore or None)
     length = _group_mean(batch, batch.length * batch.live)
     weighting = (length / SHORT_TOKENS - 1).clamp(0, 1)
-    coefficient, metrics = _coefficients(batch, logp.detach(), beta, min_spread, weighting)
+    coefficient, metrics = coefficients(batch, logp.detach(), beta, min_spread, weighting)
     shortfall = _shortfall(batch, length)
     probability = logp.detach().sum(1).exp()
     odds = probability / (1 - probability).clamp(min=MIN_DOUBT)  # This is the derivative of -log(1 - P) by log P.
@@ -108,10 +91,19 @@ def _token_loss(batch: Batch, logp: Tensor, coefficient: Tensor) -> Tensor:
     return -token_mean(batch, coefficient[:, None] * weight * logp)
 
 
-def _coefficients(
+def coefficients(
     batch: Batch, logp: Tensor, beta: float, min_spread: float, weighting: Tensor | float = 1.0
 ) -> tuple[Tensor, Metrics]:
-    """Return the c [B] of `gepo_regress`. A `weighting` of 0 makes the weights v equal."""
+    """Return c_i = G v_i (A_i - clip(beta D_i / H, -|A_i|, |A_i|)) [B]. A `weighting` of 0 makes the weights v equal.
+
+    G is the size of i's group, and v its `tempered_weights`. A is the reward over max(standard deviation of the group's
+    rewards, `min_spread`), and D the log importance ratio; both are centred on their group's mean under v. H is the group's
+    `_surprisal`: an uncertain sampler, or one of long completions, is left further behind than a confident one.
+    c has no gradient, and is `_balanced` where the clip has acted.
+
+    The regression sees only odds within a group, and misses it when all of a group's completions become unlikely. So a
+    completion above its group's plain mean keeps at least R^2 times that advantage as an anchor; R is from 0 to 1.
+    """
     require_positive(beta=beta, min_spread=min_spread)
     require_whole_groups(batch, among=batch.group_spread > 0)
     weight = tempered_weights(batch, weighting * within_completion(batch, logp))  # [B]

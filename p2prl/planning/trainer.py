@@ -200,7 +200,7 @@ def saturating_tokens_for(module: Any, device: str, needs_norms: bool = False) -
 
 def runs_split_groups_twice(objective: ObjectiveSection) -> bool:
     """Whether this is a default objective, which needs a whole group's log-probs before its first backward pass."""
-    return objective.name in ("gepo_regress", "gepo_token", "gepo_explore")
+    return objective.name in ("gepo_token", "gepo_explore")
 
 
 def fastest_tokens(device: str, saturating: int, recipe: Recipe) -> int:

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 def test_off_policy_runs_are_paired_and_as_stale_as_they_say(tmp_path):
     raw = tmp_path / "runs.jsonl"
-    words = ["addition", "--objectives", "gepo_regress", "--steps", "4", "--staleness", "0,2,0+2", "--prompts", "8"]
+    words = ["addition", "--objectives", "gepo_token", "--steps", "4", "--staleness", "0,2,0+2", "--prompts", "8"]
     words += ["--raw", str(raw), "--home", str(tmp_path), "--json"]
     result = CliRunner().invoke(off_policy, words, catch_exceptions=False)
     fresh, stale, mixed = read_lines(raw, Run)

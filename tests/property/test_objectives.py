@@ -89,7 +89,7 @@ def test_padding_has_no_influence(name: str, options: dict, seed: int) -> None:
     assert not padded[:, -3:].any()
 
 
-@objectives_but("dppo", "gepo_regress", "gepo_token", "gepo_explore")  # The shift changes their probabilities.
+@objectives_but("dppo", "gepo_token", "gepo_explore")  # The shift changes their probabilities.
 @few
 @seeds
 def test_a_constant_on_a_group_changes_no_gradient(name: str, options: dict, seed: int) -> None:

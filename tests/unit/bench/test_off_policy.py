@@ -25,7 +25,7 @@ def test_objectives_get_their_presets_and_rivals_none_of_our_rules():
     assert recipe_for(recipe, "default").swarm_id == recipe.swarm_id
     for name, preset in OBJECTIVES.items():
         assert recipe_for(recipe, name).objective == ObjectiveSection(**preset)
-    assert recipe_for(recipe, "gepo_regress:beta=3.0").objective.options["beta"] == 3.0
+    assert recipe_for(recipe, "gepo_token:beta=3.0").objective.options["beta"] == 3.0
     assert recipe_for(recipe, "grpo").objective.step_size == "none"
 
 

@@ -193,9 +193,7 @@ async def test_a_start_that_nobody_has_is_named_and_leaves_the_home_free(home, c
 
 
 def test_a_change_that_the_objective_ignores_is_announced(home):
-    said = p2prl(
-        home, "recipe", "continue", "--set", "objective.name=gepo_regress", "--set", "objective.clip=0.1"
-    ).output
+    said = p2prl(home, "recipe", "continue", "--set", "objective.name=gepo_token", "--set", "objective.clip=0.1").output
     assert "objective.clip has no effect" in said and "objective.baseline has" not in said
 
 

@@ -135,8 +135,8 @@ def test_new_writes_the_newest_schema_and_keeps_what_an_older_recipe_means(tmp_p
     ("settings", "warning"),
     [
         (
-            ("objective.name=gepo_regress", "objective.clip=0.1"),
-            "objective.clip has no effect, since gepo_regress has no",
+            ("objective.name=gepo_token", "objective.clip=0.1"),
+            "objective.clip has no effect, since gepo_token has no",
         ),
         (("objective.clip=0.1", "objective.options.clip=0.3"), "objective.options.clip overrides it"),
         (("objective.name=grpo", "objective.clip=0.1"), ""),

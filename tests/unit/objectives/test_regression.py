@@ -1,4 +1,4 @@
-"""`gepo_regress` follows the manual's formula, and a worker's false log-probs gain little."""
+"""`gepo_token` follows the manual's formula, and a worker's false log-probs gain little."""
 
 from dataclasses import replace
 
@@ -7,12 +7,14 @@ import pytest
 import torch
 
 from p2prl.errors import BatchError
+from p2prl.objectives import regression
 from p2prl.objectives.batch import Batch
 from tests.batches import draw, solve
 
 
 def coefficients(batch, logp):
-    return -solve("gepo_regress", {}, batch, logp)[1].sum(1) * batch.live.sum()
+    batch = batch.prepare()
+    return regression.coefficients(batch, torch.where(batch.mask, logp, 0.0), beta=1.0, min_spread=0.35)[0]
 
 
 def graded(seed, num_groups=3):
@@ -63,7 +65,7 @@ def test_a_bad_completion_is_pushed_down_far_beyond_a_clip_but_not_for_ever():
 def test_a_part_of_a_group_is_refused():
     batch, logp = graded(0)
     with pytest.raises(BatchError, match="whole groups"):
-        solve("gepo_regress", {}, batch.split([0, 1, 2]), logp[:3])
+        solve("gepo_token", {}, batch.split([0, 1, 2]), logp[:3])
 
 
 @pytest.mark.parametrize(("lengths", "power"), [((8, 24), 0.125), ((100, 4000), 1.0)])

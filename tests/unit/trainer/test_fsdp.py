@@ -126,7 +126,7 @@ def cut_groups(ranks: Ranks, folder: Path) -> list[bytes]:
     """Train on groups of 1 to 3 pieces: plainly, with a penalty on some, and with a backward pass for each answer."""
     sizes = (4, 10, 3, 7, 4)
     found = [bits(ranks, folder, NORMS | penalty, {}, sizes) for penalty in ({}, {"entropy_floor": 0.5})]
-    found.append(bits(ranks, folder, {"name": "gepo_regress", "options": {}}, {}, sizes))
+    found.append(bits(ranks, folder, {"name": "gepo_token", "options": {}}, {}, sizes))
     with patch.object(score_norms, "find_rule", lambda _: None), pytest.warns(score_norms.ScoreNormWarning):
         return [*found, bits(ranks, folder, NORMS, {}, sizes)]
 

@@ -60,7 +60,7 @@ def recipe_with(recipe: Recipe, **over: dict[str, Any]) -> Recipe:
         ("addition", {"objective": {"baseline": "min_variance"}}),
         ("addition", {"learner": {"fill_step": True}, "objective": {"step_unsolved": True}}),
         ("addition-lora", {"objective": {"step_size": "weights"}}),
-        ("addition", {"objective": {"name": "gepo_regress", "options": {}}}),
+        ("addition", {"objective": {"name": "gepo_token", "options": {}}}),
     ],
     ids=["mean", "min_variance", "fill_step", "lora", "regression"],
 )
