@@ -54,7 +54,7 @@ FreshEss = tuple[float, float, float, Count]  # the fields of `objectives.ess.Es
 Reward = Annotated[float, Meta(ge=-1e18, le=1e18)]
 Text = Annotated[str, Meta(max_length=4096)]
 StopString = Annotated[str, Meta(min_length=1, max_length=64)]
-KeptBytes = Annotated[bytes, Meta(max_length=MAX_GROUP_SIZE)]  # the index of each kept completion; empty for all
+KeptBytes = Annotated[bytes, Meta(max_length=MAX_GROUP_SIZE)]
 EncodedDetails = Annotated[bytes, Meta(max_length=MAX_DETAILS_BYTES)]  # See `evaluation.details`.
 Tokens = Annotated[tuple[Token, ...], Meta(max_length=2**17)]
 
@@ -137,8 +137,9 @@ class Manifest(Wire, frozen=True):
     # A committee member's id for each of its partial gradients that failed a check.
     strikes: Annotated[tuple[PeerId, ...], Meta(max_length=MAX_STRIKES)] = ()
     screened_out: Annotated[tuple[Tag, ...], Meta(max_length=MAX_SCREENED_OUT)] = ()  # prefixes of group ids
-    pool_size: Count = 0  # A leader before 0.7 may ask for groups of this size, called pools; 0: the recipe's.
-    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=1024)] = ()  # It trained on these completions of each pool.
+    # The next two are unused. Stored manifests have them, so they keep their positions.
+    pool_size: Count = 0
+    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=1024)] = ()
     alone_ms: Count = 0  # in which the leader alone would generate these rollouts and train on them; 0: not known
     eval_details: EncodedDetails = b""  # They belong to the score in `metrics`, and come only when that has changed.
 

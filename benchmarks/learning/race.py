@@ -197,7 +197,6 @@ def _lap_of(made: Sequence[Manifest], machines: int) -> Lap:
     metrics: dict[str, list[float]] = {
         "reward": [round(each.metrics["reward_mean"], 3) for each in made],
         "age_mean": [round(each.metrics["age_mean"], 2) for each in made],
-        "pool_size": [round(each.metrics.get("pool_size", 0.0), 2) for each in made],
         "batch": [len(each.group_ids) for each in made],
         "learners": [len(groups_by_learner(each)) for each in made],
     }

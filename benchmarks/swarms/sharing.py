@@ -71,12 +71,6 @@ CASES = {
     "5-mbit": Case(FOUR, up_mbit=5),
     "2-mbit": Case(FOUR, up_mbit=2),
 }
-# Release 0.6.0 had these names for cases with other recipes.
-FORMER_NAMES = dict.fromkeys(("short", "short-pools", "new-4x4090"), CASES["4x4090"]) | {
-    "pools": CASES["4x4090-long"],
-    "new-4x3060": CASES["4x3060"],
-    "new-8x3060": Case(("3060",) * 8),
-}
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -173,7 +167,7 @@ def predicted(case: Case) -> float | None:
 
 
 def measure(name: str, num_versions: int, with_unshared: bool) -> Result:
-    case = (CASES | FORMER_NAMES)[name]
+    case = CASES[name]
     trace = simulate(case, len(case.gpus), WARM_UP + num_versions)
     timed = trace.chain[WARM_UP:]
     return Result(
@@ -190,7 +184,7 @@ def measure(name: str, num_versions: int, with_unshared: bool) -> Result:
 
 
 @benchmark
-@click.option("--case", "names", multiple=True, type=click.Choice([*CASES, *FORMER_NAMES]), help="Only these cases.")
+@click.option("--case", "names", multiple=True, type=click.Choice(list(CASES)), help="Only these cases.")
 @click.option("--versions", default=12, type=click.IntRange(1), help="How many versions are timed.")
 @click.option("--unshared/--no-unshared", default=True, help="Also run each case without a committee.")
 @click.option("--raw", type=click.Path(path_type=Path), help="Results to reuse; new ones are added.")

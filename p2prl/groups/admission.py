@@ -82,11 +82,10 @@ class AdmissionRules(msgspec.Struct, frozen=True):
     precisions: tuple[str, ...] = (*WIDE, "int8")
     is_verifiable: bool = False  # workers sample with seeded random numbers, which learners can check in an audit
     hard_group_size: int = 0  # the group size of hard prompts; 0: the same as for others
-    pool_sizes: tuple[int, ...] = ()  # the larger sizes that a leader before 0.7 may ask for
 
     @property
     def sizes(self) -> set[int]:
-        return {self.group_size, self.hard_group_size or self.group_size, *self.pool_sizes}
+        return {self.group_size, self.hard_group_size or self.group_size}
 
 
 class AdmissionLookups(msgspec.Struct, frozen=True):
@@ -128,7 +127,6 @@ def rules_of(
         precisions=recipe.sampling.precisions,
         is_verifiable=recipe.sampling.is_verifiable,
         hard_group_size=recipe.sampling.hard_group_size,
-        pool_sizes=tuple(recipe.pool_sizes[1:]),
     )
 
 
@@ -237,13 +235,11 @@ def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
     # A version without a token would only make the group look younger.
     if used != set(range(len(group.versions))) or len(set(group.versions)) != len(group.versions):
         return "bad_segments"
-    # A pool is sampled in parts, of which later ones may begin under later versions.
-    may_begin_later = len(group.trajectories) in rules.pool_sizes
     for trajectory in group.trajectories:
         completion = trajectory.completion
         runs = turn_lengths(completion.segments)  # lengths of the alternating spans of policy and environment tokens
         reason = (
-            _wrong_segments(completion, runs, may_begin_later)
+            _wrong_segments(completion, runs)
             or _wrong_turns(completion, runs, rules)
             or _wrong_tokens(completion, runs, rules)
             or _wrong_logprobs(completion, runs)
@@ -254,11 +250,11 @@ def _wrong_completions(group: Group, rules: AdmissionRules) -> str:
     return "" if are_logprobs(all_logprobs) else "bad_logprobs"
 
 
-def _wrong_segments(completion: Completion, runs: tuple[int, ...], may_begin_later: bool) -> str:
+def _wrong_segments(completion: Completion, runs: tuple[int, ...]) -> str:
     segments = completion.segments
     if not segments or sum(runs) != len(completion.token_ids):
         return "bad_segments"
-    return "" if may_begin_later or segments[0].version == 0 else "bad_segments"
+    return "" if segments[0].version == 0 else "bad_segments"
 
 
 def _wrong_turns(completion: Completion, runs: tuple[int, ...], rules: AdmissionRules) -> str:

@@ -33,14 +33,10 @@ _TICKETS = bytes(HARD if 0 < level < HARD_BELOW else SOLVED if level >= SOLVED_F
 
 
 class Difficulty:
-    """One version's table, which is empty if sampling is uniform. `period`: the size of a finite prompt set.
+    """One version's table, which is empty if sampling is uniform. `period`: the size of a finite prompt set."""
 
-    `pool_size` is the group size that a leader before 0.7 asks for. It counts only where the recipe allows it.
-    """
-
-    def __init__(self, recipe: Recipe, period: int | None = None, table: bytes = b"", pool_size: int = 0) -> None:
+    def __init__(self, recipe: Recipe, period: int | None = None, table: bytes = b"") -> None:
         self._recipe = recipe
-        self.pool_size = pool_size if pool_size in recipe.pool_sizes else recipe.sampling.group_size
         self._period = period
         self._weights = [member.weight for member in recipe.environment.mix]
         size = min(period, MAX_DIFFICULTY_BYTES) if period else len(self._weights)
@@ -60,7 +56,7 @@ class Difficulty:
 
     def group_size(self, index: int) -> int:
         is_hard = self.table and self.tickets(index) == HARD
-        return max(self.pool_size, self._recipe.sampling.hard_group_size) if is_hard else self.pool_size
+        return self._recipe.sampling.max_group_size if is_hard else self._recipe.sampling.group_size
 
     def chance(self, index: int) -> float:
         """Return a prompt's sampling probability relative to uniform sampling."""

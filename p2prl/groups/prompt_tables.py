@@ -29,15 +29,14 @@ class PromptTables:
     def knows_difficulty(self, version: Version) -> bool:
         """Whether this node can tell which prompts are sampled under a version, and how many completions of each."""
         recipe = self._context.recipe
-        is_fixed = not recipe.sampling.by_difficulty and len(recipe.pool_sizes) == 1
-        is_fixed &= not has_row_order(recipe, self._period)
+        is_fixed = not recipe.sampling.by_difficulty and not has_row_order(recipe, self._period)
         return is_fixed or version.step == self._versions.base.step or self._manifest_of(version) is not None
 
     def difficulty(self, version: Version) -> Difficulty:
-        """Return a version's table and pool size; without its manifest, those that a run begins with."""
+        """Return a version's table; without its manifest, the one that a run begins with."""
         if (manifest := self._manifest_of(version)) is None:
             return Difficulty(self._context.recipe, self._period)
-        return Difficulty(self._context.recipe, self._period, manifest.difficulty, manifest.pool_size)
+        return Difficulty(self._context.recipe, self._period, manifest.difficulty)
 
     def skip_row(self, prompt_index: int) -> None:
         """Let this pass over the data skip a row whose group could not be scored, or fits no learner's memory."""

@@ -28,7 +28,6 @@ class SpeedUp(NamedTuple):
     num_workers: int
     factor: float
     version_s: float
-    pool_size: int  # The recipe's group size, under its released name.
     bottleneck: str  # generation or training
     num_learners: int = 1
     num_groups: int = 0  # in a step
@@ -80,7 +79,6 @@ def _with_workers(recipe: Recipe, plan: MachinePlan, num_workers: int) -> SpeedU
         num_workers=num_workers,
         factor=plan.alone_s / version_s,
         version_s=version_s,
-        pool_size=recipe.sampling.group_size,
         bottleneck="generation" if version_s > step_s else "training",
         num_groups=recipe.learner.groups_per_step,
     )
@@ -117,7 +115,6 @@ def _with_members(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: 
         num_workers=num_workers,
         factor=growth * plan.alone_s / version_s,
         version_s=version_s,
-        pool_size=recipe.sampling.group_size,
         bottleneck="generation" if version_s > step_s else "training",
         num_learners=len(shared.learners),
         num_groups=num_groups,

@@ -24,7 +24,7 @@ from p2prl.planning.resources import (
     max_delta_bytes,
 )
 from p2prl.recipe import Recipe
-from p2prl.records import MAX_GROUP_SIZE, Manifest
+from p2prl.records import Manifest
 from p2prl.runtime import codec
 
 HOUR_S = 3600
@@ -62,7 +62,6 @@ class Pace(NamedTuple):
     is_measured: bool = True
     version_groups: float = 0.0  # trained on or screened out; 0: not known
     is_early: bool = False  # in a run's first steps, which change two or three times as many weights as later ones
-    group_size: float = 0.0  # as a leader before 0.7 asks for it; 0: the recipe's
 
 
 class Traffic(NamedTuple):
@@ -157,7 +156,6 @@ def measured_pace(recent: Sequence[Manifest], num_nodes: int = 1) -> Pace | None
         completion_tokens=fmean(lengths) if lengths else 0.0,
         num_nodes=max(1, num_nodes),
         version_groups=fmean(len(each.group_ids) + len(each.screened_out) for each in recent),
-        group_size=fmean(min(each.pool_size, MAX_GROUP_SIZE) for each in recent),
         is_early=recent[-1].version.step < EARLY_STEPS,
     )
 
@@ -267,9 +265,7 @@ def _own_groups(recipe: Recipe, pace: Pace) -> float:
 
 def _group_bytes(recipe: Recipe, pace: Pace) -> float:
     completion_bytes = COMPLETION_BYTES + TOKEN_BYTES * (pace.completion_tokens or recipe.max_completion_tokens)
-    return (
-        GROUP_BYTES + TOKEN_BYTES * MIN_PROMPT / 2 + (pace.group_size or recipe.sampling.group_size) * completion_bytes
-    )
+    return GROUP_BYTES + TOKEN_BYTES * MIN_PROMPT / 2 + recipe.sampling.group_size * completion_bytes
 
 
 def gigabytes(num_bytes: float) -> str:

@@ -158,7 +158,6 @@ class MachinePlan(msgspec.Struct, frozen=True, kw_only=True):
     version_s: float = 0.0  # between versions, as the daily figures assume it: the pace of one RTX 4090 that learns
     daily_download_bytes: int = 0
     publish_s: float = 0.0  # from a step's end until its version is announced; a learner with groups trains meanwhile
-    pool_learn_s: float = 0.0  # A released key of `plan --json`, which equals `learn_s`.
     engine_ram_bytes: int = 0  # the peak of its process, without the versions that the node keeps
     learner_ram_bytes: int = 0  # the same
     gradient_bytes: int = 0  # that a member uploads for a shared step; 0 without a committee
@@ -347,7 +346,6 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         model_bytes=WEIGHT_BYTES * shape.size,
         version_s=version_s,
         publish_s=publish_s,
-        pool_learn_s=learn_s,
         gradient_bytes=usual_gradient_bytes(recipe, trained),
         optimiser_s=_optimiser_s(trained, hardware),
         engine_ram_bytes=_engine_ram(hardware, engine, wish, sleeps=not fit.why_not),

@@ -328,39 +328,17 @@ class Sampler:
         size: int,
         version: Version,
         seeds: Iterator[int],
-    ) -> tuple[list[list[Completion]], list[Version], float]:
+    ) -> tuple[Sequence[Sequence[Completion]], Sequence[Version], float]:
         """Sample `size` first turns for each prompt, or none if the weights changed before it was begun.
 
-        A leader before 0.7 may ask for a multiple of the recipe's group size, which is called a pool.
-        That goes to the engine in parts of the recipe's size, which is all that its cache must hold. Parts that
-        are left at a change of weights begin under the new ones. Also returns the versions that the turns' segments index,
-        with the loaded one last, and the engine's seconds.
+        Also returns the versions that the turns' segments index, with the loaded one last, and the engine's seconds.
         """
-        sampling = self._recipe.sampling
-        is_pool = size > sampling.max_group_size and size % sampling.group_size == 0
-        part_size = sampling.group_size if is_pool else size
-        firsts = range(0, size, part_size)
-        # Each prompt's finished parts are keyed by the number of their first completion.
-        done: list[dict[int, list[Completion]]] = [{} for _ in prompts]
-        parts = [(place, first) for place in range(len(prompts)) for first in firsts]
-        versions = [version]
-        wall_s = 0.0
-        while parts:
-            ids = [prompts[place].token_ids for place, _ in parts]
-            numbers = [Numbers(choices[place].key, first) for place, first in parts if choices[place].key]
-            sampled = await self._engine.generate(version, ids, part_size, next(seeds), numbers)
-            if isinstance(sampled, Outdated):
-                version = sampled.version
-            else:
-                version = sampled.versions[-1]
-                wall_s += sampled.wall_s
-                for (place, first), turns in zip(parts, sampled.completions, strict=True):
-                    if turns:
-                        done[place][first] = [_in_versions(turn, sampled.versions, versions) for turn in turns]
-            parts = [(place, first) for place, first in parts if done[place] and first not in done[place]]
-        if versions[-1] != version:
-            versions.append(version)
-        return [[turn for first in sorted(each) for turn in each[first]] for each in done], versions, wall_s
+        ids = [prompt.token_ids for prompt in prompts]
+        numbers = [Numbers(choice.key) for choice in choices if choice.key]
+        sampled = await self._engine.generate(version, ids, size, next(seeds), numbers)
+        if isinstance(sampled, Outdated):
+            return [()] * len(prompts), (sampled.version,), 0.0
+        return sampled.completions, sampled.versions, sampled.wall_s
 
     async def _prompts(self, choices: Sequence[PromptChoice], episodes: OpenEpisodes) -> Sequence[Prompt]:
         if episodes.by_counter:

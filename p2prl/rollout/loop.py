@@ -149,7 +149,7 @@ class RolloutLoop:
         """Start a batch, or wait a moment when none may start."""
         pause = self._context.pause
         recipe = self._context.recipe
-        group_size = self._groups.prompts.difficulty(self._versions.head).pool_size
+        group_size = recipe.sampling.group_size
         engine_batch, max_batches = group_sampler.batch_limits(self._engine.ready, group_size, self._last_batch_s)
         await self._wait_for_batches_below(max_batches)
         if pause.reason:

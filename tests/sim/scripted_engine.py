@@ -61,10 +61,9 @@ class ScriptedEngine(Engine):
         if begun is None:
             raise EngineError("no weights are loaded yet; send Load first")
         places = [place_of(each) for each in numbers] or [(seed, begun.step, row) for row in range(len(prompts))]
-        firsts = [0 if each.first else each.answer for each in numbers] or [0] * len(prompts)  # of a pool's parts
         completions = [
-            [complete(prompt, sampling, begun.step, (*place, first + answer)) for answer in range(num_answers)]
-            for place, first, prompt in zip(places, firsts, prompts, strict=True)
+            [complete(prompt, sampling, begun.step, (*place, answer)) for answer in range(num_answers)]
+            for place, prompt in zip(places, prompts, strict=True)
         ]
         between(True)
         return stamped(completions, begun, self.version or begun)

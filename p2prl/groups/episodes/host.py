@@ -138,10 +138,7 @@ class EpisodeHost:
         context = self._context
         if not context.can_learn or context.pause.reason or context.trust.standing(worker).is_quarantined:
             return "this node hosts no episodes for that worker now"
-        group_size = max(
-            context.recipe.sampling.max_group_size, self._groups.prompts.difficulty(self._head()).pool_size
-        )
-        room = max(1, context.config.reward.episodes // group_size)
+        room = max(1, context.config.reward.episodes // context.recipe.sampling.max_group_size)
         new_room = max(1, room // NEWCOMER_ONE_IN)
         own_room = 1 if session.account in self._rests_until else max(1, new_room // 4 if session.is_new else room // 2)
         is_full = (

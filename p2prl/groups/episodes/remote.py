@@ -126,7 +126,7 @@ class RemoteEpisodes:
     async def open(self) -> None:
         recipe = self._context.recipe
         record, _ = await self._play(b"")
-        sizes = recipe.group_sizes
+        sizes = (recipe.sampling.group_size, recipe.sampling.max_group_size)
         prompt = record.prompt
         if not (
             prompt and prompt.index < HELD_OUT_FROM and self._is_readable(prompt.token_ids) and record.size in sizes

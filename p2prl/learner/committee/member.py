@@ -19,7 +19,6 @@ from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.exchange import folder_for, serve_partial
 from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
-from p2prl.runtime.releases import UPDATE
 from p2prl.step_records import StepInput
 from p2prl.trainer.parallel import messages as wire
 from p2prl.trainer.parallel.messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
@@ -89,9 +88,6 @@ class CommitteeMember:
         await self._call(wire.PARTIAL, offer)
 
     async def _compute(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> PartOffer:
-        if any(unit.kept):  # Only a leader before 0.7 trains on a sample of a group's completions.
-            self._context.log.warning("this node can't share an older leader's steps", fix=f"ask its owner to {UPDATE}")
-            return PartOffer(parent_id, unit.number)
         groups = await self.fetch(self._leadership.leader, unit.group_ids)
         if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
             raise BadRecord("sent ages that don't fit the groups of a work unit")

@@ -55,7 +55,7 @@ class Lot(Wire, frozen=True):
         tuple[Annotated[tuple[Count, ...], Meta(max_length=64)], ...], Meta(max_length=MAX_UNIT_GROUPS)
     ] = ()
     reward_range: tuple[Reward, Reward] = UNIT_RANGE
-    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # See `Manifest.kept`.
+    kept: Annotated[tuple[KeptBytes, ...], Meta(max_length=MAX_UNIT_GROUPS)] = ()  # Unused; it keeps its position.
     mean_reward: Annotated[float, Meta(ge=0, le=1)] | None = None  # See `StepInput`.
     head_id: Hash | None = None  # The caller's version is old, and this manifest is the leader's head.
 

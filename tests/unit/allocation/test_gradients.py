@@ -14,7 +14,7 @@ from p2prl.allocation.screening import Candidate
 from p2prl.allocation.supply import Queue, Supply
 from p2prl.allocation.timings import Claim, Timings
 from p2prl.learner.committee.round import Round
-from tests.unit.groups.test_pools import with_surplus
+from tests.unit.allocation.test_supply import with_surplus
 
 SIZES = {bytes([number]) * 32: 1.0 for number in range(24)}
 EQUAL = Learner(1.0)

@@ -2,13 +2,22 @@
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl.allocation import bottleneck
 from p2prl.allocation.controller import Controller
 from p2prl.allocation.delays import Delays
 from p2prl.allocation.supply import Queue
 from p2prl.allocation.window import SamplingWindow
 from p2prl.learner.load import NEARLY
-from tests.unit.groups.test_pools import with_surplus
+from p2prl.recipe import Recipe
+
+
+def with_surplus(surplus=32, sampling=None, **learner) -> Recipe:
+    values = plain_recipe("addition")[0].model_dump(by_alias=True, exclude_unset=True)
+    values["learner"] |= {"surplus": surplus} | learner
+    values["sampling"] |= {"group_size": 8} | (sampling or {})
+    return Recipe.model_validate(values)
+
 
 RECIPE = with_surplus(groups_per_step=2, max_in_flight=8)  # a batch has 16 completions
 

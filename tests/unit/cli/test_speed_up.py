@@ -38,13 +38,13 @@ def test_plan_shows_the_speed_up(tmp_path):
     words = ["--home", str(tmp_path), "plan", str(path), "--workers", "40"]
     assert "with 40 such workers, the swarm trains on about" in CliRunner().invoke(group, words).output
     shown = json.loads(CliRunner().invoke(group, [*words, "--json"]).stdout)["speed_up"]
-    assert shown["factor"] > 1 and shown["pool_size"] == 8
+    assert shown["factor"] > 1
 
 
 @pytest.mark.parametrize("setting", ["learner.screening=2", "learner.fill_step=true", "learner.surplus=1"])
 def test_a_founder_who_says_what_a_surplus_is_for_gets_no_other(tmp_path, setting):
     path = made_from(tmp_path, "smollm2-chain-sum", setting)
-    assert "surplus" not in path.read_text() and len(recipes.load(path).pool_sizes) == 1
+    assert "surplus" not in path.read_text()
 
 
 @pytest.mark.parametrize(("num_steps", "text"), [(1, "step"), (3, "3 steps"), (0, "steps")])

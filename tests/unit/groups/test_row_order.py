@@ -13,7 +13,7 @@ from p2prl.groups.difficulty import Difficulty
 from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.row_order import RowOrder
 from tests import factories
-from tests.unit.groups.test_pools import with_surplus
+from tests.unit.allocation.test_supply import with_surplus
 
 BATCH = 8
 OLDER = with_surplus(groups_per_step=BATCH)

@@ -11,13 +11,11 @@ from msgspec.structs import replace
 from p2prl.allocation import bottleneck
 from p2prl.config import NodeConfig, RewardSection
 from p2prl.groups.outcomes import SCREENED_OUT
-from p2prl.learner.committee import shared_step
 from p2prl.rollout.messages import Load
-from p2prl.versions.chain import manifest
 from p2prl.versions.chain.credit import step_row
 from tests.sim import scripted_engine
 from tests.sim.memory_transport import Link
-from tests.sim.scenarios import RELEASE_0_5, Crash, Learning, Pace, Rest, Scenario
+from tests.sim.scenarios import Learning, Pace, Rest, Scenario
 from tests.sim.swarm import Swarm, play
 from tests.unit.sim.test_screened_swarm import last_versions
 
@@ -200,45 +198,6 @@ def test_the_surplus_stops_growing_where_the_judge_or_the_leaders_link_does_not_
 
     scenario = replace(SWARM, pace=replace(PACE, group_s=0.1), learning=replace(LEARNING, scorers=(0,)))
     play(scenario if stage == "scoring" else replace(scenario, links={0: Link(down=300)}), program)
-
-
-@pytest.mark.slow
-def test_workers_sample_pools_for_an_older_leader_which_trains_on_those_it_stored_after_its_update(monkeypatch):
-    async def program(swarm: Swarm) -> None:
-        assert (await last_versions(swarm, 12, after=0))[-1].group_answers == (12, 12)
-        stored = {row.id for row in swarm.lives[0].stores.groups.to_train() if row.num_answers == 12}
-        monkeypatch.undo()
-        updated_at = swarm.now
-        await swarm.suffer(Crash(0, 0, 5.0))
-        versions = await last_versions(swarm, 14, after=swarm.best().head.step)
-        assert (4, 4) in [each.group_answers for each in versions[-3:]]
-        assert stored & {group.id for each in swarm.chain() if each.at > updated_at for group in each.groups}
-        assert {each.reason for each in swarm.recorder.given_up} <= {SCREENED_OUT} and not swarm.recorder.faults
-
-    monkeypatch.setattr(manifest, "Manifest", partial(manifest.Manifest, pool_size=12))
-    play(
-        replace(SWARM, pace=replace(PACE, group_s=0.2), learning=replace(LEARNING, is_dictated=True, **RELEASE_0_5)),
-        program,
-    )
-
-
-@pytest.mark.slow
-def test_a_member_declines_an_older_leaders_sample_of_a_pool_and_gets_no_strike(monkeypatch):
-    def with_sample(step, unit):
-        assigned.append(unit)
-        return replace(lot_of(step, unit), kept=(bytes([0, 1]),) * len(unit))
-
-    async def program(swarm: Swarm) -> None:
-        versions = await last_versions(swarm, 8, after=0)
-        assert assigned and all(part.member == each.learner for each in versions for part in each.parts)
-        assert not versions[-1].strikes and not swarm.recorder.faults
-
-    assigned = []
-    lot_of = shared_step.lot_of
-    monkeypatch.setattr(shared_step, "lot_of", with_sample)
-    learning = replace(LEARNING, groups_per_step=4, **RELEASE_0_5 | {"committee": 2})
-    pace = replace(PACE, group_s=0.1, step_s=0.5, lot_group_s=2.0)
-    play(replace(SWARM, num_nodes=2, num_learners=2, learning=learning, pace=pace), program)
 
 
 @pytest.mark.slow
