@@ -34,7 +34,8 @@ MAX_GROUP_BYTES = 8 * 2**20
 PROMPT_BYTES = 512 * 2**10  # size budget of a group without its completions: a prompt of 100,000 tokens
 COMPLETION_BYTES = 4096  # for a completion without its tokens
 TOKEN_BYTES = 13  # a token id, its log-prob, and its share of the segments
-MAX_METRICS = 64  # of a manifest that older releases read; swarms with reward code may have twice as many
+MAX_METRICS = 64  # of a score
+MAX_MANIFEST_METRICS = 128
 NO_TEMPLATE_OPTIONS = (  # arguments of transformers' apply_chat_template, and what p2prl gives a template
     "self", "conversation", "conversations", "messages", "chat_template", "add_generation_prompt", "tokenize", "padding",
     "continue_final_message", "truncation", "max_length", "return_tensors", "return_dict", "tokenizer_kwargs",
@@ -127,7 +128,7 @@ class Manifest(Wire, frozen=True):
     num_groups: Count
     rho_on: float
     votes: Annotated[tuple[Annotated[bytes, Meta(max_length=1024)], ...], Meta(max_length=16)]
-    metrics: Annotated[dict[Name, float], Meta(max_length=2 * MAX_METRICS)]
+    metrics: Annotated[dict[Name, float], Meta(max_length=MAX_MANIFEST_METRICS)]
     published_at: float  # unix seconds, the learner's clock
     roster: Count = 0  # number of the roster that the learner knew; 0 in a swarm without a founder
     makers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()  # the worker of each group

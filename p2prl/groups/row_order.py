@@ -34,7 +34,7 @@ MAX_REPEATS = 8  # a pass ends when its latest groups had so many more visited r
 
 def has_row_order(recipe: Recipe, num_rows: int | None) -> bool:
     """Whether prompts follow a `RowOrder`. Sampling by difficulty repeats rows on purpose."""
-    return recipe.rules.has_epochs and (num_rows or 0) > 1 and not recipe.sampling.by_difficulty
+    return (num_rows or 0) > 1 and not recipe.sampling.by_difficulty
 
 
 class RowOrder:

@@ -149,7 +149,7 @@ class Publisher:
         began = self._context.now()  # The node's clock lets a simulation repeat exactly.
         with versions.reading(*(base.version for base in bases)):
             blobs = self._context.home.blobs
-            small_pieces = self._context.recipe.has_sharing_formats
+            small_pieces = self._context.recipe.plans_sharing
             written = await asyncio.to_thread(
                 write_contents, state, name, blobs, bases, is_anchor, self._threads, small_pieces
             )

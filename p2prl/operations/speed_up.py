@@ -57,7 +57,7 @@ def predict(recipe: Recipe, plan: MachinePlan, num_workers: int, up_mbit: float 
 
 def broadcast_s(recipe: Recipe, delta_bytes: int, num_members: int, up_mbit: float = UP_MBIT) -> float:
     """Return the time in which a version reaches a member, when members pass it on to each other."""
-    hop_bytes = min(HOP_SHARE * delta_bytes, HOP_PIECES * piece_size(delta_bytes, small=recipe.has_sharing_formats))
+    hop_bytes = min(HOP_SHARE * delta_bytes, HOP_PIECES * piece_size(delta_bytes, small=recipe.plans_sharing))
     return CALLS_S + (delta_bytes + hop_bytes * math.log2(num_members)) / (up_mbit * BYTES_PER_MBIT)
 
 

@@ -61,12 +61,11 @@ class MeetingLoop:
     def invite_for_status(self) -> str:
         """Return the whole invite where scripts may take it from the status, or else "".
 
-        That is while the recipe's file admits too, and in the open swarms of revision 1, whose releases showed it there.
+        That is while the recipe's file admits too.
         """
         invite = self.invite()  # first, since it loads a list that has ended the file's key
         members = self._context.members
-        is_shown = bool(members.file_secret) if members else not self._context.recipe.rules.hides_open_invite
-        return invite if is_shown else ""
+        return invite if members and members.file_secret else ""
 
     async def run(self) -> None:
         while True:

@@ -523,7 +523,7 @@ class Versions:
 
     def check(self, manifest: Manifest) -> None:
         """Make the checks that don't need the parent. Raises BadRecord."""
-        publish_plan.check(manifest, self.max_bytes, allows_small_pieces=self._context.recipe.has_sharing_formats)
+        publish_plan.check(manifest, self.max_bytes, allows_small_pieces=self._context.recipe.plans_sharing)
         if not math.isfinite(manifest.published_at):
             raise BadRecord("the time of a manifest is not a finite number", peer=manifest.learner)
 
@@ -577,7 +577,6 @@ class Versions:
             screened_out=screened_out,
             alone_ms=alone_ms,
             eval_details=self._details(),
-            has_many_metrics=context.recipe.rules.has_many_metrics,
         )
         finite = {name[:128] for name, value in report.metrics.items() if math.isfinite(value)}
         if cut := finite - manifest.metrics.keys() - self._cut_metrics:

@@ -75,7 +75,6 @@ class Policy:
         ranks: Ranks | None = None,
         quantises: bool = False,
         fixed: Mapping[str, Tensor] | None = None,
-        random_residuals: bool = False,
     ) -> None:
         """Wrap a module for training.
 
@@ -85,13 +84,11 @@ class Policy:
         * `home`: the device to which the module moves once it is quantised, or this rank's shard with several `ranks`.
         * `quantises`: with LoRA, store the frozen base weights in 4 bits.
         * `fixed`: tensors in each version's file that are not trained, such as stored buffers or an image tower.
-        * `random_residuals`: master weights start off the bf16 grid; see `Optimiser`.
         """
         assert (lora is not None) == (learner.training == "lora")
         self.module = module
         self.version = version
         self._learner = learner
-        self._random_residuals = random_residuals
         self.ranks = ranks or Ranks()
         self.bases = bases or {}
         self.fixed = fixed or {}
@@ -177,7 +174,6 @@ class Policy:
             ranks=ranks,
             quantises=quantises,
             fixed=fixed,
-            random_residuals=recipe.rules.starts_with_residuals,
         )
         policy.notes += notes
         return policy
@@ -422,5 +418,5 @@ class Policy:
     def _new_optimiser(self, version: Version, **settings: object) -> Optimiser:
         learner = self._learner.model_copy(update=settings)
         # With one seed for all versions, every restart would favour the same weights.
-        arguments = self._trained, learner, self.device, version.step if self._random_residuals else None
+        arguments = self._trained, learner, self.device, version.step
         return SharedOptimiser(self.ranks, *arguments) if self.ranks.count > 1 else Optimiser(*arguments)

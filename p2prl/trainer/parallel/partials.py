@@ -166,7 +166,7 @@ _ROUNDING = 1e-9
 
 
 def _is_dense(recipe: Recipe) -> bool:
-    return recipe.has_sharing_formats and recipe.learner.part_share == 1
+    return recipe.learner.part_share == 1
 
 
 def encode(gradient: Sequence[Tensor], recipe: Recipe) -> bytes:

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 import msgspec
 
 from p2prl.errors import BadRecord, PeerError, TooLarge
-from p2prl.records import MAX_METRICS, Hash, Manifest, PartReceipt, Version, Vote
+from p2prl.records import MAX_MANIFEST_METRICS, Hash, Manifest, PartReceipt, Version, Vote
 from p2prl.runtime import codec
-from p2prl.step_records import REWARD_HIGH, STEERED_RATE, StepReport, most_needed_first
+from p2prl.step_records import StepReport, most_needed_first
 from p2prl.trust.reputation import short_peer_hash
 
 PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
@@ -114,14 +114,8 @@ def make_manifest(
     screened_out: Sequence[Hash] = (),  # surplus groups that were discarded in screening
     alone_ms: int = 0,
     eval_details: bytes = b"",
-    has_many_metrics: bool = False,  # a rule of the recipe's revision
 ) -> Manifest:
     names = most_needed_first(name for name, value in report.metrics.items() if math.isfinite(value))
-    # Swarms with a later revision, reward code or a steered rate have no members of the releases that read fewer metrics.
-    max_metrics = (
-        2 * MAX_METRICS if has_many_metrics or report.metrics.keys() & {REWARD_HIGH, STEERED_RATE} else MAX_METRICS
-    )
-    # Releases without founders need full ids, and so do standbys before 0.7, which replay shared steps.
     took_s = report.wall_s + report.metrics.get("wait_s", math.inf)
     listed = short_id if roster and not receipts and took_s < QUICK_S else bytes
     return Manifest(
@@ -136,7 +130,7 @@ def make_manifest(
         num_groups=parent.num_groups + len(groups),
         rho_on=report.rho_on,
         votes=votes,
-        metrics={name[:128]: float(report.metrics[name]) for name in sorted(names[:max_metrics])},
+        metrics={name[:128]: float(report.metrics[name]) for name in sorted(names[:MAX_MANIFEST_METRICS])},
         published_at=now,
         roster=roster,
         makers=tuple(short_peer_hash(group.maker) for group in groups),

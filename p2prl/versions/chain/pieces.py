@@ -1,8 +1,8 @@
 """The size of the pieces in which a content is hashed and sent. Pure.
 
 A peer passes on only whole, verified pieces, and a shared step waits until its members have the newest delta. So swarms
-that plan such steps cut their deltas into small pieces, which releases before 0.6.0 would refuse. All other contents have
-pieces of PIECE_BYTES. The number of pieces tells which kind a content has.
+that plan such steps cut their deltas into small pieces. All other contents have pieces of PIECE_BYTES.
+The number of pieces tells which kind a content has.
 """
 
 from p2prl.records import PIECE_BYTES, Content

@@ -9,8 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from p2prl.groups.difficulty import Difficulty
-from p2prl.groups.prompt_assignment import prompt_index
 from p2prl.groups.row_order import RowOrder
 from tests import factories
 from tests.unit.allocation.test_supply import with_surplus
@@ -78,9 +76,3 @@ def test_a_row_without_a_reward_is_not_tried_again_and_again():
 def test_any_table_of_a_leader_gives_valid_rows(table):
     order = RowOrder(RECIPE, 77, table)
     assert 0 <= order.row("worker", 2**53) < 77 and len(order.after([GROUP], 6)) == 27
-
-
-def test_older_recipes_keep_their_prompts():
-    version = factories.version(3)
-    assert Difficulty(OLDER, 1000).prompt_index("a", version, 5, 1000) == prompt_index("a", version, 5, 1000)
-    assert Difficulty(RECIPE, 1000).prompt_index("a", version, 5, 1000) == RowOrder(RECIPE, 1000).row("a", 5)

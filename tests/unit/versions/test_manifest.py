@@ -6,7 +6,7 @@ import pytest
 
 from p2prl.allocation import bottleneck, quota
 from p2prl.groups import outcomes, rewards
-from p2prl.records import MAX_METRICS, PartReceipt, Version
+from p2prl.records import MAX_MANIFEST_METRICS, PartReceipt, Version
 from p2prl.step_records import ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS, RECOVERY_METRICS, StepReport
 from p2prl.versions.chain.manifest import Parent, TrainedGroup, is_quick, make_manifest
 from tests import factories
@@ -44,4 +44,4 @@ def test_too_many_metrics_never_displace_those_on_which_nodes_act() -> None:
     metrics = dict.fromkeys([*needed, *(f"a_{number}" for number in range(200))], 1.0)
     report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, metrics, 1, 1, 1.0, ())
     made = make_manifest(report, Parent(Version(0, 0, bytes(32)), bytes(32), 3), "me", [], (), factories.NOW)
-    assert needed < made.metrics.keys() and len(made.metrics) == MAX_METRICS
+    assert needed < made.metrics.keys() and len(made.metrics) == MAX_MANIFEST_METRICS

@@ -13,7 +13,7 @@ from p2prl.errors import BadRecord, TooLarge, Unreachable
 from p2prl.models.state import Payload, write_payloads
 from p2prl.node.stores import Stores
 from p2prl.recipe import Recipe
-from p2prl.records import MAX_METRICS, Manifest, Version, Vote
+from p2prl.records import MAX_MANIFEST_METRICS, Manifest, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import StepReport
 from p2prl.versions import store
@@ -398,7 +398,7 @@ async def test_a_peer_that_is_asked_for_its_newest_version_can_only_add_true_one
 
 
 def test_metrics_that_do_not_fit_a_manifest_are_named_once(stores: Stores, told) -> None:
-    metrics = {f"extra_{number:03}": 1.0 for number in range(MAX_METRICS + 1)}
+    metrics = {f"extra_{number:03}": 1.0 for number in range(MAX_MANIFEST_METRICS + 1)}
     me = stores.context.me
     vote = stores.context.sign_record(Vote(1, me, me, (me,)))
     for digest in (b"a" * 32, b"b" * 32):
