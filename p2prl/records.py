@@ -13,14 +13,13 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that earlier releases can't skip
+WIRE_SCHEMAS = (4,)  # that this release speaks; a new one is for changes that the last release can't skip
 PIECE_BYTES = 4 * 2**20
 MAX_UNIT_GROUPS = 256  # in one learner's part of a step
 MAX_DIFFICULTY_BYTES = 4096
 MAX_REWARD_FUNCTIONS = 16
 MAX_RECEIPT_BYTES = 2**18
 MAX_DETAILS_BYTES = 24 * 2**10
-FORMER_MAX_COMMITTEE = 16  # Releases before 0.9.0 read no larger committee, and only its number of strikes.
 MAX_COMMITTEE = 48  # A lease that names its members must fit into a message of gossip.
 STRIKES_PER_MEMBER = 3
 MAX_STRIKES = STRIKES_PER_MEMBER * MAX_COMMITTEE
@@ -235,7 +234,7 @@ class Rewards(Wire, frozen=True):
         tuple[Annotated[tuple[Reward | None, ...], Meta(max_length=MAX_REWARD_FUNCTIONS)], ...], Meta(max_length=256)
     ]
     errors: Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=256)]
-    step: Count | None = None  # The leader scored the group at this step. Releases before 0.8.0 don't say.
+    step: Count | None = None  # The leader scored the group at this step. Older stored records don't say.
 
 
 class HostedRound(Wire, frozen=True):

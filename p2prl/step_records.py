@@ -61,7 +61,7 @@ class RewardLevels(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, metrics: Mapping[str, float], functions: Sequence[str], assumed: Iterable[str] = ()) -> "RewardLevels":
-        """Leaders before 0.9.0 state nothing, and the `assumed` functions then count as absolute."""
+        """Versions that were stored before 0.9.0 state nothing, and the `assumed` functions then count as absolute."""
         if ABSOLUTE_FUNCTIONS not in metrics:
             return cls(absolute=frozenset(assumed))
         comparing = functions_in(metrics.get(COMPARING_FUNCTIONS, 0.0), functions)

@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.harness.report import median
+from benchmarks.recipes import plain_recipe
 from p2prl.groups import admission
 from p2prl.groups.exchange import MAX_OFFERS, MAX_PREFIXES
 from p2prl.groups.store import KNOWN_S
@@ -28,7 +29,7 @@ from p2prl.node.status.peer_rows import peer_rows
 from p2prl.node.stores import Stores
 from p2prl.peers.loop import PeersLoop
 from p2prl.peers.record_exchange import RecordExchange
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Announcement, Group, GroupHeader, Trajectory, Verdict
 from p2prl.runtime import codec
 from p2prl.runtime.paths import replace_file
@@ -70,7 +71,7 @@ def main() -> None:
 
 
 def founded() -> Recipe:
-    recipe, _ = find("addition")
+    recipe, _ = plain_recipe("addition")
     return recipe.model_copy(update={"learner": recipe.learner.model_copy(update={"founder": FOUNDER.peer_id})})
 
 

@@ -52,7 +52,7 @@ class Quota(NamedTuple):
 
     @classmethod
     def of(cls, lease: Lease) -> Self:
-        """Read a lease. One without quotas, as leaders of older releases send, sets no limit."""
+        """Read a lease. One without quotas sets no limit."""
         proven, new = (quota / THOUSANDTHS or math.inf for quota in (lease.allowance, lease.new_allowance))
         return cls(proven, new, tuple(ration / MILLIONTHS or math.inf for ration in lease.rations))
 

@@ -30,7 +30,7 @@ FOR_CONFIRMED = frozenset({"p2prl/hello", LINEAGE})
 FOR_RELAYS = frozenset({"p2prl/hello", "p2prl/reach", "p2prl/seen-at"})  # `p2prl relay` knows no secret
 MEETING_ROUNDS = 15  # in which a search that has met an outsider waits for a member
 ROUND_S = 2.0
-REFUSAL = "this swarm admits only nodes with its current invite and p2prl 0.6.0 or newer; ask a member for the invite"
+REFUSAL = "this swarm admits only nodes with its current invite; ask a member for the invite"
 
 
 class Pass(Wire, frozen=True):

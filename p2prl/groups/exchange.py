@@ -123,7 +123,7 @@ class Digests:
         return codec.encode(DigestReply(offers, versions.head, versions.head_id, versions.num_groups))
 
 
-ANNOUNCE = "announce"  # an RPC method; also a gossip topic, for releases before 0.2
+ANNOUNCE = "announce"  # an RPC method
 DELIVER = "announce/group"  # the same with bodies, whose bytes count as those of groups
 PULLS = b"pulls"  # a validator's reply if it has a download cap: it wants to pull, since deliveries bypass the cap
 QUARANTINED = b"quarantined"  # the reply to a worker whose groups are not pulled
@@ -183,8 +183,6 @@ class GroupExchange:
         self._pull_only = set[str]()  # validators that want no deliveries
         # Bodies by (worker, group id). The oldest are evicted, and then pulled instead.
         self._delivered = BoundedDict[tuple[str, Hash], bytes](MAX_DELIVERED)
-        if context.can_learn:
-            context.transport.subscribe(ANNOUNCE, self._on_gossip)
         context.transport.serve(ANNOUNCE, self._on_announcement)
         context.transport.serve(DELIVER, self._on_delivery)
         context.transport.serve_stream("group", self._serve_groups)
@@ -238,31 +236,24 @@ class GroupExchange:
         for start in range(0, len(headers), HEADERS_PER_ANNOUNCEMENT):
             record = Announcement(context.me, tuple(headers[start : start + HEADERS_PER_ANNOUNCEMENT]))
             try:
-                is_delivered = delivers and validator not in self._pull_only and await self._deliver(validator, record)
-                if not is_delivered and await self._call(validator, ANNOUNCE, record) is None:
-                    await context.transport.publish(ANNOUNCE, context.sign_record(record))
+                if delivers and validator not in self._pull_only:
+                    await self._deliver(validator, record)
+                else:
+                    await self._call(validator, ANNOUNCE, record)
             except PeerError as error:
                 context.log.blame(error, validator)
                 await asyncio.sleep(RETRY_S)
                 self._validators -= {validator}  # so that all waiting groups are announced to this peer again
                 return
 
-    async def _deliver(self, validator: str, record: Announcement) -> bool:
-        """Return whether the validator took the announcement. Raises PeerError."""
+    async def _deliver(self, validator: str, record: Announcement) -> None:
+        """Announce groups with their bodies. Raises PeerError."""
         bodies = tuple(self._groups.body(header.id) or b"" for header in record.headers)
-        reply = await self._call(validator, DELIVER, Delivery(record, bodies))
-        if reply in (None, PULLS):
+        if await self._call(validator, DELIVER, Delivery(record, bodies)) == PULLS:
             self._pull_only.add(validator)
-        return reply is not None
 
-    async def _call(self, validator: str, method: str, record: Wire) -> bytes | None:
-        """Return the reply, or None where the validator's release lacks the method. Raises PeerError."""
-        try:
-            reply = await self._context.transport.call(validator, method, codec.encode(record))
-        except PeerError as error:
-            if error.code == "unknown_method":
-                return None
-            raise
+    async def _call(self, validator: str, method: str, record: Wire) -> bytes:
+        reply = await self._context.transport.call(validator, method, codec.encode(record))
         if validator == self._leadership.leader:
             self._groups.outbox.leader_replied(validator, reply == QUARANTINED)
         return reply
@@ -279,10 +270,6 @@ class GroupExchange:
         now = self._context.unix()  # a group from the future means that the clock was set back
         older = [row.header for row in self._groups.own_waiting() if not now - fresh_s < row.made_at <= now]
         self._announce_to(older, self._validators)
-
-    def _on_gossip(self, publisher: str, data: bytes) -> None:
-        signed = codec.verify_record(data, Announcement, self._context.swarm, owner=lambda record: record.maker)
-        self._accept(signed.record)
 
     async def _on_announcement(self, peer: str, body: bytes) -> bytes:
         self._accept_from(peer, codec.decode(body, Announcement))

@@ -139,7 +139,7 @@ class SampleReader:
                     ]
                 sent = (codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1])
                 candidates += [evaluated for evaluated in sent if evaluated.maker == leader]
-            except (PeerError, TimeoutError) as error:  # it may be of an older release
+            except (PeerError, TimeoutError) as error:
                 context.log.debug("the leader sent no evaluated completions", why=str(error)[:200])
         return min(filter(None, candidates), key=lambda evaluated: abs(evaluated.version.step - step), default=None)
 

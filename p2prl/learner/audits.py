@@ -107,8 +107,7 @@ class DelegatedAudits:
                     context.trust.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
                 await context.transport.call(leader, REPORT, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
-            if error.code != "unknown_method":
-                context.log.blame(error, leader)
+            context.log.blame(error, leader)
         except P2prlError as error:  # The learner's loop starts another process if this one ended.
             context.log.warning("can't audit groups for the leader", why=str(error)[:200])
 

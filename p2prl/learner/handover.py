@@ -2,7 +2,7 @@
 
 The leader names the heir as its standby, and trains on while that starts its trainer. Then it stops between two steps, and
 resigns once the heir has loaded the newest version. An ordinary election follows, in which the standby asks first. If the
-heir does not get ready in time, the leader goes on. Releases before 0.6 never get ready.
+heir does not get ready in time, the leader goes on.
 
 Nobody waits for the optimiser state, since its transfer can take as long as many steps. As after a failover, the heir starts
 from the last copy that it made as standby, if any.
@@ -32,7 +32,7 @@ class LeadOffer(Wire, frozen=True):
     """`head` is the version at which the leader has stopped; None while it trains on."""
 
     head: Version | None = None
-    has_optimiser: bool = False  # Only release 0.6 sets and reads this.
+    has_optimiser: bool = False  # Unused; it keeps its position.
 
 
 class Readiness(Wire, frozen=True):
@@ -79,7 +79,7 @@ class Handover:
                 continue
             self.is_due = (await self._ask(heir, LeadOffer())).has_trainer
             if not self.is_due and self._context.now() - self._named_at > START_S:
-                self._end_offer(heir, "its trainer does not start, or it runs a release before 0.6")
+                self._end_offer(heir, "its trainer does not start")
 
     def _choose(self) -> str:
         context = self._context

@@ -358,7 +358,7 @@ class LearnerLoop:
         fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `rho_on`.
         reward_range = rewards.nonzero_range(rewards.range_in(scale))
         first_drawn = {each: passed.get(selection.displaced.get(each, each), passed[each]) for each in ids}
-        # No group lies below a mean of 0, so this also keeps members of earlier releases from exploring.
+        # No group lies below a mean of 0, so that mean keeps all members from exploring.
         is_held_back = self._trainer.equal_rewards.short_failures and not self._exploring.is_allowed
         step = StepInput(
             groups=groups,

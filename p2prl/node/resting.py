@@ -67,9 +67,6 @@ class Resting:
         try:
             answer = codec.decode(await context.transport.call(leader, duty.METHOD, codec.encode(request)), Duty)
         except PeerError as error:
-            if error.code == "unknown_method":
-                self._follow(UNDECIDED)
-                return duty.MAX_ASK_S
             context.log.blame(error, leader)
             if outbox.is_on_duty is None:  # A leader that is slow to answer must not keep a new node from working.
                 self._follow(UNDECIDED)

@@ -66,8 +66,7 @@ class CardExchange:
         try:
             self._store(peer, codec.decode(await self._context.transport.call(peer, METHOD, b""), SignedCards))  # pyright: ignore[reportArgumentType]
         except PeerError as error:
-            if error.code != "unknown_method":  # release 0.1.0
-                self._context.log.blame(error, peer)
+            self._context.log.blame(error, peer)
 
     def _store(self, peer: str, signed_cards: Iterable[bytes]) -> None:
         try:

@@ -167,7 +167,7 @@ def swarm_card(home: Home, recipe: Recipe, now: float) -> VerifiedCard | None:
 
 
 def may_pass_on(listed: VerifiedCard) -> bool:
-    """Whether peers may be sent a card. Releases before 0.5 would count one without an address as a fault."""
+    """Whether peers may be sent a card. One without an address would be of no use to them."""
     return bool(listed.card.addresses) and has_only_public_addresses(listed)
 
 

@@ -1,6 +1,6 @@
 """An invite, `p2prl://SWARM_ID?peer=MULTIADDR&peer=...`: the swarm's id and peers to join it through.
 
-`#ipfs=SECRET` may follow, by which members meet on the IPFS network. Releases before 0.5 ignore it, and use the peers.
+`#ipfs=SECRET` may follow, by which members meet on the IPFS network.
 `#key=TICKET` admits to a swarm that has an owner: its peer id, then the number and the secret in hex.
 Each `#via=MULTIADDR` names a server through which to enter the IPFS network.
 """

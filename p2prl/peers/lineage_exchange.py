@@ -21,10 +21,8 @@ from p2prl.recipe import Recipe
 from p2prl.recipe.sections import MAX_GENERATIONS
 from p2prl.records import Hash, Tag, Wire
 from p2prl.runtime import codec
-from p2prl.runtime.releases import is_older
 
 METHOD = "p2prl/lineage"
-FIRST_RELEASE = "0.3.0"  # that can follow a successor
 MAX_BYTES = 128 * 2**20
 TIMEOUT_S = 20.0  # for one peer; what it has sent by then is kept
 ITEM_TIMEOUT_S = 3.0
@@ -52,7 +50,7 @@ async def fetch_lineage(transport: Transport, peer: str, recipe: Recipe) -> tupl
             current = await anext(items, b"")
             async for data in items:
                 links.append(read_successor(data, recipe))
-    except (PeerError, TimeoutError):  # an older release, or an invalid record: the node asks other peers later
+    except (PeerError, TimeoutError):  # no reply, or an invalid record: the node asks other peers later
         pass
     later = (link.recipe for link in links if link.recipe.parent.generation > recipe.parent.generation)
     return next((each for each in later if each.swarm_id == current), recipe), links
@@ -100,18 +98,13 @@ class LineageExchange:
     async def ask_some(self, num_peers: int, *, only_outsiders: bool) -> None:
         """Ask connected peers. Outsiders are not live members of this swarm: they may have left it for its successor."""
         connected = await self._context.transport.peers()
-        peers = self._supporting(connected.difference(self._peers.live()) if only_outsiders else connected)
+        peers = sorted(connected.difference(self._peers.live()) if only_outsiders else connected)
         await self.ask(self._random.sample(peers, min(num_peers, len(peers))))
 
     async def announce(self) -> None:
         """Show our successors to the swarm's live peers, which then ask for those that they lack."""
-        peers = self._supporting(self._peers.others())
+        peers = sorted(self._peers.others())
         await self.ask(self._random.sample(peers, min(MAX_NOTIFIED, len(peers))))
-
-    def _supporting(self, peers: Iterable[str]) -> list[str]:
-        """Return the peers whose release may support successors."""
-        infos = self._peers.infos()
-        return sorted(peer for peer in peers if peer not in infos or not is_older(infos[peer].software, FIRST_RELEASE))
 
     async def ask(self, peers: Iterable[str]) -> bool:
         """Fetch the successors that these peers know. Return False if a reply was lost or cut short."""
@@ -129,7 +122,12 @@ class LineageExchange:
             context.log.debug("a peer sends its successors slowly", peer=peer)
             return False
         except PeerError as error:
-            if error.code in ("unknown_method", "unreachable", "truncated", "not_member"):  # it is older, or switching
+            if error.code in (
+                "unknown_method",
+                "unreachable",
+                "truncated",
+                "not_member",
+            ):  # it is starting, or switching
                 context.log.debug("a peer sends no successors", peer=peer, why=str(error)[:200])
                 return error.code == "unknown_method"
             context.log.blame(BadRecord(f"sent {error}", peer=peer))

@@ -59,7 +59,7 @@ async def ask_reach(transport: Transport, peer: str, port: int) -> bool | None:
     try:
         return codec.decode(await transport.call(peer, METHOD, codec.encode(port)), bool)
     except PeerError:
-        return None  # of an older release, or behind a relay
+        return None  # It is gone, or behind a relay.
 
 
 def outer_address(addresses: Iterable[str]) -> str:

@@ -128,7 +128,7 @@ class RecordExchange:
     async def say_goodbye(self) -> None:
         """Tell the swarm that this node stops. Waiting for the calls also gives the gossip time to leave."""
         context = self._context
-        # Without addresses it fits into gossip. With the number 0, earlier releases keep the record that they have.
+        # Without addresses it fits into gossip.
         goodbye = msgspec.structs.replace(self._peers.describe(self.held()), addresses=(), leaves=True)
         signed = context.sign_record(goodbye)
         with contextlib.suppress(PeerError, TimeoutError):
@@ -139,7 +139,7 @@ class RecordExchange:
                 await asyncio.gather(*(self._tell(peer, signed) for peer in told))
 
     async def _tell(self, peer: str, goodbye: bytes) -> None:
-        with contextlib.suppress(PeerError):  # releases before 0.5.0 ignore the body of this call
+        with contextlib.suppress(PeerError):
             await self._context.transport.call(peer, RECORD, goodbye, timeout_s=GOODBYE_S)
 
     def _signed(self) -> bytes:
@@ -147,12 +147,7 @@ class RecordExchange:
 
     async def ask(self, peer: str) -> None:
         """Fetch a peer's record. Raises PeerError."""
-        try:
-            await self._add(peer, await self._context.transport.call(peer, RECORD, b"", timeout_s=3.0), is_reply=True)
-        except PeerError as error:
-            if error.code != "unknown_method":
-                raise
-            self._read_pause_s = FIRST_PAUSE_S  # release 0.2.0: its record is in the directory
+        await self._add(peer, await self._context.transport.call(peer, RECORD, b"", timeout_s=3.0), is_reply=True)
 
     async def _on_request(self, peer: str, body: bytes) -> bytes:
         if body:

@@ -165,7 +165,7 @@ class GivenStatus(Record, frozen=True, kw_only=True):
     carried_over: int = 0  # generated before this start, and still waiting then
     run_groups: int = 0  # of `training.counted_groups`, so over all starts and recipes
     achievement: str = ""  # how the model has changed since this node joined, for display
-    share_steps: int = 0  # how many steps `share` covers; 0 from a daemon before 0.6.0
+    share_steps: int = 0  # how many steps `share` covers
     checked: tuple[int, int] | None = None  # a new node's groups that have passed audits, and how many must
     helper: str = ""  # as `HelperRow.state`, if its owner offers to compute gradients in a public swarm
     rank: tuple[int, int] | None = None  # its place by `run_groups`, and the number of nodes that have any
@@ -308,7 +308,7 @@ class PeerRow(Record, frozen=True, kw_only=True):
     presence: str = "online"  # "left" with a goodbye, "silent" when called, or "unknown": not heard lately
     was_heard: bool = True  # False: known only from the directory, so `seen_s` says nothing
     accelerator_bytes: int | None = None  # memory of its GPU; 0 without one
-    tokens_per_s: int | None = None  # generated in the last minute; releases before 0.5.0 don't say
+    tokens_per_s: int | None = None  # generated in the last minute
     run_groups: int = 0  # of `training.counted_groups`
     run_share: float | None = None
     our_run_share: float | None = None  # as `our_share`

@@ -24,7 +24,7 @@ REMOVED_ARGUMENTS = {
     "Recipe": "weights wire",
     "StepInput": "bases anchor kept pool_multiple pools",
 }
-REMOVED_KEYS = {"wire", "weights.codec"}
+REMOVED_FROM_SURFACE = {"wire", "weights.codec", "HeldLots"}
 
 
 def frozen(kind):
@@ -52,13 +52,13 @@ def test_the_surface_only_grows():
     released = frozen("surface")
     current = surface()
     for part, names in released.items():
-        assert set(names) - REMOVED_KEYS <= set(current[part]), part
+        assert set(names) - REMOVED_FROM_SURFACE <= set(current[part]), part
     assert released["errors"].items() <= current["errors"].items()
     for part in ("commands", "api"):
         for name, members in released[part].items():
             assert set(members) <= set(current[part][name]), name
     for name, fields in released["wire"].items():
-        assert current["wire"][name][: len(fields)] == fields, name
+        assert name in REMOVED_FROM_SURFACE or current["wire"][name][: len(fields)] == fields, name
 
 
 @pytest.mark.parametrize(

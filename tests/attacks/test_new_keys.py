@@ -1,6 +1,7 @@
 """Keys cost nothing, so a new one is worth little until its groups were checked."""
 
 import asyncio
+import contextlib
 import itertools
 import math
 from collections import Counter
@@ -11,6 +12,7 @@ import pytest
 
 from p2prl.allocation.quota import Quota
 from p2prl.core.supervisor import end_tasks
+from p2prl.errors import PeerError
 from p2prl.groups.admission import refusal
 from p2prl.peers import record_exchange
 from p2prl.records import Announcement, GroupHeader, Verdict, Version
@@ -152,8 +154,9 @@ def test_a_newcomer_is_trained_on_within_two_minutes_beside_sixty_keys_that_lie(
         for turn in itertools.count():
             ids = [codec.content_hash(b"%d %d %d" % (number, turn, each)) for each in range(8)]
             headers = tuple(GroupHeader(each, 900, Version(9, 10**6, bytes(32)), 2, 0.5) for each in ids)
-            signed = codec.sign_record(Announcement(key.peer_id, headers), key, siege.recipe.swarm_id)
-            await transport.publish("announce", signed)
+            for place in siege.places[:3]:
+                with contextlib.suppress(PeerError):
+                    await transport.call(place.peer, "announce", codec.encode(Announcement(key.peer_id, headers)))
             await asyncio.sleep(2.0)
 
     async def attack() -> None:

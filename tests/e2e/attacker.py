@@ -36,7 +36,7 @@ class Attacker:
         self.key = Identity.create(file)
         self.libp2p = Libp2pTransport(self.key, file, host="127.0.0.1", prefix=swarm.hex())
         self.transport = self.libp2p
-        self.heard: dict[str, list[bytes]] = {"announce": [], "lease": []}
+        self.heard: dict[str, list[bytes]] = {"lease": []}
         self.bodies: dict[bytes, bytes] = {}  # what it serves under which group id
         self.asked = 0
         self.codes: Counter[str] = Counter()

@@ -99,20 +99,12 @@ async def test_records_that_must_not_be_taken_are_refused_and_attributed(make_no
     victim = await attacker.join(await started(node))
     me = attacker.key.peer_id
     header = GroupHeader(bytes(32), 1000, BASE, 8, 0.5)
-    messages = {
-        "announce": Announcement(me, (header,)),
-        "lease": Lease(1, me, 0, BASE, bytes(32), 0, 0),
-    }
-    num_bad = 0
-    for topic, record in messages.items():
-        bad = [*variants(attacker, record, victim).values(), *(data for data in GARBAGE if data)]
-        bad.append(attacker.sign_record(record) + bytes(2**16))  # far over a kilobyte
-        other = "lease" if topic == "announce" else "announce"
-        bad.append(attacker.sign_record(messages[other]))  # a good record on the wrong topic
-        bad += attacker.heard[topic][:3]  # the victim's own, replayed: already known, of no effect
-        for data in bad:
-            await attacker.publish(topic, data)
-        num_bad += len(bad)
+    bad = [*variants(attacker, Lease(1, me, 0, BASE, bytes(32), 0, 0), victim).values(), *filter(None, GARBAGE)]
+    bad.append(attacker.sign_record(Lease(1, me, 0, BASE, bytes(32), 0, 0)) + bytes(2**16))  # far over a kilobyte
+    bad.append(attacker.sign_record(Announcement(me, (header,))))  # a good record on the wrong topic
+    bad += attacker.heard["lease"][:3]  # the victim's own, replayed: already known, of no effect
+    for data in bad:
+        await attacker.publish("lease", data)
     request = VoteRequest(1, me, (me, victim), BASE, 0)
     bodies = [*GARBAGE, *variants(attacker, request, victim).values(), attacker.sign_record(Vote(1, me, me, (me,)))]
     hello = Hello(victim, bytes(8), attacker.swarm, "addition", WIRE_SCHEMAS, "p2prl", float("nan"))
@@ -123,7 +115,7 @@ async def test_records_that_must_not_be_taken_are_refused_and_attributed(make_no
         await asyncio.gather(*(attacker.stream(victim, method, body) for body in bodies))
     for data in (b"", b"\xff\xff\xff\xff", b"\0\0\0\x02\x05", b"\xff" * 2**20, b"\0\0\0\0"):
         await attacker.raw_stream(victim, data)
-    await still_well(node, attacker, least_faults=num_bad // 2)
+    await still_well(node, attacker, least_faults=len(bad) // 2)
     assert attacker.codes["bad_record"] > 50 and attacker.codes["unknown_method"] > 20, attacker.codes
 
 
@@ -165,19 +157,19 @@ async def test_28_a_flood_holds_nobody_up_and_costs_no_memory(make_node, attacke
     header = GroupHeader(bytes(32), 2**50, Version(2**40, 2**40, bytes(32)), 8, float("inf"))
     over = asyncio.Event()
 
-    async def gossip() -> None:
+    async def announce() -> None:
         number = 0
         while not over.is_set():
             ids = [codec.content_hash(b"%d" % (number + i)) for i in range(8)]
             headers = tuple(msgspec.structs.replace(header, id=group_id) for group_id in ids)
-            await attacker.publish("announce", attacker.sign_record(Announcement(attacker.key.peer_id, headers)))
+            await attacker.call(victim, "announce", codec.encode(Announcement(attacker.key.peer_id, headers)))
             number += 8
 
     async def ask() -> None:
         while not over.is_set():
             await asyncio.gather(*(attacker.call(victim, "digest", GARBAGE[3]) for _ in range(200)))
 
-    flood = [asyncio.create_task(work()) for work in (gossip, ask)]
+    flood = [asyncio.create_task(work()) for work in (announce, ask)]
     try:
         start = node.step()
         await wait(node, lambda: node.step() > start + 5, "versions during the flood")
@@ -237,7 +229,7 @@ async def test_a_peer_that_answers_nothing_holds_nobody_up(make_node, attacker: 
         number = 0
         while not over.is_set():
             header = GroupHeader(codec.content_hash(b"never %d" % number), 1000, BASE, 8, 1.0)
-            await attacker.publish("announce", attacker.sign_record(Announcement(attacker.key.peer_id, (header,))))
+            await attacker.call(victim, "announce", codec.encode(Announcement(attacker.key.peer_id, (header,))))
             number += 1
             await asyncio.sleep(0.5)
 

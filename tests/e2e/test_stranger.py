@@ -22,6 +22,7 @@ from p2prl.recipe import find
 from p2prl.records import WIRE_SCHEMAS, Hello, Lease, Roster, RosterLearner, Version, Vote, VoteReply
 from p2prl.runtime import codec
 from p2prl.runtime.paths import Home
+from p2prl.versions.chain.manifest import compressed
 from tests import factories
 from tests.e2e.attacker import Attacker
 from tests.e2e.conftest import Running
@@ -79,7 +80,7 @@ class Lies:
 
     async def _manifests(self, peer: str, question: bytes) -> AsyncIterator[bytes]:
         self._attacker.asked += 1
-        yield self._signed
+        yield compressed(self._signed, b"")
 
 
 def found_swarm(make_node: Callable[[str], Running]) -> tuple[Running, Invite]:

@@ -16,10 +16,8 @@ from p2prl.operations.successor import ContinueRequest, continue_run
 from p2prl.recipe import Recipe
 from p2prl.runtime.identity import Identity, friendly_name, unique_name
 from p2prl.runtime.paths import Home
-from p2prl.runtime.releases import later_of
 from p2prl.versions.chain.forks import MIN_REPORTED
 
-TAKEOVER_RELEASE = "0.7.0"
 WENT_BACK = "All members return to that version once your node has reached them."
 
 
@@ -67,11 +65,10 @@ def become_owner(
     removal = _confirmed(_members_of(home, recipe, node), peers, keep, yes=yes)
     request = ContinueRequest(step=None if step is None else int(step), removal=removal)
     made = continue_run(home, request, Terminal())
-    needs = later_of(made.needs, TAKEOVER_RELEASE) if recipe.invite_only else made.needs
     old_swarm = "the old swarm" if recipe.invite_only else "the old swarm, which is open"
     echo(
         f"The run goes on from version {made.step}. Ask those who stay to accept "
-        f"{unique_name(Members(home, recipe.root_id).owner)} as its owner, with p2prl {needs} or newer: "
+        f"{unique_name(Members(home, recipe.root_id).owner)} as its owner, with p2prl {made.needs} or newer: "
         f"p2prl recipe follow {made.swarm[:8]}\n"
         f"Until then they remain in {old_swarm}. For newcomers: {home.command} invite"
     )

@@ -48,7 +48,7 @@ class RunFacts:
     recoveries: Sequence[Recovery] = ()
     failed_call: str = ""
     is_finished: bool = False
-    assumed_absolute: frozenset[str] = frozenset()  # These reward functions count as absolute under an older leader.
+    assumed_absolute: frozenset[str] = frozenset()  # These reward functions count as absolute in versions before 0.9.0.
 
     @property
     def levels(self) -> RewardLevels:

@@ -20,7 +20,7 @@ MIN_MIXED = 0.3
 
 def _relative(run: RunFacts) -> Iterator[Finding]:
     recipe = run.recipe
-    steps = [step for step in run.steps if ABSOLUTE_FUNCTIONS in step.metrics]  # Older leaders switch nothing off.
+    steps = [step for step in run.steps if ABSOLUTE_FUNCTIONS in step.metrics]  # Versions before 0.9.0 lack it.
     varying = {step.number: functions_in(step.get(VARYING_FUNCTIONS), recipe.reward.functions) for step in steps}
     doubt = doubt_about(recipe, recipe.eval.best_by, run.levels, set[str]().union(*varying.values()))
     seen = [number for number, names in varying.items() if not names.isdisjoint(doubt.comparing + doubt.unproven)]

@@ -185,7 +185,7 @@ def _flat_functions(run: RunFacts) -> Iterator[Finding]:
 
 
 def _oversized(run: RunFacts) -> Iterator[Finding]:
-    """Each version repeats the count, but a leader of an older release drops it, so only its rises are summed."""
+    """Each version repeats the count, but stored versions may lack it, so only its rises are summed."""
     counts = [0.0, *(max(0.0, step.get(OVERSIZED_GROUPS)) for step in run.steps)]
     rises = {
         step.number: after - before

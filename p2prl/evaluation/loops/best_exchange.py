@@ -162,7 +162,7 @@ class BestExchange:
             ) as items:
                 async for item in items:
                     return codec.decode(item, BestOffer, limit=MAX_OFFER_BYTES)
-        except PeerError as error:  # It is gone, or of a release before 0.8.
+        except PeerError as error:  # It is gone.
             self._context.log.debug("a peer offers no best version", peer=peer, why=str(error)[:200])
         return None
 

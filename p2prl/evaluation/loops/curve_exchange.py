@@ -131,7 +131,7 @@ class CurveExchange:
                 break
             try:
                 await self._fill(peer, gaps)
-            except PeerError as error:  # It is behind, or gone, or of a release before 0.8.
+            except PeerError as error:  # It is behind or gone.
                 self._context.log.debug("a peer sends no curves", peer=peer, why=str(error)[:200])
             gaps = await asyncio.to_thread(self._store.curves().gaps)
         for row in self._store.reported_peaks():

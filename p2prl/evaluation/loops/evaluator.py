@@ -37,10 +37,9 @@ ByFunction = Annotated[dict[Name, float], Meta(max_length=MAX_REWARD_FUNCTIONS)]
 
 
 class ScoreReport(Wire, frozen=True):
-    """Mean rewards of held-out prompts under a version: the recipe's own, then each extra test set that was evaluated.
+    """Mean rewards of held-out prompts under a version.
 
-    `sets` has an entry for each set, None if it was not evaluated. Releases before 0.2 don't know this field, and drop
-    reports that lack the reward of a set.
+    `rewards` has that of the recipe's own prompts. `sets` has an entry for each extra test set, None if it was not evaluated.
     """
 
     version: Version
@@ -225,10 +224,9 @@ class Evaluator:
         """Record the score of a finished evaluation, and send it to the leader."""
         self._record(self._context.me, version, score)
         if not self._leadership.leads and (leader := self._leadership.leader) and self._shares_judge(leader):
-            set_rewards = (reward for reward in score.sets if reward is not None)
             report = ScoreReport(
                 version=version,
-                rewards=(score.reward, *set_rewards),
+                rewards=(score.reward,),
                 error=score.error,
                 sets=score.sets,
                 unscored=score.unscored,
@@ -255,8 +253,7 @@ class Evaluator:
 
     async def _on_score(self, peer: str, body: bytes) -> bytes:
         report = codec.decode(body, ScoreReport)
-        sets = report.sets or report.rewards[1:]
-        values = [value for value in (*report.rewards, *sets, report.error) if value is not None]
+        values = [value for value in (*report.rewards, *report.sets, report.error) if value is not None]
         values += [*report.functions.values(), *report.function_errors.values()]
         low, high = (-MAX_VALUE, MAX_VALUE) if self._context.recipe.has_reward_code else UNIT_RANGE
         if not report.rewards or not all(low <= value <= high for value in values):
@@ -273,7 +270,7 @@ class Evaluator:
             score = Score(
                 reward=report.rewards[0],
                 error=report.error,
-                sets=sets,
+                sets=report.sets,
                 unscored=report.unscored,
                 functions=report.functions,
                 function_errors=report.function_errors,

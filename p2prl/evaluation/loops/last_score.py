@@ -72,5 +72,5 @@ class LastScore:
             reply = await self._context.transport.call(leader, METHOD, self._versions.head_id)
             results = codec.decode(reply, LastResults)
             self._store.take_last(results.metrics, results.details)
-        except PeerError as error:  # releases before 0.6 don't know the method
+        except PeerError as error:
             self._context.log.debug("the leader did not send the last score", why=str(error)[:200])

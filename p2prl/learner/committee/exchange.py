@@ -19,7 +19,7 @@ from p2prl.trainer.parallel.messages import GRADIENT, MAX_HEAD_BYTES, PartReques
 from p2prl.trainer.protocol import hash_of, max_partial_bytes
 from p2prl.versions.store import Versions
 
-KEPT_STEPS = 8  # A standby before 0.7 fetches the partial gradients of this many steps.
+KEPT_STEPS = 2  # The leader may still be downloading a file of an earlier step.
 _folders_lock = threading.Lock()
 
 

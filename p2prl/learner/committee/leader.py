@@ -20,7 +20,7 @@ from p2prl.leadership.store import Leadership
 from p2prl.learner.committee.checks import BARRED_AT, GradientChecks, Standing
 from p2prl.learner.committee.exchange import reported_ratios
 from p2prl.peers.store import Peers
-from p2prl.records import FORMER_MAX_COMMITTEE, STRIKES_PER_MEMBER, Group, Hash, PartReceipt, PeerInfo
+from p2prl.records import MAX_STRIKES, Group, Hash, PartReceipt, PeerInfo
 from p2prl.runtime import codec
 from p2prl.runtime.identity import friendly_name
 from p2prl.step_records import StepInput
@@ -126,7 +126,7 @@ class Committee:
             self._checks.strikes.elements(),
             key=lambda peer: (not context.rosters.may_learn(peer), peer not in context.helpers.accepted, peer),
         )
-        return tuple(struck[: STRIKES_PER_MEMBER * max(FORMER_MAX_COMMITTEE, context.recipe.learner.committee)])
+        return tuple(struck[:MAX_STRIKES])
 
     def _sync_strikes(self) -> None:
         """Adopt the strikes in the head's manifest. A new roster clears them, but a helper's last until it is revoked."""

@@ -21,7 +21,7 @@ from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
 from p2prl.step_records import StepInput
 from p2prl.trainer.parallel import messages as wire
-from p2prl.trainer.parallel.messages import GroupIds, HeldLots, Lot, LotRequest, PartOffer
+from p2prl.trainer.parallel.messages import GroupIds, Lot, LotRequest, PartOffer
 from p2prl.trainer.protocol import hash_of
 from p2prl.versions.store import Versions
 
@@ -49,12 +49,11 @@ class CommitteeMember:
         self._gpu_lock = gpu_lock
         self._last_offer: tuple[int, Lot, PartOffer] | None = None  # The first item is the term.
         self._late_call: asyncio.Task[bytes] | None = None
-        context.transport.serve(wire.HELD, self._on_held)
         context.transport.serve_stream(wire.GRADIENT, partial(serve_partial, context))
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
         """Ask the leader for a work unit, compute it, and offer the partial gradient. Return whether there was one."""
-        reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id, self._gpu_lock.shared), wire.WAIT_S + 3)
+        reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id), wire.WAIT_S + 3)
         leader = self._leadership.leader
         heartbeats = asyncio.create_task(self._send_heartbeats(), name="heartbeats")
         try:
@@ -73,7 +72,7 @@ class CommitteeMember:
     def report_late(self, parent_id: Hash) -> None:
         """Tell the leader that our trainer is ready but behind, without waiting: it may then keep work for us."""
         if self._late_call is None or self._late_call.done():
-            call = self._call(wire.WORK_UNIT, LotRequest(parent_id, self._gpu_lock.shared))
+            call = self._call(wire.WORK_UNIT, LotRequest(parent_id))
             self._late_call = asyncio.create_task(call, name="tell the leader that we are late")
 
     async def _deliver(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
@@ -128,11 +127,6 @@ class CommitteeMember:
         if not await compute(unit, path):
             return None
         return path.rename(path.with_name(await asyncio.to_thread(hash_of, path)))
-
-    async def _on_held(self, peer: str, body: bytes) -> bytes:
-        """A leader before 0.7 asks for its predecessor's work units, and would count a missing reply as a fault."""
-        self._context.rosters.check(peer, "asks for work units")  # This raises unless the peer is a learner.
-        return codec.encode(HeldLots(()))
 
     async def fetch(self, leader: str, group_ids: tuple[Hash, ...]) -> tuple[Group, ...]:
         """Return groups from this node's disk or from the leader."""

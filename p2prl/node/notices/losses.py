@@ -107,7 +107,7 @@ class Losses:
         )
 
     async def _ask_learners(self) -> None:
-        """Ask one learner that has not answered yet. They take turns, since releases before 0.6 never answer."""
+        """Ask one learner that has not answered yet. They take turns."""
         context = self._context
         learners = [*filter(context.rosters.may_learn, self._stores.peers.others())][:MAX_LEARNERS]
         unknown = [peer for peer in learners if peer not in self._ends]

@@ -3,9 +3,9 @@
 A work unit is some whole groups of the step; a partial gradient is the gradient of a work unit, with all that the leader
 needs besides. A learner calls `lot` for work, `busy` while it computes, and `part` when it is done; the leader pulls the
 partial gradient's file by the stream `gradient`. The standby calls `checkpoint`, and pulls its file by the stream
-`optimiser`. Only leaders before 0.7 call `held`, or read `stops_drawing`.
+`optimiser`.
 
-In the released names of messages and methods, "lot" means work unit and "part" means partial gradient.
+In the names of messages and methods, "lot" means work unit and "part" means partial gradient.
 """
 
 import struct
@@ -22,12 +22,10 @@ from p2prl.trainer.protocol import HEADER_BYTES
 WORK_UNIT = "lot"
 BUSY = "busy"
 PARTIAL = "part"
-HELD = "held"
 CHECKPOINT = "checkpoint"  # With this call the standby, the learner next in line to lead, copies the optimiser state.
 GRADIENT = "gradient"
 OPTIMISER = "optimiser"
 WAIT_S = 2.0  # The leader keeps an idle learner waiting for work this long.
-MAX_HELD_UNITS = 64  # A member brings at most this many work units to a new leader.
 _LENGTH = struct.Struct("<I")
 MAX_HEAD_BYTES = _LENGTH.size + HEADER_BYTES
 GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_UNIT_GROUPS)]
@@ -37,13 +35,7 @@ class LotRequest(Wire, frozen=True):
     """Asks for work on the version whose manifest is `parent_id`, which the caller has loaded."""
 
     parent_id: Hash
-    stops_drawing: bool = False  # If true, training would pause the caller's sampling, because both share one GPU.
-
-
-class HeldLots(Wire, frozen=True):
-    """The work units on the requested version that a member has computed, or is computing."""
-
-    lots: Annotated[tuple[GroupIds, ...], Meta(max_length=MAX_HELD_UNITS)]
+    stops_drawing: bool = False  # Unused; it keeps its position.
 
 
 class Lot(Wire, frozen=True):

@@ -57,7 +57,7 @@ class Receipt(Wire, frozen=True):
 
 
 def credit_in(manifest: Manifest, peer: str) -> Credit:
-    """Count the groups of one version. Learners of older releases name no workers: their versions count for nobody."""
+    """Count the groups of one version. Versions of 0.1.0 name no workers, and count for nobody."""
     workers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
     tag = short_peer_hash(peer)
     groups = workers.count(tag)

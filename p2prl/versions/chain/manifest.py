@@ -20,7 +20,6 @@ from p2prl.trust.reputation import short_peer_hash
 
 PREFIX_BYTES = 8  # two of a million ids collide with a chance of 3e-8
 QUICK_S = 3.0  # versions that follow each other faster than this list short ids
-COMPRESSED = zlib.compress(b"")[:1]  # the first byte of every compressed manifest
 _PADDING = bytes(32 - PREFIX_BYTES)
 
 
@@ -49,9 +48,7 @@ def compressed(signed: bytes, before: bytes) -> bytes:
 
 
 def decompressed(data: bytes, before: bytes = b"") -> bytes:
-    """Return a manifest as it was signed. Releases before 0.2 send it like that."""
-    if data[:1] != COMPRESSED:
-        return data
+    """Return a manifest as it was signed."""
     reader = zlib.decompressobj(zdict=before)
     try:
         signed = reader.decompress(data, codec.limit_of(Manifest) + 1)
@@ -116,6 +113,7 @@ def make_manifest(
     eval_details: bytes = b"",
 ) -> Manifest:
     names = most_needed_first(name for name, value in report.metrics.items() if math.isfinite(value))
+    # Short ids are for the quick versions of a public swarm whose leader trains alone.
     took_s = report.wall_s + report.metrics.get("wait_s", math.inf)
     listed = short_id if roster and not receipts and took_s < QUICK_S else bytes
     return Manifest(

@@ -12,8 +12,7 @@ A learner confirms if its own chain has one of the newest manifests and all of t
 signers are not checked before the version that the roster resumes from. `chain/witness.py` says when a learner abstains,
 and how the answers are counted.
 
-Among friends, no chain needs a confirmation, since whoever may sign its head may change the model anyway. Nodes still answer
-and sign there, for members of releases before 0.8.
+Among friends, no chain needs a confirmation, since whoever may sign its head may change the model anyway.
 """
 
 import asyncio
@@ -97,9 +96,10 @@ class ChainCheck:
         self.validators = validators  # the leader and the standby
         self._signed = versions.table.checkpoints()  # signed checkpoints, by signer
         self._signed_step = 0  # the step of our last checkpoint
-        context.transport.serve(METHOD, self._handle)
-        context.transport.serve(SIGNED, self._serve_signed)
-        context.transport.subscribe(SIGNED, self._on_signed)
+        if context.rosters.founder:
+            context.transport.serve(METHOD, self._handle)
+            context.transport.serve(SIGNED, self._serve_signed)
+            context.transport.subscribe(SIGNED, self._on_signed)
 
     async def confirm(self, other: witness.Chain, num_whole: int, author: str, peers: Sequence[str]) -> None:
         """Have learners confirm a chain. Raises Stale if they deny it, Unreachable if too few vouch for it.
@@ -137,7 +137,8 @@ class ChainCheck:
         """Gossip a checkpoint of the head, as leader or standby."""
         context = self._context
         step = self._versions.head.step
-        if step - self._signed_step in range(SIGN_EVERY) or context.me not in self.validators():
+        is_due = step - self._signed_step not in range(SIGN_EVERY)
+        if not (is_due and context.rosters.founder and context.me in self.validators()):
             return
         self._signed_step = step
         signed = context.sign_record(checkpoint_of(self._chain(), step, self._versions.base.step))
@@ -150,17 +151,13 @@ class ChainCheck:
     def _chain(self) -> dict[int, Hash]:
         return {link.version.step: link.id for link in self._versions.tree.chain(self._versions.head_id)}
 
-    def _may_sign(self, peer: str) -> bool:
-        rosters = self._context.rosters
-        return rosters.may_learn(peer) and (bool(rosters.founder) or peer in self.validators())
-
     def _on_signed(self, publisher: str, data: bytes) -> None:
         if (
             len(data) > MAX_SIGNED_BYTES
             or codec.verify_record(data, ChainCheckpoint, self._context.swarm).signer != publisher
         ):
             raise BadRecord("sent a checkpoint that is too long, or another peer's", peer=publisher)
-        if self._may_sign(publisher):
+        if self._context.rosters.may_learn(publisher):
             self._keep({publisher: data})
 
     def _keep(self, signed: Mapping[str, bytes]) -> None:
@@ -185,7 +182,7 @@ class ChainCheck:
                 signed = codec.verify_record(data, ChainCheckpoint, context.swarm)
                 step = signed.record.step
                 fits = step in newest and signed.record == checkpoint_of(chain, step, self._versions.base.step)
-                if fits and self._may_sign(signed.signer):
+                if fits and context.rosters.may_learn(signed.signer):
                     checkpoints[signed.signer] = data
         except PeerError as error:
             context.log.debug("a peer sends no checkpoints of the chain", peer=peer, why=str(error)[:200])
@@ -201,7 +198,7 @@ class ChainCheck:
                 if not (reply.is_ours or reply.abstains):
                     return {peer: False}
                 abstains |= reply.abstains
-        except PeerError as error:  # it is gone, or of an older release, or has not joined yet
+        except PeerError as error:  # it is gone, or has not joined yet
             self._context.log.debug("a learner does not confirm a chain", peer=peer, why=str(error)[:200])
             return {}
         return {peer: None if abstains else True}
@@ -243,8 +240,6 @@ class ChainCheck:
         )
         if any(newest) and all(milestones):
             return codec.encode(ChainReply(is_ours=True))
-        if not self._context.rosters.founder:  # An older release would count any reply as a denial.
-            raise Unreachable("this node does not know that chain")
         asked = witness.Chain(
             ids=dict(zip(request.steps, (*request.newest, *request.milestones), strict=False)),
             published_at=dict(zip(request.steps, request.published_at, strict=False)),

@@ -51,7 +51,7 @@ class ManifestsRequest(Wire, frozen=True):
     known: tuple[bytes, ...]
     version: Version | None = None  # names the head when its manifest id is unknown
     may_skip: bool = False  # milestones are enough where the chain is long
-    may_pack: bool = False  # the manifests may come compressed
+    may_pack: bool = True  # Manifests always come compressed, but 0.9.0 must be asked for that.
     within: Count = 0  # 0: any number
     may_refer: bool = False  # each may be compressed against the one sent before it
     after: Count = 0  # a step: asks for the peer's newest version in place of `head`, and to wait for one after this
@@ -98,7 +98,7 @@ class ManifestExchange:
         tree = self._versions.tree
         try:
             if head not in tree:
-                request = ManifestsRequest(head=head, known=self._known(), may_skip=True, may_pack=True, may_refer=True)
+                request = ManifestsRequest(head=head, known=self._known(), may_skip=True, may_refer=True)
                 await self._fetch(request, peers, lambda: head in tree, upstream)
             self._followed = head
             self._context.log.clear("other_history")
@@ -117,7 +117,6 @@ class ManifestExchange:
         request = ManifestsRequest(
             head=codec.ZERO_HASH,
             known=(newest,),
-            may_pack=True,
             within=MAX_NEAR,
             may_refer=True,
             after=self._step(newest),
@@ -284,7 +283,6 @@ class ManifestExchange:
                 head=parent_id,
                 known=request.known,
                 may_skip=may_skip,
-                may_pack=request.may_pack,
                 may_refer=request.may_refer,
             )
 
@@ -326,7 +324,7 @@ class ManifestExchange:
             signed = self._versions.signed(manifest_id)
             if signed is None:
                 raise Unreachable("this node lost a manifest of that chain")
-            yield compressed(signed, before) if request.may_pack else signed
+            yield compressed(signed, before)
             before = signed if request.may_refer else b""
 
     def _shared_dictionary(self, request: ManifestsRequest) -> bytes:

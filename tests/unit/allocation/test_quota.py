@@ -34,7 +34,7 @@ def test_a_lease_carries_it(allowance: Quota) -> None:
     assert Quota.of(lease(*allowance.in_lease()))[:2] == pytest.approx(allowance[:2], abs=5e-4)
 
 
-def test_a_lease_of_the_last_release_sets_no_limit() -> None:
+def test_a_lease_without_quotas_sets_no_limit() -> None:
     assert Quota.of(lease()) == Quota(math.inf, math.inf)
     assert Quota(math.inf, math.inf).in_lease() == (0, 0)
 

@@ -13,6 +13,7 @@ from p2prl.environments.mixture import Mixture, period_of
 from p2prl.environments.sources.addition import Addition
 from p2prl.groups import admission
 from p2prl.groups.difficulty import HARD, SOLVED, USUAL, Difficulty
+from p2prl.groups.prompt_assignment import MAX_TICKETS
 from p2prl.recipe.sections import EnvironmentSection, MixMember, SamplingSection
 from p2prl.records import MAX_DIFFICULTY_BYTES
 from p2prl.rollout.group_sampler import PromptChoice, next_batch
@@ -65,8 +66,8 @@ def test_a_finite_set_beside_evaluation_sets_has_a_table_by_prompt() -> None:
 
 
 def test_a_leader_cannot_turn_the_table_on() -> None:
-    found = draws(Difficulty(EVEN, 2, bytes([255, 1])), 2, 50)
-    assert [each.prompt_index for each in found] == [each.prompt_index for each in draws(None, 2, 50)]
+    difficulty = Difficulty(EVEN, 2, bytes([255, 1]))
+    assert [(difficulty.tickets(index), difficulty.chance(index)) for index in range(2)] == [(MAX_TICKETS, 1.0)] * 2
 
 
 @given(st.binary(max_size=4), st.sampled_from([None, 1, 2, 3, 10**9]))

@@ -53,9 +53,7 @@ def test_own_groups_that_grow_too_old_are_counted_once(stores: Stores) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "hindrance", ["none", "upload cap", "download cap", "large groups", "older release", "crowded out"]
-)
+@pytest.mark.parametrize("hindrance", ["none", "upload cap", "download cap", "large groups", "crowded out"])
 def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str
 ) -> None:
@@ -70,8 +68,6 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
                     life.context.transport.set_rates(None, 1e6)
             case "large groups":
                 monkeypatch.setattr(exchange, "SMALL_BYTES", 10)
-            case "older release":
-                monkeypatch.setattr(exchange, "DELIVER", "unknown there")
             case "crowded out":
                 for life in lives:
                     life.loops.exchange._delivered.clear()

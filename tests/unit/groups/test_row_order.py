@@ -14,8 +14,7 @@ from tests import factories
 from tests.unit.allocation.test_supply import with_surplus
 
 BATCH = 8
-OLDER = with_surplus(groups_per_step=BATCH)
-RECIPE = OLDER.model_copy(update={"revision": 2})
+RECIPE = with_surplus(groups_per_step=BATCH)
 GROUP = factories.group()
 
 

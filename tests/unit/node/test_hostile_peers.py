@@ -14,6 +14,7 @@ from p2prl.runtime.clock import LoopClock
 from p2prl.trust.logprob_check import LogprobCheck
 from p2prl.trust.reputation import quarantined
 from p2prl.versions.chain import retention
+from p2prl.versions.chain.manifest import compressed
 from p2prl.versions.sync import manifests
 from tests.sim.event_loop import VirtualLoop
 from tests.sim.life import Life, Place, World, identity_of
@@ -37,8 +38,11 @@ class Attacker:
         await self.transport.start()
         assert (await self.transport.join([address]))[0].peer
 
-    async def gossip(self, topic: str, record: Lease | Announcement) -> None:
+    async def gossip(self, topic: str, record: Lease) -> None:
         await self.transport.publish(topic, codec.sign_record(record, self.key, self.world.recipe.swarm_id))
+
+    async def announce(self, life: Life, header: GroupHeader) -> None:
+        await self.transport.call(life.context.me, "announce", codec.encode(Announcement(self.key.peer_id, (header,))))
 
 
 def beside_an_attacker(folder: Path, check: Check, *, step_s: float = 0.5) -> None:
@@ -93,7 +97,7 @@ def test_heads_that_never_come_keep_nobody_from_the_leaders(memory_path: Path) -
 
         async def endless_manifests(peer: str, body: bytes) -> AsyncIterator[bytes]:
             while True:  # each is well signed and the parent of the one before as far as anybody can tell
-                yield signed[0]
+                yield compressed(signed[0], b"")
                 await asyncio.sleep(9.0)
 
         real = follower.signed(follower.head_id)
@@ -118,7 +122,7 @@ def test_a_drip_of_bodies_ends_and_so_do_its_tasks(memory_path: Path) -> None:
         attacker.transport.serve_stream("group", drip)
         exchange = lives[0].loops.exchange
         assert exchange is not None
-        await attacker.gossip("announce", Announcement(attacker.key.peer_id, (a_header(1, 1000),)))
+        await attacker.announce(lives[0], a_header(1, 1000))
         await asyncio.sleep(5)
         assert any(task.get_name().endswith(attacker.key.peer_id) for task in exchange._tasks)
         before = lives[0].stores.versions.head.step
@@ -141,10 +145,10 @@ def test_a_body_larger_than_the_recipe_allows_is_not_asked_for(memory_path: Path
                 yield bytes(2**20)
 
         attacker.transport.serve_stream("group", endless)
-        await attacker.gossip("announce", Announcement(attacker.key.peer_id, (a_header(1, 2**50),)))
+        await attacker.announce(lives[0], a_header(1, 2**50))
         await asyncio.sleep(15)
         assert served == 0
-        await attacker.gossip("announce", Announcement(attacker.key.peer_id, (a_header(2, 1000),)))
+        await attacker.announce(lives[0], a_header(2, 1000))
         await asyncio.sleep(30)
         assert 0 < served <= 32 * 2**20
         assert lives[0].context.log.faults.of(attacker.key.peer_id) > 0

@@ -33,7 +33,7 @@ def test_uploads_are_rollouts_in_a_small_swarm_and_versions_in_a_large_one():
     assert large.up == pytest.approx(large.down, rel=0.05)
 
 
-def test_a_member_of_an_older_release_reports_no_pace():
+def test_news_may_lack_a_pace():
     assert codec.decode(msgspec.msgpack.encode([b"", b"", b"", 3]), News).pace is None
     assert codec.decode(codec.encode(News(b"", b"", b"", 3, 2.0, 900, 4.0)), News).pace == Pace(2.0, 900, 4.0, 3)
 

@@ -14,7 +14,6 @@ from p2prl.learner.committee import shared_step
 from p2prl.node.status.peer_rows import peer_rows
 from p2prl.node.status.status import Rates, make_status
 from p2prl.node.status.teamwork import Teamwork
-from p2prl.recipe import REVISION
 from p2prl.runtime import codec
 from p2prl.trainer import protocol
 from p2prl.trainer.parallel.messages import PartOffer
@@ -56,15 +55,15 @@ def test_a_leader_without_members_makes_a_single_learners_requests_at_its_pace()
     assert play(three(num_nodes=1), program) == tuple(map(pytest.approx, single))
 
 
-@pytest.mark.parametrize(("revision", "is_cut"), [(1, False), (2, True), (REVISION, True)])
-def test_deltas_have_small_pieces_only_where_no_older_release_takes_part(revision, is_cut):
+@pytest.mark.parametrize(("committee", "is_cut"), [(1, False), (2, True)])
+def test_deltas_have_small_pieces_only_where_steps_may_be_shared(committee, is_cut):
     async def program(swarm):
         made = await versions_in(swarm, 40)
         assert (len(made[-1].manifest.contents[0].pieces) > 1) == is_cut
         assert made[-1].manifest.contents[0].kind == "delta"
         assert swarm.lives[1].stores.versions.head.step >= made[-1].manifest.version.step - 1 > 0
 
-    play(three(replace(PACE, delta_bytes=400_000), 2, revision=revision), program)
+    play(three(replace(PACE, delta_bytes=400_000), 2, committee=committee), program)
 
 
 def test_friends_get_one_unit_a_version_and_are_sampled_in_turn(monkeypatch):

@@ -20,8 +20,8 @@ def test_following_loads_the_weights_and_resets_the_optimiser(policy, recipe, to
     other.follow(tmp_path / "one", version)
     assert other.version == version
     assert other.write_weights(tmp_path / "two") == state
-    assert all(torch.equal(value, value.bfloat16().float()) for value in other.masters.values())
     policy.follow(tmp_path / "one", version)
+    assert all(map(torch.equal, policy.masters.values(), other.masters.values()))
     assert policy.optimiser.moments == {}
 
 

@@ -17,8 +17,8 @@ CPU = torch.device("cpu")
 RATE = 1e-5  # a fiftieth of the grid's spacing at 0.1
 
 
-def policy_of(revision, folder):
-    return Policy.load(plain_recipe("addition")[0].model_copy(update={"revision": revision}), folder)
+def policy_of(folder):
+    return Policy.load(plain_recipe("addition")[0], folder)
 
 
 @pytest.mark.parametrize(("seed", "share"), [(None, 0), (0, 1), (7, 1)])
@@ -48,21 +48,20 @@ def test_shards_start_as_the_whole_does(monkeypatch):
     assert torch.equal(torch.cat(shards), Optimiser(trained, LearnerSection(), CPU, 5).master("w").flatten())
 
 
-@pytest.mark.parametrize("revision", [1, 2])
-def test_learners_agree_and_only_a_new_recipe_draws_again_after_a_restart(revision, tmp_path):
-    leader = policy_of(revision, tmp_path)
-    standby = policy_of(revision, tmp_path)
+def test_learners_agree_and_draw_again_after_a_restart(tmp_path):
+    leader = policy_of(tmp_path)
+    standby = policy_of(tmp_path)
     first = leader.masters
     version = Version(1, 9, leader.write_weights(tmp_path / "weights"))
     for policy in (leader, standby):
         policy.follow(tmp_path / "weights", version)
     for name, master in leader.masters.items():
         assert torch.equal(master, standby.optimiser.master(name))
-        assert torch.equal(master, first[name]) == torch.equal(master, master.bfloat16().float()) == (revision == 1)
+        assert not torch.equal(master, first[name]) and not torch.equal(master, master.bfloat16().float())
 
 
 def test_going_back_to_weights_of_zero_leaves_finite_master_weights(tmp_path):
-    policy = policy_of(1, tmp_path)
+    policy = policy_of(tmp_path)
     policy.trained[0].data.zero_()
     version = Version(1, 1, policy.write_weights(tmp_path / "weights"))
     source = torch.Generator().manual_seed(0)

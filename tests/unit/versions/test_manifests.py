@@ -17,7 +17,7 @@ from p2prl.records import MAX_MANIFEST_METRICS, Manifest, Version, Vote
 from p2prl.runtime import codec
 from p2prl.step_records import StepReport
 from p2prl.versions import store
-from p2prl.versions.chain.manifest import COMPRESSED, TrainedGroup, decompressed
+from p2prl.versions.chain.manifest import TrainedGroup, compressed, decompressed
 from p2prl.versions.chain.tree import MAX_TERM, MAX_TERM_STEP
 from p2prl.versions.store import SETTLED, KnownManifest, Versions
 from p2prl.versions.sync.manifests import ManifestExchange, ManifestsRequest
@@ -169,7 +169,7 @@ class Giver:
     async def _stream(self, peer: str, name: str, body: bytes, *, item_timeout_s: float, max_bytes: int):
         for item in self.given:
             self.num_given += 1
-            yield item
+            yield compressed(item, b"")
 
 
 def stranger(stores: Stores, num: int, salt: str = "", **over: object) -> list[bytes]:
@@ -276,7 +276,7 @@ def test_side_branches_that_are_too_old_to_win_are_forgotten(stores: Stores) -> 
 
 async def served(exchange: ManifestExchange, head: bytes, known: tuple[bytes, ...]) -> list[bytes]:
     request = codec.encode(ManifestsRequest(head, known))
-    return [codec.signed_id(item) async for item in exchange._serve("somebody", request)]
+    return [codec.signed_id(decompressed(item)) async for item in exchange._serve("somebody", request)]
 
 
 async def test_a_late_joiner_gets_also_what_is_only_in_the_store(stores: Stores) -> None:
@@ -297,14 +297,14 @@ async def test_a_late_joiner_gets_also_what_is_only_in_the_store(stores: Stores)
 async def test_a_short_question_is_answered_only_if_few_manifests_are_missing(stores: Stores) -> None:
     exchange, ids = ManifestExchange(stores.context, stores.versions, frozenset), grow(stores, 30)
     for known, answer in ((ids[25], ids[:25:-1]), (ids[3], [])):
-        request = ManifestsRequest(ids[-1], (known,), may_skip=True, may_pack=True, within=10)
+        request = ManifestsRequest(ids[-1], (known,), may_skip=True, within=10)
         items = [decompressed(item) async for item in exchange._serve("peer", codec.encode(request))]
         assert [codec.signed_id(item) for item in items] == answer
 
 
 async def test_a_manifest_is_sent_without_what_the_one_before_it_said(stores: Stores) -> None:
     exchange, ids = ManifestExchange(stores.context, stores.versions, frozenset), grow(stores, 2)
-    requests = (ManifestsRequest(ids[-1], (), may_pack=True, may_refer=may_refer) for may_refer in (False, True))
+    requests = (ManifestsRequest(ids[-1], (), may_refer=may_refer) for may_refer in (False, True))
     alone, together = [[item async for item in exchange._serve("peer", codec.encode(each))] for each in requests]
     assert (
         decompressed(together[1], decompressed(together[0])) == decompressed(alone[1]) == stores.versions.signed(ids[0])
@@ -315,7 +315,9 @@ async def test_a_manifest_is_sent_without_what_the_one_before_it_said(stores: St
 
 
 @pytest.mark.parametrize(
-    "data", [zlib.compress(bytes(2**24)), zlib.compress(b"a manifest")[:-9], COMPRESSED], ids=["bomb", "cut", "short"]
+    "data",
+    [zlib.compress(bytes(2**24)), zlib.compress(b"a manifest")[:-9], zlib.compress(b"")[:1]],
+    ids=["bomb", "cut", "short"],
 )
 def test_a_compressed_manifest_has_the_size_limit_of_any_other(data: bytes) -> None:
     if len(data) > 1000:
@@ -332,7 +334,7 @@ async def test_a_branch_forgotten_while_it_is_served_ends_quietly(stores: Stores
     side = grow(stores, 10, parent=ids[0], salt="side")
     stores.versions.head_id = ids[-1]
     items = exchange._serve("somebody", codec.encode(ManifestsRequest(side[-1], ())))
-    assert codec.signed_id(await anext(items)) == side[-1]
+    assert codec.signed_id(decompressed(await anext(items))) == side[-1]
     stores.versions.prune()
     with pytest.raises(Unreachable, match="this node lost a manifest"):
         await asyncio.wait_for(anext(items), 5)
