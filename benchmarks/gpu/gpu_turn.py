@@ -47,7 +47,7 @@ MAKER = "12D3KooW" + "A" * 44
 
 SMALL = "small card"  # the engine in int8, the learner's base in 4 bits
 CROWDED = "crowded"  # another program has half of the GPU when the engine starts, and most of it in the learner's turn
-OPTIONS = "options"  # dictated draws, adapters by name, exact score norms
+OPTIONS = "options"  # dictated draws, exact score norms
 UPLOADS = "uploads"  # LoRA's base model does not stay on the card, although it would fit
 CHECKPOINTS = "checkpointing"  # The trainer has no room for a whole completion.
 SEVERAL = "several GPUs"  # each has an engine, and all learn together
@@ -111,7 +111,7 @@ class Turn:
             recipe.model.source, str(self._cache), (), 0, self._threads, engine=case.engine, sleeps=True,
             lora=lora_of(recipe), group_size=GROUP_SIZE, max_new_tokens=recipe.max_completion_tokens,
             dtype="int8" if case.special == SMALL else "auto", splits=case.special == SPLIT,
-            dictated=case.special == OPTIONS, adapters="name" if case.special == OPTIONS else "merged",
+            dictated=case.special == OPTIONS,
             may_keep_base=bool(self.plan.kept_bytes) and not case.special, trainer_bytes=self.plan.kept_bytes,
             num_groups=GROUPS,
         )  # fmt: skip

@@ -45,7 +45,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     `max_batch_tokens`: the KV cache limit learnt from running out of memory; 0 for none. `max_bytes`: the engine's memory
     limit; 0 for its default share of free memory. `splits`: whether a model too large for one GPU may use tensor
     parallelism. `dictated`: whether the recipe prescribes each token's random number. `precisions`: those that the recipe
-    allows. `named_adapters`: whether vLLM applies LoRA versions as adapters, and so keeps its weights in RAM while it sleeps.
+    allows.
 
     `may_keep_base`: whether to keep a copy of a LoRA recipe's base model on the GPU. That happens if the cache still holds
     `num_groups` groups, beside the `trainer_bytes` that a trainer then keeps there too.
@@ -60,7 +60,6 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     splits: bool = False
     dictated: bool = False  # verifiable sampling
     precisions: tuple[str, ...] = (*WIDE, FALLBACK)
-    named_adapters: bool = False
     may_keep_base: bool = False
     num_groups: int = 1
     trainer_bytes: int = 0
@@ -280,12 +279,11 @@ def _fit(
 
 def _base_bytes(kind: EngineKind, wish: Wish, model: Model, usable: int, position_bytes: int) -> int:
     """Return the size of the base model's copy, or 0. Generating a batch in two parts would cost more than the copy saves."""
-    merges = kind.name == TRANSFORMERS.name or (kind.name in BUILT_IN and not wish.named_adapters)
     base_bytes = model.weights_bytes("bfloat16")
     length = max(wish.num_groups * (wish.max_new_tokens + MIN_PROMPT), wish.max_new_tokens + LONG_PROMPT)
     batch_bytes = wish.group_size * (length * position_bytes + wish.num_groups * STATE_COPIES * model.state_bytes)
     fits = base_bytes + wish.trainer_bytes + batch_bytes <= usable
-    return base_bytes if wish.may_keep_base and merges and fits else 0
+    return base_bytes if wish.may_keep_base and kind.name in BUILT_IN and fits else 0
 
 
 def _min_batch_tokens(wish: Wish, context: int, block: int) -> int:

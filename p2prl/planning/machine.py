@@ -19,7 +19,7 @@ import msgspec
 import psutil
 
 from p2prl.config import NodeConfig
-from p2prl.engines import GIB, TRANSFORMERS, VLLM, WIDE, installed
+from p2prl.engines import GIB, TRANSFORMERS, WIDE, installed
 from p2prl.errors import ConfigError
 from p2prl.models.shape import Shape
 from p2prl.planning import transfers
@@ -226,7 +226,6 @@ def plan_node(config: NodeConfig, recipe: Recipe, shape: Shape) -> MachinePlan:
         dtype=engine.dtype,
         splits=engine.gpus == "all",
         max_bytes=engine.memory,
-        named_adapters=engine.adapters == "name" and recipe.learner.training == "lora",
     )
     # A model whose weights are rounded to 4 bits (`is_quantised`) saves memory only where they can stay quantised.
     supports_nf4 = hardware.machine.device == "cuda" and find_spec("bitsandbytes") is not None
@@ -348,7 +347,7 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         publish_s=publish_s,
         gradient_bytes=usual_gradient_bytes(recipe, trained),
         optimiser_s=_optimiser_s(trained, hardware),
-        engine_ram_bytes=_engine_ram(hardware, engine, wish, sleeps=not fit.why_not),
+        engine_ram_bytes=_engine_ram(hardware, engine),
         learner_ram_bytes=_learner_ram(recipe, shape, hardware, fit.memory, fit.offloaded, leads=not only_helps),
         daily_download_bytes=int(86400 / version_s * delta_bytes),
         adds_checkpointing=bool(fit.checkpointed),
@@ -393,12 +392,10 @@ def _engine_memory(engine: Plan, hardware: Hardware) -> MemoryUse:
     return MemoryUse(weights=engine.weights_bytes + engine.base_bytes, cache=engine.cache_bytes, other=other)
 
 
-def _engine_ram(hardware: Hardware, engine: Plan, wish: Wish, *, sleeps: bool) -> int:
+def _engine_ram(hardware: Hardware, engine: Plan) -> int:
     if hardware.machine.device != "cuda" or not engine.dtype:  # without a dtype, it loads no model
         return _engine_memory(engine, hardware).total
-    keeps_weights = sleeps and wish.named_adapters and engine.engine == VLLM.name
-    each_gpu = CPU_OVERHEAD + PROBE_BYTES + keeps_weights * engine.weights_bytes
-    return hardware.machine.num_gpus * each_gpu
+    return hardware.machine.num_gpus * (CPU_OVERHEAD + PROBE_BYTES)
 
 
 def _learner_ram(
@@ -463,7 +460,7 @@ def _fit_learner(
         else MemoryUse()
     )
     ram_bytes = _learner_ram(recipe, shape, hardware, use, offloaded, leads=leads)
-    ram_bytes += _engine_ram(hardware, engine, wish, sleeps=True)
+    ram_bytes += _engine_ram(hardware, engine)
     why = ""
     if use.total > available_bytes:
         why = f"{use.total / 1e9:.1f} GB are needed, and {max(0, available_bytes) / 1e9:.1f} GB are free for it"

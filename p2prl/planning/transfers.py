@@ -2,8 +2,7 @@
 
 In full training, weights and optimiser wait in RAM between turns, so a step moves 14 times the model's size. With LoRA,
 a base model that is resident on the GPU is not moved. For Qwen3 1.7B on 24 GB, it is resident up to about 450 tokens a
-completion. Audits, checks, shared steps and `objective.kl_base` can add further uploads of the base model. With
-`rollout.adapters = "name"`, vLLM also copies its weights back to RAM.
+completion. Audits, checks, shared steps and `objective.kl_base` can add further uploads of the base model.
 
 `bin/bench fake-gpu` compares these counts with those of the real code.
 """

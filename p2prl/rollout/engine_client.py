@@ -178,7 +178,6 @@ class EngineClient:
             dictated=recipe.sampling.is_verifiable,
             precisions=recipe.sampling.precisions,
             splits=config.gpus == "all",  # This allows tensor parallelism.
-            named_adapters=config.adapters == "name",
             may_keep_base=may_keep_base,
             num_groups=recipe.learner.groups_per_step,
             trainer_bytes=lock.kept_bytes if lock else 0,

@@ -31,11 +31,7 @@ class Prober:
         assert files.folder is not None, "the built-in policy is not probed"
         self._files = files
         self._lora = setup.lora
-        # With "name", vLLM applies the adapters unmerged, while the reference merges them and rounds the result to bf16.
-        is_unmerged = setup.lora is not None and setup.adapters == "name"
         self._tolerance = TOLERANCES.get(precision, TOLERANCES["bfloat16"])
-        if is_unmerged:
-            self._tolerance = max(self._tolerance, TOLERANCES["bfloat16"])
         # Temperature 1, without top-p and top-k.
         self.sampling = Sampling(1.0, 1.0, 0, min(NUM_NEW_TOKENS, context // 2), setup.stop)
         self.prompts = [prompt[: context - self.sampling.max_new_tokens] for prompt in probe_prompts(files.folder)]

@@ -46,7 +46,6 @@ class Engine:
         model: Path,
         lora: Lora | None = None,
         stop: tuple[str, ...] = (),
-        adapters: str = "merged",
         dictated: bool = False,
     ) -> None:
         # One cache for all tests: vLLM keeps there what it needs ten seconds to find out about a model.
@@ -55,7 +54,7 @@ class Engine:
         stop_ids = (1,) if stop else ()  # without, each answer is as long as it may be
         self.setup = messages.Setup(
             self.source, str(self.cache), stop_ids, 0, engine="vllm", dtype="float32", lora=lora, group_size=4,
-            max_new_tokens=LONGEST, max_batch_tokens=32768, stop=stop, adapters=adapters, dictated=dictated,
+            max_new_tokens=LONGEST, max_batch_tokens=32768, stop=stop, dictated=dictated,
         )  # fmt: skip
         self.child = Child(
             "p2prl.rollout.engine_process", (), messages.Reply, environ={"OMP_NUM_THREADS": "1"}, patience_s=30.0
@@ -155,17 +154,14 @@ def versions(engine: Engine, folder: Path) -> dict[Version, Path]:
 
 
 def adapted(engine: Engine, path: Path, step: int) -> torch.nn.Module:
-    """Writes a version's adapters; the model with them, as vLLM is to have it by this setup."""
+    """Writes a version's adapters; the model with them merged."""
     module, pairs, source = engine.module(), {}, torch.Generator().manual_seed(step)
     with torch.no_grad():
         for name, target in find_targets(module, LORA.targets).items():
             a = (0.3 * torch.randn(LORA.rank, target.num_inputs, generator=source)).bfloat16()
             b = (0.3 * torch.randn(target.num_outputs, LORA.rank, generator=source)).bfloat16()
             pairs |= {f"{name}.lora_a": a, f"{name}.lora_b": b}
-            if engine.setup.adapters == "merged":
-                target.weight.copy_(merge(target.weight, (a, b), LORA))
-            else:
-                target.weight.add_(LORA.scale * (b.float() @ a.float()))
+            target.weight.copy_(merge(target.weight, (a, b), LORA))
     write_tensors(pairs, path)
     return module
 
@@ -317,9 +313,8 @@ def takes_all_of_vllm_with_it_when_killed(engine: Engine, wait_gone) -> None:
     wait_gone(tree)  # our loop stands still meanwhile: no daemon clears up
 
 
-@pytest.mark.parametrize("adapters", ["merged", "name"])
-async def test_adapters_change_in_mid_answer_merged_or_by_name(model: Path, tmp_path: Path, adapters: str) -> None:
-    engine = Engine(model, LORA, adapters=adapters)
+async def test_adapters_change_in_mid_answer(model: Path, tmp_path: Path) -> None:
+    engine = Engine(model, LORA)
     base = Version(0, 0, engine.files.hash)
     paths = {base: engine.files.weights} | {Version(1, step, bytes(32)): tmp_path / f"{step}" for step in (1, 2)}
     modules = {base: engine.module()}

@@ -165,7 +165,7 @@ class VllmEngine:
             await self._wait_below_version_limit()
             async with contextlib.AsyncExitStack() as stack:
                 await stack.enter_async_context(self._slots.pause())
-                await self._llm.sleep(level=self._weights.sleep_level, mode="keep")
+                await self._llm.sleep(level=2, mode="keep")  # vLLM discards its weights, and reloads them on waking.
                 await self._drain_outputs()
                 self._asleep = stack.pop_all()
 
@@ -314,9 +314,8 @@ class VllmEngine:
     ) -> AsyncGenerator[Any]:
         """Yield one completion's tokens as vLLM samples them; closing the generator ends the completion in vLLM too."""
         request = {"prompt_token_ids": list(prompt)}
-        adapters = self._weights.request()
         params = sampling_params(sampling, randomness, len(prompt), self._stop_ids)
-        sampled = self._llm.generate(request, params, request_id=name, lora_request=adapters)
+        sampled = self._llm.generate(request, params, request_id=name)
         async with aclosing(sampled) as outputs:
             async for output in outputs:
                 yield output.outputs[0]

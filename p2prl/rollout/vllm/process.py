@@ -23,7 +23,7 @@ from p2prl.rollout.probe import NUM_COMPLETIONS, Prober
 from p2prl.rollout.vllm.engine import EngineDead, VllmEngine
 from p2prl.rollout.vllm.first_error import keep_first_error
 from p2prl.rollout.vllm.settings import prune_compiled, set_environment
-from p2prl.rollout.vllm.weights import Adapters, Folders, scratch_folder
+from p2prl.rollout.vllm.weights import Folders, scratch_folder
 from p2prl.runtime.children import NO_MEMORY
 from p2prl.runtime.failure import kind_of
 
@@ -49,7 +49,7 @@ def run(
                 setup,
                 plan,
                 files,
-                weights_of(setup, files, scratch, keeps_base=bool(plan.base_bytes)),
+                Folders(files, scratch, setup.lora, keeps_base=bool(plan.base_bytes)),
                 server or Server,
                 requests,
             )
@@ -57,13 +57,6 @@ def run(
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)  # Nothing is left to clear up, and Python takes seconds to unload vLLM's modules.
-
-
-def weights_of(setup: Setup, files: ModelFiles, scratch: Path, *, keeps_base: bool = False) -> Folders:
-    """Return what hands versions to vLLM: as its own LoRA adapters ("name"), or as full or merged weights."""
-    if setup.lora is not None and setup.adapters == "name":
-        return Adapters(files, scratch, setup.lora)
-    return Folders(files, scratch, setup.lora, keeps_base=keeps_base)
 
 
 async def _run(

@@ -75,7 +75,6 @@ def engine_args(plan: Plan, max_num_seqs: int, weights: Folders, sleeps: bool, v
         enable_sleep_mode=sleeps and plan.device == "cuda",
         disable_log_stats=True,
         **weights.loader_args(),
-        **weights.engine_args(),
     )
 
 

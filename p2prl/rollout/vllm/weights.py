@@ -1,4 +1,4 @@
-"""Prepares the folder from which vLLM loads each policy version, as full weights or as a LoRA adapter.
+"""Prepares the folder from which vLLM loads each policy version.
 
 A file that doesn't match the model is rejected before vLLM's weights are touched.
 
@@ -6,12 +6,6 @@ A file that doesn't match the model is rejected before vLLM's weights are touche
 reads (`version_tensors`), in the same way as the trainer, so both have identical bits. Tied weights (embeddings and output
 head) are supplied as two tensors: vLLM's in-place reload updates only the first use of a tied weight, and its CPU backend
 would keep a packed copy of the old output head.
-
-`Adapters` uses vLLM's own LoRA support, and replaces one adapter in place. Version 0 must be the base model, and gets an
-all-zero adapter so that its completions can continue under the next version. An update then takes hundredths of a second at
-any model size. But vLLM computes W x + s B A x, while the trainer uses W + s B A rounded to bf16. For SmolLM2 in float32,
-with rank 16 in all linear layers and an update of 0.1% of each weight, log-probs differ from the trainer's by 4e-3 on
-average, against 6e-6 when merged (ESS ratio 0.9995 and 1.0000 over 16 tokens). CPU throughput drops to an eighth.
 """
 
 import shutil
@@ -28,11 +22,10 @@ from filelock import FileLock, Timeout
 
 from p2prl.errors import BadRecord, EngineError, StoreError
 from p2prl.models import architecture
-from p2prl.models.export.peft_folder import write_peft
 from p2prl.models.load import WEIGHTS_NAME, ModelFiles
-from p2prl.models.lora import HALVES, Pair, Target, find_targets, merge, read_pairs
+from p2prl.models.lora import HALVES, find_targets, merge, read_pairs
 from p2prl.models.lora_rule import Lora
-from p2prl.models.state import open_state, state_hash
+from p2prl.models.state import open_state
 from p2prl.models.tensors import map_state
 from p2prl.records import Version
 
@@ -41,9 +34,6 @@ MERGE_NAME = "merge.msgpack"
 OVERRIDES = {"tie_word_embeddings": False, "head_dtype": "float32"}
 LOAD_FORMAT = "p2prl"
 LOCK = ".lock"
-ADAPTERS_NAME = "policy"
-ADAPTERS_NUMBER = 1
-RANKS = (1, 8, 16, 32, 64, 128, 256, 320, 512)  # vLLM accepts only these for `max_lora_rank`.
 
 
 @contextmanager
@@ -114,8 +104,6 @@ def version_tensors(
 class Folders:
     """Makes the folder of the newest version in `scratch`, and has vLLM read it."""
 
-    sleep_level = 2  # vLLM discards its weights, and reloads them on waking.
-
     def __init__(self, files: ModelFiles, scratch: Path, lora: Lora | None, *, keeps_base: bool = False) -> None:
         assert files.folder is not None
         self._keeps_base = keeps_base
@@ -136,9 +124,6 @@ class Folders:
                 (self._scratch / path.name).symlink_to(path.absolute())
         return self._make(self._base, None)
 
-    def engine_args(self) -> dict[str, Any]:
-        return {}
-
     def loader_args(self) -> dict[str, Any]:
         """Return the arguments of vLLM's engine that have `loader.VersionLoader` read the folder."""
         runs_whole_model = self._text_module is self._module
@@ -150,23 +135,16 @@ class Folders:
             "language_model_only": architecture.is_multimodal(self._text_module.config),
         }
 
-    def request(self) -> Any:
-        """Return the `LoRARequest` to attach to each completion, if any."""
-        return None
-
     def __call__(self, weights: Path, version: Version) -> Path:
         """Return a version's folder, for `put`. Blocks; raises EngineError when the file doesn't fit."""
         try:
-            return self._folder_of(weights, version.step)
+            return self._make(weights, self._lora if version.step > 0 else None)
         except (BadRecord, StoreError, OSError) as error:
             raise EngineError(f"can't load {version}: {error}") from error
 
     async def put(self, llm: Any, folder: Path) -> None:
         """Have vLLM reload its weights from the folder. Generation must be paused."""
         await llm.collective_rpc("reload_weights", kwargs={"weights_path": str(folder)})
-
-    def _folder_of(self, weights: Path, step: int) -> Path:
-        return self._make(weights, self._lora if step > 0 else None)
 
     def _make(self, weights: Path, lora: Lora | None) -> Path:
         link = self._scratch / WEIGHTS_NAME
@@ -215,55 +193,6 @@ class Folders:
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
         with_aliases = self._module.named_parameters(remove_duplicate=False)
         return {name: names[id(parameter)] for name, parameter in with_aliases if names[id(parameter)] != name}
-
-
-class Adapters(Folders):
-    """Makes the folder of the newest version's adapters; the base model's stays as it was."""
-
-    sleep_level = 1  # vLLM moves its weights to the CPU's memory.
-
-    def __init__(self, files: ModelFiles, scratch: Path, lora: Lora) -> None:
-        """Raises EngineError for a rank or a layer that vLLM has no adapters for."""
-        super().__init__(files, scratch, None)
-        self._lora_config = lora
-        self._base_hash = files.hash
-        self._targets: dict[str, Target] = find_targets(self._module, lora.targets)
-        self._adapters = scratch / "adapters"
-        is_renamed = self._text_module is not self._module
-        if lora.rank > RANKS[-1] or is_renamed or any(target.transposed for target in self._targets.values()):
-            raise EngineError(
-                f"vLLM has no adapters of rank {lora.rank} for these layers; set rollout.adapters to merged"
-            )
-
-    def engine_args(self) -> dict[str, Any]:
-        rank = next(rank for rank in RANKS if rank >= self._lora_config.rank)
-        return {"enable_lora": True, "max_loras": 1, "max_lora_rank": rank}
-
-    def request(self) -> Any:
-        return self._request(load_inplace=False)  # Otherwise each completion would read the adapters again.
-
-    async def put(self, llm: Any, folder: Path) -> None:
-        await llm.add_lora(self._request(load_inplace=True))
-
-    def _request(self, load_inplace: bool) -> Any:
-        from vllm.lora.request import LoRARequest  # pyright: ignore[reportMissingImports]
-
-        return LoRARequest(ADAPTERS_NAME, ADAPTERS_NUMBER, str(self._adapters), load_inplace=load_inplace)
-
-    def _folder_of(self, weights: Path, step: int) -> Path:
-        if not step and not (weights.samefile(self._base) or state_hash(weights) == self._base_hash):
-            raise BadRecord("it is not the base model, as version 0 must be here; set rollout.adapters to merged")
-        pairs = read_pairs(weights, self._targets, self._lora_config.rank) if step else self._zeros()
-        self._adapters.mkdir(exist_ok=True)
-        write_peft(self._adapters, self._lora_config, self._targets, pairs)
-        return self._adapters
-
-    def _zeros(self) -> dict[str, Pair]:
-        rank = self._lora_config.rank
-        return {
-            name: (torch.zeros(rank, target.num_inputs).bfloat16(), torch.zeros(target.num_outputs, rank).bfloat16())
-            for name, target in self._targets.items()
-        }
 
 
 def _shapes(path: Path) -> dict[str, tuple[str, tuple[int, ...]]]:

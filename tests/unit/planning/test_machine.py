@@ -53,12 +53,6 @@ def test_what_the_learner_keeps_between_its_turns_must_fit_into_ram() -> None:
     assert poor.role == "rollout" and "RAM" in poor.no_learner
 
 
-def test_vllm_with_named_adapters_sleeps_in_ram() -> None:
-    desktop = recipe_of("lora"), MODELS["Qwen3 8B"], on_gpu(24 * 10**9, 30 * 10**9)
-    assert make_plan(*desktop).role == "full"
-    assert make_plan(*desktop, Wish(named_adapters=True)).role == "rollout"
-
-
 def test_a_small_machine_without_a_gpu_runs_the_demo() -> None:
     machine = Machine("cpu", 4 * 10**9, frozenset(["transformers"]))
     assert make_plan(plain_recipe("addition")[0], BUILTIN, Hardware(machine, 4 * 10**9)).role == "full"

@@ -39,7 +39,6 @@ def test_each_turn_fits_beside_what_the_other_process_leaves(free_gb, model, eng
 def test_the_base_stays_only_where_a_batch_is_still_generated_at_once():
     model = "Qwen3 1.7B"
     assert all(planned(model, card(22.8), engine=engine).kept_bytes for engine in BUILT_IN)
-    assert not planned(model, card(24), named_adapters=True).kept_bytes
     long = typical_recipe(MODELS[model], {"sampling.max_new_tokens": 1024})
     assert not make_plan(long, MODELS[model], card(24)).kept_bytes
 
