@@ -8,16 +8,12 @@ from benchmarks.endurance.handovers import handovers
 from benchmarks.endurance.study import endurance
 from benchmarks.gpu.fake_gpu import fake_gpu
 from benchmarks.learning.agent import agent
-from benchmarks.learning.long_run import long_run
 from benchmarks.learning.race import race
 from benchmarks.learning.rates import rates
-from benchmarks.learning.real_model import real_model
 from benchmarks.learning.shop import shop
 from benchmarks.learning.speed_up import speed_up
-from benchmarks.learning.thinning import thinning
 from benchmarks.learning.tools import tools
 from benchmarks.learning.warm_start import warm_start
-from benchmarks.learning.workers import workers
 from benchmarks.reasoning.study import reasoning
 from benchmarks.routing.study import routing
 from benchmarks.speed.history import history
@@ -26,14 +22,12 @@ from benchmarks.speed.rollout import rollout
 from benchmarks.speed.step import step
 from benchmarks.speed.version import version
 from benchmarks.speed.wear import wear
-from benchmarks.staleness.late_swarm import late_swarm
 from benchmarks.staleness.long_answers import long_answers
 from benchmarks.staleness.off_policy import off_policy
 from benchmarks.staleness.replay import replay
 from benchmarks.staleness.staleness_study import staleness
 from benchmarks.swarms.crowd import crowd
 from benchmarks.swarms.faults import faults
-from benchmarks.swarms.learners import learners
 from benchmarks.swarms.sharing import sharing
 from benchmarks.swarms.soak import soak
 from benchmarks.swarms.swarm import swarm
@@ -65,15 +59,11 @@ class Benchmarks(click.Group):
         fake_gpu,
         faults,
         history,
-        late_swarm,
-        learners,
         long_answers,
-        long_run,
         node,
         off_policy,
         race,
         rates,
-        real_model,
         reasoning,
         replay,
         rollout,
@@ -87,13 +77,11 @@ class Benchmarks(click.Group):
         staleness,
         step,
         swarm,
-        thinning,
         tools,
         agent,
         version,
         wear,
         weights,
-        workers,
         warm_start,
     ],
 )

@@ -24,7 +24,6 @@ import msgspec
 import torch
 
 from benchmarks.audits.draw_engines import engine_of
-from benchmarks.learning.thinning_run import gradient
 from p2prl.objectives.ess import EssState
 from p2prl.recipe import Recipe, find
 from p2prl.records import Group
@@ -93,7 +92,7 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
     leader, old, member, liar = (Policy.load(each, models) for each in (recipe, recipe, narrow, narrow))
 
     def part_of(policy: Policy, unit: list[Group], recipe: Recipe = recipe) -> PartialGradient:
-        part = gradient(policy, step_of(policy, unit), recipe)
+        part = compute_gradient(policy, collate(step_of(policy, unit), recipe.learner.max_age), recipe)
         sparsify(part.gradient, recipe.learner.part_share, recipe.learner.part_bits)
         return part
 

@@ -93,12 +93,6 @@ class Sampler:
         """Mean reward of sampled answers to the first held-out prompts; prompts and seed are the same each time."""
         return fmean(self._rewards(range(HELD_OUT_FROM, HELD_OUT_FROM + num_prompts), ANSWERS_PER_PROMPT))
 
-    def distinct_rewards(self, num_prompts: int = 256, num_answers: int = 8) -> list[float]:
-        """Return the mean reward of each of so many different held-out prompts, as far as the task has them."""
-        indices = range(HELD_OUT_FROM, HELD_OUT_FROM + 4 * num_prompts)
-        by_text = {self._scorer.prompt(index).text: index for index in indices}
-        return self._rewards(list(by_text.values())[:num_prompts], num_answers)
-
     def _rewards(self, indices: Sequence[int], num_answers: int) -> list[float]:
         ids = [self._scorer.prompt(index).token_ids for index in indices]
         answers = self.engine.generate(ids, num_answers, self._origin.sampling, _EVAL_SEED).completions

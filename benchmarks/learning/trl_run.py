@@ -1,7 +1,6 @@
-"""TRL's GRPOTrainer on a recipe: the same model, prompts of the same kind, as many answers a step.
+"""TRL's GRPOTrainer on a recipe of the built-in model: the same weights, prompts of the same kind, as many answers a step.
 
-In: a seed, a rate and how it falls. Out: a line of JSON, as `bin/bench staleness` has it for a run at age 0, or for a model
-of the hub as `bin/bench real-model` has it. Rewards are found as there.
+In: a seed, a rate and how it falls. Out: a line of JSON, as `bin/bench staleness` has it for a run at age 0.
 
 TRL is no dependency of p2prl. Run this with a Python that has p2prl's own packages and trl==1.21.0:
 
@@ -22,11 +21,10 @@ from benchmarks.harness.learner import right_answer_probability
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.harness.sampler import Sampler
 from benchmarks.harness.trl_trainer import train_with_trl
-from benchmarks.learning import real_model
 from benchmarks.staleness.staleness import BASE_RECIPE, TASKS, Run, Settings
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.models.chat.char_tokenizer import write_char_tokenizer
-from p2prl.models.load import load_module, prepare
+from p2prl.models.load import load_module
 from p2prl.models.tensors import write_state
 from p2prl.recipe import Recipe, data_folders, find
 from p2prl.trainer.model.policy import Policy
@@ -45,19 +43,14 @@ def main(
     """Train with TRL and print the run."""
     torch.set_num_threads(1)
     chosen, cache, name = find(recipe, (TASKS,))[0], report.home.models, f"trl:{schedule}:{learning_rate:g}"
-    is_real, settings = chosen.model.source.startswith("hf:"), Settings(steps, learning_rate=learning_rate)
+    settings = Settings(steps, learning_rate=learning_rate)
     with tempfile.TemporaryDirectory() as scratch:
         kept = Path(scratch)
         options = {"seed": seed, "max_steps": steps, "learning_rate": learning_rate, "lr_scheduler_type": schedule}
-        every = real_model.EVERY if is_real else settings.eval_every
         torch.set_float32_matmul_precision("medium" if bfloat16 else "highest")  # TRL's head multiplies in float32
-        cpu_s = fmean(_train(chosen, cache, kept, every, options | {"bf16": bfloat16}))
+        cpu_s = fmean(_train(chosen, cache, kept, settings.eval_every, options | {"bf16": bfloat16}))
         torch.set_float32_matmul_precision("highest")
         report.say(f"{cpu_s:.3f} CPU s a version")
-        if is_real:
-            rewards = real_model.evaluate(chosen, cache, kept)
-            report.print_json(real_model.RealRun(name, chosen.swarm_id.hex(), seed, rewards, cpu_s))
-            return
         *curve, (_, final) = _exact(chosen, cache, kept, settings.eval_prompts)
     best = max(final, *(reward for _, reward in curve))
     report.print_json(
@@ -76,28 +69,22 @@ def _exact(recipe: Recipe, cache: Path, kept: Path, num_prompts: int) -> list[tu
 
 def _train(recipe: Recipe, cache: Path, scratch: Path, every: int, options: dict[str, Any]) -> list[float]:
     """Write the versions that are evaluated afterwards into `scratch`, and return the CPU seconds of each step."""
-    is_real = recipe.model.source.startswith("hf:")
     environment = open_environment(spec_of(recipe.environment, data_folders((TASKS,))))
     indices, num_groups = random.Random(options["seed"]), recipe.learner.groups_per_step
     drawn = [indices.randrange(environment.num_prompts or 2**32) for _ in range(num_groups * options["max_steps"])]
-    prompts = [[{"role": "user", "content": text}] if is_real else text for text in map(environment.prompt, drawn)]
+    prompts = map(environment.prompt, drawn)
 
-    def rewards(completions: list[Any], index: list[int], **_: Any) -> list[float]:
-        texts = [each[0]["content"] if is_real else each for each in completions]
-        return [environment.reward(number, text)[0] for number, text in zip(index, texts, strict=True)]
+    def rewards(completions: list[str], index: list[int], **_: Any) -> list[float]:
+        return [environment.reward(number, text)[0] for number, text in zip(index, completions, strict=True)]
 
-    if is_real:
-        folder = prepare(recipe.model.source, cache, lambda _: None).weights.parent
-    else:
-        write_char_tokenizer(folder := scratch / "tokenizer")
+    write_char_tokenizer(folder := scratch / "tokenizer")
     tokenizer: Any = AutoTokenizer.from_pretrained(folder, padding_side="left")
     model: Any = load_module(recipe.model.source, cache, torch.float32)
     model.generation_config.update(pad_token_id=tokenizer.pad_token_id, eos_token_id=tokenizer.eos_token_id)
-    num_passes = 4 if is_real else 1  # for its memory
     options |= {
         "shuffle_dataset": False,
-        "gradient_accumulation_steps": num_passes,
-        "per_device_train_batch_size": num_groups * recipe.sampling.group_size // num_passes,
+        "gradient_accumulation_steps": 1,
+        "per_device_train_batch_size": num_groups * recipe.sampling.group_size,
         "num_generations": recipe.sampling.group_size,
         "max_completion_length": recipe.sampling.max_new_tokens,
         "temperature": 1.0,

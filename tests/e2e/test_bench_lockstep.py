@@ -6,7 +6,6 @@ import pytest
 from click.testing import CliRunner
 
 from benchmarks.harness.report import Report, read_lines
-from benchmarks.learning.long_run import long_run
 from benchmarks.speed import version
 from benchmarks.staleness.off_policy import Run, off_policy
 from p2prl.recipe import find
@@ -42,29 +41,3 @@ async def test_a_version_counts_each_prompt_once_and_all_stages(tmp_path, monkey
     assert result["distinct_tokens"] == pytest.approx(sum(map(len, prompts)) + generated)
     assert len(result["stages_s"]) == 3 and result["cpu_s"] == pytest.approx(sum(result["stages_s"].values()))
     assert [version.recipe_of(case).sampling.max_new_tokens for case in version.CASES] == [32, 32, 32, 256]
-
-
-@pytest.mark.long
-def test_a_long_run_that_is_continued_trains_as_one_that_was_not(tmp_path):
-    def run(folder, versions, *more):
-        words = ["addition", "--versions", str(versions), "--staleness", "0", "--prompts", "8", "--json"]
-        words += ["--set", "learner.groups_per_step=4", "--set", "learner.surplus=8", "--set", "learner.screening=2"]
-        words += ["--folder", str(tmp_path / folder), "--home", str(tmp_path)]
-        return CliRunner().invoke(long_run, [*words, *more])
-
-    run("twice", 2)
-    continued = json.loads(run("twice", 4, "--plot", str(tmp_path / "plot.png")).stdout)
-    assert continued["steps"] == [1, 2, 3, 4]
-    assert continued["metrics"] == json.loads(run("once", 4).stdout)["metrics"]
-    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
-    assert "another recipe" in str(run("twice", 6, "--seed", "1").exception)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(2400)
-def test_the_built_in_model_keeps_what_it_has_learned_over_two_thousand_versions(tmp_path):
-    words = ["addition", "--versions", "2000", "--every", "250", "--prompts", "512", "--json", "--home", str(tmp_path)]
-    words += ["--folder", str(tmp_path / "run")]
-    base, *rewards = json.loads(CliRunner().invoke(long_run, words).stdout)["held_out"].values()
-    assert min(rewards) > base + 0.15
-    assert rewards[-1] > max(rewards) - 0.02

@@ -30,25 +30,15 @@ def copy_of_results(tmp_path, monkeypatch):
     ("command", "figure"),
     [
         ("long-answers --raw long-answers.jsonl", "0.847"),
-        ("learners --size 1 --mbit 100", "25.3"),
-        ("thinning --seeds 2 --versions 1 --prompts 8 --out new.jsonl", "+-"),
         pytest.param(
-            "sharing --case short --versions 1 --no-unshared", "| `short` | 1 | 11 |  | ", marks=pytest.mark.long
+            "sharing --case 4x4090 --versions 1 --no-unshared", "| `4x4090` | 1 | 11 |  | ", marks=pytest.mark.long
         ),
         pytest.param("crowd --volunteers 2 --minutes 10", "| 10 | 1.", marks=pytest.mark.long),
-        pytest.param("learners --size 1 --mbit 100 --simulate 1", "25.3 / ", marks=pytest.mark.long),
     ],
 )
 def test_a_benchmark_prints_its_figure(command, figure):
     result = CliRunner().invoke(bench, command.split(), catch_exceptions=False)
     assert result.exit_code == 0 and figure in result.output, result.output
-
-
-def test_finished_runs_of_a_real_model_are_shown(tmp_path):
-    run = {"trainer": "p2prl", "swarm": "ab", "seed": 0, "rewards": {0: [0.0, 0.5], 10: [0.5, 1.0]}, "cpu_s": 1.0}
-    (tmp_path / "runs").write_text(json.dumps(run) + "\n")
-    result = CliRunner().invoke(bench, ["real-model", "--runs", "0", "--raw", str(tmp_path / "runs")])
-    assert "0: 0.250, 10: 0.750" in result.output, result.output
 
 
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules")
