@@ -282,16 +282,16 @@ def make_plan(recipe: Recipe, shape: Shape, hardware: Hardware, wish: Wish | Non
         shape, recipe.learner, _min_micro_batch(recipe, shape), norms=needs_norms(recipe.objective)
     ).total + _sum_bytes(recipe, shape)
     engine_limit = 0
-    fit = _fit_learner(recipe, shape, hardware, engine, wish)
+    fit = _fit_learner(recipe, shape, hardware, engine)
     if fit.why_not and not no_engine and hardware.machine.device == "cpu":  # an engine with less memory is only slower
         limit = max(1, hardware.ram_bytes - needed - 2 * overhead(hardware))
         smaller, too_small = _fit_engine(msgspec.structs.replace(wish, max_bytes=limit), model, hardware)
-        beside_smaller = _fit_learner(recipe, shape, hardware, smaller, wish)
+        beside_smaller = _fit_learner(recipe, shape, hardware, smaller)
         if not too_small and not beside_smaller.why_not:
             engine = smaller
             engine_limit = limit
             fit = beside_smaller
-    as_member = _fit_learner(recipe, shape, hardware, engine, wish, leads=False)
+    as_member = _fit_learner(recipe, shape, hardware, engine, leads=False)
     only_helps = bool(fit.why_not) and recipe.learner.committee > 1 and not as_member.why_not
     if only_helps:
         fit = as_member
@@ -371,7 +371,7 @@ def _keep_base(
     keeping, _ = _fit_engine(wish, model_of(shape), hardware)
     if fit.why_not:
         return keeping, fit, 0
-    beside = _fit_learner(recipe, shape, hardware, keeping, wish)
+    beside = _fit_learner(recipe, shape, hardware, keeping)
     splits_groups = beside.limit < min(fit.limit, _usual_tokens(recipe) / recipe.learner.groups_per_step)
     if not keeping.base_bytes or beside.why_not or splits_groups or hardware.num_gpus > 1:
         return engine, fit, 0
@@ -415,9 +415,7 @@ def overhead(hardware: Hardware) -> int:
     return CPU_OVERHEAD if hardware.machine.device == "cpu" else GPU_OVERHEAD
 
 
-def _fit_learner(
-    recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan, wish: Wish, leads: bool = True
-) -> LearnerFit:
+def _fit_learner(recipe: Recipe, shape: Shape, hardware: Hardware, engine: Plan, leads: bool = True) -> LearnerFit:
     """Find the largest micro-batches that fit. A GPU that has no room for one completion adds gradient checkpointing."""
     learner = recipe.learner
     device = hardware.machine.device
