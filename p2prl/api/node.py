@@ -202,7 +202,10 @@ class Node:
         trust_code: bool | None = None,
         epochs: float | None = None,
     ) -> Successor:
-        """Go on with another recipe or other `settings`, as `p2prl recipe continue` does. Waits for a running node."""
+        """Go on with another recipe or other `settings`, as `p2prl recipe continue` does. Waits for a running node.
+
+        Where the start may discard training, this raises ConfigError unless `version` or `best` names it.
+        """
         from p2prl.core.runs import find_run
         from p2prl.node.succession import NOTICE
         from p2prl.operations.settings import without_none
@@ -302,7 +305,7 @@ class Node:
     def _launch(self, *args: str) -> None:
         self.home.create()
         self._failure_file.unlink(missing_ok=True)
-        run = ["run", "--yes", f"--failure-file={self._failure_file}", *args]
+        run = ["run", f"--failure-file={self._failure_file}", *args]
         self.home.run_log.write_bytes(b"")
         with self.home.run_log.open("ab") as log:  # appending lets the node rotate it
             self._process = subprocess.Popen(
@@ -367,14 +370,13 @@ def _run_options(trust_code: bool | None, config: Mapping[str, object]) -> list[
 def _announce(home: Home, name: str) -> None:
     """Say beforehand if the recipe starts from the base model again, or is a run that the home has already."""
     from p2prl.core.runs import recipe_to_run, same_successor
-    from p2prl.operations.runs.restart import check_no_restart, repeat_notice, restart_warning
+    from p2prl.operations.runs.restart import repeat_notice, restart_warning
 
     try:
         recipe = recipe_to_run(home, name).recipe
     except ConfigError:  # an invite, or a mistake that the node reports
         return
     recipe, _ = same_successor(home, recipe) or (recipe, "")
-    check_no_restart(home, name, recipe)
     if warning := restart_warning(home, name, recipe):
         warnings.warn(warning.replace("\n ", ""), stacklevel=3)
     if notice := repeat_notice(home, recipe):

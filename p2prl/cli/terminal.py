@@ -40,7 +40,7 @@ class Terminal(Reporter):
     def confirm(self, question: str) -> bool:
         from p2prl.cli.swarm.consent import is_interactive
 
-        return not is_interactive() or click.confirm(question, default=False, err=True)
+        return is_interactive() and click.confirm(question, default=False, err=True)
 
     def ask_consent(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
         is_attended = sys.stdin.isatty() and sys.stderr.isatty()

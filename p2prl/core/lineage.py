@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from p2prl import recipe as recipes
 from p2prl.core.members import Members
 from p2prl.errors import BadRecord, BadSignature, ConfigError, PeerError, TooLarge
+from p2prl.models.load import without_path
 from p2prl.recipe import Recipe
 from p2prl.recipe.sections import MAX_GENERATIONS
 from p2prl.records import Successor
@@ -73,7 +74,7 @@ def incompatibility(parent: Recipe, recipe: Recipe) -> str:
     after = recipe.model
     if after.hash != before.hash:
         return f"it has another model ({after.source}, not {before.source}), whose architecture may differ"
-    if (after.source, after.files) != (before.source, before.files):
+    if (without_path(after.source), after.files) != (without_path(before.source), before.files):
         return "it has another source or other files of the model, so its tokenizer may differ"
     if recipe.learner.training != parent.learner.training:
         return f'it has training = "{recipe.learner.training}", and the weights are of "{parent.learner.training}"'

@@ -1,8 +1,8 @@
 """Loads a model source: its files, module, tokenizer and vocabulary size.
 
-A source is `builtin:addition`, `hf:OWNER/NAME@COMMIT`, `gguf:PACKAGE==VERSION` or `folder:PATH[@HASH]`. It is converted to
-version 0 of the policy: a state file (safetensors in bf16) that is identified by its hash. The suffix #nf4 rounds its
-matrices to 4-bit values.
+A source is `builtin:addition`, `hf:OWNER/NAME@COMMIT`, `gguf:PACKAGE==VERSION`, `folder:PATH` or `folder:NAME@HASH`. It is
+converted to version 0 of the policy: a state file (safetensors in bf16) that is identified by its hash. The suffix #nf4
+rounds its matrices to 4-bit values.
 
 Runs in child processes: functions here import torch and transformers, the module itself does not. A model is converted
 once, staged and renamed under a file lock; the cached copy is checked against its recorded hash each time, and converted
@@ -15,7 +15,7 @@ import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -33,6 +33,7 @@ from p2prl.models.chat.tokenizer import FolderTokenizer, Tokenizer
 from p2prl.models.state import open_state, state_hash
 from p2prl.models.transformers_internals import kept_in_float32
 from p2prl.models.written_configs import cap_version
+from p2prl.runtime.paths import replace_file
 from p2prl.runtime.text import quote
 
 if TYPE_CHECKING:
@@ -141,13 +142,14 @@ def keep_copy(staged: Path, source: str, cache: Path, digest: bytes) -> None:
 
 
 def is_pinned_folder(source: str) -> bool:
-    """Whether the source is `folder:PATH@HASH`, which identifies the files by their hash and not by the path."""
+    """Whether the source is `folder:NAME@HASH`, which identifies the files by their hash. Older recipes have a path there."""
     return _FILES_PIN.fullmatch(source) is not None
 
 
 def pin_folder(source: str, cache: Path, files: ModelFiles, files_hash: str) -> str:
-    """Return `folder:PATH@HASH` for a prepared folder, and keep it under that name, which holds on every machine."""
-    pinned = f"{source.removesuffix(ROUNDED)}@{files_hash[:32]}{ROUNDED if source.endswith(ROUNDED) else ''}"
+    """Return `folder:NAME@HASH` for a prepared folder, and keep it under that name, which holds on every machine."""
+    rounding = ROUNDED if source.endswith(ROUNDED) else ""
+    pinned = keep_path_here(f"folder:{parse_source(source)[1]}@{files_hash[:32]}{rounding}", cache)
     assert files.folder is not None
     folder = model_folder(pinned, cache)
     with FileLock(cache / f".{folder.name}.lock"):
@@ -155,6 +157,31 @@ def pin_folder(source: str, cache: Path, files: ModelFiles, files_hash: str) -> 
             writer = _writer(files.folder)
             _commit_to_cache(files.folder, folder, _origin(pinned), files.hash, has_buffers=True, writer=writer)
     return pinned
+
+
+def without_path(source: str) -> str:
+    """Return the source as members may see it: with only the name of a pinned folder."""
+    pinned = _FILES_PIN.fullmatch(source)
+    return f"folder:{Path(os.path.normpath(pinned[1])).name}@{pinned[2]}{pinned[3] or ''}" if pinned else source
+
+
+def keep_path_here(source: str, cache: Path) -> str:
+    """Note in the cache where a pinned folder is on this machine, and return `without_path(source)`."""
+    if source != without_path(source) and os.path.isdir(path := parse_source(source)[1]):
+        replace_file(_path_note(source, cache), os.fsencode(path))
+    return without_path(source)
+
+
+def source_folder(source: str, cache: Path) -> Path:
+    """Return where the folder of a `folder:` source may be on this machine."""
+    with suppress(OSError):
+        if os.path.isdir(path := os.fsdecode(_path_note(source, cache).read_bytes())):
+            return Path(path)
+    return Path(parse_source(source)[1])
+
+
+def _path_note(source: str, cache: Path) -> Path:
+    return cache / f".{model_folder(source, cache).name}.path"
 
 
 def have_same_writer(first: Path, second: Path) -> bool:
@@ -175,10 +202,10 @@ def _origin(source: str) -> str:
     return pinned[2] if pinned else parse_source(source)[1]
 
 
-def original_files(source: str) -> dict[str, Path]:
+def original_files(source: str, cache: Path) -> dict[str, Path]:
     """Return the files of the checkpoint that a source was converted from, as far as they are on this machine."""
     kind, target = parse_source(source)
-    folder = Path(target) if kind == "folder" else hub.cached_folder(target) if kind == "hf" else None
+    folder = source_folder(source, cache) if kind == "folder" else hub.cached_folder(target) if kind == "hf" else None
     return {path.name: path for path in folder.iterdir() if path.is_file()} if folder and folder.is_dir() else {}
 
 
@@ -335,7 +362,7 @@ def _convert(
                 if (raw / name).exists():
                     shutil.copyfile(raw / name, staged / name)
         else:
-            module = _convert_folder(Path(target), staged, progress)
+            module = _convert_folder(source_folder(source, folder.parent), staged, progress)
         if kind != "hf":
             cap_version(staged)
         if source.endswith(ROUNDED):

@@ -19,7 +19,7 @@ from p2prl.errors import BadRecord, ConfigError, StoreError
 from p2prl.models import architecture, builtin, hub
 from p2prl.models.chat.char_tokenizer import VOCAB_SIZE
 from p2prl.models.counts import Counts, find_counts
-from p2prl.models.load import ROUNDED, WEIGHTS_NAME, model_folder, parse_source
+from p2prl.models.load import ROUNDED, WEIGHTS_NAME, model_folder, parse_source, source_folder
 from p2prl.models.lora_rule import all_linear, is_stack_of_experts
 from p2prl.models.state import open_state
 from p2prl.recipe.sections import LINEAR_LAYERS
@@ -237,7 +237,7 @@ def _find(source: str, kind: str, target: str, cache: Path) -> Shape:
     if kind == "hf":
         return _unprepared_shape(hub.fetch_config(target).parent, quote(source), cache)
     if kind == "folder":
-        return _unprepared_shape(Path(target), quote(source), cache)
+        return _unprepared_shape(source_folder(source, cache), quote(source), cache)
     raise ConfigError(f"{quote(source)} is not on this machine yet, so its size is not known; run `p2prl recipe check`")
 
 

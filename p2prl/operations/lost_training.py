@@ -24,6 +24,16 @@ def why_behind(versions: StoredVersions, members_step: int | None) -> str:
     )
 
 
+def why_not_newest(versions: StoredVersions, step: int) -> str:
+    """Return why a successor that names no version would start from an earlier one than the newest, or ""."""
+    if step >= versions.head.step:
+        return ""
+    return (
+        f"A learner doubts the newest versions, so the successor would start from version {step}. If that learner is "
+        f"wrong, add --version {versions.head.step}."
+    )
+
+
 def why_not_best(versions: StoredVersions, step: int, *, asks_for_best: bool) -> list[str]:
     """Return the reasons why another version may be a better start than this one."""
     reasons = versions.best_warnings() if asks_for_best else filter(None, [versions.worse_than_best(step)])

@@ -19,7 +19,6 @@ from tomlkit import TOMLDocument
 
 from p2prl import recipe as recipes
 from p2prl.core.lineage import changes
-from p2prl.core.members import Members
 from p2prl.core.runs import Run, find_run, runs_called, same_successor, stored_recipes
 from p2prl.environments.sources import empty
 from p2prl.errors import ConfigError, P2prlError
@@ -27,7 +26,7 @@ from p2prl.founder_code import consent
 from p2prl.founder_code.agents.habits import Habits
 from p2prl.models.chat.tokenizer import FolderTokenizer
 from p2prl.models.chat.tool_format import ToolFormat
-from p2prl.models.load import ROUNDED, have_same_writer, is_pinned_folder, model_folder
+from p2prl.models.load import ROUNDED, have_same_writer, is_pinned_folder, keep_path_here, model_folder
 from p2prl.models.written_configs import differ_only_by_writer
 from p2prl.node.startup.base_model import prepare_base
 from p2prl.operations.checks.agent_check import AgentRefused
@@ -68,7 +67,6 @@ from p2prl.operations.inputs.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.inputs.reward_file import RewardFile
 from p2prl.operations.inputs.task import Task, make_task, names_data
 from p2prl.operations.inputs.tool_files import read_code
-from p2prl.operations.members.admission import key_for
 from p2prl.operations.origin import Origin, find_origin
 from p2prl.operations.recipe_request import RecipeRequest, check_request
 from p2prl.operations.reporter import Reporter
@@ -77,7 +75,6 @@ from p2prl.operations.settings import dotted
 from p2prl.operations.trl_request import follow_schedule, given_weights, weigh_rewards, with_trl_config
 from p2prl.operations.upgrade import check_current
 from p2prl.recipe import Recipe
-from p2prl.recipe.admission_key import with_key
 from p2prl.recipe.presets import STARTERS
 from p2prl.recipe.sections import ToolsSection
 from p2prl.runtime.paths import Home
@@ -132,7 +129,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
         return NewRecipe(recipe=recipe, fit=draft.fit, look=None)
     if not recipe.is_outdated:
         _check_settings(home, recipe, origin.recipe, request, reporter)
-    _write(request.path, with_key(text, _admission_key(home, recipe, origin, request, reporter)))
+    _write(request.path, text)
     remember_choices(home, recipe, choices_of(draft, recipe), origin.recipe)
     if request_hash:
         remember(home, request_hash, recipe)
@@ -259,11 +256,10 @@ def _warn_of_replaced(document: TOMLDocument, settings: Settings, reporter: Repo
             reporter.warn(f"{key} is {written[key]!r} instead of {value!r}, since another of your options decides it.")
 
 
-def _keep_model_path(home: Home, document: TOMLDocument, request: RecipeRequest) -> None:
-    """Name a model's folder as an earlier recipe of this name did, so that a move or an update makes no other swarm.
+def _keep_model_files(home: Home, document: TOMLDocument, request: RecipeRequest) -> None:
+    """Give a folder the hash that it has in an earlier recipe of this name, if only an update of transformers has changed it.
 
-    The path is part of the swarm's id, though nodes find the model by the hash that follows it. That hash covers
-    the config as transformers wrote it.
+    That hash covers the config as transformers wrote it.
     """
     model = recipe_of(document, str(request.path)).model
     if not is_pinned_folder(model.source):
@@ -273,30 +269,11 @@ def _keep_model_path(home: Home, document: TOMLDocument, request: RecipeRequest)
         known += [recipes.load(request.replaces)] if request.replaces else []
     folder = model_folder(model.source, home.models)
     earlier = [each.model for each in known if each.name == request.name and is_pinned_folder(each.model.source)]
-    same = [each for each in earlier if each.files == model.files]
-    for each in earlier:
+    for each in earlier if model.files not in [each.files for each in earlier] else ():
         other = model_folder(each.source, home.models)
         if each.hash == model.hash and not have_same_writer(folder, other) and differ_only_by_writer(folder, other):
-            same.append(each)
-    if same and model.source not in [each.source for each in same]:
-        set_values(document, {"model.source": same[0].source, "model.files": same[0].files})
-
-
-def _admission_key(home: Home, recipe: Recipe, origin: Origin, request: RecipeRequest, reporter: Reporter) -> bytes:
-    """Return the file's key. There is none if the founder sets invite_only, or copies a private recipe that has none."""
-    if not recipe.invite_only:
-        return b""
-    if "invite_only" in request.settings:
-        if Members(home, recipe.root_id).file_secret:
-            reporter.warn(
-                f"The earlier file of this swarm still admits its holder. To end that: {home.command} swarm revoke"
-            )
-        return b""
-    origin_key = recipes.find_key(request.origin, (home.recipes,)) if request.origin else b""
-    copied = origin.run.recipe
-    if copied.invite_only and not origin.shipped and (not origin_key or copied.swarm_id == recipe.swarm_id):
-        return origin_key
-    return key_for(home, recipe, request.replaces)
+            set_values(document, {"model.source": keep_path_here(each.source, home.models), "model.files": each.files})
+            return
 
 
 def _note_differences(home: Home, recipe: Recipe, reporter: Reporter) -> None:
@@ -450,7 +427,7 @@ def _prepare_model(
     strings = strings_of(home, document, task)
     for note in set_model(document, source, home, request.template_options, draft.given, strings):
         reporter.note(note)
-    _keep_model_path(home, document, request)
+    _keep_model_files(home, document, request)
     if (needed := draft.recipe.sampling.max_new_tokens) != length:
         draft.reasons["sampling.max_new_tokens"] = Choice(needed, "default", "the model thinks before it answers")
 

@@ -23,8 +23,8 @@ class Reporter:
         self.note(f"{done} of {total} prompts")
 
     def confirm(self, question: str) -> bool:
-        """Ask a person whether to go on despite the last warnings. A script goes on."""
-        return True
+        """Ask a person whether to go on despite the last warnings. Without one, the answer is no."""
+        return False
 
     def ask_consent(self, home: "Home", recipe: "Recipe", settings: "NodeConfig") -> bool | None:
         """Ask whether the recipe's reward code may run here. None means that nobody has answered."""

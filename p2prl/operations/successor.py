@@ -52,7 +52,7 @@ from p2prl.operations.inputs.model_checks import require_room
 from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
 from p2prl.operations.inputs.stored_rows import demonstrated_tasks, num_trained_test_rows
 from p2prl.operations.inspector import check_prompts
-from p2prl.operations.lost_training import why_behind, why_not_best
+from p2prl.operations.lost_training import why_behind, why_not_best, why_not_newest
 from p2prl.operations.members.removal import Removal, former_members
 from p2prl.operations.members.signing import find_signer, sign_successor, stopped_learners
 from p2prl.operations.reporter import Reporter
@@ -118,14 +118,14 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     keep_demonstrations(home, parent)
     document, before, given = _edited_document(home, parent, parent_text, request, reporter)
     if parent.warm_start.hash or "warm_start" in document:
-        start = _first_step(versions_of(home, parent, parent_text), document, request, Reporter())
+        start = _first_step(versions_of(home, parent, parent_text), document, request)
         needs_warm_start = settle_warm_start(
             home, document, parent, start, reporter, is_asked_for=bool(request.demonstrations)
         )
     else:
         needs_warm_start = False
     if request.epochs is not None:
-        step = _first_step(versions_of(home, parent, parent_text), document, request, reporter)
+        step = _first_step(versions_of(home, parent, parent_text), document, request)
     facts = Facts(
         lookups=HomeLookups(home.of(parent.swarm_id)),
         label=edited or "the edited recipe",
@@ -168,7 +168,7 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         step = signed.recipe.start.step
         _check_start_stands(home, versions, signed)
     elif step is None:
-        step = _first_step(versions, document, request, reporter)
+        step = _first_step(versions, document, request)
     origin_versions = versions.swarm_containing(step)  # an earlier swarm of the lineage may have trained it
     keeps_count = draft.learner.counts_rows and request.epochs is None
     saved_steps = versions.progress(step) - step if keeps_count else 0
@@ -305,32 +305,30 @@ def _best_step(versions: StoredVersions, draft: Recipe) -> int:
     return versions.best(name)[0]
 
 
-def _first_step(versions: StoredVersions, document: TOMLDocument, request: ContinueRequest, reporter: Reporter) -> int:
+def _first_step(versions: StoredVersions, document: TOMLDocument, request: ContinueRequest) -> int:
     if request.step is not None:
         return request.step
     if request.best:
         return _best_step(versions, recipe_of(document, "the edited recipe"))
-    step = versions.last_good_step()
-    if step < versions.head.step:
-        reporter.warn(
-            f"A learner doubts the newest versions, so the successor starts from version {step}. If that learner is "
-            f"wrong, run `recipe continue --version {versions.head.step}` before the successor reaches that number."
-        )
-    return step
+    return versions.last_good_step()
 
 
 def _confirm_start(
     versions: StoredVersions, document: TOMLDocument, request: ContinueRequest, reporter: Reporter
 ) -> None:
-    """Warn where a version that the founder has not named may discard training, and ask a person. Raises ConfigError."""
-    step = _first_step(versions, document, request, Reporter())
+    """Warn where the start may discard training. Raises ConfigError unless the founder has chosen it, or agrees."""
+    step = _first_step(versions, document, request)
     behind = why_behind(versions, request.members_steps.get(versions.recipe.swarm_id.hex()))
-    reasons = [*filter(None, [behind]), *why_not_best(versions, step, asks_for_best=request.best)]
+    doubted = "" if request.best else why_not_newest(versions, step)
+    reasons = [*filter(None, [behind, doubted]), *why_not_best(versions, step, asks_for_best=request.best)]
     for reason in reasons:
         reporter.warn(reason)
-    may_ask = not (request.is_dry or request.is_confirmed or request.removal)
-    if reasons and may_ask and not reporter.confirm(f"Continue from version {step} all the same?"):
-        raise ConfigError("nothing was changed. To choose the start yourself, add --version N")
+    has_consent = request.is_dry or request.is_confirmed or request.best or request.removal
+    if reasons and not has_consent and not reporter.confirm(f"Continue from version {step} all the same?"):
+        raise ConfigError(
+            f"nothing was changed, since training may be lost. To start from version {step} all the same, add --yes or "
+            f"--version {step}, or in Python version={step}"
+        )
 
 
 def _signed_before(home: Home, lineage: Lineage, draft: Recipe, request: ContinueRequest) -> VerifiedSuccessor | None:

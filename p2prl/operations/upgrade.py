@@ -8,6 +8,7 @@ from tomlkit import TOMLDocument
 
 from p2prl.core.runs import Run, has_run_here
 from p2prl.errors import ConfigError
+from p2prl.models.load import keep_path_here, without_path
 from p2prl.operations.document import Settings, editable_copy, recipe_of, set_needs, set_values
 from p2prl.operations.inputs.raw_data import convert_raw_data
 from p2prl.operations.reporter import Reporter
@@ -17,7 +18,9 @@ from p2prl.recipe.outdated import RETIRED_KEYS, RETIRED_OBJECTIVES, rounds_to_ne
 from p2prl.recipe.presets import TOOL_REVISION
 from p2prl.runtime.paths import Home
 
-FIRST_TO_FOLLOW = "0.10.0"  # Earlier releases take a successor whose adapter is merged in another way for a forgery.
+FIRST_TO_FOLLOW = (
+    "0.10.0"  # Earlier releases take a successor for a forgery if it names or merges its model in another way.
+)
 MERGED_ANEW = (
     "The adapter was merged by rounding to the nearest value, which dropped its smallest changes. It is now merged without "
     "that bias, so the model differs a little from the one that was scored."
@@ -25,10 +28,12 @@ MERGED_ANEW = (
 
 
 def upgrade(home: Home, run: Run, reporter: Reporter) -> TOMLDocument:
-    """Return an editable copy of a recipe with today's rules. Its task, its split and its hyperparameters stay."""
+    """Return an editable copy of a recipe with today's rules and no local path. Its task and hyperparameters stay."""
     recipe, document = editable_copy(run)
     for key in RETIRED_KEYS:
         document.pop(key, None)
+    if (source := keep_path_here(recipe.model.source, home.models)) != recipe.model.source:
+        set_values(document, {"model.source": source})
     if recipe.is_outdated:
         document["revision"] = REVISION
         set_needs(document)
@@ -61,7 +66,9 @@ def upgraded(home: Home, recipe: Recipe, text: str, reporter: Reporter) -> Run:
 
 
 def upgrade_successor(document: TOMLDocument, parent: Recipe, reporter: Reporter) -> None:
-    """Settle what a successor needs because its parent's weights were trained under other rules."""
+    """Settle what a successor needs because its parent's model was named or merged under other rules."""
+    if parent.model.source != without_path(parent.model.source):
+        set_needs(document, FIRST_TO_FOLLOW)
     if parent.learner.training == "lora" and rounds_to_nearest(parent):
         set_needs(document, FIRST_TO_FOLLOW)
         reporter.warn(MERGED_ANEW)

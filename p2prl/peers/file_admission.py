@@ -54,11 +54,12 @@ async def ask_for_ticket(
 
 
 def _refusal(applicant: Applicant) -> str:
-    why = "this file has no admission key"
+    why = "it admits only by invite"
     if applicant.secret:
         why = "this is not a copy of the file that its founder ran, or a removal has ended the file's key"
     return (
-        f"the swarm at that address refuses this node: {why}. Ask a member for the current invite, and start with: "
+        f"the swarm at that address refuses this node: {why}. Ask a member for the line that `p2prl invite` prints, "
+        "and start with: "
         f"p2prl run 'INVITE'. {TO_FOUND}"
     )
 

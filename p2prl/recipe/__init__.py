@@ -96,8 +96,7 @@ class Recipe(Section):
     """Always 5. A recipe with a lower one is outdated: its run opens, and trains again after `p2prl recipe continue`."""
     invite_only: bool = False
     """Every connection needs the invite's secret, and the node that began the run can remove members. A new swarm
-    among friends must have true. `p2prl recipe new` also writes an `admission_key` by which the file admits, unless you set
-    this yourself."""
+    among friends must have true."""
     attempt: Annotated[int, Field(ge=1, le=2**31, strict=True)] = 1
     """Another number makes another run with the same settings, which starts from the base model."""
     model: ModelSection

@@ -40,7 +40,7 @@ Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
 class ModelSection(Section):
     source: Annotated[str, Field(max_length=256)]
-    """The base model: `hf:OWNER/NAME@COMMIT`, `gguf:PACKAGE==VERSION`, `folder:PATH@HASH` or `builtin:addition`. With
+    """The base model: `hf:OWNER/NAME@COMMIT`, `gguf:PACKAGE==VERSION`, `folder:NAME@HASH` or `builtin:addition`. With
     `#nf4` at its end the matrices are rounded to 4 bits, and LoRA trainers keep them quantised."""
     hash: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     """blake3 of version 0's bf16 state in canonical order, in hex. `p2prl recipe new --model` fills it in."""

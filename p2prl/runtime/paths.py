@@ -215,11 +215,6 @@ class Home:
         return self.state / "requests"
 
     @property
-    def admission_seed(self) -> Path:
-        """The secret from which the admission keys of new recipe files derive."""
-        return self.state / "admission.seed"
-
-    @property
     def joined(self) -> Path:
         """An empty file, which says that the user joined this swarm and did not begin it."""
         return self.state / "joined" / self.swarm

@@ -21,6 +21,7 @@ PAUSE_REASONS = (
     "evaluating",
     "catching_up",
     "finished",
+    "outdated",
     "engine_failed",
     "no_peers",
     "disk_full",

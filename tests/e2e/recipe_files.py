@@ -1,4 +1,4 @@
-"""Recipes as a founder gets them from `p2prl recipe new`: private, with a key by which the file's holder joins."""
+"""Recipes as a founder gets them from `p2prl recipe new`: private. Each also has a key, so that nodes join by the file."""
 
 from pathlib import Path
 from typing import Any
@@ -7,10 +7,12 @@ from p2prl.operations.new_recipe import RecipeRequest, new_recipe
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime.paths import Home
 
+KEY = {"admission_key": "5a" * 16}
+
 
 def write_recipe(folder: Path, settings: dict[str, Any] | None = None, name: str = "sums", **options: Any) -> str:
     """Write a recipe for the built-in model, and return its path. `settings` have the keys of `--set`."""
-    request = RecipeRequest(name=name, path=folder / f"{name}.toml", settings=settings or {}, **options)
+    request = RecipeRequest(name=name, path=folder / f"{name}.toml", settings={**KEY, **(settings or {})}, **options)
     new_recipe(Home.locate(folder / "laptop"), request, Reporter())
     return str(request.path)
 

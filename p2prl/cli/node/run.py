@@ -67,7 +67,7 @@ Exit codes of all commands:
     "-y",
     "--yes",
     is_flag=True,
-    help="Don't ask before joining a swarm, or before starting a changed recipe from the untrained model.",
+    help="Don't ask before joining a swarm, merging this home's run with it, or starting a changed recipe from version 0.",
 )
 @consent_option
 @ipfs_option
@@ -108,7 +108,7 @@ def run(
     overrides += tuple(f"{key}={value}" for key, value in options.items() if value)
     if join:
         overrides += (f"swarm.join={[check(address) for address in join]}",)
-    setup = set_up(home, recipe or "", overrides, may_ask=not yes, ipfs=ipfs)
+    setup = set_up(home, recipe or "", overrides, may_ask=not yes, is_confirmed=yes, ipfs=ipfs)
     if not setup.recipe.is_outdated:
         offer_vllm(setup.recipe, home, setup.settings, may_ask=not yes)
     _settle_reward_code(home, setup, recipe or "", trust_code)

@@ -102,12 +102,18 @@ class _Fetched(NamedTuple):
 
 
 def set_up(
-    home: Home, name: str, overrides: tuple[str, ...], *, may_ask: bool = False, ipfs: bool | None = None
+    home: Home,
+    name: str,
+    overrides: tuple[str, ...],
+    *,
+    may_ask: bool = False,
+    is_confirmed: bool = False,
+    ipfs: bool | None = None,
 ) -> Setup:
     """Find the swarm or recipe that `name` means, "" for the last one, and make the home ready for it.
 
     `may_ask`: whether a user in a terminal is offered limits before the first work for a public swarm, and the IPFS
-    network where a swarm meets there. `ipfs` is the answer of --ipfs or --no-ipfs.
+    network where a swarm meets there. `is_confirmed` is --yes, and `ipfs` is the answer of --ipfs or --no-ipfs.
     """
     settings, origins = configs.load(home.config_file, os.environ, overrides)
     record_flag(home, settings, ipfs)
@@ -122,6 +128,8 @@ def set_up(
         recipe, text = same_successor(home, recipe) or (recipe, text)
         if not versions_of(home, recipe, "").chain:
             check_may_begin(home, name, recipe)
+        if not is_confirmed and not (may_ask and is_interactive()):
+            check_no_restart(home, name, recipe)
         warn_of_restart(home, name, recipe, may_ask=may_ask)
     lineage = Lineage(recipe, home)
     chosen = lineage.chosen()  # the recipe of this lineage that the home has moved on to, if any
@@ -129,10 +137,7 @@ def set_up(
     create_home(home, Terminal())  # not before: a mistyped recipe must leave no home behind
     if recipe.invite_only and not target:
         key = recipes.find_key(name, (home.recipes,)) if name else b""
-        confirm = (
-            partial(click.confirm, abort=True, err=True) if may_ask and is_interactive() else lambda question: None
-        )
-        join_or_found(home, recipe, key, settings, Terminal(), confirm)
+        join_or_found(home, recipe, key, settings, Terminal(), is_confirmed=is_confirmed)
     if (chosen or recipe.is_successor) and (chosen is None or chosen[0].swarm_id != recipe.swarm_id):
         lineage.choose(recipe.swarm_id, by_owner=True)
     before = last_run(home)
@@ -145,8 +150,6 @@ def set_up(
 
 
 def warn_of_restart(home: Home, name: str, recipe: Recipe, *, may_ask: bool) -> None:
-    if may_ask and not is_interactive():
-        check_no_restart(home, name, recipe)
     if notice := repeat_notice(home, recipe):
         echo(f"! {notice}", err=True)
     if warning := restart_warning(home, name, recipe):

@@ -154,7 +154,7 @@ def _write_model(
     from p2prl.models.export.published_layout import in_published_layout, with_towers
 
     skeleton = _skeleton_of(files)
-    origin = original_files(request.source)
+    origin = original_files(request.source, Path(request.models_cache))
     is_merged = request.lora is not None and bool(request.state)
     with open_state(files.weights) as (base, base_data), open_state(state) as (entries, data):
         if is_merged:
@@ -217,7 +217,7 @@ def _write_adapter(request: Request, files: ModelFiles, staged: Path, progress: 
     if not base.revision:
         progress(f"this adapter's base model is not on the Hub. Write it with: p2prl export {base.name} --version 0")
     pairs = read_pairs(Path(request.state), targets, request.lora.rank)
-    if (whole := _whole_model(skeleton, files, original_files(request.source))) is not None:
+    if (whole := _whole_model(skeleton, files, original_files(request.source, Path(request.models_cache)))) is not None:
         # peft skips the names that a model lacks. With both, the adapter fits the checkpoint's class and its text model.
         prefixes = architecture.text_prefixes(skeleton, whole)
         pairs |= {architecture.renamed(name, prefixes) or name: pair for name, pair in pairs.items()}
@@ -326,7 +326,7 @@ def _write_for_servers(
 def _write_for_ollama(
     request: Request, tokenizer: FolderTokenizer, staged: Path, progress: Callable[[str], None]
 ) -> None:
-    write_older_forms(staged, original_files(request.source))
+    write_older_forms(staged, original_files(request.source, Path(request.models_cache)))
     for note in write_modelfile(staged, tokenizer, request.usage, request.stop, request.has_tools):
         progress(note)
 
@@ -339,7 +339,7 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) ->
     facts = ExportInfo(
         kind=kind,
         weights_hash=weights_hash,
-        licence=licence_of(request.source),
+        licence=licence_of(request.source, Path(request.models_cache)),
         has_char_tokenizer=is_builtin,
         software=f"p2prl {__version__}",
         num_averaged=num_averaged,
@@ -359,12 +359,12 @@ def _write_card(request: Request, staged: Path, kind: str, weights_hash: str) ->
     (staged / FACTS_NAME).write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
 
 
-def licence_of(source: str) -> str:
+def licence_of(source: str, cache: Path) -> str:
     """Return the licence that the base model's own card names; "" when unknown."""
     if parse_source(source)[0] == "builtin":
         return "apache-2.0"  # this package's
     try:
-        text = original_files(source)[CARD].read_text("utf-8-sig")[:65536]
+        text = original_files(source, cache)[CARD].read_text("utf-8-sig")[:65536]
     except (KeyError, OSError, UnicodeDecodeError):
         return ""
     front = re.match(r"---\n(.*?)\n---", text, re.DOTALL)

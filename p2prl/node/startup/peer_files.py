@@ -35,7 +35,15 @@ from p2prl.errors import (
 from p2prl.founder_code.consent import stored_file
 from p2prl.founder_code.source import stored_name
 from p2prl.models import hub
-from p2prl.models.load import RECEIPT_NAME, WEIGHTS_NAME, is_pinned_folder, keep_copy, model_folder, parse_source
+from p2prl.models.load import (
+    RECEIPT_NAME,
+    WEIGHTS_NAME,
+    is_pinned_folder,
+    keep_copy,
+    model_folder,
+    parse_source,
+    source_folder,
+)
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.network.transport import Transport, closing, join_or_meet
 from p2prl.node.startup.hub_download import RAM_RATIO, RETRY_HUB_S, download_from_hub, fetch_from_hub, wait_until_slow
@@ -301,7 +309,7 @@ async def _download_model(
     except PeerError as error:
         why = f"the model does not come from peers ({str(error)[:200]})"
         source = recipe.model.source
-        if parts.exists() and is_pinned_folder(source) and not os.path.isdir(parse_source(source)[1]):
+        if parts.exists() and is_pinned_folder(source) and not source_folder(source, home.models).is_dir():
             raise SwarmUnreachable(f"{why}, and only they have it") from None
         say(f"{why}; trying its source")
         if not from_hub.exists():

@@ -52,7 +52,7 @@ def _prepare(source: str, cache: Path, *, runs: bool, pins: bool) -> dict[str, o
         source = f"hf:{hub.pin(target)}"
     files = prepare(source, cache, lambda text: print(text, file=sys.stderr, flush=True), check_room)
     files_hash = ""
-    # The built-in model has no folder. A pinned folder is a source with a hash, folder:PATH@HASH.
+    # The built-in model has no folder. A pinned folder is a source with a hash, folder:NAME@HASH.
     if files.folder is not None and (kind == "hf" or is_pinned_folder(source) or pins):
         from p2prl.versions.sync.model_files import list_files
 

@@ -1,63 +1,28 @@
-"""Choose the admission key of a new recipe's file, and turn that key into a membership when the file is run."""
+"""Settle who is a member when a private recipe is run by its file, which may have an admission key."""
 
 import asyncio
-import contextlib
-import secrets
-from collections.abc import Callable
 from pathlib import Path
 
-from blake3 import blake3
-
-from p2prl import recipe as recipes
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members, Ticket, file_secret
-from p2prl.errors import ConfigError, StoreError
 from p2prl.node.storage.stored_versions import versions_of
 from p2prl.operations.reporter import Reporter
 from p2prl.peers.file_admission import Applicant, ask_for_ticket
 from p2prl.peers.ownership import settle_owner, take_ticket
 from p2prl.recipe import Recipe
-from p2prl.recipe.admission_key import KEY_BYTES
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home, replace_file
 from p2prl.runtime.tempdir import TempFolder
 
-SEED_BYTES = 32
-
-
-def key_for(home: Home, recipe: Recipe, earlier: Path | None) -> bytes:
-    """Return the key for a new file that replaces `earlier`; b"" if its swarm runs without one.
-
-    Keys derive from a random seed in the home, so that a script which writes its recipe again gets the same file.
-    """
-    members = Members(home, recipe.root_id)
-    if members.owner and not members.file_secret:
-        return b""
-    with contextlib.suppress(ConfigError):
-        if earlier and recipes.load(earlier).root_id == recipe.root_id:
-            return recipes.find_key(str(earlier))
-    return blake3(recipe.root_id, key=_seed(home)).digest(KEY_BYTES)
-
-
-def _seed(home: Home) -> bytes:
-    with contextlib.suppress(OSError):
-        if len(seed := home.admission_seed.read_bytes()) == SEED_BYTES:
-            return seed
-    seed = secrets.token_bytes(SEED_BYTES)
-    with contextlib.suppress(OSError, StoreError):  # a recipe can be written without a home
-        home.create()
-        replace_file(home.admission_seed, seed)
-    return seed
-
 
 def join_or_found(
-    home: Home, recipe: Recipe, key: bytes, config: NodeConfig, reporter: Reporter, confirm: Callable[[str], object]
+    home: Home, recipe: Recipe, key: bytes, config: NodeConfig, reporter: Reporter, *, is_confirmed: bool
 ) -> None:
     """Settle the membership of a home that runs a private recipe by its file, whose admission key is `key`.
 
     With addresses in swarm.join, it joins the swarm there. It founds one if there are none, or only those of relays behind
-    which the recipe does not run yet. Raises ConfigError if it is refused. `confirm` raises if the user declines.
+    which the recipe does not run yet. Raises ConfigError if it is refused.
     """
     identity = Identity.load(home.identity)
     members = Members(home, recipe.root_id)
@@ -72,7 +37,8 @@ def join_or_found(
                     f"This home has trained {recipe.name} by itself, up to version {step}. Of that run and the swarm's, the "
                     "one with more groups replaces the other, for all members. To keep both, join with another --home."
                 )
-                confirm("Join with this home?")
+                if not (is_confirmed or reporter.confirm("Join with this home?")):
+                    raise ConfigError("nothing was changed. To join with this home all the same, add --yes")
             take_ticket(home, recipe, ticket)
             replace_file(home.of(recipe.root_id).joined, b"")
     settle_owner(home, recipe, identity, secret)

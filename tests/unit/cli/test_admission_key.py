@@ -1,4 +1,4 @@
-"""A recipe's file keeps its admission key, and nothing that is loaded from the file has it."""
+"""A new recipe's file has no secret. One with an admission key keeps it, and nothing that is loaded from it has the key."""
 
 import tomllib
 from pathlib import Path
@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from p2prl import make_recipe
 from p2prl import recipe as recipes
 from p2prl.cli.main import group
 from p2prl.cli.swarm.join import set_up
@@ -27,9 +26,8 @@ def p2prl(*words, home="home"):
     assert result.exit_code == 0, result.output
 
 
-def write(*options, home="home"):
-    FILE.unlink(missing_ok=True)
-    p2prl("recipe", "new", "sums", *options, home=home)
+def write():
+    p2prl("recipe", "new", "sums", "--set", f"admission_key='{'5a' * 16}'")
     return recipes.load(FILE).swarm_id, recipes.find_key(str(FILE))
 
 
@@ -37,16 +35,12 @@ def found():
     set_up(Home.locate("home"), str(FILE), ())
 
 
-def test_the_key_is_no_part_of_the_id_and_only_its_home_can_write_it_again():
+def test_a_new_file_has_no_key_and_a_given_one_is_no_part_of_the_id():
+    p2prl("recipe", "new", "sums", "--out", "plain.toml")
+    assert "admission_key" not in Path("plain.toml").read_text()
     swarm, key = write()
-    assert len(key) == 16 and write() == (swarm, key)
+    assert len(key) == 16 and swarm == recipes.load(Path("plain.toml")).swarm_id
     assert recipes.Recipe.model_validate(tomllib.loads(FILE.read_text())).swarm_id == swarm
-    elsewhere = write(home="other")
-    assert elsewhere[0] == swarm and elsewhere[1] not in (key, b"")
-    assert write("--set", "learner.max_age=9")[1] not in (key, b"")
-    assert write("--set", "invite_only=true") == (swarm, b"")
-    found()
-    assert write() == (swarm, b"")
 
 
 @pytest.mark.parametrize(("start", "admits"), [("\t'admission_key'=", True), ("# admission_key = ", False)])
@@ -75,21 +69,3 @@ def test_commands_that_rewrite_the_file_keep_its_key_and_copy_it_nowhere():
     assert recipes.load(FILE).is_successor and recipes.find_key(str(FILE)) == key
     p2prl("recipe", "new", "copy", "--from", str(FILE))
     assert [path for path in Path().rglob("*") if path.is_file() and key.hex().encode() in path.read_bytes()] == [FILE]
-
-
-@pytest.mark.slow
-def test_a_script_keeps_the_key_of_its_file_in_another_home():
-    paths = (make_recipe("sums", model="builtin:addition", train="addition", home=home) for home in ("home", "other"))
-    first, second = (recipes.find_key(str(path)) for path in paths)
-    assert first == second != b""
-
-
-@pytest.mark.parametrize("revision", range(1, recipes.REVISION))
-@pytest.mark.parametrize("proposals", [[], [Proposal("sampling.group_size", 4, "")]])
-def test_a_shell_script_that_repeats_recipe_new_keeps_its_swarm(revision, proposals):
-    written = write("--set", f"revision={revision}")
-    write_into(FILE, proposals)
-    found()
-    assert write() == written
-    write("--set", "sampling.group_size=6")
-    assert recipes.load(FILE).revision == recipes.REVISION

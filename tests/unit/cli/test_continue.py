@@ -12,6 +12,7 @@ from p2prl.cli.node import run
 from p2prl.cli.swarm.join import remember_run, set_up
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage, read_successor
+from p2prl.core.members import Members
 from p2prl.errors import ConfigError, StoreError, SwarmUnreachable
 from p2prl.evaluation.best import keep_if_best
 from p2prl.evaluation.history import History
@@ -60,13 +61,13 @@ def chain(home: Home):
 
 
 def continued(home: Home, *args: str) -> dict:
-    result = p2prl(home, "recipe", "continue", *args, "--json")
+    result = p2prl(home, "recipe", "continue", *args, "--json", "--yes")
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)
 
 
 def refusal(home: Home, *args: str) -> str:
-    result = p2prl(home, "recipe", "continue", *args)
+    result = p2prl(home, "recipe", "continue", *args, "--yes")
     assert result.exit_code in (1, 2), result.output
     assert not Lineage(RECIPE, home).links and not list(home.start.parent.parent.rglob("*.safetensors"))
     return result.output
@@ -84,7 +85,7 @@ def start_node(home: Home) -> recipes.Recipe:
 def test_a_successor_starts_from_the_very_weights(home, chain, args, step):
     facts = continued(home, *SLOWER, *args)
     recipe = start_node(home)
-    assert (recipe.swarm_id.hex(), recipe.start.step, recipe.needs) == (facts["swarm"], step, "0.3.0")
+    assert (recipe.swarm_id.hex(), recipe.start.step, recipe.needs) == (facts["swarm"], step, "0.9.0")
     assert state_hash(home.of(recipe.swarm_id).start) == chain[step - 1].version.hash == recipe.start.hash
     assert recipe.root_id == RECIPE.swarm_id and recipe.learner.learning_rate == 1e-4
     assert max(read_versions(home).curves()) == step
@@ -106,7 +107,7 @@ def test_an_edited_file_gets_its_parent_and_can_be_edited_again(home, chain, tmp
     assert not Lineage(RECIPE, home).links
     first = continued(home, str(mine))
     assert recipes.load(mine).swarm_id.hex() == first["swarm"] and mine.read_text().startswith("# Two-digit")
-    assert set_up(home, "addition", ()).recipe == recipes.load(mine), "the old name leads to the successor"
+    assert set_up(home, str(home.last_recipe), ()).recipe == recipes.load(mine), "the old file leads to the successor"
     mine.write_text(mine.read_text().replace("group_size = 8", "group_size = 4"))
     with pytest.raises(ConfigError, match=r"again from version 5.*recipe continue"):
         set_up(home, str(mine), ())
@@ -128,11 +129,17 @@ def test_an_edited_file_gets_its_parent_and_can_be_edited_again(home, chain, tmp
         (("--version", "9"), "no version 9"),
         (("--version", "2", "--best"), "leave out"),
         (("--from", "nothing"), "not the id"),
-        ((), "nothing would change"),
     ],
 )
 def test_what_cannot_continue_is_refused_with_its_cause(home, chain, args, cause):
     assert cause in refusal(home, *args)
+
+
+def test_a_swarm_without_an_owner_gets_one_and_then_nothing_is_left_to_change(home, chain):
+    assert continued(home)["changes"] == ["invite_only: false → true"]
+    members = Members(home, start_node(home).root_id)
+    assert members.owner == Identity.load(home.identity).peer_id and chain[0].learner in members.confirmed
+    assert "nothing would change" in p2prl(home, "recipe", "continue").output
 
 
 def test_weights_that_are_gone_or_damaged_are_refused(home, chain):
@@ -216,7 +223,7 @@ def test_only_the_founder_continues_a_public_swarm_and_only_once(home, tmp_path)
 
 def test_run_says_that_an_edited_recipe_starts_anew_and_the_weights_stay_at_hand(home, chain, tmp_path, capsys):
     mine = tmp_path / "mine.toml"
-    mine.write_text(TEXT.replace("2e-4", "1e-4"))
+    mine.write_text("invite_only = true\n" + TEXT.replace("2e-4", "1e-4"))
     old = RECIPE.swarm_id.hex()[:8]
     set_up(home, str(mine), ())
     said = capsys.readouterr().err
@@ -289,8 +296,9 @@ def test_a_reward_file_that_came_from_a_peer_is_carried_over(home):
     assert consent.stored_file(last, home).read_bytes() == CODE
 
 
-@pytest.mark.parametrize("name", ["", "addition"])
-def test_trust_code_in_a_script_does_not_cover_a_successors_code(home, name):
+@pytest.mark.parametrize("is_named", [False, True])
+def test_trust_code_in_a_script_does_not_cover_a_successors_code(home, is_named):
+    name = str(home.last_recipe) * is_named
     consent.store(home, CODE)
     moved_on(home, RECIPE, WITH_CODE)
     setup = set_up(home, name, ())

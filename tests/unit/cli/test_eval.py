@@ -106,32 +106,6 @@ def test_every_command_gives_reward_functions_whole_groups_and_reports_each_by_i
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("compares", "network", "samples", "size"),
-    [(False, "false", 1, 1), (False, "false", 5, 5), (True, "false", 1, 3), (True, "true", 1, 1)],
-)
-def test_revision_1_keeps_its_first_rows_and_its_number_of_samples(
-    tmp_path, monkeypatch, compares, network, samples, size
-):
-    Path("sums.jsonl").write_text(sums(10, 30))
-    Path("test.csv").write_text("question,answer\n" + "".join(f"{number}+77=,0\n" for number in range(50, 90)))
-    Path("mine.py").write_text(SENSITIVE if compares else SENSITIVE.partition("def votes")[0])
-    monkeypatch.setenv("P2PRL_REWARD__NETWORK", network)
-    settings = "--set revision=1 --set sampling.group_size=3"
-    for words in (
-        f"recipe new x --data sums.jsonl --test test.csv --reward mine.py {settings} --no-trust-code",
-        f"eval x.toml --limit 2 --samples {samples} --out all.jsonl --trust-code --json",
-    ):
-        result = p2prl(tmp_path, *words.split())
-        assert result.exit_code == 0, result.output
-    report = json.loads(result.stdout)
-    prompts = [json.loads(line)["prompt"] for line in Path("all.jsonl").read_text().splitlines()]
-    assert prompts == ["50+77="] * size + ["51+77="] * size
-    assert report["functions"]["size"] == size
-    assert ("--samples 3" in str(report["warnings"])) == (network == "true")
-
-
-@pytest.mark.slow
 def test_a_test_set_without_the_trained_template_gets_a_warning_whose_advice_works(tmp_path):
     Path("rows.csv").write_text("question,answer\n" + "".join(f"{number}+20,1\n" for number in range(10, 60)))
     p2prl(tmp_path, "recipe", "new", "a", "--from", "addition", "--data", "rows.csv", "--param", "template={question}=")

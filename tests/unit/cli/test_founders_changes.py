@@ -150,33 +150,32 @@ def test_env_show_scores_a_completion_of_the_recipes_model():
 
 
 @pytest.mark.slow
-def test_a_new_revision_with_more_data_tests_on_no_trained_row():
+def test_an_outdated_run_with_more_data_tests_on_no_trained_row():
     def rows_of(recipe):
         return set((Home.locate("home").datasets / recipe.environment.name.partition(":")[2]).read_text().splitlines())
 
-    run("recipe", "new", "mine", "--data", "rows.jsonl", "--set", "revision=1")
+    run("recipe", "new", "mine", "--data", "rows.jsonl")
+    Path("mine.toml").write_text(Path("mine.toml").read_text().replace("revision = 5", "revision = 1"))
     before, text = recipes.find("mine.toml")
     Identity.create(Home.locate("home").identity)
     remember_run(Home.locate("home"), before, text)
-    after, _ = continued("--set", "revision=2", "--data", "more.jsonl")
+    after, _ = continued("--data", "more.jsonl")
     assert rows_of(before) < rows_of(after)
 
 
 @pytest.mark.slow
 def test_no_lora_target_is_dropped_in_silence():
-    def new(name, target, revision, *words):
-        settings = ("learner.training=lora", f'learner.lora.targets=["all-linear","{target}"]', f"revision={revision}")
+    def new(name, target, *words):
+        settings = ("learner.training=lora", f'learner.lora.targets=["all-linear","{target}"]')
         return p2prl(Path.cwd(), "recipe", "new", name, *words, *(f"--set={each}" for each in settings))
 
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
     LlamaForCausalLM(LlamaConfig(vocab_size=258, tie_word_embeddings=False, **sizes)).save_pretrained("untied")
     write_tokenizer("untied")
-    new("both", "lm_head", 2, "--model", "folder:untied")
+    new("both", "lm_head", "--model", "folder:untied")
     assert set(recipes.load(Path("both.toml")).learner.lora.targets) == {*LINEAR_LAYERS, "lm_head"}
-    assert "lm_head" in new("older", "lm_head", 1).output
-    assert recipes.load(Path("older.toml")).learner.lora.targets == ("all-linear", "lm_head")
     for target in ("embed_tokens", "lm_head"):  # the built-in model ties them
-        refused = new("wrong", target, 2)
+        refused = new("wrong", target)
         assert refused.exit_code and target in refused.output
 
 

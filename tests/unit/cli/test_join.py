@@ -43,7 +43,7 @@ def test_a_volunteer_reads_who_rules_the_swarm_and_what_it_gets(tmp_path: Path) 
 
 @pytest.mark.parametrize(("role", "is_told"), [("full", True), ("learner", True), ("rollout", False), ("relay", False)])
 def test_only_a_node_that_may_train_is_told_that_it_uploads_gradients(tmp_path, role, is_told):
-    shared = FRIENDS.model_copy(update={"revision": 2, "learner": FRIENDS.learner.model_copy(update={"committee": 4})})
+    shared = FRIENDS.model_copy(update={"learner": FRIENDS.learner.model_copy(update={"committee": 4})})
     said = introduce(shared, Home.locate(tmp_path), NodeConfig(node={"role": role}), "yes")
     assert ("uploads gradients" in said) == is_told
 

@@ -6,6 +6,7 @@ from benchmarks.recipes import plain_recipe
 from p2prl.cli.swarm.join import check_swarm, find_join_target, set_up
 from p2prl.cli.swarm.swarms import known_cards
 from p2prl.config import NodeConfig
+from p2prl.core.runs import remember_run
 from p2prl.errors import ConfigError
 from p2prl.peers.cards import MAX_CARDS, Cards, read_card
 from p2prl.peers.invites import Invite, invite_text, is_guest
@@ -14,7 +15,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.paths import Home
 from tests import factories
 
-ADDITION, _ = plain_recipe("addition")
+ADDITION, TEXT = plain_recipe("addition")
 SECRET = bytes(range(16))
 
 
@@ -26,7 +27,7 @@ def invite(*hosts):
 @pytest.mark.parametrize("config", ["config", "state"], ids=["Linux", "macOS"])
 def test_only_who_joined_is_a_guest(tmp_path, config):
     home = Home(tmp_path / config, tmp_path / "state", tmp_path / "cache")
-    set_up(home, "addition", ())
+    remember_run(home, ADDITION, TEXT)
     assert not is_guest(home, [ADDITION.swarm_id])
     set_up(home, invite("127.0.0.1"), ())
     assert is_guest(home, [ADDITION.swarm_id])
@@ -34,6 +35,7 @@ def test_only_who_joined_is_a_guest(tmp_path, config):
 
 def test_another_secret_is_announced_and_can_be_undone(tmp_path, capsys):
     home = Home.locate(tmp_path)
+    remember_run(home, ADDITION, TEXT)
     own = keep_secret(home, ADDITION)
     set_up(home, invite("127.0.0.1"), ())
     assert known_secret(home, ADDITION) == SECRET and "another secret" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""`recipe continue` asks a person and warns a script where its start may discard training."""
+"""`recipe continue` asks a person and stops a script where its start may discard training."""
 
 import pytest
 from click.testing import CliRunner
@@ -53,7 +53,8 @@ def run(home, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "typed", "start", "is_asked"),
     [
-        ((), None, 5, False),
+        ((), None, None, False),
+        (("--yes",), None, 5, False),
         ((), "\n", None, True),
         ((), "y\n", 5, True),
         (("--yes",), "", 5, False),
@@ -76,14 +77,15 @@ def test_a_good_start_or_a_named_one_needs_no_word(home, run, scores, words, sta
     assert started == start and "!" not in output
 
 
-@pytest.mark.parametrize("words", [(), ("--best",)])
-def test_members_may_have_trained_on_while_the_node_was_stopped(home, run, tmp_path, words):
+@pytest.mark.parametrize(("words", "typed", "start"), [((), "n\n", None), ((), None, None), (("--best",), None, 5)])
+def test_members_may_have_trained_on_while_the_node_was_stopped(home, run, tmp_path, words, typed, start):
     train(home, HEALTHY)
     add_friend(home, tmp_path)
     home.node_file.write_text('{"pid": 1, "url": "http://127.0.0.1:1"}')  # A power cut leaves this file behind.
     (home.state / "api.token").write_text("token")
-    started, output = run(*words, typed="n\n")
-    assert started is None and "may have trained on" in output and "--version N" in output
+    started, output = run(*words, typed=typed)
+    assert started == start and "may have trained on" in output
+    assert ("--yes" in output and "--version 5" in output) == (start is None)
 
 
 @pytest.mark.parametrize(
@@ -98,5 +100,5 @@ def test_a_running_node_may_not_have_caught_up(home, run, monkeypatch, swarm, st
 
 def test_the_best_weights_may_be_on_another_disk(home, run):
     add_versions(home, 5, (5,), over=lambda step: {"metrics": {"eval_step": float(step), "eval_reward": 1 / step}})
-    started, output = run("--best", typed="n\n")
-    assert started is None and "its weights are not here" in output
+    started, output = run("--best")
+    assert started == 5 and "its weights are not here" in output

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.cli.recipe.plan import fit_text
 from p2prl.errors import ConfigError
@@ -68,14 +69,14 @@ def test_ctrl_c_says_that_nothing_was_written(tmp_path: Path) -> None:
 def test_the_way_to_train_fits_the_computers(
     model: str, cards: str, training: str, is_quantised: bool, says: str
 ) -> None:
-    found = fit(recipe.find("qwen-five-tasks")[0], MODELS[model], parse_gpus(cards))
+    found = fit(plain_recipe("qwen-five-tasks")[0], MODELS[model], parse_gpus(cards))
     assert (found.changes.get("training", "full"), found.is_quantised) == (training, is_quantised)
     assert says in fit_text(found)
 
 
 def test_computers_that_are_too_small_are_told_what_would_do() -> None:
     with pytest.raises(ConfigError, match="a GPU with 16 GB can"):
-        fit(recipe.find("qwen-five-tasks")[0], MODELS["Qwen3 8B"], parse_gpus("2x 8GB, cpu"))
+        fit(plain_recipe("qwen-five-tasks")[0], MODELS["Qwen3 8B"], parse_gpus("2x 8GB, cpu"))
 
 
 @pytest.mark.parametrize("words", ["", "0x cpu", "9999x cpu", "potato", "-3GB", ",".join(["cpu"] * 17)])

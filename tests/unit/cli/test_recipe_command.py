@@ -8,12 +8,14 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner, Result
 
-from benchmarks.staleness.off_policy_run import recipe_for
-from benchmarks.staleness.staleness import TASKS, RunSpec, recipe_of
+from benchmarks.recipes import plain_recipe
+from benchmarks.staleness.staleness import TASKS
 from p2prl import recipe
 from p2prl.cli.demo.command import why_unfinished, with_committee
 from p2prl.cli.main import group
 from p2prl.cli.recipe.commands import _warnings
+from p2prl.data.convert import ConvertOptions, convert
+from p2prl.data.files import find_files
 from p2prl.data.rows import data_hash
 from p2prl.runtime.paths import Home
 
@@ -26,7 +28,7 @@ def p2prl(home: Path, *args: str) -> Result:
 
 def changed(folder: Path, before: str, after: str) -> Path:
     """The recipe addition with one change."""
-    text = recipe.find("addition")[1]
+    text = "invite_only = true\n" + plain_recipe("addition")[1]
     assert before in text
     path = folder / "changed.toml"
     path.write_text(text.replace(before, after))
@@ -42,7 +44,7 @@ def test_id_prints_the_swarm_id(tmp_path: Path) -> None:
 def test_show_prints_every_key_as_a_recipe_with_the_same_id(tmp_path: Path) -> None:
     text = p2prl(tmp_path, "show", "school-maths").output
     assert recipe.parse(text.replace('version = ""\n', ""), "shown").swarm_id == recipe.find("school-maths")[0].swarm_id
-    assert tomllib.loads(text)["learner"]["max_age"] == 8
+    assert tomllib.loads(text)["learner"]["max_age"] == 256
     shown = json.loads(p2prl(tmp_path, "show", "addition", "--json").stdout)
     assert shown["recipe"]["environment"]["name"] == "addition"
     assert "qwen-five-tasks" in p2prl(tmp_path, "show").output.split()
@@ -76,18 +78,7 @@ def test_check_refuses_prompts_that_the_model_can_not_read(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["grpo", "gepo_token"])
-def test_another_objective_loses_the_comment_on_the_old_one(tmp_path: Path, name: str) -> None:
-    path = tmp_path / "mine.toml"
-    args = ("--from", "smollm2-chain-sum", "--set", f"objective.name={name}", "--out", str(path))
-    result = p2prl(tmp_path, "new", "mine", *args)
-    assert result.exit_code == 0, result.output
-    assert "GEPO's clip" in recipe.find("smollm2-chain-sum")[1]
-    assert "GEPO's clip" not in path.read_text()
-
-
-@pytest.mark.slow
-def test_new_fills_in_names_versions_and_hashes_and_keeps_comments(tmp_path: Path) -> None:
+def test_new_fills_in_names_versions_and_hashes(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     args = ("--env", "letter_counting", "--param", "max_words=5", "--set", "learner.max_age=4", "--out", str(path))
     result = p2prl(tmp_path, "new", "mine", "--from", "smollm2-chain-sum", *args)
@@ -100,7 +91,6 @@ def test_new_fills_in_names_versions_and_hashes_and_keeps_comments(tmp_path: Pat
     )
     assert made.environment.params == {"max_words": 5}
     assert (made.learner.max_age, made.learner.learning_rate) == (4, 1.2e-3)
-    assert "# Raise the learning rate with care" in path.read_text()
     assert made.swarm_id.hex() in result.output
     assert p2prl(tmp_path, "new", "mine", "--out", str(path)).exit_code == 2
 
@@ -162,9 +152,6 @@ def test_new_fills_in_the_hash_of_a_data_file(tmp_path: Path) -> None:
     assert (recipe.load(path).objective.step_size, recipe.load(path).objective.solved) == ("segments", "best")
 
 
-FOR_VOLUNTEERS = {"relative_grad_norm": 2.0, "steady": True, "max_age": 256, "screening": 4}
-
-
 def made_from(folder: Path, origin: str, *given: str) -> Path:
     path = folder / f"{len(list(folder.glob('*.toml')))}.toml"
     result = p2prl(folder, "new", "mine", "--from", origin, *(f"--set={each}" for each in given), "--out", str(path))
@@ -185,40 +172,8 @@ def test_one_worker_can_fill_a_batch_of_a_new_recipe(tmp_path: Path, given: list
     assert recipe.load(path).learner.max_in_flight == max_in_flight
 
 
-@pytest.mark.parametrize("origin", ["addition", "smollm2-chain-sum", "school-maths", "qwen-five-tasks"])
-def test_a_new_recipe_gets_the_default_that_the_staleness_study_measures(tmp_path: Path, origin: str) -> None:
-    path, measured = made_from(tmp_path, origin, "learner.training=full"), recipe_of(RunSpec("default", "fixed", 0, 0))
-    for_long_answers = {
-        "step_size": "segments",
-        "solved": "best",
-    }  # the same steps where answers are short and can earn 1
-    objective = measured.objective.model_copy(update=for_long_answers)
-    if origin != "addition":
-        objective = recipe_for(recipe.find(origin)[0], "gepo_explore").objective
-    assert recipe.load(path).objective == objective
-    keys = ("optimiser", "learning_rate") if origin == "addition" else ()
-    changed = {key: getattr(measured.learner, key) for key in keys} | FOR_VOLUNTEERS
-    if origin != "addition":
-        changed |= {"screening": 1, "checkpoint_every": 0, "surplus": 4}
-    if origin != "addition" and "compute =" not in recipe.find(origin)[1]:
-        changed["compute"] = "auto"
-    assert recipe.load(path).learner == recipe.find(origin)[0].learner.model_copy(update=changed)
-    assert "near = 0.02" not in path.read_text()
-
-
-def test_a_recipe_needs_only_the_release_that_brought_its_rules(tmp_path: Path) -> None:
-    assert recipe.load(made_from(tmp_path, "addition")).needs == "0.9.0"
-    assert recipe.load(made_from(tmp_path, "addition", "revision=1", "learner.steady=false")).needs == "0.3.0"
-    path = made_from(tmp_path, "addition", "revision=1", "learner.screening=1", "learner.steady=false")
-    assert not recipe.load(path).needs and "screening" not in path.read_text() and "steady" not in path.read_text()
-
-
-def test_a_renamed_starter_gets_the_same_defaults_and_an_edited_one_is_told_that_it_does_not(tmp_path: Path) -> None:
-    renamed = changed(tmp_path, 'name = "addition"\n\n', 'name = "copy"\n\n')
-    result = p2prl(tmp_path, "new", "mine", "--from", str(renamed), "--out", str(tmp_path / "a.toml"))
-    assert "learner.max_age: 16 → 256" in result.stderr
-    assert recipe.load(tmp_path / "a.toml") == recipe.load(made_from(tmp_path, "addition"))
-    edited = changed(tmp_path, "group_size = 8", "group_size = 4")
+def test_a_copy_of_a_founders_recipe_is_told_that_it_keeps_its_settings(tmp_path: Path) -> None:
+    edited = changed(tmp_path, "revision = 5", 'revision = 5\nneeds = "0.9.0"')
     result = p2prl(tmp_path, "new", "mine", "--from", str(edited), "--out", str(tmp_path / "b.toml"))
     assert recipe.load(tmp_path / "b.toml").swarm_id == recipe.load(edited).swarm_id and "--from" in result.stderr
 
@@ -230,16 +185,10 @@ def test_a_key_of_an_inner_table_can_be_set(tmp_path: Path, origin: str) -> None
     assert (made.learner.lora.rank, made.learner.lora.alpha, made.environment.params) == (4, 2, {"digits": 1})
 
 
-def test_the_demo_runs_what_a_founder_gets(tmp_path: Path) -> None:
-    assert (
-        recipe.parse(demo_recipe(), "the demo").swarm_id
-        == recipe.load(made_from(tmp_path, "addition", "invite_only=false")).swarm_id
-    )
-
-
 def test_adamw_keeps_its_own_rate(tmp_path: Path) -> None:
     path = made_from(tmp_path, "addition", "learner.optimiser=adamw")
-    assert recipe.load(path).learner == recipe.find("addition")[0].learner.model_copy(update=FOR_VOLUNTEERS)
+    adamw = {"optimiser": "adamw", "learning_rate": 2e-4}
+    assert recipe.load(path).learner == recipe.find("addition")[0].learner.model_copy(update=adamw)
 
 
 @pytest.mark.parametrize(
@@ -320,7 +269,8 @@ def test_new_takes_an_objective_that_a_learner_can_use(tmp_path: Path) -> None:
 def test_check_warns_of_a_path_on_this_machine(tmp_path: Path) -> None:
     data = tmp_path / "rows.jsonl"
     data.write_text("\n".join(json.dumps({"question": f"{n}=", "answer": str(n)}) for n in range(50)))
-    section = f'name = "dataset:{data}"\nparams = {{ hash = "{data_hash(data)}" }}'
+    convert(find_files(str(data)), data := tmp_path / "converted.jsonl", ConvertOptions(), lambda count: None)
+    section = f'name = "dataset:{data}"\nparams = {{ revision = 2, hash = "{data_hash(data)}" }}'
     path = changed(tmp_path, 'name = "addition"\nparams = { digits = 2 }', section)
     result = p2prl(tmp_path, "check", str(path))
     assert result.exit_code == 0, result.output

@@ -27,7 +27,7 @@ LONGER = ("--set", "learner.last_version=9")
 
 def write(name: str, rate: str, header: str = "") -> str:
     text = TEXT.replace('name = "addition"', f'name = "{name}"', 1).replace("2e-4", f"{rate}\nlast_version = 3")
-    Path(f"{name}.toml").write_text(header + text)
+    Path(f"{name}.toml").write_text(f"{header}invite_only = true\n{text}")
     return f"{name}.toml"
 
 
@@ -99,7 +99,7 @@ def test_a_repeat_is_told_how_to_start_anew(home, capsys):
         assert fact in said and "attempt=2" in said
     assert [row.name for row in api.runs("home")] == ["hasty", "calm"]
     assert p2prl(home, "recipe", "new", "twice", "--from", "calm", "--set", "attempt=2", "--no-try").exit_code == 0
-    assert set_up(home, "twice.toml", ()).recipe.needs == "0.7.0"
+    assert set_up(home, "twice.toml", ()).recipe.attempt == 2
     assert [row.step for row in api.runs("home")] == [0, 2, 3] and not capsys.readouterr().err
 
 

@@ -14,7 +14,7 @@ from tests.unit.cli.test_founders_changes import found, run
 from tests.unit.cli.test_own_data import p2prl
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prepare_in_process")]
-OLD = "--set=revision=2"  # This gives the defaults of 0.6.0.
+FULL = "--set=learner.training=full"
 LORA = "--set=learner.training=lora"
 RATE = "--set=learner.learning_rate="
 
@@ -39,11 +39,11 @@ def continued(*words):
     return find_run(Home.locate("home"), "")[0], said
 
 
-@pytest.mark.parametrize("options", [(), (LORA,)], ids=["full", "lora"])
-def test_it_trains_as_the_older_run_does(options):
-    parent = write_stages((OLD, *options), options)
+@pytest.mark.parametrize("option", [FULL, "--set=learner.lora.rank=8"])
+def test_it_trains_as_the_run_does(option):
+    parent = write_stages((option,), ())
     recipe, _ = continued("hard.toml")
-    assert recipe.name == "hard" and not recipe.merges_with_residuals
+    assert recipe.name == "hard" and recipe.learner.lora == parent.learner.lora
     for key in ("training", "learning_rate", "max_step_kl", "committee", "batch_growth"):
         assert getattr(recipe.learner, key) == getattr(parent.learner, key)
 
@@ -58,7 +58,7 @@ def test_its_rate_is_converted_if_it_was_meant_for_full_training(given, used):
 
 
 def test_it_keeps_the_brake_of_a_run_that_has_one():
-    parent = write_stages(("--set=revision=3",), ())
+    parent = write_stages(("--set=learner.max_step_kl=0.04",), ())
     assert parent.learner.has_brake and not recipes.load(Path("hard.toml")).learner.has_brake
     assert continued("hard.toml")[0].learner.max_step_kl == parent.learner.max_step_kl
 
@@ -72,11 +72,11 @@ def test_a_changed_rate_is_used_as_given_with_a_warning_if_it_is_too_low():
 @pytest.mark.parametrize(
     ("first", "second", "edit"),
     [
-        ((OLD,), (LORA,), ""),
+        ((FULL,), (LORA,), ""),
         ((), ("--set=learner.training=full",), ""),
-        ((OLD, LORA), ("--set=learner.lora.rank=4",), ""),
+        (("--set=learner.lora.rank=16",), ("--set=learner.lora.rank=4",), ""),
         ((), (), 'training = "full"'),
-        ((OLD,), (), "learning_rate = 0.0007"),
+        ((FULL,), (), "learning_rate = 0.0007"),
     ],
 )
 def test_what_the_founder_chose_is_never_replaced(first, second, edit):
@@ -88,7 +88,7 @@ def test_what_the_founder_chose_is_never_replaced(first, second, edit):
 
 
 def test_a_given_rate_for_an_adapter_never_reaches_all_weights():
-    write_stages((OLD,), ())
+    write_stages((FULL,), ())
     assert p2prl(Path.cwd(), "recipe", "continue", "hard.toml", f"{RATE}5e-4").exit_code
     assert continued("hard.toml", f"{RATE}1e-6")[0].learner.training == "full"
 
@@ -97,10 +97,10 @@ def test_evaluations_fit_the_batch_and_a_second_stage_keeps_them():
     options = ("--model", "folder:model", "--no-try")
     parent = found(*options)
     sizes = {}
-    for name, setting in (("small", "learner.groups_per_step=2"), ("given", "eval.prompts=20"), ("old", "revision=3")):
+    for name, setting in (("small", "learner.groups_per_step=2"), ("given", "eval.prompts=20")):
         run("recipe", "new", name, "--env", "rows.jsonl", "--test", "test.jsonl", *options, "--set", setting)
         section = recipes.load(Path(f"{name}.toml")).eval
         sizes[name] = section.prompts, section.completions
-    assert (sizes["given"], sizes["old"]) == ((20, 0), (32, 0))
+    assert sizes["given"] == (20, 0)
     assert 32 <= sizes["small"][0] * sizes["small"][1] < parent.eval.prompts * parent.eval.completions <= 128
     assert continued("small.toml")[0].eval == parent.eval

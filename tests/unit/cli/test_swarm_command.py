@@ -105,7 +105,7 @@ def test_a_roster_of_another_founder_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "args, why",
     [
-        (("roster", "--recipe", "addition"), "addition has no founder, so every member can change the model"),
+        (("roster", "--recipe", "addition"), "this swarm has not run in this home"),
         (("roster",), "which swarm?"),
         (("create", "addition", "--learner", "ann"), "'ann' is not a peer id"),
     ],
@@ -226,16 +226,13 @@ def test_a_node_keeps_the_page_up_to_date_and_says_when_it_cannot(tmp_path, monk
 
 
 @pytest.mark.parametrize(
-    ("starter", "objective", "needs"),
-    [("addition", presets.TINY_OBJECTIVE, "0.9.0"), ("smollm2-chain-sum", presets.HUB_OBJECTIVE, "0.9.0")],
+    ("starter", "objective"), [("addition", presets.TINY_OBJECTIVE), ("smollm2-chain-sum", presets.HUB_OBJECTIVE)]
 )
-def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter, objective, needs) -> None:
+def test_a_swarm_from_a_starter_has_the_current_defaults(tmp_path: Path, starter, objective) -> None:
     said = p2prl(tmp_path, "create", starter, "--name", "sums").output
-    founded, text = recipe.find("sums", (Home.locate(tmp_path).recipes,))
+    founded, _ = recipe.find("sums", (Home.locate(tmp_path).recipes,))
     assert {key: getattr(founded.objective, key) for key in objective} == objective
     assert founded.learner.max_age == presets.MAX_AGE
-    assert f'needs = "{needs}"' in text
-    assert f"Current defaults replace these settings of {starter}" in said
     if starter == "addition":  # the other model's size is known only where its files are
         assert re.search(r"While it trains, this machine needs .*RAM.*disk.* a day.*a guess", said)
 

@@ -6,6 +6,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe as recipes
 from p2prl.models.shape import MODELS
 from p2prl.operations.defaults.gpus import hypothetical_hardware
@@ -19,7 +20,7 @@ from tests.unit.cli.test_recipe_command import made_from
 from tests.unit.planning.test_machine import SMOLLM2
 
 pytestmark = pytest.mark.usefixtures("prepare_in_process")
-FOR_HUB = recipes.find("smollm2-sums")[0]
+FOR_HUB = plain_recipe("smollm2-chain-sum")[0]
 LARGE = min(MODELS.values(), key=lambda shape: abs(shape.size - 8e9))
 
 
@@ -28,29 +29,25 @@ LARGE = min(MODELS.values(), key=lambda shape: abs(shape.size - 8e9))
     [
         (SMOLLM2, "12GB", {}, "full", 6e-5),
         (SMOLLM2, "12GB", {"training": "lora"}, "lora", 1.2e-3),
-        (replace(SMOLLM2, num_layers=90), "24GB", {}, "full", 2e-5),
-        (replace(SMOLLM2, num_layers=15), "12GB", {}, "full", 1e-4),
         (LARGE, "400GB", {}, "full", 1e-6),
-        (LARGE, "24GB", {}, "lora", 1e-5),
+        (LARGE, "24GB", {}, "lora", 5e-5),
         (LARGE, "24GB", {"training": "full"}, "full", 1e-6),
         (LARGE, "24GB", {"learning_rate": 7e-5}, "lora", 7e-5),
     ],
 )
-def test_revision_2_keeps_its_rates_and_takes_lora_only_where_nothing_else_fits(shape, memory, given, training, rate):
+def test_training_that_does_not_fit_becomes_lora_with_its_own_rate(shape, memory, given, training, rate):
     recipe = FOR_HUB.model_copy(update={"learner": FOR_HUB.learner.model_copy(update=given)})
     settings = {f"learner.{key}": value for key, value in given.items()}
     choice = choose_training(recipe, shape, hypothetical_hardware(memory), settings)
     learner = recipe.learner.model_copy(update=choice.values)
     assert (learner.training, learner.learning_rate) == (training, rate)
-    assert learner.max_step_kl == (0.0 if "learning_rate" in given else 0.001 if shape is LARGE else 0.04)
-    assert f"{rate:g}" in choice.notes[-1]
+    assert learner.max_step_kl == (0.0 if "learning_rate" in given else 10)
+    assert f"{rate:g}" in " ".join(choice.notes)
     assert ("--cards" in choice.notes[0]) == (shape is LARGE and memory == "24GB")
 
 
-@pytest.mark.parametrize(
-    ("num_groups", "rate", "limit"), [(1, 3e-5, 0.01), (2, 3e-5, 0.01), (4, 4.2e-5, 0.02), (64, 6e-5, 0.04)]
-)
-def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, rate, limit):
+@pytest.mark.parametrize(("num_groups", "rate"), [(1, 3e-5), (2, 3e-5), (4, 4.2e-5), (64, 1.2e-4)])
+def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, rate):
     def chosen(shape):
         recipe = FOR_HUB.model_copy(
             update={"learner": FOR_HUB.learner.model_copy(update={"groups_per_step": num_groups})}
@@ -63,26 +60,24 @@ def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, 
         return step_size(recipe, recipe.learner.learning_rate, facts, step=100).rate
 
     small = chosen(SMOLLM2)
-    assert (small.learner.learning_rate, small.learner.max_step_kl) == (rate, limit)
+    assert small.learner.learning_rate == rate
     assert applied(small) == pytest.approx(1.5e-5, rel=0.02)
-    large = chosen(LARGE)
-    assert large.learner.learning_rate == applied(large) == 1e-6
 
 
 @pytest.mark.parametrize(
     ("shape", "given", "committee", "max_batch"),
     [
-        (SMOLLM2, {}, 16, 32),
-        (SMOLLM2, {"groups_per_step": 8}, 16, 8),
-        (SMOLLM2, {"last_version": 9}, 16, 8),
+        (SMOLLM2, {}, 48, 32),
+        (SMOLLM2, {"groups_per_step": 8}, 48, 8),
+        (SMOLLM2, {"last_version": 9}, 48, 8),
         (SMOLLM2, {"committee": 1}, 1, 8),
-        (LARGE, {"training": "lora"}, 16, 32),
+        (LARGE, {"training": "lora"}, 48, 32),
         (LARGE, {}, 1, 8),
         (LARGE, {"committee": 3}, 3, 32),
     ],
 )
 def test_steps_are_shared_unless_gradients_are_huge_and_a_founders_batch_stays(shape, given, committee, max_batch):
-    recipe = FOR_HUB.model_copy(update={"revision": 2, "learner": FOR_HUB.learner.model_copy(update=given)})
+    recipe = FOR_HUB.model_copy(update={"learner": FOR_HUB.learner.model_copy(update=given)})
     choice = choose_training(recipe, shape, None, {f"learner.{key}": value for key, value in given.items()})
     learner = recipe.learner.model_copy(update=choice.values)
     assert (learner.committee, learner.max_batch, learner.part_share == 1) == (committee, max_batch, committee > 1)
@@ -92,7 +87,7 @@ def test_steps_are_shared_unless_gradients_are_huge_and_a_founders_batch_stays(s
 
 
 def current(**learner):
-    return FOR_HUB.model_copy(update={"revision": 3, "learner": FOR_HUB.learner.model_copy(update=learner)})
+    return FOR_HUB.model_copy(update={"learner": FOR_HUB.learner.model_copy(update=learner)})
 
 
 @pytest.mark.parametrize("training", ["full", "lora"])
@@ -103,7 +98,10 @@ def test_the_rate_falls_smoothly_with_the_size_of_the_model(training):
 
 def test_large_models_get_the_rates_of_published_runs():
     size = MODELS["Qwen3 1.7B"].size
-    assert rates.learning_rate(current(training="lora", groups_per_step=32), size) == 5e-5
+    assert (
+        rates.learning_rate(with_sampling(current(training="lora", groups_per_step=32), max_new_tokens=512), size)
+        == 5e-5
+    )
     assert rates.learning_rate(current(), size) == 1e-6
 
 
@@ -112,11 +110,11 @@ def test_large_models_get_the_rates_of_published_runs():
     [(1.7e9, "lora", 2, 8), (8e9, "lora", 32, 2), (8e9, "lora", 128, 1), (8e9, "full", 2, 1), (135e6, "lora", 2, 1)],
 )
 def test_short_completions_raise_only_the_rate_of_a_large_models_adapter(size, training, num_tokens, times):
-    older = with_sampling(current(training=training), max_new_tokens=num_tokens)
-    newer = older.model_copy(update={"revision": 4})
-    assert rates.learning_rate(newer, size) == pytest.approx(times * rates.learning_rate(older, size))
-    learner = newer.learner.model_copy(update={"learning_rate": rates.learning_rate(newer, size), "max_step_kl": 10})
-    written = newer.model_copy(update={"learner": learner})
+    long = with_sampling(current(training=training), max_new_tokens=512)
+    short = with_sampling(long, max_new_tokens=num_tokens)
+    assert rates.learning_rate(short, size) == pytest.approx(times * rates.learning_rate(long, size))
+    learner = short.learner.model_copy(update={"learning_rate": rates.learning_rate(short, size), "max_step_kl": 10})
+    written = short.model_copy(update={"learner": learner})
     assert not rates.length_warning(written, size)
     assert bool(rates.length_warning(with_sampling(written, max_new_tokens=512), size)) == (times > 1)
 
@@ -140,7 +138,6 @@ def test_only_a_tiny_model_is_trained_in_full_and_a_large_one_gets_a_larger_batc
         ("learner.learning_rate=1e-5", "full", 16),
         ("learner.weight_decay=0.1", "full", 16),
         ("learner.training=full", "full", 16),
-        ("revision=2", "full", 16),
     ],
 )
 def test_a_new_recipe_has_a_small_adapter_unless_a_setting_was_meant_for_something_else(
@@ -163,12 +160,6 @@ def test_a_copy_adapts_its_new_rate_and_one_for_full_training_gets_a_warning(tmp
     assert (learner.learning_rate, learner.max_step_kl) == (rate, 10)
     assert ("meant for full training" in result.output) == is_warned
     assert "collapse" not in result.output
-
-
-def test_a_copy_of_revision_4_loses_the_automatic_rate_and_says_so(tmp_path):
-    origin = made_from(tmp_path, "smollm2-chain-sum", "revision=4").rename(tmp_path / "origin.toml")
-    result = new(tmp_path, "--from", origin, "--set", "learner.learning_rate=6e-4")
-    assert not recipes.load(tmp_path / "mine.toml").undoes_collapses and "does not undo a collapse" in result.output
 
 
 @pytest.mark.parametrize(
@@ -200,12 +191,8 @@ def test_a_model_in_a_folder_trains_like_one_from_the_hub(tmp_path):
     result = new(tmp_path, "--model", f"folder:{folder}", "--env", "addition", "--set", "learner.training=lora")
     assert "LoRA of rank 4" in result.output, result.exception
     made = recipes.load(tmp_path / "mine.toml")
-    lora = {"training": "lora", "learning_rate": 2e-3, "max_step_kl": 10, "warmup_steps": 4, "part_share": 1.0}
-    lora["lora"] = FOR_HUB.learner.lora.model_copy(update={"rank": 4})
-    assert (made.learner, made.sampling) == (
-        FOR_HUB.learner.model_copy(update=lora | {"surplus": 4, "committee": 48, "batch_growth": 4}),
-        FOR_HUB.sampling,
-    )
+    hub = recipes.find("smollm2-sums")[0]
+    assert (made.learner, made.sampling) == (hub.learner.model_copy(update={"learning_rate": 2e-3}), hub.sampling)
     smaller = ("--from", str(tmp_path / "mine.toml"), "--set", "learner.groups_per_step=2")
     for name, rate, limit in (("chosen", 1e-3, 10), ("edited", 7e-6, 10)):
         p2prl(tmp_path, "recipe", "new", name, "--out", str(tmp_path / f"{name}.toml"), *smaller)

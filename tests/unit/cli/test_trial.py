@@ -56,15 +56,15 @@ def test_group_size_length_and_learning_rate_have_reasons() -> None:
     assert judged(*rare, recipe=recipe)[1] == {"sampling.max_new_tokens": 64}, "half the groups of 8 teach: it stays"
     assert judged(*[group(0, tokens=20), group(1, tokens=20)] * 4, recipe=recipe)[1] == {"sampling.group_size": 16}
     large = judged(*[group(1, tokens=20)] * 8, recipe=recipe, size=7_000_000_000)[1]
-    assert large == {"learner.learning_rate": 1e-6}
+    assert large == {}, "a founder's rate stays"
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"), [((6e-5, 0.04), (8.5e-5, 0.08)), ((1e-6, 0.0), (1e-6, 0.0)), ((1e-3, 0.04), (1e-3, 0.04))]
+    ("given", "expected"), [((6e-5, 10), (8.5e-5, 10)), ((6e-5, 0.0), (6e-5, 0.0)), ((1e-3, 10), (1e-3, 10))]
 )
 def test_an_automatic_rate_follows_larger_groups_and_a_founders_rate_stays(tmp_path, given, expected):
     file = tmp_path / "sums.toml"
-    file.write_text("revision = 3\n" + plain_recipe("smollm2-chain-sum")[1])
+    file.write_text(plain_recipe("smollm2-chain-sum")[1])
     write_into(file, [Proposal("learner.learning_rate", given[0], ""), Proposal("learner.max_step_kl", given[1], "")])
     write_into(file, propose(load(file), [group(0), group(1)], {8: 0.25, 16: 0.5}, 135_000_000))
     changed = load(file)

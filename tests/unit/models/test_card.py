@@ -113,7 +113,7 @@ def test_a_hostile_card_of_the_base_model_ends_in_a_plain_sentence(licence: str,
     (tmp_path / "config.json").write_text("{}")
     (tmp_path / "README.md").write_text(f"---\nlicense: '{licence}'\n---\n")
     source = f"folder:{tmp_path}"
-    text = card(training(1, source=source), msgspec.structs.replace(WHOLE, licence=licence_of(source)))
+    text = card(training(1, source=source), msgspec.structs.replace(WHOLE, licence=licence_of(source, Path("nowhere"))))
     assert f"Not known here: see where the base model `{source}` comes from." in text
     assert "evil" not in text and "owned" not in text
 

@@ -63,7 +63,7 @@ def test_a_model_comes_from_the_hub_once(hub: Hub, tmp_path: Path, tied: bool) -
 def test_an_export_knows_the_licence_of_a_hub_model(hub: Hub, tmp_path: Path) -> None:
     (hub.folder / "README.md").write_bytes(b"---\r\nlicense: mit\r\n---\r\n")
     files = prepare(SOURCE, tmp_path / "models", silent)
-    assert licence_of(SOURCE) == "mit"
+    assert licence_of(SOURCE, Path("nowhere")) == "mit"
     assert not (files.folder / "README.md").exists(), "it would change the hash of the model's files"
 
 

@@ -8,7 +8,6 @@ import torch
 import transformers
 from torch import nn
 
-from p2prl.core.lineage import incompatibility
 from p2prl.errors import BadRecord, ConfigError
 from p2prl.models.lora import Target, find_targets, is_adapter_file, merge, merge_into, read_pairs
 from p2prl.models.lora_rule import Lora, lora_of
@@ -152,13 +151,6 @@ def test_stored_adapters_keep_their_merged_weights(monkeypatch, tmp_path, block,
     lora = lora_of(find("addition-lora")[0].model_copy(update={"revision": revision}))
     merged = merge(base, (base[:4], base[:, :4] / 256), lora)
     assert write_tensors({"merged": merged}, tmp_path / "state").hex()[:16] == digest
-
-
-@pytest.mark.parametrize("name", ["addition", "addition-lora"])
-@pytest.mark.parametrize("revisions", [(1, 2), (2, 3), (3, 2)])
-def test_a_successor_keeps_the_rounding_of_its_adapters(name, revisions) -> None:
-    parent, successor = (find(name)[0].model_copy(update={"revision": revision}) for revision in revisions)
-    assert bool(incompatibility(parent, successor)) == ("lora" in name and 3 in revisions)
 
 
 def test_layers_of_both_families_are_found() -> None:

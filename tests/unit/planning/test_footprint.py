@@ -18,12 +18,12 @@ TIMES = (0.0, 2.0, 4.0, 30_000.0, 30_002.0, math.nan)
 
 def test_plan_takes_the_pace_of_the_versions_here_and_a_night_does_not_lower_it(tmp_path):
     home = make_home(tmp_path)
-    assert "a guess" in p2prl(home, "plan", "addition").output
+    assert "a guess" in p2prl(home, "plan").output
     chain = add_versions(home, 6, (), over=lambda step: {"published_at": TIMES[step - 1]})
-    plan = json.loads(p2prl(home, "plan", "addition", "--json").stdout)
+    plan = json.loads(p2prl(home, "plan", "--json").stdout)
     assert (plan["version_s"], plan["pace_is_measured"]) == (2.0, True)
     assert plan["daily_download_bytes"] == pytest.approx(43_200 * chain[0].contents[0].content_bytes, rel=0.01)
-    assert "only just begun" in p2prl(home, "plan", "addition").output
+    assert "only just begun" in p2prl(home, "plan").output
     assert measured_pace(chain[:1]) is measured_pace(chain[::2]) is None
 
 

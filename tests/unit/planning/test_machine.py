@@ -12,9 +12,9 @@ from p2prl.models.shape import BUILTIN, MODELS, SMOLLM2
 from p2prl.planning.engine import MIN_PROMPT, Machine, Wish
 from p2prl.planning.machine import CPU_OVERHEAD, KNOWN_GPUS, Hardware, MachinePlan, apply_plan, make_plan
 from p2prl.planning.trainer import saturating_tokens
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 
-QWEN = find("qwen-five-tasks")[0]
+QWEN = plain_recipe("qwen-five-tasks")[0]
 RANKS = {"relay": 0, "rollout": 1, "learner": 1, "full": 2}
 
 

@@ -13,7 +13,7 @@ from p2prl.operations.defaults.training_choice import choose_training
 from p2prl.operations.defaults.typical_recipe import typical_recipe
 from p2prl.planning import machine
 from p2prl.planning.engine import Machine, Wish
-from p2prl.planning.machine import GPU_OVERHEAD, Hardware, make_plan, plan_for_choice, plan_node
+from p2prl.planning.machine import GPU_OVERHEAD, Hardware, make_plan, plan_node
 
 RECIPES = {name: typical_recipe(shape, {"sampling.max_new_tokens": 256}) for name, shape in MODELS.items()}
 
@@ -54,11 +54,8 @@ def test_a_card_without_bfloat16_gets_smaller_micro_batches():
     assert planned("Qwen3 4B", card(24, dtypes=("float32",))).pass_tokens < planned("Qwen3 4B", card(24)).pass_tokens
 
 
-def test_only_older_revisions_write_a_cards_checkpointing_into_the_recipe():
-    for revision in (2, 3):
-        recipe = RECIPES["Qwen3 4B"].model_copy(update={"revision": revision})
-        values = choose_training(recipe, MODELS["Qwen3 4B"], card(13), {}).values
-        assert values.get("gradient_checkpointing", False) == (revision == 2)
+def test_a_cards_checkpointing_is_left_to_its_node():
+    assert "gradient_checkpointing" not in choose_training(RECIPES["Qwen3 4B"], MODELS["Qwen3 4B"], card(13), {}).values
 
 
 def test_a_game_during_the_nodes_start_sets_no_lasting_limit(monkeypatch):
@@ -89,12 +86,12 @@ def test_todays_models_generate_and_train_on_a_home_card(model, free_gb):
     assert make_plan(typical_recipe(shape, {"sampling.max_new_tokens": 256}), shape, card(free_gb)).role == "full"
 
 
-def test_a_gaming_pc_trains_under_wsl_and_its_old_script_keeps_its_recipe():
+def test_a_gaming_pc_trains_under_wsl():
     wsl = replace(card(11.8), ram_bytes=int(0.9 * 8e9))
     assert planned("Qwen3 1.7B", wsl).role == "full"
-    released = RECIPES["Qwen3 1.7B"].model_copy(update={"revision": 3})
-    assert "RAM" in plan_for_choice(released, MODELS["Qwen3 1.7B"], wsl).no_learner
-    assert "machine has too little" not in str(choose_training(released, MODELS["Qwen3 1.7B"], wsl, {}).notes)
+    assert "machine has too little" not in str(
+        choose_training(RECIPES["Qwen3 1.7B"], MODELS["Qwen3 1.7B"], wsl, {}).notes
+    )
 
 
 def test_the_plan_counts_a_t4s_speed_and_what_4_bits_cost():

@@ -119,20 +119,22 @@ def test_values_of_another_type_have_another_id() -> None:
         assert recipe.parse(MINIMAL + one, "a").swarm_id != recipe.parse(MINIMAL + other, "a").swarm_id
 
 
-SHIPPED = {  # by name, the swarm ids in schema 4 and now
-    "addition": ("1ab8b976444dfa4b", "7e9b64552247fc33"),
-    "addition-lora": ("9a1a0ac9068b6608", "fb04876cffb351c8"),
-    "qwen-five-tasks": ("791215d84e0d7e7e", "db8693dbe1408d49"),
-    "school-maths": ("2c5d75120cfec28c", "aa94e0c99628dba8"),
-    "smollm2-chain-sum": ("10cb06111e1468c4", "bd6e3ade1d8f4399"),
+FORMERLY_SHIPPED = {
+    "addition": "1ab8b976444dfa4b",
+    "addition-lora": "9a1a0ac9068b6608",
+    "qwen-five-tasks": "791215d84e0d7e7e",
+    "school-maths": "2c5d75120cfec28c",
+    "smollm2-chain-sum": "10cb06111e1468c4",
 }
 
 
-@pytest.mark.parametrize("name", SHIPPED)
-def test_the_swarm_ids_of_shipped_recipes_never_change(name: str) -> None:
-    """tests/vectors/recipes has their texts as they were in schema 4: swarms of older releases go on with them."""
-    older = recipe.load(Path(__file__).parents[2] / "vectors" / "recipes" / f"{name}.toml")
-    assert (older.swarm_id.hex()[:16], recipe.find(name)[0].swarm_id.hex()[:16]) == SHIPPED[name]
+@pytest.mark.parametrize("name", FORMERLY_SHIPPED)
+def test_the_ids_of_stored_recipes_never_change(name: str) -> None:
+    """tests/vectors/recipes has these texts in schema 4, whose ids cover defaults and retired keys too."""
+    text = (Path(__file__).parents[2] / "vectors" / "recipes" / f"{name}.toml").read_text()
+    for each in (text, f'wire = 1\n{text}\n[weights]\ncodec = "anchor"\n'):
+        older = recipe.parse(each, name)
+        assert older.swarm_id.hex()[:16] == FORMERLY_SHIPPED[name] and older.is_outdated
     assert (older.objective.step_unsolved, older.learner.relative_grad_norm, older.learner.versions) == (False, 0, 0)
 
 
