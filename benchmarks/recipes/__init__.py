@@ -7,7 +7,9 @@ from pathlib import Path
 
 from p2prl import recipe as recipes
 
+FOLDER = Path(__file__).parent
+
 
 def plain_recipe(name: str, folders: tuple[Path, ...] = ()) -> tuple[recipes.Recipe, str]:
     """Like `recipe.find`, but the recipes of this folder go before the shipped ones."""
-    return recipes.find(name, (*folders, Path(__file__).parent))
+    return recipes.find(name, (*folders, FOLDER))

@@ -6,6 +6,7 @@ from pathlib import Path
 from p2prl.config import NodeConfig
 from p2prl.core.lineage import Lineage
 from p2prl.core.members import Members, Ticket, file_secret
+from p2prl.errors import ConfigError
 from p2prl.node.storage.stored_versions import versions_of
 from p2prl.operations.reporter import Reporter
 from p2prl.peers.file_admission import Applicant, ask_for_ticket

@@ -167,7 +167,7 @@ def test_a_crash_before_the_choice_leaves_the_old_swarm_and_the_command_can_be_r
 
     with monkeypatch.context() as patch:
         patch.setattr(Lineage, "choose", crash)
-        assert p2prl(home, "recipe", "continue", *SLOWER).exit_code == 130
+        assert p2prl(home, "recipe", "continue", *SLOWER, "--yes").exit_code == 130
     assert set_up(home, "", ()).recipe == RECIPE
     swarm = continued(home, *SLOWER)["swarm"]
     assert start_node(home).swarm_id.hex() == swarm and len(Lineage(RECIPE, home).links) == 1

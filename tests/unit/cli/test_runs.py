@@ -22,7 +22,7 @@ from tests.unit.cli.homes import TEXT, add_versions, write_history
 from tests.unit.cli.test_weights import p2prl
 from tests.unit.web.nodes import served_in_thread, status
 
-LONGER = ("--set", "learner.last_version=9")
+LONGER = ("--set", "learner.last_version=9", "--yes")
 
 
 def write(name: str, rate: str, header: str = "") -> str:
@@ -132,7 +132,9 @@ def test_a_deleted_run_is_gone_with_its_successors_and_the_other_stays(home):
     p2prl(home, "recipe", "continue", *LONGER)
     train(home, "hasty", {4: 0.5})
     assert p2prl(home, "runs", "delete", "hasty", "--yes").exit_code == 0
-    assert not list(home.state.rglob(f"*{hasty.home.swarm}*")) and not hasty.has_manifest(hasty.ids[1])
+    left = {path.parent.name for path in home.state.rglob(f"*{hasty.home.swarm}*")}
+    assert left == {"members"}, "the invite stays valid for a repeat"
+    assert not hasty.has_manifest(hasty.ids[1])
     assert len(list(home.states.iterdir())) == 1 and read_versions(home, "hasty.toml").head.step == 0
     assert read_versions(home).steps_here() == [0, 1, 2, 3]
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2prl import recipe as recipes
+from p2prl.core.lineage import incompatibility
 from p2prl.core.runs import find_run
 from p2prl.runtime.paths import Home
 from tests.releases.shell import write_model
@@ -43,7 +44,7 @@ def continued(*words):
 def test_it_trains_as_the_run_does(option):
     parent = write_stages((option,), ())
     recipe, _ = continued("hard.toml")
-    assert recipe.name == "hard" and recipe.learner.lora == parent.learner.lora
+    assert recipe.name == "hard" and not incompatibility(parent, recipe)
     for key in ("training", "learning_rate", "max_step_kl", "committee", "batch_growth"):
         assert getattr(recipe.learner, key) == getattr(parent.learner, key)
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner, Result
 
+from benchmarks.recipes import FOLDER as PLAIN
 from benchmarks.recipes import plain_recipe
 from p2prl import recipe
 from p2prl.cli.main import group
@@ -105,7 +106,10 @@ def test_a_roster_of_another_founder_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "args, why",
     [
-        (("roster", "--recipe", "addition"), "this swarm has not run in this home"),
+        (
+            ("roster", "--recipe", str(PLAIN / "addition.toml")),
+            "addition has no founder, so every member can change the model",
+        ),
         (("roster",), "which swarm?"),
         (("create", "addition", "--learner", "ann"), "'ann' is not a peer id"),
     ],

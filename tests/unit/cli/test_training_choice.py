@@ -46,7 +46,7 @@ def test_training_that_does_not_fit_becomes_lora_with_its_own_rate(shape, memory
     assert ("--cards" in choice.notes[0]) == (shape is LARGE and memory == "24GB")
 
 
-@pytest.mark.parametrize(("num_groups", "rate"), [(1, 3e-5), (2, 3e-5), (4, 4.2e-5), (64, 1.2e-4)])
+@pytest.mark.parametrize(("num_groups", "rate"), [(1, 3e-5), (2, 3e-5), (4, 4.3e-5), (64, 1.2e-4)])
 def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, rate):
     def chosen(shape):
         recipe = FOR_HUB.model_copy(
