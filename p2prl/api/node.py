@@ -370,13 +370,14 @@ def _run_options(trust_code: bool | None, config: Mapping[str, object]) -> list[
 def _announce(home: Home, name: str) -> None:
     """Say beforehand if the recipe starts from the base model again, or is a run that the home has already."""
     from p2prl.core.runs import recipe_to_run, same_successor
-    from p2prl.operations.runs.restart import repeat_notice, restart_warning
+    from p2prl.operations.runs.restart import check_no_restart, repeat_notice, restart_warning
 
     try:
         recipe = recipe_to_run(home, name).recipe
     except ConfigError:  # an invite, or a mistake that the node reports
         return
     recipe, _ = same_successor(home, recipe) or (recipe, "")
+    check_no_restart(home, name, recipe)
     if warning := restart_warning(home, name, recipe):
         warnings.warn(warning.replace("\n ", ""), stacklevel=3)
     if notice := repeat_notice(home, recipe):

@@ -369,6 +369,7 @@ class Leadership:
         needs_no_notice = (
             has_expired or (self._context.can_learn and not is_replayed) or NONE_IS_ABLE in self._context.log.notices
         )
+        needs_no_notice = needs_no_notice or self._context.recipe.is_outdated
         if needs_no_notice or self._context.now() - (began if heard_at is None else heard_at) < ALONE_S:
             self._context.log.clear(NO_LEARNER)
             return

@@ -38,6 +38,7 @@ from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.standby import Standby
 from p2prl.learner.trainer_client import TrainerClient
 from p2prl.learner.warm_start import WarmStart
+from p2prl.node.catch_up import catch_up
 from p2prl.node.notices.branch_notices import BranchNotices
 from p2prl.node.notices.contribution import Contribution
 from p2prl.node.notices.losses import Losses
@@ -149,6 +150,8 @@ class Loops:
         self._start_catching_up(evaluator)
         if self.admission and self.exchange:
             self._start_training(self.admission, self.exchange, evaluator)
+        else:
+            supervisor.start("catch_up", partial(catch_up, self._stores, self.follower))
         serve_reach(context.transport)
         supervisor.start("reach", partial(watch_reach, context, peers))  # whether peers can reach our port
         if context.rosters.founder:  # strangers may find this swarm, and others through it

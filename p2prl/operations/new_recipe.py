@@ -52,6 +52,7 @@ from p2prl.operations.defaults.resolve import (
 )
 from p2prl.operations.defaults.starters import shape_of
 from p2prl.operations.document import Settings, recipe_of, set_values
+from p2prl.operations.former_requests import former_run
 from p2prl.operations.inputs.adapter import Adapter, find_adapter, merged_source
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import keep_demonstrations, set_demonstrations
@@ -70,7 +71,7 @@ from p2prl.operations.inputs.tool_files import read_code
 from p2prl.operations.origin import Origin, find_origin
 from p2prl.operations.recipe_request import RecipeRequest, check_request
 from p2prl.operations.reporter import Reporter
-from p2prl.operations.request_hash import hash_request, outdated_answer, remember, written_before
+from p2prl.operations.request_hash import hash_request, remember, written_before
 from p2prl.operations.settings import dotted
 from p2prl.operations.trl_request import follow_schedule, given_weights, weigh_rewards, with_trl_config
 from p2prl.operations.upgrade import check_current
@@ -122,7 +123,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     _warn_of_replaced(draft.document, own.settings, reporter)
     request_hash = "" if isinstance(asked.environment, Task) else hash_request(home, asked, origin, draft.recipe)
     earlier = request_hash and (
-        written_before(home, request_hash, asked, origin, draft.recipe) or outdated_answer(home, draft.recipe, given)
+        written_before(home, request_hash, request.replaces) or former_run(home, asked, origin, draft.recipe, given)
     )
     recipe, text = _final(home, Run(draft.recipe, _text(draft, origin, task)), earlier or None, request, reporter)
     if request.is_draft:

@@ -14,11 +14,9 @@ from typing import Any
 from blake3 import blake3
 
 from p2prl import recipe as recipes
-from p2prl.core.runs import Run, stored_recipes
+from p2prl.core.runs import Run
 from p2prl.errors import ConfigError, StoreError
 from p2prl.models.load import is_pinned_folder
-from p2prl.operations.defaults.draft import values_of
-from p2prl.operations.document import Settings
 from p2prl.operations.inputs.data import source_files
 from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inputs.demonstrations import COLUMN_PREFIX
@@ -27,8 +25,6 @@ from p2prl.operations.origin import Origin
 from p2prl.operations.recipe_request import RecipeRequest
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
-from p2prl.recipe.outdated import FORMER_STARTERS
-from p2prl.recipe.presets import LARGE
 from p2prl.runtime.paths import Home, replace_file
 
 NO_SETTINGS = frozenset({"path", "replaces", "is_draft", "trust_code"})
@@ -42,12 +38,6 @@ MODEL_AND_CODE: dict[str, Any] = {
     "reward": {"hash", "functions", "weights", "models"},
     "tools": {"functions", "environment", "agent"},
 }
-CONVERTED: dict[str, Any] = MODEL_AND_CODE | {  # The requests that 0.9.0 stored cover these.
-    "revision": True,
-    "environment": {"name", "version", "params", "mix", "system", "examples"},
-    "reward": True,
-    "warm_start": {"hash"},
-}
 
 
 def hash_options(request: RecipeRequest, without: Set[str] = CODE_PATHS) -> str:
@@ -56,7 +46,9 @@ def hash_options(request: RecipeRequest, without: Set[str] = CODE_PATHS) -> str:
     blank = RecipeRequest(name="", path=request.path)
     trl_config = {key: value for key, value in request.trl_config.items() if key not in TRL_OUTPUTS}
     request = dataclasses.replace(request, trl_config=trl_config)
-    return _hash({name: getattr(request, name) for name in names if getattr(request, name) != getattr(blank, name)})
+    return hash_value(
+        {name: getattr(request, name) for name in names if getattr(request, name) != getattr(blank, name)}
+    )
 
 
 def hash_request(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe) -> str:
@@ -68,48 +60,7 @@ def hash_request(home: Home, request: RecipeRequest, origin: Origin, draft: Reci
     if demonstrations and not demonstrations.startswith(COLUMN_PREFIX):
         demonstrations = _hash_data(demonstrations)
     begins_with = origin.shipped or origin.run.recipe.swarm_id.hex()
-    return _hash([hash_options(request), begins_with, *_contents(draft, MODEL_AND_CODE), task, demonstrations])
-
-
-def written_before(home: Home, request_hash: str, request: RecipeRequest, origin: Origin, draft: Recipe) -> Run | None:
-    """Return the request's recipe, if the home has run it or the file that is replaced still has it."""
-    return _stored(home, request_hash, request.replaces) or _stored(
-        home, _former_hash(request, origin, draft), request.replaces
-    )
-
-
-def _former_hash(request: RecipeRequest, origin: Origin, draft: Recipe) -> str:
-    """Return the name under which 0.9.0 stored the request."""
-    source, contents = _contents(draft, CONVERTED)
-    if origin.shipped == LARGE and request.environment is None:  # Its tasks lacked this parameter.
-        for member in contents["environment"].get("mix", ()):
-            member.get("params", {}).pop("revision", None)
-    origin_id = FORMER_STARTERS.get(origin.shipped, origin.run.recipe.swarm_id.hex())
-    return _hash([hash_options(request, without=frozenset()), origin_id, source, contents])
-
-
-def outdated_answer(home: Home, draft: Recipe, given: Settings) -> Run | None:
-    """Return the outdated recipe of this home with the draft's name, model, task and code, and the `given` values.
-
-    No stored request leads to it, since its release kept none, or hashed it with another revision.
-    """
-    ours = values_of(draft)
-    same = (
-        "name",
-        "attempt",
-        "model.hash",
-        "environment.name",
-        "environment.params",
-        "environment.system",
-        "reward.hash",
-    )
-    keys = [key for key in ours if key.startswith((*same, "reward.functions", "warm_start.hash", *given))]
-    for run in stored_recipes(home):
-        theirs = values_of(run.recipe)
-        is_same = all(theirs.get(key) == ours[key] for key in keys if not key.endswith("revision"))
-        if is_same and run.recipe.is_outdated and not run.recipe.is_successor:
-            return run
-    return None
+    return hash_value([hash_options(request), begins_with, *contents_of(draft, MODEL_AND_CODE), task, demonstrations])
 
 
 def remember(home: Home, request_hash: str, recipe: Recipe) -> None:
@@ -118,7 +69,8 @@ def remember(home: Home, request_hash: str, recipe: Recipe) -> None:
         replace_file(home.requests / request_hash, recipe.swarm_id.hex().encode())
 
 
-def _stored(home: Home, request_hash: str, replaces: Path | None) -> Run | None:
+def written_before(home: Home, request_hash: str, replaces: Path | None) -> Run | None:
+    """Return the request's recipe, if the home has run it or the file that is replaced still has it."""
     try:
         swarm_id = bytes.fromhex((home.requests / request_hash).read_text())
     except (OSError, ValueError):
@@ -131,16 +83,16 @@ def _stored(home: Home, request_hash: str, replaces: Path | None) -> Run | None:
     return None
 
 
-def _contents(draft: Recipe, keys: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+def contents_of(draft: Recipe, keys: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     source = "" if is_pinned_folder(draft.model.source) else draft.model.source  # A folder may move.
     return source, draft.model_dump(mode="json", include=keys, exclude_defaults=True)
 
 
 def _hash_data(source: str, *, is_test: bool = False) -> str:
     files = source_files(source, Reporter(), is_test=is_test) if source else []
-    return _hash([(file.split, blake3().update_mmap(file.path).hexdigest()) for file in files])
+    return hash_value([(file.split, blake3().update_mmap(file.path).hexdigest()) for file in files])
 
 
-def _hash(value: object) -> str:
+def hash_value(value: object) -> str:
     with_text_keys = json.loads(json.dumps(value, default=str, skipkeys=True))  # Numbers can't be sorted among texts.
     return blake3(json.dumps(with_text_keys, sort_keys=True).encode()).hexdigest()[:32]

@@ -1,0 +1,107 @@
+"""Find the run that a request began under an earlier release, whose stored request has another hash or does not exist.
+
+0.9.0 hashed a request with its converted data and demonstrations, which today's conversion may write in another way. So each
+run of the request's name is asked whether it has the same options, model and code, and then whether it has the same rows.
+"""
+
+import contextlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from p2prl import recipe as recipes
+from p2prl.core.runs import Run, stored_recipes
+from p2prl.data import canonical, demonstrations
+from p2prl.data.rows import find_data
+from p2prl.errors import ConfigError
+from p2prl.operations.defaults.draft import values_of
+from p2prl.operations.document import Settings
+from p2prl.operations.origin import Origin
+from p2prl.operations.recipe_request import RecipeRequest
+from p2prl.operations.request_hash import MODEL_AND_CODE, contents_of, hash_options, hash_value, written_before
+from p2prl.recipe import Recipe, data_folders
+from p2prl.recipe.outdated import FORMER_STARTERS
+from p2prl.runtime.paths import Home
+
+HASHED: dict[str, Any] = MODEL_AND_CODE | {  # by 0.9.0
+    "revision": True,
+    "environment": {"name", "version", "params", "mix", "system", "examples"},
+    "reward": True,
+    "warm_start": {"hash"},
+}
+SAME_TASK = ("attempt", "model.hash", "environment.system", "reward.hash", "reward.functions")
+
+
+def former_run(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe, given: Settings) -> Run | None:
+    """`draft` is the recipe that the request gives today, with the `given` values."""
+    for run in _first_recipes(home, request):
+        was_stored = _was_stored(home, request, origin, draft, run.recipe)
+        if was_stored and request.environment is None and request.demonstrations is None:
+            return run  # Its task is the origin's.
+        if (was_stored or _has_values(run.recipe, draft, given)) and _has_same_inputs(home, run.recipe, draft):
+            return run
+    return None
+
+
+def _first_recipes(home: Home, request: RecipeRequest) -> Iterator[Run]:
+    runs = stored_recipes(home)
+    with contextlib.suppress(ConfigError):
+        runs += [Run(*recipes.find(str(request.replaces)))] if request.replaces else []
+    return (run for run in runs if run.recipe.name == request.name and not run.recipe.is_successor)
+
+
+def _was_stored(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe, earlier: Recipe) -> bool:
+    """Whether 0.9.0 noted `earlier` for these options, this model and this code, with the task that it has."""
+    as_then = draft.model_copy(update={"environment": earlier.environment, "warm_start": earlier.warm_start})
+    origin_id = FORMER_STARTERS.get(origin.shipped, origin.run.recipe.swarm_id.hex())
+    name = hash_value([hash_options(request, without=frozenset()), origin_id, *contents_of(as_then, HASHED)])
+    noted = written_before(home, name, request.replaces)
+    return noted is not None and noted.recipe.swarm_id == earlier.swarm_id
+
+
+def _has_values(earlier: Recipe, draft: Recipe, given: Settings) -> bool:
+    """No stored request leads to an outdated recipe, so it counts if it has all that the request names."""
+    ours = values_of(draft)
+    theirs = values_of(earlier)
+    keys = [key for key in ours if key.startswith((*SAME_TASK, *given)) and not key.endswith("revision")]
+    return earlier.is_outdated and all(theirs.get(key) == ours[key] for key in keys)
+
+
+def _has_same_inputs(home: Home, earlier: Recipe, draft: Recipe) -> bool:
+    ours, theirs = (each.environment.members for each in (draft, earlier))
+    try:
+        return (
+            len(ours) == len(theirs)
+            and all(_is_same_task(home, *pair) for pair in zip(theirs, ours, strict=True))
+            and _has_same_demonstrations(home, earlier, draft)
+        )
+    except (ConfigError, OSError, ValueError):  # The run's files are gone or damaged.
+        return False
+
+
+def _is_same_task(home: Home, earlier: recipes.MixMember, draft: recipes.MixMember) -> bool:
+    if not (earlier.name.startswith("dataset:") and draft.name.startswith("dataset:")):
+        return (earlier.name, earlier.params | {"revision": 0}) == (draft.name, draft.params | {"revision": 0})
+    if earlier.params.get("template") != draft.params.get("template"):
+        return False
+    folders = data_folders((home.datasets,))
+    before, now = (find_data(each.name.removeprefix("dataset:"), folders) for each in (earlier, draft))
+    names_before, names_now = ({name for row in _rows(path) for name in row} for path in (before, now))
+    shared = sorted(names_before & names_now - {canonical.SPLIT})
+    rows_before, rows_now = ({hash_value([*map(row.get, shared)]) for row in _rows(path)} for path in (before, now))
+    return rows_before == rows_now
+
+
+def _has_same_demonstrations(home: Home, earlier: Recipe, draft: Recipe) -> bool:
+    """Today's conversion may leave rows out or read their replies in another way, but it has no other prompts."""
+    if not (earlier.warm_start.hash and draft.warm_start.hash):
+        return earlier.warm_start.hash == draft.warm_start.hash
+    paths = [demonstrations.find_file(each.warm_start.hash, (home.datasets,)) for each in (earlier, draft)]
+    before, now = ({hash_value(row["prompt"]) for row in (_rows(path) if path else ())} for path in paths)
+    return now <= before
+
+
+def _rows(path: Path) -> Iterator[dict[str, Any]]:
+    with path.open("rb") as lines:
+        yield from map(json.loads, lines)
