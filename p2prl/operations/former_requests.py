@@ -19,7 +19,14 @@ from p2prl.operations.defaults.draft import values_of
 from p2prl.operations.document import Settings
 from p2prl.operations.origin import Origin
 from p2prl.operations.recipe_request import RecipeRequest
-from p2prl.operations.request_hash import MODEL_AND_CODE, contents_of, hash_options, hash_value, written_before
+from p2prl.operations.request_hash import (
+    MODEL_AND_CODE,
+    contents_of,
+    hash_options,
+    hash_request,
+    hash_value,
+    written_before,
+)
 from p2prl.recipe import Recipe, data_folders
 from p2prl.recipe.outdated import FORMER_STARTERS
 from p2prl.runtime.paths import Home
@@ -36,10 +43,14 @@ SAME_TASK = ("attempt", "model.hash", "environment.system", "reward.hash", "rewa
 def former_run(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe, given: Settings) -> Run | None:
     """`draft` is the recipe that the request gives today, with the `given` values."""
     for run in _first_recipes(home, request):
-        was_stored = _was_stored(home, request, origin, draft, run.recipe)
-        if was_stored and request.environment is None and request.demonstrations is None:
-            return run  # Its task is the origin's.
-        if (was_stored or _has_values(run.recipe, draft, given)) and _has_same_inputs(home, run.recipe, draft):
+        stored = _stored_as(home, request, origin, draft, run.recipe)
+        has_origins_task = stored and request.environment is None and request.demonstrations is None
+        if has_origins_task or (
+            (stored or _has_values(run.recipe, draft, given)) and _has_same_inputs(home, run.recipe, draft)
+        ):
+            if stored and not request.is_draft:  # Today's hash takes its place, and notices every edit of the inputs.
+                with contextlib.suppress(OSError):
+                    (home.requests / stored).rename(home.requests / hash_request(home, request, origin, draft))
             return run
     return None
 
@@ -51,13 +62,13 @@ def _first_recipes(home: Home, request: RecipeRequest) -> Iterator[Run]:
     return (run for run in runs if run.recipe.name == request.name and not run.recipe.is_successor)
 
 
-def _was_stored(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe, earlier: Recipe) -> bool:
-    """Whether 0.9.0 noted `earlier` for these options, this model and this code, with the task that it has."""
+def _stored_as(home: Home, request: RecipeRequest, origin: Origin, draft: Recipe, earlier: Recipe) -> str:
+    """Return the hash under which 0.9.0 noted `earlier` for these options, this model and this code; or ""."""
     as_then = draft.model_copy(update={"environment": earlier.environment, "warm_start": earlier.warm_start})
     origin_id = FORMER_STARTERS.get(origin.shipped, origin.run.recipe.swarm_id.hex())
     name = hash_value([hash_options(request, without=frozenset()), origin_id, *contents_of(as_then, HASHED)])
     noted = written_before(home, name, request.replaces)
-    return noted is not None and noted.recipe.swarm_id == earlier.swarm_id
+    return name if noted and noted.recipe.swarm_id == earlier.swarm_id else ""
 
 
 def _has_values(earlier: Recipe, draft: Recipe, given: Settings) -> bool:
