@@ -116,7 +116,7 @@ class RolloutSection(Section):
     """auto: bfloat16 where the hardware has it, else float32; int8 where that does not fit. nf4: 4 bits, for recipes that
     allow it."""
     adapters: Literal["merged", "name"] = "merged"
-    """How vLLM loads LoRA versions. merged: into its weights, as the trainer has them; name: as adapters, faster."""
+    """Has no effect: vLLM always merges LoRA versions into its weights."""
     memory: Size = 0
     """The most memory that the engine may take, like "8GB", which leaves room on the GPU for other programs or a second
     node; 0: most of what is free."""

@@ -22,6 +22,7 @@ REMOVED = """
 REMOVED_ARGUMENTS = {
     "Batch": "sample_weight signal_share",
     "Recipe": "weights wire",
+    "Setup": "named_adapters",
     "StepInput": "bases anchor kept pool_multiple pools",
 }
 REMOVED_FROM_SURFACE = {"wire", "weights.codec", "HeldLots"}

@@ -44,7 +44,7 @@ def test_plan_shows_the_speed_up(tmp_path):
 @pytest.mark.parametrize("setting", ["learner.screening=2", "learner.fill_step=true", "learner.surplus=1"])
 def test_a_founder_who_says_what_a_surplus_is_for_gets_no_other(tmp_path, setting):
     path = made_from(tmp_path, "smollm2-chain-sum", setting)
-    assert "surplus" not in path.read_text()
+    assert recipes.load(path).learner.surplus == 1
 
 
 @pytest.mark.parametrize(("num_steps", "text"), [(1, "step"), (3, "3 steps"), (0, "steps")])
