@@ -5,6 +5,7 @@ It is UTF-8 JSON Lines with sorted columns. A line has the user's columns and th
     _split      "train" or "test"; test rows are only evaluated on
     _reference  the list of accepted answers, where the data has them
     _system     the row's own system prompt
+    _withheld   the names of the columns that members don't get, or get only in part
     _chat       the whole prompt, where a template can't give it, as with tool calls or a begun answer
     _tools      the schemas of the tools that the prompt offers
 
@@ -29,7 +30,8 @@ REFERENCE = "_reference"
 SYSTEM = "_system"
 CHAT = "_chat"
 TOOLS = "_tools"
-OWN_COLUMNS = (SPLIT, REFERENCE, SYSTEM)
+WITHHELD = "_withheld"
+OWN_COLUMNS = (SPLIT, REFERENCE, SYSTEM, WITHHELD)
 MAX_BYTES = 2**30
 MAX_LINE_BYTES = 2**24
 _STARTS = {split: f'{{"{SPLIT}":"{split}"'.encode() for split in ("train", "test")}

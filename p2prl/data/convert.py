@@ -552,10 +552,8 @@ class _Conversion:
     def _unused_note(self) -> str:
         unused = self._result.unused_columns
         note = f"neither the prompt nor the reference uses these columns: {', '.join(unused)}"
-        if self._options.has_reward:
-            note += f". Only {'reset, an agent and ' if self._options.has_reset else ''}the reward functions get them"
-            if not self._layout.answer and not self._options.has_reset:
-                note += ". If one has the right label, name it with --param answer=COLUMN to get a score for each label"
+        if self._options.has_reward and not self._layout.answer and not self._options.has_reset:
+            note += ". If one has the right label, name it with --param answer=COLUMN to get a score for each label"
         # A worked solution would give the answer away.
         hints = [name for name in unused if not _SOLUTION.search(name.lower()) and fields(f"{{{name}}}")]
         if not any(map(self._num_words.get, hints)) or self._layout.has_assertions:

@@ -10,10 +10,13 @@ import re
 import traceback
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from p2prl.data.canonical import WITHHELD
 from p2prl.environments.messages import RewardInput
 from p2prl.founder_code.messages import Setup
+from p2prl.founder_code.withheld import is_withheld, refusal, stand_in
 from p2prl.runtime.failure import FailureKind, kind_of_text
 
 MAX_REWARD = 1e9
@@ -65,6 +68,7 @@ class RewardFunctions:
         self.ran_out_of_memory = False
         self.warning = ""  # about the last group
         self._independent = set[str]()  # functions that have told completions apart without comparing them
+        self._forbidden_reads: dict[str, str] = {}  # a withheld column that was read, by the row's columns
 
     def score(
         self, group: RewardInput, environments: Sequence[Any] = (), chats: list[Any] | None = None
@@ -91,6 +95,8 @@ class RewardFunctions:
             columns[name] += cells
         rows = list(zip(*columns.values(), strict=True))[:count]
         values = tuple(tuple(value for value, _ in row) for row in rows)
+        if (column := self._forbidden_reads.pop(group.columns_json, None)) is not None:
+            return ((None,) * len(self._functions),) * count, (refusal(column),) * count
         return values, tuple(next((error for _, error in row if error), "") for row in rows)
 
     def _state(self, group: RewardInput) -> TrainerState:
@@ -148,6 +154,8 @@ class RewardFunctions:
 
     def columns(self, group: RewardInput) -> dict[str, Any]:
         columns = json.loads(group.columns_json)
+        on_read = partial(self._forbidden_reads.setdefault, group.columns_json)
+        columns |= {name: stand_in(name, on_read) for name in columns.pop(WITHHELD, ())}
         folded = {name.casefold(): value for name, value in columns.items()}
         return {word: folded[word.casefold()] for word in self._spellings if word.casefold() in folded} | columns
 
@@ -185,6 +193,9 @@ def _copied(value: Any) -> Any:
 def accepted(function: Callable[..., Any], offered: Mapping[str, Any]) -> dict[str, Any]:
     """Return those of the keyword arguments that the function takes."""
     parameters = inspect.signature(function).parameters
+    for value in map(offered.get, parameters):
+        if is_withheld(item := value[0] if type(value) is list and value else value):
+            str(item)  # To ask for a column by its name is to read it.
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     return {key: value for key, value in offered.items() if takes_any or key in parameters}
 

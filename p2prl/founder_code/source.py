@@ -205,6 +205,16 @@ def words_of(source: bytes) -> set[str]:
     return _strings(tree) | {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)}
 
 
+def column_words(files: Mapping[str, bytes], *, has_reset: bool = False) -> set[str]:
+    """Return the columns that a bundle's code may name: as parameters, as strings, or in the braces of a format."""
+    words = {"environment"} if has_reset else set[str]()  # That column chooses among factories.
+    for source in (content for name, content in files.items() if name.endswith(".py")):
+        strings = strings_of(source)
+        words |= {node.arg for node in ast.walk(_tree_or_empty(source)) if isinstance(node, ast.arg)}
+        words |= strings | {name for text in strings for name in re.findall(r"\{(\w+)[}.\[:!]", text)}
+    return words
+
+
 def strings_of(source: bytes) -> set[str]:
     """Return the strings of the file, except those under `if __name__ == "__main__"`, which never runs on a node."""
     tree = _tree_or_empty(source)

@@ -4,7 +4,7 @@ import json
 from functools import lru_cache
 from typing import Any
 
-from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SYSTEM, TOOLS, CanonicalFile
+from p2prl.data.canonical import CHAT, OWN_COLUMNS, REFERENCE, SYSTEM, TOOLS, WITHHELD, CanonicalFile
 from p2prl.data.extract import MISSING, extract, wrap
 from p2prl.data.guesses import Guess
 from p2prl.data.prompt_template import Message, render, transcript
@@ -21,6 +21,13 @@ def row_messages(row: dict[str, Any], where: str, template: str) -> list[Message
     if SYSTEM in row and messages[0]["role"] != "system":
         return [{"role": "system", "content": str(row[SYSTEM])}, *messages]
     return messages
+
+
+def row_columns(row: dict[str, Any]) -> dict[str, Any]:
+    """Return a canonical row as the process of a founder's code gets it."""
+    reference = {"reference": row[REFERENCE][0]} if row.get(REFERENCE) else {}
+    hidden = {*OWN_COLUMNS, CHAT, TOOLS} - {WITHHELD}
+    return reference | {name: value for name, value in row.items() if name not in hidden}
 
 
 class CanonicalRows:
@@ -59,9 +66,7 @@ class CanonicalRows:
         return offered + transcript([with_calls_as_text(message) for message in messages])
 
     def columns(self, index: int) -> dict[str, Any]:
-        row, _ = self._file.row(index)
-        reference = {"reference": row[REFERENCE][0]} if row.get(REFERENCE) else {}
-        return reference | {name: value for name, value in row.items() if name not in (*OWN_COLUMNS, CHAT, TOOLS)}
+        return row_columns(self._file.row(index)[0])
 
     def answer(self, index: int) -> str | None:
         golds = self._golds(index)

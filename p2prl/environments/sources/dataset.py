@@ -1,7 +1,8 @@
 """Prompts from a data file: `dataset:FILE`.
 
 Parameters are `hash` (of the file), `template` (text with {column} in it), `extract` (the part of a completion that counts),
-`grader` and that grader's options. `revision` marks the file as converted; its values 2 and 3 are read and graded alike.
+`grader` and that grader's options. `columns` are sent to members although nothing is known to read them.
+`revision` marks the file as converted; its values 2 and 3 are read and graded alike.
 
 A recipe names the canonical file that `recipe new` writes. `p2prl env` also takes any other, and converts it on the fly.
 """
@@ -54,7 +55,7 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Canon
     if (kind := settings["grader"]) not in GRADERS:
         raise ConfigError(f"{owner} has no grader {kind!r}; did you mean {nearest(kind, GRADERS)!r}?")
     # A conversion takes more parameters, and may choose the grader.
-    refuse_unknown(params, {*parameters(name, params), *_ANY_OPTION, *READER_PARAMS}, owner)
+    refuse_unknown(params, {*parameters(name, params), *_ANY_OPTION, *READER_PARAMS, "columns"}, owner)
     return _load_canonical(name, params, checked_rule(settings["extract"], owner), rows.find_data(name, folders))
 
 
@@ -88,7 +89,7 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
             file = canonical.CanonicalFile(Path(converted.name), path.name)
         params = new_params(params, result)
     owner = f"environment dataset:{name}"
-    refuse_unknown(params, parameters(name, params), owner)
+    refuse_unknown(params, {*parameters(name, params), "columns"}, owner)
     grader = make_grader(params.get("grader", "exact"), _options(params), owner)
     template = params.get("template", _DEFAULTS["template"])
     environment = CanonicalRows(f"dataset:{name}", file, template, grader, rule, digest)
@@ -119,7 +120,7 @@ def new_params(user_params: Mapping[str, Any], converted: Converted) -> dict[str
 
 
 def _options(params: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in params.items() if key not in _DEFAULTS | _REVISION}
+    return {key: value for key, value in params.items() if key not in (*_DEFAULTS, *_REVISION, "columns")}
 
 
 def _checked_hash(path: Path, expected_hash: str) -> str:

@@ -2,18 +2,21 @@
 
 import os
 import re
+import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2prl.data import hub, rows
+from p2prl.data.columns import Readers, column_names, shed
 from p2prl.data.convert import Converted, convert, convert_options
 from p2prl.data.files import HUB_PREFIX, TEST, TRAIN, VALIDATION, DataFile, find_files, split_of
 from p2prl.environments.sources.dataset import new_params
 from p2prl.errors import ConfigError
+from p2prl.operations.inputs.data_source import whole_copy
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime.paths import Home
 
@@ -22,6 +25,12 @@ class StoredData(NamedTuple):
     name: str  # of the environment
     params: dict[str, Any]
     converted: Converted
+
+
+class SharedFile(NamedTuple):
+    name: str  # of the environment
+    hash: str
+    withheld: list[str]
 
 
 def store_data(
@@ -36,10 +45,12 @@ def store_data(
     has_reset: bool = False,
     earlier: Path | None = None,
     demonstrated: frozenset[str] = frozenset(),
+    code_words: Collection[str] | None = None,
 ) -> StoredData:
     """Convert `source` and the test set `test` into the node's folder of data sets. One of the two may be empty.
 
-    `earlier` is the data file of the run that is continued.
+    `earlier` is the data file of the run that is continued. Data to train on keeps only the columns that its prompt and
+    its grader read, or that are among `code_words`. Where code is not known by its words, it keeps all.
     """
     files = source_files(source, reporter) if source else []
     if test:
@@ -53,14 +64,56 @@ def store_data(
     )
     with staged_file(home) as staged:
         converted = convert(files, staged, options, lambda count: reporter.note(f"{count:,} rows converted"))
-        name, digest = keep_file(home, staged, source or test)
+        written = new_params(params, converted)
+        if source and (code_words is not None or not has_reward):
+            name, digest, _ = share_file(home, staged, source, params | written, code_words)
+        else:
+            name, digest = keep_file(home, staged, source or test)
     counts = converted.counts
     scorer = f"the grader is {converted.grader}" if converted.grader else "your functions score the completions"
     sizes = f"{counts[TRAIN]:,} rows to train on, {counts[TEST]:,}" if source else f"{counts[TEST]:,} rows"
     reporter.note(f"{sizes} to test on; {scorer}.")
     for note in converted.notes:
         reporter.warn(note)
-    return StoredData(name, new_params(params, converted) | {"hash": digest}, converted)
+    return StoredData(name, written | {"hash": digest}, converted)
+
+
+def listed_columns(params: Mapping[str, Any]) -> list[str]:
+    listed = params.get("columns", [])
+    if isinstance(listed, str):  # A shell takes the quotes out of ["a", "b"].
+        return [name.strip() for name in listed.strip("[] ").split(",") if name.strip()]
+    if not isinstance(listed, list) or not all(isinstance(name, str) for name in listed):
+        raise ConfigError(f"columns = {listed!r} is not a list of names; write it like --param columns=topic,level")
+    return list(map(str, listed))
+
+
+def share_file(
+    home: Home, whole: Path, source: str, params: Mapping[str, Any], code_words: Collection[str] | None
+) -> SharedFile:
+    """Store what members get of a canonical file. `code_words` is None for a data set that a grader scores."""
+    listed = listed_columns(params)
+    readers = Readers(
+        template=params.get("template", "{question}"),
+        answer=params.get("answer", ""),
+        grader=params.get("grader", ""),
+        has_code=code_words is not None,
+        named={*listed, *(code_words or ())},
+    )
+    with staged_file(home) as staged:
+        lost = shed(whole, staged, readers)
+        present, withheld = column_names(staged)
+        if unknown := [name for name in listed if name.casefold() not in map(str.casefold, (*present, "reference"))]:
+            known = ", ".join(sorted({*present, *withheld}))
+            raise ConfigError(f"the data has no column {unknown[0]!r}; it has {known}. Correct the parameter columns")
+        if not lost:
+            shutil.copyfile(whole, staged)
+        name, digest = keep_file(home, staged, source)
+        if lost:
+            copy = whole_copy(home, name)
+            copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            shutil.copyfile(whole, staged)
+            shutil.move(staged, copy)
+    return SharedFile(name, digest, withheld)
 
 
 @contextmanager

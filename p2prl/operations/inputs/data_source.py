@@ -60,5 +60,10 @@ def recall(home: Home, environment: str) -> DataSource | None:
         return None
 
 
+def whole_copy(home: Home, environment: str) -> Path:
+    """Return the place of a data set's rows with the columns that members don't get."""
+    return _record(home, environment).with_suffix(".whole")
+
+
 def _record(home: Home, environment: str) -> Path:
     return home.state / "data-sources" / f"{Path(environment.removeprefix('dataset:')).name}.json"

@@ -17,6 +17,7 @@ from p2prl.operations.inputs.data_source import DataSource, recall
 from p2prl.operations.inputs.model_checks import cached_model
 from p2prl.operations.inputs.prompt_format import set_format, strings_of
 from p2prl.operations.inputs.reward_file import RewardFile, renew_reward
+from p2prl.operations.inputs.stored_rows import whole_file
 from p2prl.operations.inputs.task import kept_keys, make_task, names_data
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
@@ -102,6 +103,9 @@ def renew_data(
 
     `folder` is that of the edited recipe. Without such a file, the user asked for no change that they didn't name.
     """
+    if given.params.keys() == {"columns"} and not (given.train or given.test):  # The converted rows have them all.
+        set_values(document, {"environment.params.columns": given.params["columns"]})
+        given = DataSource(train="")
     recipe = recipe_of(document, LABEL)
     known = recall(home, recipe.environment.name)
     if not (given.train or given.test or given.params):
@@ -166,4 +170,6 @@ def _earlier_test(home: Home, recipe: Recipe, name: str) -> str:
 def _data_file(home: Home, recipe: Recipe) -> Path | None:
     """Return where the recipe's converted data lies if it is on this machine; None if it trains on no data set."""
     names = [member.name for member in recipe.environment.members if member.name.startswith("dataset:")]
-    return home.datasets / Path(names[0].removeprefix("dataset:")).name if names else None
+    if not names:
+        return None
+    return whole_file(home, recipe, names[0]) or home.datasets / Path(names[0].removeprefix("dataset:")).name

@@ -116,7 +116,6 @@ class RewardFile:
         named = ", ".join(f"{name} (weight {weight:g})" for name, weight in self.weights.items())
         form = "lists of messages" if section["format"] == "chat" else "strings"
         reporter.note(f"Reward functions: {named}. They get completions as {form}.")
-        reporter.note(f"Every member gets, and can read: {self.bundle.listing}.")
         for warning in self._warnings(settings):
             reporter.warn(warning)
         return {key: value for key, value in section.items() if value}

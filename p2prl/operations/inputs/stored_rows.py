@@ -15,6 +15,7 @@ from p2prl.data.prompt_template import Message, with_preamble
 from p2prl.data.split import HELD_OUT_FROM
 from p2prl.environments.sources.canonical_rows import row_messages
 from p2prl.environments.spec import recipe_spec
+from p2prl.operations.inputs.data_source import whole_copy
 from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.paths import Home
 
@@ -35,13 +36,25 @@ class StoredRows(NamedTuple):
             yield blake3(json.dumps(texts).encode()).digest(length=16)
 
 
+def data_file(home: Home, recipe: Recipe, environment: str) -> Path | None:
+    """Return the canonical file that members fetch for one of the recipe's environments, if this home has it."""
+    kind, _, name = environment.partition(":")
+    folders = data_folders(home.data_folders(recipe.swarm_id)) if kind == "dataset" else ()
+    return next(filter(is_canonical, (folder / Path(name).name for folder in folders)), None)
+
+
+def whole_file(home: Home, recipe: Recipe, environment: str) -> Path | None:
+    """Return that file with its withheld columns, where this home has those."""
+    shared = data_file(home, recipe, environment)
+    return copy if shared and (copy := whole_copy(home, environment)).is_file() else shared
+
+
 def open_rows(home: Home, recipe: Recipe) -> StoredRows | None:
-    kind, _, name = recipe.environment.name.partition(":")
     params = recipe.environment.params
-    if kind != "dataset" or params.get("revision", 1) == 1 or not params.get("template"):
+    if params.get("revision", 1) == 1 or not params.get("template"):
         return None
-    paths = (folder / Path(name).name for folder in data_folders(home.data_folders(recipe.swarm_id)))
-    return next((StoredRows(CanonicalFile(path), params) for path in paths if is_canonical(path)), None)
+    path = whole_file(home, recipe, recipe.environment.name)
+    return path and StoredRows(CanonicalFile(path), params)
 
 
 def common_preamble(home: Home, recipe: Recipe) -> tuple[dict[str, str], ...]:

@@ -11,6 +11,7 @@ from p2prl.environments import inspection
 from p2prl.environments.registry import full_name
 from p2prl.environments.spec import Member, Spec
 from p2prl.errors import ConfigError
+from p2prl.founder_code.source import column_words
 from p2prl.operations.inputs.data import store_data
 from p2prl.operations.inputs.data_source import DataSource, absolute, file_states, remember
 from p2prl.operations.inputs.reward_file import RewardFile
@@ -72,6 +73,7 @@ def make_task(
         has_reset=has_reset,
         earlier=earlier,
         demonstrated=demonstrated,
+        code_words=None if reward is None else column_words(reward.bundle.files, has_reset=has_reset),
     )
     if reward is not None:
         reward.check_columns(stored.converted.columns)
