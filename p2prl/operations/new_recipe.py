@@ -66,6 +66,7 @@ from p2prl.operations.inputs.model_checks import (
 from p2prl.operations.inputs.prompt_format import strings_of
 from p2prl.operations.inputs.renewal import renew_reward_code, reward_file_of
 from p2prl.operations.inputs.reward_file import RewardFile
+from p2prl.operations.inputs.shared_data import share_columns, tell_what_members_get
 from p2prl.operations.inputs.task import Task, make_task, names_data
 from p2prl.operations.inputs.tool_files import read_code
 from p2prl.operations.origin import Origin, find_origin
@@ -131,6 +132,7 @@ def new_recipe(home: Home, request: RecipeRequest, reporter: Reporter) -> NewRec
     if not recipe.is_outdated:
         _check_settings(home, recipe, origin.recipe, request, reporter)
     _write(request.path, text)
+    tell_what_members_get(home, recipe, reporter)
     remember_choices(home, recipe, choices_of(draft, recipe), origin.recipe)
     if request_hash:
         remember(home, request_hash, recipe)
@@ -320,6 +322,7 @@ def _write_task(home: Home, origin: Origin, request: RecipeRequest, reporter: Re
     if task is not None:
         _set_task(document, copied, request, task, reporter)
     set_demonstrations(home, document, request.demonstrations, request.params, reporter)
+    share_columns(home, document, copied, lambda recipe: _may_call_reward(home, recipe, request, Reporter()))
     return task
 
 

@@ -50,6 +50,7 @@ from p2prl.operations.inputs.demonstrations import (
 )
 from p2prl.operations.inputs.model_checks import require_room
 from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
+from p2prl.operations.inputs.shared_data import share_columns, tell_what_members_get
 from p2prl.operations.inputs.stored_rows import demonstrated_tasks, num_trained_test_rows
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.lost_training import why_behind, why_not_best, why_not_newest
@@ -153,6 +154,8 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
         )
     if parent.undoes_collapses and (warning := lost_recovery(draft, changed_keys)):
         reporter.warn(warning)
+    if any(key.startswith(("environment", "reward.hash", "warm_start.hash")) for key in changed_keys):
+        tell_what_members_get(home, _with_files_of(parent, draft), reporter)
     signer = find_signer(home, parent, request.key)
     if request.step is None and not signed:
         _confirm_start(versions_of(home, parent, parent_text), document, request, reporter)
@@ -406,6 +409,13 @@ def _edited_document(
     renew_data(home, document, folder, given, reporter, demonstrated_tasks(home, parent))
     set_demonstrations(home, document, request.demonstrations, request.params, reporter)
     set_values(document, of_warm_start)
+    may_run = request.trust_code is not False and not request.is_dry
+    share_columns(
+        home,
+        document,
+        parent,
+        lambda new: may_run and bool(request.trust_code or stored_consent(home, new.reward.hash)),
+    )
     return document, before, own_values
 
 

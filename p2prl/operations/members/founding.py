@@ -15,6 +15,7 @@ from p2prl.errors import ConfigError
 from p2prl.leadership.make_roster import make_roster
 from p2prl.node.node import open_identity
 from p2prl.operations.document import recipe_of
+from p2prl.operations.inputs.shared_data import share_columns
 from p2prl.operations.new_home import create_home
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.upgrade import upgrade
@@ -52,6 +53,7 @@ def found_swarm(home: Home, request: FoundingRequest, reporter: Reporter) -> Fou
     origin, text = recipes.find(request.recipe, (home.recipes,))
     check_peers(request.learners)
     document = upgrade(home, Run(origin, text), reporter)
+    share_columns(home, document, origin)
     key = request.key or home.founder
     if not request.learners or key == home.founder:
         create_home(home, reporter)
