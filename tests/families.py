@@ -84,7 +84,7 @@ FAMILIES = {
         Family("Qwen2, Qwen2.5", DENSE, "qwen2"),
         Family("Qwen3", DENSE, "qwen3", TIED),
         Family("Mistral", DENSE, "mistral", {"sliding_window": 6}),
-        Family("Gemma 2", DENSE, "gemma2", GEMMA3 | {"final_logit_softcapping": 4.0}),
+        Family("Gemma 2", DENSE, "gemma2", GEMMA3 | {"final_logit_softcapping": 4.0, "attn_logit_softcapping": 1.0}),
         Family("Gemma 3", DENSE, "gemma3_text", GEMMA3),
         Family("Gemma 4", DENSE, "gemma4_text", GEMMA4),
         Family("Phi-3, Phi-4", DENSE, "phi3"),
@@ -180,7 +180,7 @@ def write(family, folder, template=CHAT):
 
 def load(family, folder):
     """Load a checkpoint with plain transformers, and insist that it has all of the model and nothing else."""
-    settings = {"attn_logit_softcapping": None} if family.model_type == "gemma2" else {}  # as p2prl runs it
+    settings = {"attn_implementation": "eager"} if family.model_type == "gemma2" else {}  # which applies its cap
     model, report = auto_class(family).from_pretrained(
         folder, dtype=torch.float32, output_loading_info=True, **settings
     )

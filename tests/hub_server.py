@@ -100,7 +100,11 @@ def _handler(hub: Hub) -> type[BaseHTTPRequestHandler]:
             path, span = self.path.partition("?")[0], self.headers.get("Range", "")
             hub.asked.append((self.command, path, span))
             resolve = f"/{NAME}/resolve/{COMMIT}/"
-            if not path.startswith((resolve, f"/api/models/{NAME}")):
+            made = {f"/api/models/{each['organization']}/{each['name']}": each for each in reversed(hub.made)}
+            if path in made:
+                about = {"id": path.removeprefix("/api/models/"), "private": made[path].get("visibility") == "private"}
+                self._send(json.dumps(about).encode(), "")
+            elif not path.startswith((resolve, f"/api/models/{NAME}")):
                 self._refuse(404, "RepoNotFound")
             elif refusal := hub.refusal(self.command, path):
                 self._refuse(refusal[0], "", refusal[1])

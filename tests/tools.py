@@ -37,7 +37,7 @@ class Client(EnvironmentWithCode):
         super().__init__(recipe, home, limits=settings, has_consent=True)
         self.tokenizer = tokenizer
         rules = {"rules": self._spec.rules, "prompts": prompt_rules(self._spec)}
-        tool_format = ToolFormat(tokenizer, self._spec.tools_revision)
+        tool_format = ToolFormat(tokenizer)
         self._scorer = Scorer(Rows(rows), tokenizer, lambda work: work(), tool_format=tool_format, **rules)
 
     async def _request(self, **fields):

@@ -186,7 +186,7 @@ class Node:
     def export(
         self, folder: str | PathLike[str], *, version: int | None = None, best: bool = False, adapter: bool = False
     ) -> Export:
-        """Write a version, by default the newest, into a new or empty folder. `adapter`: only LoRA's, for peft."""
+        """Write a version, by default the newest or a clearly better one, into an empty folder. `adapter`: only LoRA's."""
         from p2prl.operations.runs.export import ExportRequest, export
 
         request = ExportRequest(folder=Path(folder), recipe=self._run, step=_step(version), best=best, adapter=adapter)

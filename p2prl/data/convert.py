@@ -49,6 +49,7 @@ PROGRESS_ROWS = 50_000
 MAX_COLUMNS = 200  # that are reported as unused, or added to rows that lack them
 MANY_TEST_ROWS = 20
 _NO_PROMPT = [{"role": "user", "content": ""}]  # where `reset` writes all of it, as in TRL
+ODD_SHARE = 10  # References of a kind don't choose the grader if another kind is so many times as common.
 PROSE_WORDS = 16  # no completion repeats a longer reference word for word
 # Only the conversion needs these, so no recipe has them.
 READER_PARAMS = ("answer", "encoding", "sheet", "numbering", "images")
@@ -64,6 +65,7 @@ class ConvertOptions:
     template: str = ""
     answer: str = ""  # the column of reference answers
     grader: str = ""
+    fallback: str = ""  # the grader of references that are no numbers
     has_reward: bool = False
     num_shots: int = 0
     is_test_only: bool = False  # for evaluation, which needs no training rows
@@ -87,6 +89,7 @@ class Converted:
     template: str = ""
     answer: str = ""
     grader: str = ""
+    fallback: str = ""
     is_chat: bool = False
     columns: tuple[str, ...] = ()
     test_columns: set[str] = field(default_factory=set)
@@ -100,7 +103,9 @@ class Converted:
 
 
 def convert_options(params: Mapping[str, Any], has_reward: bool = False, num_shots: int = 0) -> ConvertOptions:
-    chosen: dict[str, Any] = {key: str(params.get(key, "")) for key in ("template", "grader", *READER_PARAMS)}
+    chosen: dict[str, Any] = {
+        key: str(params.get(key, "")) for key in ("template", "grader", "fallback", *READER_PARAMS)
+    }
     chosen["grader"] = chosen["grader"] or ("python_tests" if "sandbox" in params else "")
     if not isinstance(decimal_comma := params.get("decimal_comma"), bool | None):
         raise ConfigError(f"decimal_comma = {decimal_comma!r} is unknown; write true or false")
@@ -293,6 +298,9 @@ class _Conversion:
         result.template = layout.template
         result.answer = layout.answer
         result.grader = "" if self._options.has_reward else self._options.grader or self._best_grader()
+        if result.grader == "number" and self._kinds["math"] + self._kinds["text"] + self._kinds["json"]:
+            is_math = self._kinds["math"] > self._kinds["text"] + self._kinds["json"]
+            result.fallback = self._options.fallback or ("math" if is_math else "exact")
         result.is_chat = any(is_chat(lookup(self._first.columns, name)) for name in fields(layout.template))
         result.columns = tuple(self._without_gaps(self._first.columns))
         result.decimal_comma = result.grader == "number" and bool(self._answers.decimal_comma)
@@ -467,12 +475,12 @@ class _Conversion:
         if not answers:
             raise ConfigError(f"{where} has nothing in column {name!r}; fill it or remove the row")
         for text in answers if options.grader in ("", "number") else ():
-            if options.grader and only_number(text) is None:
+            if options.grader and not options.fallback and only_number(text) is None:
                 raise ConfigError(
                     f"column {name!r} of {where} has {text[:50]!r}, which is not one number; correct it, or take "
-                    "--param grader=math or grader=exact"
+                    "--param grader=math, or --param fallback=exact for such rows"
                 )
-            self._kinds[_kind(text)] += 1
+            self._kinds["number" if options.grader and only_number(text) is not None else _kind(text)] += 1
         self._kinds["prose"] += all(map(_is_prose, answers))
         return answers
 
@@ -489,7 +497,8 @@ class _Conversion:
         return value
 
     def _best_grader(self) -> str:
-        kinds = self._kinds
+        most = max(self._kinds[kind] for kind in ("number", "math", "text", "json"))
+        kinds = Counter({kind: count for kind, count in self._kinds.items() if count * ODD_SHARE > most})
         if self._layout.has_assertions:
             return "python_tests"
         if self._is_choice:
@@ -500,7 +509,8 @@ class _Conversion:
             return "json"
         if kinds["math"] and kinds["math"] + kinds["number"] > kinds["text"]:
             return "math"
-        return "exact" if kinds["text"] or kinds["json"] else "number"
+        others = kinds["text"] + kinds["json"]
+        return "exact" if others and others >= kinds["number"] else "number"
 
     def _notes(self, test_split: str) -> Iterator[str]:
         counts = self._result.counts
@@ -517,7 +527,7 @@ class _Conversion:
         if self._result.grader == "json" and not self._options.grader:
             yield (
                 f"column {self._layout.answer!r} holds JSON, which is compared by value. If only a part of it is the answer: "
-                f"--param answer={self._layout.answer}.KEY"
+                f"--param {shlex.quote(f'answer={self._layout.answer}.KEY')}"
             )
         if counts["leaked"]:
             same = "are the same as" if self._options.has_reset else "have the prompt of"
@@ -546,8 +556,9 @@ class _Conversion:
                 f"{self._lost_backslash} has a control character where LaTeX seems meant: in JSON, double each "
                 "backslash, as in \\\\frac"
             )
-        if self._result.grader == "exact" and self._kinds["number"] > self._kinds["text"]:
-            yield f"{self._kinds['text']:,} answers are not numbers, so all are compared as text; or set grader=math"
+        if self._result.fallback:
+            count = self._kinds["math"] + self._kinds["text"] + self._kinds["json"]
+            yield f"{count:,} answers are not numbers, so the grader {self._result.fallback} judges those"
 
     def _unused_note(self) -> str:
         unused = self._result.unused_columns

@@ -32,6 +32,20 @@ def completion_column(columns: Mapping[str, Any], template: str) -> str:
     return first_column(columns, (name for name in COMPLETIONS if name not in shown))
 
 
+def is_marked_bad(columns: Mapping[str, Any], template: str) -> bool:
+    """Whether the column `label` rejects the row's completion, as in TRL's unpaired preferences.
+
+    A label that the completion states is the task's answer instead, as in a classification.
+    """
+    label = as_text(value).strip().lower() if (value := lookup(columns, "label")) is not MISSING else ""
+    name = completion_column(columns, template)
+    if label not in ("false", "0") or name.lower() == "label":
+        return False
+    if name and as_text(lookup(columns, name)).strip(" .\n").lower() == label:
+        return False
+    return label == "false" or name.lower() in ("completion", "")
+
+
 def read_demonstration(columns: Mapping[str, Any], template: str, where: str) -> Demonstration:
     """`template` is that of the task's prompts, if it has one. Raises ConfigError."""
     if name := completion_column(columns, template):

@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import BinaryIO, TextIO, cast
 
 from p2prl.errors import ConfigError
+from p2prl.runtime.toml_model import decode_toml
 
 MAX_BYTES = 2**31  # of a file, after decompression
 MAX_EXPANSION = 100  # times a compressed file's size, beyond FREE_EXPANSION_BYTES; text reaches about 10
 FREE_EXPANSION_BYTES = 2**27
+MAX_SMALL_BYTES = 2**20  # of a file of settings, or a template
 _BLOCK_BYTES = 2**20
 
 
@@ -37,6 +39,15 @@ def _codec(encoding: str) -> str:
     except (LookupError, ValueError):
         raise ConfigError(f"the encoding {encoding!r} is unknown; name it like cp1252, utf-16 or shift_jis") from None
     return "utf-8-sig" if codecs.lookup(encoding or "utf-8").name == "utf-8" else encoding
+
+
+def read_small(path: Path) -> str:
+    """Return the text of a file of settings. Raises OSError, ValueError if it is not UTF-8, and ConfigError if it is large."""
+    with path.open("rb") as file:
+        content = file.read(MAX_SMALL_BYTES + 1)
+    if len(content) > MAX_SMALL_BYTES:
+        raise ConfigError(f"{path.name} has more than the {MAX_SMALL_BYTES:,} bytes that fit; name another file")
+    return decode_toml(content)
 
 
 def check_expansion(path: Path, num_bytes: int) -> None:

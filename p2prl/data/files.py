@@ -3,6 +3,7 @@
 import itertools
 import os
 import re
+import shlex
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
@@ -50,7 +51,9 @@ def find_files(source: str) -> list[DataFile]:
     """Return the data files of a local `source`. Raises ConfigError."""
     path = Path(source).expanduser()
     if not path.exists():
-        hint = f" For the data set on the Hub, write {HUB_PREFIX}{source}" if _looks_like_hub(source) else ""
+        hint = (
+            f" For the data set on the Hub, write {shlex.quote(HUB_PREFIX + source)}" if _looks_like_hub(source) else ""
+        )
         raise ConfigError(f"there is no file or folder {source}.{hint}")
     if not path.is_dir():
         return [DataFile(path)]

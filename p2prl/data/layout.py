@@ -5,6 +5,7 @@ use it: a swarm reads the result, so these rules may improve from release to rel
 """
 
 import re
+import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from string import ascii_uppercase
@@ -109,9 +110,10 @@ def recognise(
     prompt = first_column(columns, PROMPTS)
     if not template and not prompt:
         longest = max(columns, key=lambda name: len(columns[name]) if isinstance(columns[name], str) else 0)
+        assignment = shlex.quote(f"template={{{longest}}}")
         raise ConfigError(
             f"{where} has the columns {', '.join(columns)}, and none is known as the prompt. Name it, like "
-            f"--param 'template={{{longest}}}'. If those are a table's values, add a first row that names its columns"
+            f"--param {assignment}. If those are a table's values, add a first row that names its columns"
         )
     if template and not fields(template):
         raise ConfigError(f"the template names no column in braces; the columns are {', '.join(columns)}")

@@ -23,6 +23,7 @@ CSV_SUFFIXES = (".csv", ".tsv", ".tab")
 ARROW_SUFFIXES = (".parquet", ".arrow")
 SUFFIXES = (*JSON_SUFFIXES, *CSV_SUFFIXES, ".xlsx", *ARROW_SUFFIXES)
 MAX_ROW_CHARACTERS = 2**24
+MAX_ROW_VALUES = 2**21  # in all lists and objects of a row
 MAX_DEPTH = 32
 _BATCH_ROWS = 32  # few, since a dictionary-encoded cell is copied for each row
 _SPACE = re.compile(r"[\s,\ufeff\x1a]*")  # between rows; joined files have a byte order mark there
@@ -65,9 +66,10 @@ def read_rows(path: Path, reading: Reading) -> Iterator[Row]:
             where = f"{location} of {path.name}"
             if not isinstance(value, dict):
                 raise ConfigError(f'{where} is not an object with columns; write it like {{"question": "..."}}')
+            _check_size(value, where)
             cells = without_images(value, where, reading)
             if sum(len(cell) for cell in cells.values() if isinstance(cell, str)) > MAX_ROW_CHARACTERS:
-                raise ConfigError(f"{where} is longer than {MAX_ROW_CHARACTERS:,} characters; shorten or remove it")
+                raise _too_long(where)
             columns = {column_name(name): _plain(cell, where) for name, cell in cells.items()}
             if len(columns) < len(cells):
                 raise ConfigError(f"{where} has columns whose names differ only in case or spaces; rename one")
@@ -75,6 +77,23 @@ def read_rows(path: Path, reading: Reading) -> Iterator[Row]:
                 yield Row(where=where, columns=columns, part=part)
     except OSError as error:
         raise ConfigError(f"can't read {path}: {error.strerror or error}; check the file and its rights") from None
+
+
+def _too_long(where: str) -> ConfigError:
+    return ConfigError(f"{where} is longer than {MAX_ROW_CHARACTERS:,} characters; shorten or remove it")
+
+
+def _check_size(row: Columns, where: str) -> None:
+    """Count a row's values by the lengths of its lists, before each of them is visited."""
+    pending: list[Any] = [row]
+    count = 0
+    while pending:
+        value = pending.pop()
+        if (count := count + len(value)) > MAX_ROW_VALUES:
+            raise ConfigError(f"{where} has more than {MAX_ROW_VALUES:,} values; shorten or remove it")
+        pending += (
+            each for each in (value.values() if isinstance(value, dict) else value) if isinstance(each, list | dict)
+        )
 
 
 def _plain(value: Any, where: str, depth: int = 0) -> Any:
@@ -102,7 +121,15 @@ def _json_rows(path: Path, reading: Reading) -> Iterator[tuple[str, Any, str]]:
         lines = enumerate(iter(lambda: file.readline(MAX_ROW_CHARACTERS + 1), ""), 1)
         filled = ((number, line) for number, line in lines if not _SPACE.fullmatch(line))
         start = list(itertools.islice(filled, 2))
-        if len(start) == 2 and all(line.lstrip().startswith("{") for _, line in start) and _is_line(start[0][1]):
+        if start and start[0][1].lstrip().startswith("{") and len(start[0][1]) > MAX_ROW_CHARACTERS:
+            rest = itertools.dropwhile(
+                lambda part: not part.endswith("\n"), (line for _, line in itertools.chain(start, filled))
+            )
+            if next(itertools.islice(rest, 1, None), "").startswith(
+                "{"
+            ):  # It is JSON Lines, and no wrapper in one line.
+                raise _too_long(f"line {start[0][0]} of {path.name}")
+        elif len(start) == 2 and all(line.lstrip().startswith("{") for _, line in start) and _is_line(start[0][1]):
             for number, line in itertools.chain(start, filled):
                 yield f"line {number}", _json_line(line, f"line {number} of {path.name}"), ""
             return
@@ -118,7 +145,7 @@ def _is_line(text: str) -> bool:
 
 def _json_line(line: str, where: str) -> Any:
     if len(line) > MAX_ROW_CHARACTERS:
-        raise ConfigError(f"{where} is longer than {MAX_ROW_CHARACTERS:,} characters; shorten or remove it")
+        raise _too_long(where)
     try:
         return json.loads(line.strip().lstrip("\ufeff").rstrip(","), strict=False)
     except (ValueError, RecursionError) as error:

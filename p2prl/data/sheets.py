@@ -16,6 +16,7 @@ from xml.etree.ElementTree import iterparse
 
 from p2prl.data.encoding import check_expansion
 from p2prl.data.tables import (
+    MAX_TABLE_COLUMNS,
     MAX_TITLE_ROWS,
     Numbered,
     Reading,
@@ -63,7 +64,7 @@ def _tables(book: Any, name: str, reading: Reading) -> list[Any]:
         return [book[reading.sheet]]
     scores = {}
     for sheet in book.worksheets:
-        top = list(itertools.islice(sheet.iter_rows(values_only=True), MAX_TITLE_ROWS))
+        top = [[cell.value for cell in row] for _, row in itertools.islice(_stored_rows(sheet), MAX_TITLE_ROWS)]
         if sheet.sheet_state == "visible" and top:
             # A sheet that explains the columns has their names below each other, so only one in a row.
             scores[sheet] = min(2, max(num_known(cells, reading.known) for cells in top))
@@ -77,11 +78,24 @@ def _tables(book: Any, name: str, reading: Reading) -> list[Any]:
     return tables
 
 
+def _stored_rows(sheet: Any) -> Iterator[tuple[int, list[Any]]]:
+    """Yield the numbers and cells of the rows that the file holds. `iter_rows` would make up all cells between those."""
+    from openpyxl.cell.read_only import ReadOnlyCell
+    from openpyxl.worksheet._reader import WorkSheetParser
+
+    book = sheet.parent
+    formats = {"date_formats": book._date_formats, "timedelta_formats": book._timedelta_formats}
+    with sheet._get_source() as source:
+        parser: Any = WorkSheetParser(source, sheet._shared_strings, book.data_only, book.epoch, **formats)
+        for number, cells in parser.parse():
+            yield number, [ReadOnlyCell(sheet, **cell) for cell in cells]
+
+
 def _cells(sheet: Any, path: Path, reading: Reading) -> Iterator[Numbered]:
     formulas: set[str] | None = None  # read only if a cell is stored without a value
     merged = _merged_down(sheet)
     spanning: dict[int, tuple[int, Any]] = {}  # by column: the last row of a merged cell, and its value
-    for number, row in enumerate(sheet.iter_rows(), 1):
+    for number, row in _stored_rows(sheet):
         values = list(map(_shown, row))
         for cell, (value, is_rounded) in zip(row, values, strict=True):
             if is_rounded:
@@ -89,17 +103,19 @@ def _cells(sheet: Any, path: Path, reading: Reading) -> Iterator[Numbered]:
                     f"cell {cell.coordinate} of {path.name} holds {cell.value:.15g}, and counts as it is shown: {value}"
                 )
                 reading.guesses.add("cell_format", f"{text}. For all digits, format such cells as General", path.name)
-            elif value is None and cell.data_type == "n" and hasattr(cell, "coordinate"):
+            elif value is None and cell.data_type == "n":
                 formulas = _formulas(path, sheet.title) if formulas is None else formulas
                 if cell.coordinate in formulas:
                     text = (
                         f"the formula in cell {cell.coordinate} of {path.name} has no saved value, and counts as empty"
                     )
                     reading.guesses.add("formula", f"{text}. Open the file in a spreadsheet program, and save it")
-        cells = dict(enumerate((value for value, _ in values), 1))
+        cells = {cell.column: value for cell, (value, _) in zip(row, values, strict=True) if value is not None}
+        if max(cells, default=0) > MAX_TABLE_COLUMNS:
+            raise ConfigError(f"row {number} of {path.name} has a value beyond column {MAX_TABLE_COLUMNS:,}; remove it")
         spanning = {column: span for column, span in spanning.items() if span[0] >= number}
-        if any(value is not None for value in cells.values()):
-            cells |= {column: value for column, (_, value) in spanning.items()}
+        if cells:
+            cells |= {column: value for column, (_, value) in spanning.items() if value is not None}
         spanning |= {column: (last, cells.get(column)) for column, last in merged.get(number, ())}
         yield number, [cells.get(column) for column in range(1, max(cells, default=0) + 1)]
 
@@ -121,7 +137,7 @@ def _merged_down(sheet: Any) -> dict[int, list[tuple[int, int]]]:
 
 def _formulas(path: Path, title: str) -> set[str]:
     with _open(path, has_values=False) as book:
-        return {cell.coordinate for row in book[title].iter_rows() for cell in row if cell.data_type == "f"}
+        return {cell.coordinate for _, row in _stored_rows(book[title]) for cell in row if cell.data_type == "f"}
 
 
 def _shown(cell: Any) -> tuple[Any, bool]:

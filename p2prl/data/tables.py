@@ -24,8 +24,10 @@ from p2prl.errors import ConfigError
 
 DELIMITERS = ",;\t|"
 MAX_TITLE_ROWS = 30
+MAX_TABLE_COLUMNS = 1000
 MAX_HEADER_CHARACTERS = 2**16
 MAX_CELL_CHARACTERS = 2**24
+MAX_LITERAL_CHARACTERS = 2**20  # of a list in Python's notation, whose parser takes far more memory than JSON's
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 _DECIMAL = re.compile(r"-?[0-9]{1,15}\.[0-9]{1,15}")
 
@@ -112,7 +114,11 @@ def _csv_cells(path: Path, reading: Reading, delimiter: str, has_quotes: bool) -
         number = 1
         try:
             for cells in reader:
-                yield number, cells
+                if any(cells[MAX_TABLE_COLUMNS:]):
+                    raise ConfigError(
+                        f"row {number} of {path.name} has more than {MAX_TABLE_COLUMNS:,} cells; remove some"
+                    )
+                yield number, cells[:MAX_TABLE_COLUMNS]
                 number += 1
         except csv.Error as error:
             raise _BadQuotes(
@@ -209,7 +215,7 @@ def structure(text: str) -> Any:
     """Read a list or an object as JSON or pandas write it. [1, 2] stays text, since it may be an interval."""
     if not re.match(r"""\[\s*["'{]|\{\s*["']""", text):
         return None
-    for parse in (json.loads, ast.literal_eval):
+    for parse in (json.loads, ast.literal_eval) if len(text) <= MAX_LITERAL_CHARACTERS else (json.loads,):
         try:
             with warnings.catch_warnings(action="ignore"):
                 value = parse(text)

@@ -74,7 +74,7 @@ def _start(
     stop = msgspec.json.decode(stop_json, type=tuple[str, ...])
     stops = StopStrings(stop, tokenizer.decode, tokenizer.stop_ids) if stop else None
     guard = LimitGuard(Limits())
-    tool_format = ToolFormat(tokenizer, spec.tools_revision) if isinstance(tokenizer, FolderTokenizer) else None
+    tool_format = ToolFormat(tokenizer) if isinstance(tokenizer, FolderTokenizer) else None
     if spec.has_tools and tool_format is None:
         raise ConfigError("the built-in model can't call tools; name another with --model")
     thoughts = tokenizer.thought_marks if isinstance(tokenizer, FolderTokenizer) else None

@@ -55,11 +55,11 @@ def auto_class(config: Any) -> Any:
     """Return the auto class that loads a model for writing text; None if there is none."""
     import transformers
 
-    from p2prl.models.attention import leave_scores_uncapped
+    from p2prl.models.attention import keep_scores_capped
     from p2prl.models.kernels import choose_kernels_by_tensor
 
     choose_kernels_by_tensor()
-    leave_scores_uncapped(config)
+    keep_scores_capped(config)
     if type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         return transformers.AutoModelForCausalLM
     if type(config) in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:

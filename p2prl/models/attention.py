@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2prl.models.transformers_internals import Internal, allow_sdpa
+from p2prl.models.transformers_internals import Internal, forbid_sdpa
 from p2prl.runtime.accelerator import allow_amd_attention, has_flash_kernel
 
 MAX_FLASH_HEAD = 256  # The flash kernel refuses larger heads, which Gemma 4 has.
@@ -36,29 +36,12 @@ def keep_attention_fused() -> None:
         Internal.GROUPED_QUERIES.replace(use_groups)
 
 
-def leave_scores_uncapped(config: Any) -> None:
-    """Run Gemma 2 on fused attention, which can't cap the attention scores, with every release of transformers.
-
-    Its older releases do that by themselves, and newer ones apply the cap in unfused attention. But all nodes of a swarm
-    must compute the same log-probs.
-    """
+def keep_scores_capped(config: Any) -> None:
+    """Keep Gemma 2 off fused attention, with which older releases of transformers silently drop its cap on the scores."""
     import transformers
 
     if family := CAPPED_FAMILIES.get(config.get_text_config().model_type):
-        allow_sdpa(getattr(transformers, family))
-        _ignore_softcap()
-
-
-@cache
-def _ignore_softcap() -> None:
-    from transformers import AttentionInterface
-
-    fused = AttentionInterface()["sdpa"]
-
-    def forward(*args: Any, softcap: float | None = None, **kwargs: Any) -> Any:
-        return fused(*args, **kwargs)
-
-    AttentionInterface.register("sdpa", forward)
+        forbid_sdpa(getattr(transformers, family))
 
 
 def fuses_grouped_queries(key: Tensor, *, is_masked: bool) -> bool:

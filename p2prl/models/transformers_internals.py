@@ -22,7 +22,7 @@ class Internal(Enum):
     )
     SDPA_SUPPORT = (
         "transformers:PreTrainedModel._supports_sdpa",
-        "Gemma 2 runs with unfused attention, and its log-probs differ slightly from those of other nodes",
+        "transformers alone chooses the attention of Gemma 2",
     )
     FLOAT32_TENSORS = (
         "transformers:PreTrainedModel._keep_in_fp32_modules_strict",
@@ -96,10 +96,10 @@ def attention_name(config: Any) -> str:
     return config._attn_implementation if Internal.ATTENTION_CHOICE.exists() else ""
 
 
-def allow_sdpa(family: Any) -> None:
-    """Let the models that derive from this class choose torch's fused attention."""
+def forbid_sdpa(family: Any) -> None:
+    """Keep the models that derive from this class from choosing torch's fused attention."""
     if Internal.SDPA_SUPPORT.exists():
-        family._supports_sdpa = True
+        family._supports_sdpa = False
 
 
 @contextmanager

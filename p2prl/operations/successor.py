@@ -51,7 +51,8 @@ from p2prl.operations.inputs.demonstrations import (
 from p2prl.operations.inputs.model_checks import require_room
 from p2prl.operations.inputs.renewal import renew_data, renew_reward_code
 from p2prl.operations.inputs.shared_data import share_columns, tell_what_members_get
-from p2prl.operations.inputs.stored_rows import demonstrated_tasks, num_trained_test_rows
+from p2prl.operations.inputs.stored_rows import demonstrated_tasks
+from p2prl.operations.inputs.trained_rows import keep_trained_out, stages_of
 from p2prl.operations.inspector import check_prompts
 from p2prl.operations.lost_training import why_behind, why_not_best, why_not_newest
 from p2prl.operations.members.removal import Removal, former_members
@@ -147,11 +148,6 @@ def continue_run(home: Home, request: ContinueRequest, reporter: Reporter) -> Su
     changed_keys = [change.partition(":")[0] for change in differences]
     is_unchanged = not differences and step is None and not request.best and not request.removal
     _check_edit(home, parent, draft, is_unchanged=is_unchanged)
-    if num_trained := num_trained_test_rows(home, parent, draft):
-        reporter.warn(
-            f"{num_trained:,} test prompts were training rows of this run, which flatters the score. Name a test set "
-            "without them, or give new rows to `recipe continue --data`, which keeps every row on its side."
-        )
     if parent.undoes_collapses and (warning := lost_recovery(draft, changed_keys)):
         reporter.warn(warning)
     if any(key.startswith(("environment", "reward.hash", "warm_start.hash")) for key in changed_keys):
@@ -407,6 +403,7 @@ def _edited_document(
     set_values(document, late)
     given = DataSource(train=request.environment, test=request.test, params=dict(request.params))
     renew_data(home, document, folder, given, reporter, demonstrated_tasks(home, parent))
+    keep_trained_out(home, document, parent, stages_of(home, parent), reporter)
     set_demonstrations(home, document, request.demonstrations, request.params, reporter)
     set_values(document, of_warm_start)
     may_run = request.trust_code is not False and not request.is_dry

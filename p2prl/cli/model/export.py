@@ -17,7 +17,7 @@ from p2prl.cli.terminal import Terminal
     "step",
     type=click.IntRange(min=0),
     metavar="N",
-    help="The version's number. Default: the newest one that no learner disputes.",
+    help="The version's number. Default: the newest one that no learner disputes, unless another is clearly better.",
 )
 @click.option(
     "--best",
@@ -43,11 +43,11 @@ from p2prl.cli.terminal import Terminal
 @click.option(
     "--push-to-hub", "repository", metavar="OWNER/NAME", help="Upload the folder to the Hugging Face Hub, too."
 )
-@click.option("--private", is_flag=True, help="Make the repository private, if it is new.")
+@click.option("--public/--private", help="Whether anybody may see the upload. Default: private.")
 @json_command
 def export(
     ctx: click.Context, folder: Path, step: int | None, best: bool, average: int, adapter: bool,
-    repository: str | None, private: bool, run: str, dropped: str, as_json: bool,
+    repository: str | None, public: bool, run: str, dropped: str, as_json: bool,
 ) -> None:  # fmt: skip
     """Write a version as a Hugging Face folder, ready for AutoModelForCausalLM.from_pretrained.
 
@@ -63,7 +63,7 @@ def export(
         average=average,
         adapter=adapter,
         repository=repository,
-        is_private=private,
+        is_public=public,
         dropped=dropped,
     )
     written = operation.export(home_of(ctx), request, Terminal())

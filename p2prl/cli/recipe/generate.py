@@ -79,13 +79,14 @@ def generate(
     from p2prl.operations.consent import require_consent
     from p2prl.operations.standalone_rollouts import greedy, require_rewards, sample_groups, standalone_rollouts
     from p2prl.operations.teacher import full_reward
+    from p2prl.operations.upgrade import upgraded
     from p2prl.runtime.children import open_log
 
     if threshold is not None and out is None:
         raise click.UsageError("--pass-at belongs to --demonstrations-out FILE. Write both", ctx)
     home = home_of(ctx)
     started = time.monotonic()
-    chosen, _ = choose_recipe(home, recipe)
+    chosen, _ = upgraded(home, *choose_recipe(home, recipe), Terminal())
     settings, _ = configs.load(home.config_file, os.environ, [f"rollout.engine={engine}"] if engine else [])
     if settings.rollout.engine not in engines.installed():
         raise ConfigError(engines.not_installed(engines.find(settings.rollout.engine)))

@@ -53,6 +53,30 @@ class Grader(ABC):
         return str(gold)
 
 
+class WithFallback(Grader):
+    """Leaves a row to the second grader if the first can't read its reference."""
+
+    def __init__(self, first: Grader, second: Grader) -> None:
+        self._first = first
+        self._second = second
+        self.package = first.package if second.package == Grader.package else second.package
+
+    def gold(self, value: object, where: str) -> tuple[Grader, Any]:
+        try:
+            return self._first, self._first.gold(value, where)
+        except ConfigError:
+            return self._second, self._second.gold(value, where)
+
+    def for_prompt(self, gold: tuple[Grader, Any], prompt: str) -> tuple[Grader, Any]:
+        return gold[0], gold[0].for_prompt(gold[1], prompt)
+
+    def grade(self, gold: tuple[Grader, Any], answer: str) -> tuple[float, str]:
+        return gold[0].grade(gold[1], answer)
+
+    def reference(self, gold: tuple[Grader, Any]) -> str | None:
+        return gold[0].reference(gold[1])
+
+
 def verdict(right: bool, gold: object) -> tuple[float, str]:
     return (1.0, "right") if right else (0.0, f"expected {gold}"[:200])
 

@@ -1,7 +1,8 @@
 """Prompts from a data file: `dataset:FILE`.
 
 Parameters are `hash` (of the file), `template` (text with {column} in it), `extract` (the part of a completion that counts),
-`grader` and that grader's options. `columns` are sent to members although nothing is known to read them.
+`grader` and that grader's options. `fallback` is the grader of references that `grader` can't read.
+`columns` are sent to members although nothing is known to read them.
 `revision` marks the file as converted; its values 2 and 3 are read and graded alike.
 
 A recipe names the canonical file that `recipe new` writes. `p2prl env` also takes any other, and converts it on the fly.
@@ -19,7 +20,7 @@ from p2prl.data.files import find_files
 from p2prl.environments.graders.code import PythonTests
 from p2prl.environments.graders.json_values import Json
 from p2prl.environments.graders.math import MathGrader
-from p2prl.environments.graders.text import F1, Choice, Exact, Grader, Number, Regex
+from p2prl.environments.graders.text import F1, Choice, Exact, Grader, Number, Regex, WithFallback
 from p2prl.environments.protocol import checked_revision, keywords, refuse_unknown
 from p2prl.environments.sources.canonical_rows import CanonicalRows
 from p2prl.errors import ConfigError
@@ -31,6 +32,8 @@ GRADERS: dict[str, type[Grader]] = {
 }  # fmt: skip
 _DEFAULTS = {"hash": "", "template": "{question}", "answer": "answer", "extract": "all", "grader": "exact"}
 _REVISION = {"revision": 2}
+_OPTIONAL = ("columns", "fallback")
+_FALLBACKS: dict[str, dict[str, Any]] = {"exact": {}, "math": {"same_form": True, "no_copy": True}}
 _ANY_OPTION = frozenset(name for grader in GRADERS.values() for name in keywords(grader))
 
 
@@ -55,7 +58,7 @@ def load(name: str, params: Mapping[str, Any], folders: Sequence[Path]) -> Canon
     if (kind := settings["grader"]) not in GRADERS:
         raise ConfigError(f"{owner} has no grader {kind!r}; did you mean {nearest(kind, GRADERS)!r}?")
     # A conversion takes more parameters, and may choose the grader.
-    refuse_unknown(params, {*parameters(name, params), *_ANY_OPTION, *READER_PARAMS, "columns"}, owner)
+    refuse_unknown(params, {*parameters(name, params), *_ANY_OPTION, *READER_PARAMS, *_OPTIONAL}, owner)
     return _load_canonical(name, params, checked_rule(settings["extract"], owner), rows.find_data(name, folders))
 
 
@@ -89,8 +92,12 @@ def _load_canonical(name: str, params: Mapping[str, Any], rule: str, path: Path)
             file = canonical.CanonicalFile(Path(converted.name), path.name)
         params = new_params(params, result)
     owner = f"environment dataset:{name}"
-    refuse_unknown(params, {*parameters(name, params), "columns"}, owner)
+    refuse_unknown(params, {*parameters(name, params), *_OPTIONAL}, owner)
     grader = make_grader(params.get("grader", "exact"), _options(params), owner)
+    if kind := params.get("fallback"):
+        if kind not in tuple(_FALLBACKS):
+            raise ConfigError(f"{owner} has no fallback {kind!r}; write exact or math")
+        grader = WithFallback(grader, make_grader(kind, _FALLBACKS[kind], owner))
     template = params.get("template", _DEFAULTS["template"])
     environment = CanonicalRows(f"dataset:{name}", file, template, grader, rule, digest)
     environment.notes = result.notes
@@ -113,6 +120,8 @@ def new_params(user_params: Mapping[str, Any], converted: Converted) -> dict[str
         params["grader"] = converted.grader
     if converted.grader == "math":  # otherwise a copy of the question can earn 1
         params |= {"same_form": True, "no_copy": True}
+    if converted.fallback:
+        params["fallback"] = converted.fallback
     if converted.decimal_comma:
         params["decimal_comma"] = True
     settled = ("revision", "template", "decimal_comma", *READER_PARAMS)
@@ -120,7 +129,7 @@ def new_params(user_params: Mapping[str, Any], converted: Converted) -> dict[str
 
 
 def _options(params: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in params.items() if key not in (*_DEFAULTS, *_REVISION, "columns")}
+    return {key: value for key, value in params.items() if key not in (*_DEFAULTS, *_REVISION, *_OPTIONAL)}
 
 
 def _checked_hash(path: Path, expected_hash: str) -> str:

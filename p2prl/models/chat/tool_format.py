@@ -40,7 +40,7 @@ def _response_template(opening: str, closing: str, **call: object) -> dict[str, 
 
 
 HERMES = _response_template("<tool_call>", r"</tool_call>\s*")
-# From revision 2 of a recipe's tools on, the spaces around such a turn's text stay, as in TRL.
+# In training, the spaces around such a turn's text stay, as in TRL.
 _SPACED_HERMES = _response_template(r"\n?<tool_call>", r"</tool_call>\s*")
 _SPACED_HERMES["fields"] |= {
     "content": {"content": "text", "content_args": {"strip": False}},
@@ -63,8 +63,7 @@ class ParsedTurn(NamedTuple):
 
 
 class ToolFormat:
-    def __init__(self, tokenizer: FolderTokenizer, revision: int = 1) -> None:
-        self._revision = revision
+    def __init__(self, tokenizer: FolderTokenizer) -> None:
         self._tokenizer = tokenizer
         ends = (tokenizer.decode_verbatim([token]) for token in tokenizer.stop_ids)
         self._end = re.compile("|".join(map(re.escape, filter(None, ends))))
@@ -89,7 +88,7 @@ class ToolFormat:
         """Read a turn of the model. `before` is the prompt or reply that it follows, which may have opened a thought."""
         tokenizer = self._tokenizer
         template = self.response_template
-        if template is HERMES and self._revision > 1:
+        if template is HERMES:
             template = _SPACED_HERMES
         plain = tokenizer.decode_with_tags(token_ids)
         if template is tokenizer.response_template:

@@ -6,6 +6,7 @@ templates write an earlier turn in another way than they prompt for it, or delet
 
 import contextlib
 import re
+import shlex
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Any
@@ -93,7 +94,7 @@ class TurnEncoder:
         has_thought = reasoning or THINK_CLOSE in self._tokenizer.thought_marks.translate(bare["content"])
         if thinks and not has_thought:
             switch = template.thinking_switch
-            remedy = f", or switch thinking off with --template-option {switch}=false" if switch else ""
+            remedy = f", or switch thinking off with --template-option {shlex.quote(switch)}=false" if switch else ""
             raise UnusableTurn(
                 f"have no thought, which would teach this model not to think; add reasoning_content{remedy}"
             )

@@ -14,6 +14,7 @@ the version's, laid out as the base model is published; at most one layer is in 
 import json
 import os
 import re
+import shlex
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -215,7 +216,9 @@ def _write_adapter(request: Request, files: ModelFiles, staged: Path, progress: 
         progress("peft takes the feed-forward adapters of this model for its experts' and drops them; export it merged")
     base = _adapter_base(request)
     if not base.revision:
-        progress(f"this adapter's base model is not on the Hub. Write it with: p2prl export {base.name} --version 0")
+        progress(
+            f"this adapter's base model is not on the Hub. Write it with: p2prl export {shlex.quote(base.name)} --version 0"
+        )
     pairs = read_pairs(Path(request.state), targets, request.lora.rank)
     if (whole := _whole_model(skeleton, files, original_files(request.source, Path(request.models_cache)))) is not None:
         # peft skips the names that a model lacks. With both, the adapter fits the checkpoint's class and its text model.

@@ -24,6 +24,7 @@ from p2prl.operations.inputs.data_source import recall
 from p2prl.operations.inspector import read_preview
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import StandaloneRollouts, with_sampling
+from p2prl.operations.upgrade import upgraded
 from p2prl.planning.resources import child_threads
 from p2prl.recipe import Recipe, find
 from p2prl.records import Prompt
@@ -70,7 +71,7 @@ class FirstLook:
 
 def look_at_recipe(home: Home, name: str, trust_code: bool | None, reporter: Reporter) -> FirstLook:
     """Look at an existing recipe, and repeat what the conversion of its data found."""
-    recipe, _ = find(name, (home.recipes,))
+    recipe, _ = upgraded(home, *find(name, (home.recipes,)), reporter)
     calls_reward = recipe.has_reward_code and trust_code is not False
     if calls_reward:
         require_consent(home, recipe, name, trust_code, reporter)

@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ from p2prl.operations.defaults.training_choice import FOLLOWS_BATCH, changes_rat
 from p2prl.operations.document import set_values
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.standalone_rollouts import require_rewards, sample_groups, standalone_rollouts, with_sampling
+from p2prl.operations.upgrade import upgraded
 from p2prl.recipe import Recipe
 from p2prl.recipe.rates import why_this_rate
 from p2prl.rollout.group_sampler import GROUPS_PER_BATCH
@@ -82,7 +84,7 @@ class Trial(NamedTuple):
 
 def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
     """Sample a group for each of some prompts, and summarise their rewards."""
-    recipe, _ = recipes.find(request.recipe, (home.recipes,))
+    recipe, _ = upgraded(home, *recipes.find(request.recipe, (home.recipes,)), reporter)
     if request.writes and not Path(request.recipe).is_file():
         raise ConfigError(
             f"{request.recipe} is not a file, so nothing can be written into it: make one with p2prl recipe new"
@@ -94,7 +96,7 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
     groups = [group.answers for group in sampled if group.rewards]
     if len(groups) < len(sampled):
         reporter.warn(
-            f"{len(sampled) - len(groups)} prompts got no reward. See why: {home.command} generate {request.recipe}"
+            f"{len(sampled) - len(groups)} prompts got no reward. See why: {home.command} generate {shlex.quote(request.recipe)}"
         )
     score = score_of(sampled, recipe.reward.functions)
     shares = {size: signal_share(groups, size) for size in SIZES}

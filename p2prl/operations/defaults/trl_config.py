@@ -11,11 +11,14 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel, NonNegativeFloat, PositiveInt, ValidationError
 
+from p2prl.data.encoding import read_small
 from p2prl.errors import ConfigError
 from p2prl.recipe.sections import ALL_LINEAR
 from p2prl.recipe.trl_settings import COUNTERPARTS
-from p2prl.runtime.toml_model import decode_toml, explain
+from p2prl.runtime.toml_model import explain
 
+MAX_DEPTH = 32
+MAX_VALUES = 10_000
 _ROWS = {name: row for row in COUNTERPARTS for name in row.names.split()}
 _AS_THEY_ARE = (
     "learning_rate weight_decay max_grad_norm gradient_checkpointing num_generations max_completion_length temperature "
@@ -96,12 +99,33 @@ def _read_file(path: Path) -> dict[str, Any]:
     import yaml
 
     try:
-        values = yaml.safe_load(decode_toml(path.read_bytes()))
+        text = read_small(path)
+        depth = 0
+        for number, event in enumerate(yaml.parse(text, yaml.SafeLoader)):
+            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+            if depth > MAX_DEPTH or number > MAX_VALUES:
+                raise ConfigError(
+                    f"{path} is nested over {MAX_DEPTH} deep, or has over {MAX_VALUES:,} values; shorten it"
+                )
+        _check_aliases(yaml.compose(text, yaml.SafeLoader), path)
+        values = yaml.safe_load(text)
     except (OSError, ValueError, yaml.YAMLError) as error:
         raise ConfigError(f"can't read {path}: {error}. Name a YAML file in UTF-8") from None
     if not isinstance(values, dict) or _ROWS.keys().isdisjoint(values):
         raise ConfigError(f"{path} has no setting of TRL at its top level. Write lines like `learning_rate: 5.0e-6`")
     return values
+
+
+def _check_aliases(root: Any, path: Path) -> None:
+    """A few aliases can stand for millions of values, or for a list within itself."""
+    pending = [root]
+    for _ in range(MAX_VALUES):
+        if not pending:
+            return
+        node = pending.pop()
+        inner = node if isinstance(node, tuple) else getattr(node, "value", "")
+        pending += () if isinstance(inner, str) else inner
+    raise ConfigError(f"{path} has over {MAX_VALUES:,} values with its aliases; shorten it")
 
 
 def _read_object(config: Any) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
+from p2prl.data.encoding import read_small
 from p2prl.errors import ConfigError
 from p2prl.models import adapter_start, hub
 from p2prl.models.load import ROUNDED, listing_hash, parse_source
@@ -70,7 +71,7 @@ def _adapter_within(model: Path, reporter: Reporter) -> Path | None:
 def _named_base(folder: Path, reporter: Reporter) -> str:
     remedy = "Name the base model with --base-model hf:OWNER/NAME or --base-model folder:PATH"
     try:
-        config = json.loads((folder / hub.ADAPTER_CONFIG).read_bytes())
+        config = json.loads(read_small(folder / hub.ADAPTER_CONFIG))
         name = config.get("base_model_name_or_path")
     except (OSError, ValueError, AttributeError) as error:
         raise ConfigError(

@@ -132,6 +132,11 @@ def keep_file(home: Home, staged: Path, source: str) -> tuple[str, str]:
     return f"dataset:{name}", digest
 
 
+def stem_of(environment: str) -> str:
+    """Return the name that `keep_file` was given for this environment."""
+    return re.sub(r"^dataset:|-[0-9a-f]{8}\.jsonl$", "", environment)
+
+
 def source_files(source: str, reporter: Reporter, *, is_test: bool = False) -> list[DataFile]:
     if not source.startswith(HUB_PREFIX):
         return find_files(source)

@@ -10,7 +10,14 @@ from tomlkit import TOMLDocument
 
 from p2prl.core.lineage import Lineage
 from p2prl.data import demonstrations
-from p2prl.data.demonstration_rows import COMPLETIONS, checked, completion_column, read_completion, read_demonstration
+from p2prl.data.demonstration_rows import (
+    COMPLETIONS,
+    checked,
+    completion_column,
+    is_marked_bad,
+    read_completion,
+    read_demonstration,
+)
 from p2prl.data.demonstrations import MAX_BYTES, MAX_ROWS, Demonstration
 from p2prl.data.files import TRAIN, split_of
 from p2prl.data.layout import known_columns, unnested
@@ -21,7 +28,7 @@ from p2prl.errors import ConfigError
 from p2prl.models.chat.tool_messages import split_tools
 from p2prl.operations.document import recipe_of, set_values
 from p2prl.operations.inputs.data import source_files
-from p2prl.operations.inputs.stored_rows import demonstrated_tasks, held_out_tasks, open_rows
+from p2prl.operations.inputs.stored_rows import open_rows
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import Recipe
 from p2prl.recipe.warm_start import template_of
@@ -90,11 +97,6 @@ def settle_warm_start(
     if is_in_weights and "warm_start" not in document:
         document["warm_start"] = parent.warm_start.model_dump(exclude_defaults=True)
     draft = recipe_of(document, "the edited recipe")
-    if is_in_weights and (num_leaked := len(demonstrated_tasks(home, parent) & held_out_tasks(home, draft))):
-        reporter.warn(
-            f"{num_leaked:,} test prompts were demonstrations of this run, which flatters the score. Name a test set "
-            "without them."
-        )
     if not has_warm_start(parent, draft, step):
         return bool(draft.warm_start.hash)
     if draft.warm_start != parent.warm_start:
@@ -138,15 +140,14 @@ def _training_rows(
 
 
 def _from_files(source: str, template: str, encoding: str, reporter: Reporter) -> Iterator[Demonstration]:
-    num_rejected = 0
+    num_bad = 0
     for columns, where in _training_rows(source, template, encoding, reporter):
-        num_rejected += columns.get("label") is False and "completion" in columns
-        yield read_demonstration(columns, template, where)
-    if num_rejected:
-        reporter.warn(
-            f"{num_rejected:,} demonstrations have the label false, and will be imitated like all others. If that marks "
-            "bad completions, as in TRL's preference data, remove those rows."
-        )
+        if is_marked_bad(columns, template):
+            num_bad += 1
+        else:
+            yield read_demonstration(columns, template, where)
+    if num_bad:
+        reporter.note(f"{num_bad:,} rows of {source} are marked as bad by their label, and are left out.")
 
 
 def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> Iterator[Demonstration]:
@@ -154,8 +155,13 @@ def _from_column(home: Home, recipe: Recipe, name: str, reporter: Reporter) -> I
     if (rows := open_rows(home, recipe)) is None:
         raise ConfigError(f"{COLUMN_PREFIX}{name} needs a task from one data set. Add --data FILE, or name a file")
     indices = range(len(rows.file.split.training))
-    cells = (lookup(rows.file.row(index)[0], name) for index in indices)
-    filled = [index for index, cell in zip(indices, cells, strict=True) if not is_empty(cell)]
+    stored = (rows.file.row(index)[0] for index in indices)
+    is_rated = name.lower() == "completion"
+    filled = [
+        index
+        for index, columns in zip(indices, stored, strict=True)
+        if not is_empty(lookup(columns, name)) and not (is_rated and is_marked_bad(columns, rows.params["template"]))
+    ]
     if not filled:
         known = (column for column in rows.file.row(0)[0] if not column.startswith("_"))
         raise ConfigError(f"no training row has a value in the column {name!r}. The columns are {', '.join(known)}")

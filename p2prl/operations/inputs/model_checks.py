@@ -6,6 +6,7 @@ A model that can't be trained at all is refused earlier, by `models.load`, befor
 import asyncio
 import contextlib
 import json
+import shlex
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 import tomlkit
 from tomlkit import TOMLDocument
 
+from p2prl.data.encoding import read_small
 from p2prl.errors import ConfigError
 from p2prl.models.chat.chat_template import ChatTemplate, Message, as_messages
 from p2prl.models.chat.tokenizer import FolderTokenizer
@@ -20,13 +22,12 @@ from p2prl.models.load import model_folder
 from p2prl.models.lora_rule import targets_warning
 from p2prl.models.shape import Shape, find_shape, prepared_shape
 from p2prl.node.startup.base_model import prepare_model
-from p2prl.operations.document import recipe_of, set_values
+from p2prl.operations.document import recipe_of, set_needs, set_values
 from p2prl.operations.inputs.prompt_format import set_format
 from p2prl.recipe import Recipe
 from p2prl.recipe.rates import length_warning
 from p2prl.recipe.sections import ALL_LINEAR, LINEAR_LAYERS
 from p2prl.runtime.paths import Home
-from p2prl.runtime.toml_model import decode_toml
 
 PROMPT_KEYS = ("model.template_options", "model.chat_template", "sampling.stop")
 THINKING_TOKENS = 4096  # a length within which most reasoning on a short task ends
@@ -36,6 +37,9 @@ MIN_THINKING_TOKENS = 2048  # a recipe with this length is taken to want thinkin
 def check_source(source: str) -> None:
     if not source.isprintable():  # a child process could not even be given a null character
         raise ConfigError(f"the model source {source!r} holds control characters. Correct it")
+
+
+FIRST_TO_CAP = "0.10.0"  # Earlier releases run Gemma 2 without the cap on its attention scores.
 
 
 def set_model(
@@ -67,6 +71,8 @@ def set_model(
         kept |= {"source": prepared.source, "hash": prepared.hash, "files": prepared.files}
         document["model"] = {key: value for key, value in kept.items() if value}
     folder = None if prepared.source.startswith("builtin:") else prepared.weights.parent
+    if folder and json.loads((folder / "config.json").read_bytes()).get("attn_logit_softcapping"):
+        set_needs(document, FIRST_TO_CAP)
     return suit_model(document, folder, options, user_keys, strings)
 
 
@@ -149,9 +155,9 @@ def read_chat_template(file_or_text: str) -> str:
     if "{{" in file_or_text or "{%" in file_or_text:
         return file_or_text
     try:
-        text = decode_toml(Path(file_or_text).expanduser().read_bytes())
+        text = read_small(Path(file_or_text).expanduser())
         template = json.loads(text)["chat_template"] if file_or_text.endswith(".json") else text
-    except (OSError, ValueError, LookupError, TypeError) as error:
+    except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
         why = getattr(error, "strerror", repr(error))
         raise ConfigError(
             f"can't read a chat template from {file_or_text}: {why}. Name a Jinja file in UTF-8"
@@ -211,7 +217,7 @@ def _fit_thinking(
         _set_options(document, {switch: False})
         return (
             f"The model thinks before it answers, which {length} tokens are too few for: thinking is turned off "
-            f"({switch} = false). To train with thinking: --template-option {switch}=true"
+            f"({switch} = false). To train with thinking: --template-option {shlex.quote(f'{switch}=true')}"
         )
     if length_is_given:
         return (

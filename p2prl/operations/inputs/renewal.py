@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 from pathlib import Path
 
 from tomlkit import TOMLDocument
@@ -112,7 +113,9 @@ def renew_data(
         if known is None or not known.was_edited:
             return
         if folder is None:
-            reporter.warn(f"The data has changed, and is not read again. To train on it, add --data {known.train}")
+            reporter.warn(
+                f"The data has changed, and is not read again. To train on it, add --data {shlex.quote(known.train)}"
+            )
             return
         reporter.note(
             f"The data has changed, so {' and '.join(filter(None, (known.train, known.test)))} is read again."

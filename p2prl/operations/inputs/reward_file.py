@@ -3,6 +3,7 @@
 import math
 import os
 import re
+import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -126,7 +127,7 @@ class RewardFile:
         if missing := consent.missing_packages(self.outline.packages):
             yield f"Learners must install what {name} imports; missing here: {', '.join(missing)}"
         if self.outline.passed_over and not self._is_chosen:
-            yield f"Not taken as rewards: {', '.join(self.outline.passed_over)}. To choose by name: --reward {name}:F,G"
+            yield f"Not taken as rewards: {', '.join(self.outline.passed_over)}. To choose by name: --reward {shlex.quote(name)}:F,G"
         if left_out := self._gathered.left_out:
             yield (
                 f"Learners won't have these files: {', '.join(left_out[:10])}. If the code reads one, use a relative path, "

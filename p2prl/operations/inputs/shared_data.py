@@ -23,7 +23,7 @@ from p2prl.founder_code.source import column_words
 from p2prl.founder_code.tool_session import ToolSession
 from p2prl.founder_code.withheld import label
 from p2prl.operations.document import recipe_of, set_needs
-from p2prl.operations.inputs.data import listed_columns, share_file
+from p2prl.operations.inputs.data import listed_columns, share_file, stem_of
 from p2prl.operations.inputs.data_source import recall, remember
 from p2prl.operations.inputs.stored_rows import data_file, whole_file
 from p2prl.operations.reporter import Reporter
@@ -32,7 +32,7 @@ from p2prl.runtime.children import open_log
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import counted
 
-FIRST_TO_WITHHOLD = "0.10.0"  # Earlier releases give code a missing value for a withheld column.
+FIRST_TO_WITHHOLD = "0.10.0"  # Earlier releases give code a missing value, and lack the newer parameters.
 MAX_LISTED = 50
 
 
@@ -60,7 +60,7 @@ def share_columns(
             if read:
                 table["params"]["columns"] = sorted({*listed_columns(table["params"]), *read})
                 withheld = _share(home, recipe, table, words)
-        if (has_code and withheld) or "columns" in table["params"]:
+        if (has_code and withheld) or table["params"].keys() & {"columns", "fallback"}:
             set_needs(document, FIRST_TO_WITHHOLD)
 
 
@@ -72,10 +72,10 @@ def _share(home: Home, recipe: Recipe, table: Any, words: Collection[str] | None
     known = recall(home, name)
     params = {**(known.params if known else {}), "columns": [], **table["params"].unwrap()}
     wanted = {word.casefold() for word in (*(words or ()), *listed_columns(params))}
-    if lacking := [column for column in column_names(whole)[1] if column.casefold() in wanted]:
+    absent = column_names(whole)[1] if wanted and whole == data_file(home, recipe, name) else []
+    if lacking := [column for column in absent if column.casefold() in wanted]:
         raise ConfigError(f"this machine lacks {label(lacking[0])} of {name}. Name the original data with --data DATA")
-    stem = name.removeprefix("dataset:").rpartition("-")[0] or name.removeprefix("dataset:")
-    shared = share_file(home, whole, stem, params, words)
+    shared = share_file(home, whole, stem_of(name), params, words)
     if shared.hash != params.get("hash") and "hash" in params:
         table["name"] = shared.name
         table["params"]["hash"] = shared.hash

@@ -1,13 +1,9 @@
 """Look at the converted data of a recipe, if it trains on one data set and this home has that."""
 
-import json
-from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
-
-from blake3 import blake3
 
 from p2prl.data.canonical import CanonicalFile, is_canonical
 from p2prl.data.demonstrations import find_file, read_file, task_of
@@ -28,12 +24,6 @@ class StoredRows(NamedTuple):
 
     def messages(self, index: int) -> list[Message]:
         return row_messages(*self.file.row(index), self.params["template"])
-
-    def digests(self, first: int, count: int) -> Iterator[bytes]:
-        """Name the prompts, whatever their system messages."""
-        for index in range(first, first + count):
-            texts = [message["content"] for message in self.messages(index) if message["role"] != "system"]
-            yield blake3(json.dumps(texts).encode()).digest(length=16)
 
 
 def data_file(home: Home, recipe: Recipe, environment: str) -> Path | None:
@@ -81,19 +71,6 @@ def held_out_size(home: Home, recipe: Recipe) -> tuple[int, float] | None:
         with_preamble(preamble, rows.messages(HELD_OUT_FROM + row)) for row in range(0, count, 1 + count // NUM_SAMPLED)
     )
     return count, fmean(sum(len(message["content"]) for message in chat) for chat in chats)
-
-
-def num_trained_test_rows(home: Home, parent: Recipe, successor: Recipe) -> int:
-    """Return how many prompts the successor moves from its parent's training rows into the test set."""
-    if parent.environment.name == successor.environment.name:
-        return 0
-    before = open_rows(home, parent)
-    after = open_rows(home, successor)
-    if before is None or after is None:
-        return 0
-    added = set(after.digests(HELD_OUT_FROM, len(after.file.split.evaluation)))
-    added.difference_update(before.digests(HELD_OUT_FROM, len(before.file.split.evaluation)))
-    return len(added.intersection(before.digests(0, len(before.file.split.training)))) if added else 0
 
 
 def demonstrated_tasks(home: Home, recipe: Recipe) -> frozenset[str]:

@@ -1,6 +1,7 @@
 """The sections of a recipe that say what it learns, from an environment's name or a data set."""
 
 import os
+import shlex
 import sys
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -52,7 +53,7 @@ def make_task(
     elif name.endswith(".py") or ".py:" in name:
         raise ConfigError(
             f"{name} is Python: name your prompts with --data, a class with --environment-factory, and reward functions with "
-            f"--reward {name}"
+            f"--reward {shlex.quote(name)}"
         )
     if not _is_data_source(name):
         if test or num_shots:

@@ -6,6 +6,7 @@ The files are read here, never imported. They join the bundle of the reward file
 import ast
 import os
 import re
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -54,6 +55,9 @@ class _Chosen(NamedTuple):
     path: Path
     source: bytes
     names: list[str]
+
+    def example(self, names: list[str], default: str) -> str:
+        return shlex.quote(f"{self.path}:{[*names, default][0]}")
 
     def references(self, entry: Path) -> list[str]:
         file = os.path.relpath(self.path, entry.parent)
@@ -140,7 +144,7 @@ def _agent(chosen: _Chosen) -> _Chosen:
     public = (node for node in body if isinstance(node, _Function) and node.name[0] != "_" and node.args.args)
     names = chosen.names or [node.name for node in public if node.args.args[0].arg == "model"]
     if len(names) != 1:
-        raise ConfigError(f"name one function of a model and a row, like --agent {chosen.path}:{[*names, 'solve'][0]}")
+        raise ConfigError(f"name one function of a model and a row, like --agent {chosen.example(names, 'solve')}")
     return chosen._replace(names=names)
 
 
@@ -184,7 +188,7 @@ def _environment(chosen: _Chosen) -> _Chosen:
     names = chosen.names or [node.name for node in classes if _defines(node, "reset")]
     if len(names) != 1:
         raise ConfigError(
-            f"name one class with a method reset, like --environment-factory {chosen.path}:{[*names, 'Game'][0]}"
+            f"name one class with a method reset, like --environment-factory {chosen.example(names, 'Game')}"
         )
     return chosen._replace(names=names)
 
@@ -206,7 +210,7 @@ def _tools(chosen: _Chosen, class_name: str, reporter: Reporter) -> _Chosen:
     if not names:
         raise ConfigError(
             f"{file} has no public function with a docstring. Write one, or name a class with "
-            f"--environment-factory {file}:CLASS"
+            f"--environment-factory {shlex.quote(file)}:CLASS"
         )
     reporter.note(f"Tools, which any member can call with any arguments: {', '.join(names)}.")
     return chosen._replace(names=names)

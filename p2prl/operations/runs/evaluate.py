@@ -13,7 +13,7 @@ from typing import NamedTuple, TextIO
 import msgspec
 
 from p2prl import config as configs
-from p2prl.core.runs import find_run
+from p2prl.core.runs import find_run, has_run_here
 from p2prl.environments.display import DecodedGroup, Turn
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.errors import ConfigError
@@ -27,8 +27,8 @@ from p2prl.models.hub import ADAPTER_CONFIG
 from p2prl.node.storage.stored_versions import StoredVersions, read_versions
 from p2prl.operations.consent import require_consent
 from p2prl.operations.document import Settings
-from p2prl.operations.inputs.stored_rows import num_trained_test_rows
 from p2prl.operations.inputs.task import checked_params
+from p2prl.operations.inputs.trained_rows import stages_of, stages_of_export, without_trained
 from p2prl.operations.reporter import Reporter
 from p2prl.operations.results import Difference, Evaluation
 from p2prl.operations.runs.export import merging_recipe, prepare_base_weights, with_merging_of
@@ -94,9 +94,18 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
     written = recipe
     choices = choose_models(home, request)
     recipe, text = upgraded(home, recipe, text, reporter)
+    stages = stages_of(home, recipe) if request.test and has_run_here(home, written) else []
     if request.test:
         params = checked_params(dict(request.params))
         recipe = with_test_set(home, (recipe, text), request.test, request.reward, params, reporter)
+    for choice in choices:
+        if isinstance(choice, Path):
+            stages += stages_of_export(home, choice)
+        elif isinstance(choice, str):
+            stages += stages_of(home, _other_run(home, choice)[0].recipe)
+    if (environment := without_trained(home, recipe, stages, reporter)) != recipe.environment:
+        recipe = recipe.model_copy(update={"environment": environment})
+        vars(recipe)["swarm_id"] = written.swarm_id  # Files from peers are kept by swarm.
     settings, _ = configs.load(
         home.config_file, os.environ, [f"rollout.engine={request.engine}"] if request.engine else []
     )
@@ -117,10 +126,6 @@ def evaluate(home: Home, request: EvaluationRequest, reporter: Reporter) -> Eval
             sampled = with_merging_of(task, model.trained_by or written)
             rollouts = standalone_rollouts(sampled, home, settings, reporter.note, log, scored_as=task)
             groups, warnings = asyncio.run(_score(rollouts, recipe, model, request, reporter))
-            if model.other and (num_trained := num_trained_test_rows(home, model.other, recipe)):
-                warnings.append(
-                    f"{num_trained:,} test prompts were training rows of that run, which flatters its score"
-                )
             if request.out is not None:
                 _write(request.out, model, list(map(_without_copies, groups)) if request.is_greedy else groups)
             require_rewards(groups)

@@ -4,6 +4,7 @@ The work needs torch, so it runs in a child process (`models/export/export.py`).
 """
 
 import asyncio
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -43,7 +44,7 @@ MAX_REPLY_BYTES = 2**20
 
 @dataclass(frozen=True, kw_only=True)
 class ExportRequest:
-    """The options of `p2prl export`. By default it takes the newest good version of the recipe that ran last."""
+    """The options of `p2prl export`. By default it takes the last run's newest good version, or a clearly better one."""
 
     folder: Path
     recipe: str = ""
@@ -52,7 +53,7 @@ class ExportRequest:
     average: int = 1
     adapter: bool = False
     repository: str | None = None
-    is_private: bool = False
+    is_public: bool = False
     dropped: str = ""  # the name or step of a dropped branch's last version
 
 
@@ -101,7 +102,7 @@ def export(home: Home, request: ExportRequest, reporter: Reporter) -> Export:
         num_bytes=reply.num_bytes,
         files=reply.files,
         findings=findings,
-        url=push(target, request.repository, message, request.is_private) if request.repository else "",
+        url=push(target, request.repository, message, is_public=request.is_public) if request.repository else "",
     )
 
 
@@ -151,19 +152,26 @@ def _choose_step(versions: StoredVersions, request: ExportRequest, reporter: Rep
             reporter.warn(f"{request.recipe} has not trained here, so this is its base model. See: p2prl runs")
         if step < versions.head.step:
             reporter.note(f"learners report a regression after version {step}; export a later one with --version N")
-        if warning := versions.worse_than_best(step):
-            reporter.warn(warning)
+        if better := versions.clearly_better(step):
+            reporter.warn(f"{better[1]}. So this is version {better[0]}; for version {step}, add --version {step}")
+            return better[0]
     return step
 
 
-def push(folder: Path, repository: str, message: str, private: bool) -> str:
+def push(folder: Path, repository: str, message: str, *, is_public: bool = False) -> str:
     """Upload a folder to a model of the hub, which is made if need be; return its address."""
     from huggingface_hub import HfApi, errors
 
     api = HfApi()
-    again = f"The folder is complete. To upload it later: {hub_program()} upload {repository} {folder}"
+    words = shlex.join([repository, str(folder), *([] if is_public else ["--private"])])
+    again = f"The folder is complete. To upload it later: {hub_program()} upload {words}"
     try:
-        url = api.create_repo(repository, private=private or None, exist_ok=True)
+        url = api.create_repo(repository, private=not is_public, exist_ok=True)
+        if not is_public and not api.model_info(url.repo_id).private:
+            raise ConfigError(
+                f"{repository} is public, so nothing was uploaded. The model's card shows the recipe with its prompts. To "
+                "publish that, add --public; or name a new repository"
+            )
         api.upload_folder(repo_id=url.repo_id, folder_path=folder, commit_message=message)
         return str(url)
     except errors.HFValidationError as error:

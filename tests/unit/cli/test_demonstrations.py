@@ -102,9 +102,10 @@ def test_rows_that_are_marked_or_have_several_replies_are_counted():
         {"role": role, "content": text} for role, text in zip(["user", "assistant"] * 2, ["1+1=", "2"] * 2, strict=True)
     ]
     rejected = {"prompt": "40+10=", "completion": "99", "label": False}
-    write("solved.jsonl", [rejected, rejected | {"split": "dev"}, {"messages": turns}])
+    good = {"prompt": "40+10=", "completion": "05", "label": True}
+    write("solved.jsonl", [rejected, rejected | {"label": 0}, good, good | {"split": "dev"}, {"messages": turns}])
     said = new("mine", *SOLVED)[1]
-    assert "1 demonstrations have the label false" in said and "1 rows of solved.jsonl are marked" in said
+    assert "2 rows of solved.jsonl are marked as bad" in said and "1 rows of solved.jsonl are marked" in said
     assert "1 of 2 (first in row 2) have several replies" in said
 
 
@@ -180,10 +181,11 @@ def test_new_data_puts_no_demonstration_into_the_test_set():
     run("recipe", "new", "mine", "--data", "rows.jsonl", *SOLVED)
     parent = found_from_file()
     add_versions(home.of(parent.swarm_id), 2, (2,), recipe=parent)
-    recipe, said = continued("--data", "more.jsonl")
-    assert not held_out_tasks(home, recipe) & solved and "flatters" not in said
-    write("test.jsonl", sums(30, 31))
-    assert "4 test prompts were demonstrations" in continued("--test", "test.jsonl")[1]
+    recipe, _ = continued("--data", "more.jsonl")
+    assert not held_out_tasks(home, recipe) & solved
+    write("test.jsonl", sums(30, 31) + sums(70, 71))
+    recipe, said = continued("--test", "test.jsonl")
+    assert held_out_tasks(home, recipe) == {row["question"] for row in sums(70, 71)} and "leaves out 4 rows" in said
 
 
 def found_from_file():

@@ -15,6 +15,8 @@ from huggingface_hub import constants
 from p2prl.cli.main import group
 from p2prl.errors import ConfigError, P2prlError, StoreError
 from p2prl.evaluation.best import keep_if_best
+from p2prl.evaluation.history import History
+from p2prl.evaluation.results import Score
 from p2prl.models.builtin import WEIGHTS
 from p2prl.models.export import export as exporting
 from p2prl.models.state import state_hash
@@ -30,7 +32,7 @@ from p2prl.versions.deltas import delta
 from p2prl.versions.transfer.partial import content_path
 from tests import factories
 from tests.hub_server import serving
-from tests.unit.cli.homes import BASE, RECIPE, add_versions, make_home, other_swarm, write_version
+from tests.unit.cli.homes import BASE, RECIPE, add_versions, make_home, other_swarm, write_history, write_version
 
 
 @pytest.fixture
@@ -273,13 +275,30 @@ def test_the_folder_goes_to_the_hub(home: Home, tmp_path: Path, monkeypatch: pyt
         monkeypatch.setattr(constants, "ENDPOINT", hub.url)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)  # other tests have loaded models in this process
         monkeypatch.setenv("HF_TOKEN", "hf_secret")
-        result = p2prl(home, "export", str(tmp_path / "out"), "--push-to-hub", "people/adder", "--private", "--json")
+        result = p2prl(home, "export", str(tmp_path / "out"), "--push-to-hub", "people/adder", "--json")
         assert result.exit_code == 0, result.output
         assert json.loads(result.stdout.splitlines()[-1])["url"] == f"{hub.url}/people/adder"
         assert (hub.made[0]["name"], hub.made[0]["visibility"]) == ("adder", "private")
         files = {path.name: path.read_bytes() for path in (tmp_path / "out").iterdir()}
         assert hub.uploaded == {f"people/adder/{name}": data for name, data in files.items()}
         assert weights_hash(tmp_path / "out") == chain[-1].version.hash
+        push(tmp_path / "out", "people/open", "first", is_public=True)
+        assert hub.made[-1].get("visibility") != "private" and "people/open/README.md" in hub.uploaded
+        hub.uploaded.clear()
+        with pytest.raises(ConfigError, match="--public"):
+            push(tmp_path / "out", "people/open", "again")
+        assert not hub.uploaded
         hub.state = "GatedRepo"
-        with pytest.raises(P2prlError, match="hf auth login.*hf upload people/adder"):
-            push(tmp_path / "out", "people/adder", "again", False)
+        with pytest.raises(P2prlError, match="hf auth login.*hf upload people/adder .* --private"):
+            push(tmp_path / "out", "people/adder", "again")
+
+
+@pytest.mark.usefixtures("child_is_here")
+@pytest.mark.parametrize(("words", "step"), [((), 1), (("--version", "2"), 2)])
+def test_a_collapsed_version_is_exported_only_by_its_number(home: Home, tmp_path: Path, words, step) -> None:
+    chain = add_versions(home, 2, (1, 2))
+    write_history(home, History({0: Score(0.1, 0.02), 1: Score(0.7, 0.02), 2: Score(0.0, 0.02)}))
+    result = p2prl(home, "export", str(tmp_path / "out"), *words)
+    assert weights_hash(tmp_path / "out") == chain[step - 1].version.hash
+    assert ("clearly worse" in result.output) == (not words)
+    assert not any(str(tmp_path).encode() in path.read_bytes() for path in (tmp_path / "out").iterdir())

@@ -254,3 +254,46 @@ def test_humaneval_takes_a_whole_function_or_its_body(load):
     row = {"prompt": 'def double(x):\n    """Twice x."""\n', "test": test, "entry_point": "double"}
     environment = load([row], sandbox="bubblewrap")
     assert rewards(environment, DOUBLES, "    y = x\n    return x + y", *CHEATS) == [1.0, 1.0, 0.0, 0.0, 0.0, 0.0]
+
+
+@pytest.mark.parametrize("odd", ["undefined", '{"a": 1}', "x^2"])
+def test_one_odd_reference_leaves_the_grader_of_the_others(load, odd):
+    environment = load(answers(odd, *["7"] * 200))
+    assert environment.params_in_force["grader"] == "number"
+    assert rewards(environment, odd, "7") == [1, 0]
+    assert [environment.reward(1, text)[0] for text in ("The answer is 7.", odd)] == [1, 0]
+
+
+def test_one_object_among_words_leaves_them_compared_as_text(load):
+    assert load(answers(*["Lima"] * 20, '{"a": 1}')).params_in_force["grader"] == "exact"
+
+
+def test_advice_quotes_a_column_s_name(load):
+    with pytest.raises(ConfigError) as caught:
+        load([{"x'; echo; '": "What is 1 + 1?", "answer": "2"}])
+    assert shlex.split(str(caught.value).partition("--param ")[2].partition(". If")[0]) == ["template={x'; echo; '}"]
+
+
+def test_only_the_stored_cells_of_a_sheet_are_visited(load):
+    book = openpyxl.Workbook()
+    book.active.append(["question", "answer"])
+    book.active.append(["Q", 7])
+    for number in (*range(3, 2000), 2**20):
+        book.active.cell(number, 16384).number_format = "0.00"
+    assert rewards(load(book), "7") == [1]
+    book.active.cell(2, 16384).value = "far"
+    with pytest.raises(ConfigError, match="beyond column 1,000"):
+        load(book)
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "item", "count", "end", "limit"),
+    [
+        ("rows.jsonl", '{"question":"Q","ids":[0', ",0", 2**23, ']}\n{"question":"R"}', "line 1 .* 16,777,216 char"),
+        ("rows.json", '[{"question":"Q","ids":[0', ",0", 2**21, "]}]", "2,097,152 values"),
+        ("rows.csv", "question,answer", ",x", 2000, "\nQ,1", "1,000 cells"),
+    ],
+)
+def test_a_huge_first_row_is_refused(load, name, start, item, count, end, limit):
+    with pytest.raises(ConfigError, match=limit):
+        load((start + item * count + end).encode(), name)
