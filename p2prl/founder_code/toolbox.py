@@ -24,6 +24,7 @@ from p2prl.founder_code.openenv_session import OpenEnvSession
 from p2prl.founder_code.session_guard import SessionGuard
 from p2prl.founder_code.tool_calls import ToolCall, as_text, describe_failure, run_calls, tool_message
 from p2prl.founder_code.tool_schema import tool_schema
+from p2prl.founder_code.withheld import is_withheld
 
 MAX_OBSERVATION_CHARACTERS = 2**17
 USER_REPLY = "get_user_reply"  # an optional method of an instance; the next is an optional attribute
@@ -226,6 +227,8 @@ def _renew(instance: Any, seed: int) -> None:
         setattr(instance, EPISODE_OVER, False)
     numpy = sys.modules.get("numpy.random")
     for name, value in reversed(attributes.items()):  # a generator's first name counts, since `reset` may add others
+        if is_withheld(value):
+            continue
         if isinstance(value, random.Random):
             value.seed(f"{seed} {name}")
         elif numpy and isinstance(value, numpy.RandomState):
