@@ -42,7 +42,7 @@ def _codec(encoding: str) -> str:
 
 
 def read_small(path: Path) -> str:
-    """Return the text of a file of settings. Raises OSError, ValueError if it is not UTF-8, and ConfigError if it is large."""
+    """Return a file of settings. Raises OSError, ValueError if it is not UTF-8, and ConfigError if it is large."""
     with path.open("rb") as file:
         content = file.read(MAX_SMALL_BYTES + 1)
     if len(content) > MAX_SMALL_BYTES:

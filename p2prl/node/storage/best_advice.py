@@ -63,20 +63,25 @@ def best_warnings(versions: StoredRanking) -> list[str]:
 
 
 def worse_than_best(versions: StoredRanking, step: int) -> str:
-    """Return a warning if the last score up to `step` is clearly below that of a version that is here, or ""."""
+    """Return the sentence of `clearly_better` with its remedy, or ""."""
+    best, why = clearly_better(versions, step) or (0, "")
+    return why and f"{why}. Export {'the best with --best' if best else 'the base model with --version 0'}"
+
+
+def clearly_better(versions: StoredRanking, step: int) -> tuple[int, str] | None:
+    """Return a version here whose score is clearly above the last one up to `step`, and a sentence that says so."""
     scores, here = versions.ranked()
     last = next((score for score in reversed(scores) if score.step <= step), None)
     better = [score for score in scores if last and score.step in here and ranking.is_clearly_worse(last, score)]
     best = ranking.best_trained(better) or ranking.highest(better)
     if last is None or best is None or versions.doubt(here):
-        return ""
+        return None
     if Recoveries.of(versions.curve_table.get(step).record.metrics, step).last_step > last.step:
-        return ""  # That score belongs to weights which a recovery has replaced since.
+        return None  # That score belongs to weights which a recovery has replaced since.
     which = "" if last.step == step else f", the last one evaluated before {step},"
-    remedy = "the best with --best" if best.step else "the base model with --version 0"
-    return (
+    return best.step, (
         f"version {last.step}{which} is clearly worse than version {best.step}: its {ranking.score_name(versions.recipe)} "
-        f"is {last.reward:.3f}, against {best.reward:.3f}. Export {remedy}"
+        f"is {last.reward:.3f}, against {best.reward:.3f}"
     )
 
 

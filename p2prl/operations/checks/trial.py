@@ -95,9 +95,8 @@ def try_recipe(home: Home, request: TrialRequest, reporter: Reporter) -> Trial:
     # An unscored completion has the mean reward of its group, as in training.
     groups = [group.answers for group in sampled if group.rewards]
     if len(groups) < len(sampled):
-        reporter.warn(
-            f"{len(sampled) - len(groups)} prompts got no reward. See why: {home.command} generate {shlex.quote(request.recipe)}"
-        )
+        command = f"{home.command} generate {shlex.quote(request.recipe)}"
+        reporter.warn(f"{len(sampled) - len(groups)} prompts got no reward. See why: {command}")
     score = score_of(sampled, recipe.reward.functions)
     shares = {size: signal_share(groups, size) for size in SIZES}
     # A warm start changes both the rewards and the lengths, so the base model says nothing about the settings.

@@ -127,7 +127,8 @@ class RewardFile:
         if missing := consent.missing_packages(self.outline.packages):
             yield f"Learners must install what {name} imports; missing here: {', '.join(missing)}"
         if self.outline.passed_over and not self._is_chosen:
-            yield f"Not taken as rewards: {', '.join(self.outline.passed_over)}. To choose by name: --reward {shlex.quote(name)}:F,G"
+            option = f"--reward {shlex.quote(name)}:F,G"
+            yield f"Not taken as rewards: {', '.join(self.outline.passed_over)}. To choose by name: {option}"
         if left_out := self._gathered.left_out:
             yield (
                 f"Learners won't have these files: {', '.join(left_out[:10])}. If the code reads one, use a relative path, "

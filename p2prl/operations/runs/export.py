@@ -28,6 +28,7 @@ from p2prl.models.export.export_ollama import Usage
 from p2prl.models.lora_rule import lora_of
 from p2prl.node.report import findings_of
 from p2prl.node.startup.base_model import prepare_base
+from p2prl.node.storage.best_advice import clearly_better
 from p2prl.node.storage.stored_versions import StoredVersions, read_versions
 from p2prl.operations.inputs.stored_rows import common_preamble
 from p2prl.operations.reporter import Reporter
@@ -152,7 +153,7 @@ def _choose_step(versions: StoredVersions, request: ExportRequest, reporter: Rep
             reporter.warn(f"{request.recipe} has not trained here, so this is its base model. See: p2prl runs")
         if step < versions.head.step:
             reporter.note(f"learners report a regression after version {step}; export a later one with --version N")
-        if better := versions.clearly_better(step):
+        if better := clearly_better(versions, step):
             reporter.warn(f"{better[1]}. So this is version {better[0]}; for version {step}, add --version {step}")
             return better[0]
     return step

@@ -205,3 +205,14 @@ def test_a_decaying_run_that_is_made_longer_goes_on_learning(end):
     told = listening()
     extend_decay(document, before, {}, "after", told)
     assert remaining_share(23, recipe_of(document, "after").learner.versions) > 0
+
+
+@pytest.mark.parametrize(
+    ("value", "limit"),
+    [("[" * 100_000, "32 deep"), ("&a [*a]", "10,000 values"), ("x" * 2**20, "1,048,576 bytes")],
+    ids=["deep", "endless", "large"],
+)
+def test_a_yaml_file_has_limits(tmp_path, value, limit):
+    (tmp_path / "grpo.yaml").write_text(f"learning_rate: {value}")
+    with pytest.raises(ConfigError, match=limit):
+        read_config(tmp_path / "grpo.yaml")
