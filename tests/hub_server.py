@@ -101,7 +101,7 @@ def _handler(hub: Hub) -> type[BaseHTTPRequestHandler]:
             hub.asked.append((self.command, path, span))
             resolve = f"/{NAME}/resolve/{COMMIT}/"
             made = {f"/api/models/{each['organization']}/{each['name']}": each for each in reversed(hub.made)}
-            if path in made:
+            if path in made and not hub.state:
                 about = {"id": path.removeprefix("/api/models/"), "private": made[path].get("visibility") == "private"}
                 self._send(json.dumps(about).encode(), "")
             elif not path.startswith((resolve, f"/api/models/{NAME}")):

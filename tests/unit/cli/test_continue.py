@@ -246,7 +246,7 @@ def test_the_best_version_is_compared_with_the_base_model_and_the_card_lists_cha
     assert "better than the base model, which has 0.700" in p2prl(home, "export", str(tmp_path / "a"), "--best").output
     continued(home, *SLOWER)
     start_node(home)
-    assert p2prl(home, "export", str(tmp_path / "b")).exit_code == 0
+    assert p2prl(home, "export", str(tmp_path / "b"), "--version", "5").exit_code == 0
     training = msgspec.convert(json.loads(requests[-1])["training"], Training)
     page = card(training, ExportInfo("whole", "", "", True, "p2prl"))
     assert (training.step, training.num_groups) == (5, 5) and "learner.learning_rate: 0.0002 → 0.0001" in page
