@@ -24,7 +24,7 @@ ALWAYS = (
     "e2e/test_frozen_homes.py::test_a_home_reads_*",
     "e2e/test_frozen_homes.py::test_a_home_trains_on*0.6.0*",
     "e2e/test_released_programs.py::test_the_tutorial_*",
-    "e2e/test_joining.py::test_the_file_and_the_status_*",
+    "e2e/test_joining.py::test_a_file_with_a_key_admits_*",
     "e2e/test_removal.py::test_the_owner_of_a_new_swarm_*",
     "e2e/test_chaos.py::test_a_lone_leader_that_is_killed_*",
     "e2e/test_committee.py::test_a_committee_outlives_*",

@@ -22,6 +22,7 @@ from benchmarks.audits.draw_rates import step_of
 from benchmarks.harness.learner import TERM, Learner
 from benchmarks.harness.report import median
 from benchmarks.harness.sampler import Sampler
+from benchmarks.recipes import plain_recipe
 from p2prl.environments.messages import scoring_item_of
 from p2prl.environments.protocol import HELD_OUT_FROM
 from p2prl.environments.scorer import Scorer
@@ -29,7 +30,7 @@ from p2prl.environments.spec import open_environment, spec_of
 from p2prl.evaluation.scores import CROSS_CHECK_EVERY
 from p2prl.groups import admission
 from p2prl.groups.prompt_assignment import prompt_index
-from p2prl.recipe import Recipe, data_folders, find
+from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Group, Version
 from p2prl.runtime import codec
 from p2prl.trainer.audits import check_sampling
@@ -111,7 +112,7 @@ class Round:
 
 def main(name: str, num_rounds: int, num_groups: int = 0) -> None:
     torch.set_num_threads(1)
-    found = find(name)[0]
+    found = plain_recipe(name)[0]
     usual = found.learner.groups_per_step
     size = num_groups or usual
     recipe = found.model_copy(update={"learner": found.learner.model_copy(update={"groups_per_step": size})})

@@ -28,10 +28,11 @@ import torch
 
 from benchmarks.audits.draw_rates import OTHER, phrase, step_of, typed
 from benchmarks.harness.sampler import Sampler
+from benchmarks.recipes import plain_recipe
 from p2prl.config import NodeConfig, RolloutSection
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models.load import prepare
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Group, Sampling, Version
 from p2prl.rollout import engine_client
 from p2prl.rollout.engine_client import EngineClient, engine_child
@@ -52,7 +53,7 @@ HEAD = (
 
 
 def recipes() -> dict[str, Recipe]:
-    found, _ = find("smollm2-chain-sum")
+    found, _ = plain_recipe("smollm2-chain-sum")
     short = found.model_copy(update={"sampling": found.sampling.model_copy(update={"draws": "dictated"})})
     told = found.environment.model_copy(update={"name": "reasoning_gym:gsm_symbolic", "params": {}})
     sampling = short.sampling.model_copy(update={"max_new_tokens": 384})

@@ -11,8 +11,8 @@ import sys
 import torch
 
 from benchmarks.harness.sampler import Sampler
+from benchmarks.recipes import plain_recipe
 from p2prl.models.load import load_module, prepare
-from p2prl.recipe import find
 from p2prl.records import Version
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.runtime.paths import Home
@@ -34,7 +34,7 @@ def distributions(source: str, precision: str, texts: list[tuple[tuple[int, ...]
 
 
 def main(name: str, num_groups: int) -> None:
-    recipe, cache = find(name)[0], Home.locate().models
+    recipe, cache = plain_recipe(name)[0], Home.locate().models
     files = prepare(recipe.model.source, cache, print)
     sampler = Sampler(recipe, cache, SEED)
     sampler.load(files.weights, Version(0, 0, files.hash))

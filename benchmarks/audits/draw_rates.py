@@ -22,8 +22,9 @@ import msgspec
 
 from benchmarks.harness.learner import TERM, Learner
 from benchmarks.harness.sampler import Sampler
+from benchmarks.recipes import plain_recipe
 from p2prl.groups.prompt_assignment import NUMBER_BYTES, Numbers
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Group, Version
 from p2prl.step_records import DeltaBase, StepInput
 from p2prl.trainer.audits import check_sampling
@@ -45,7 +46,7 @@ def step_of(groups: Sequence[Group], parent: Version, age: int = 0) -> StepInput
 
 
 def main(name: str, num_versions: int, seed: int = 3) -> None:
-    found, _ = find(name)
+    found, _ = plain_recipe(name)
     sampling = found.sampling.model_copy(update={"draws": "dictated"})
     recipe = found.model_copy(update={"sampling": sampling})
     print("answers            engine    learner   age  groups refused  groups until the maker is out (median, worst)")

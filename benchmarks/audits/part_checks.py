@@ -24,8 +24,9 @@ import msgspec
 import torch
 
 from benchmarks.audits.draw_engines import engine_of
+from benchmarks.recipes import plain_recipe
 from p2prl.objectives.ess import EssState
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Group
 from p2prl.runtime.paths import Home
 from p2prl.step_records import Ratios, StepInput
@@ -121,5 +122,5 @@ def measure(recipe: Recipe, engine: str, num_lots: int, most: int = 4) -> dict[s
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    found = measure(find(sys.argv[1])[0], sys.argv[2], *map(int, sys.argv[3:]))
+    found = measure(plain_recipe(sys.argv[1])[0], sys.argv[2], *map(int, sys.argv[3:]))
     print(json.dumps({"run": sys.argv[1:]} | {name: [sum(each), len(each)] for name, each in found.items()}))

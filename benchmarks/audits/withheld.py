@@ -16,8 +16,8 @@ from statistics import fmean
 from blake3 import blake3
 
 from benchmarks.harness.sampler import Sampler
+from benchmarks.recipes import plain_recipe
 from p2prl.models.load import prepare
-from p2prl.recipe import find
 from p2prl.records import Group, Version
 
 KEPT = (1.0, 0.9, 0.5, 0.25, 0.1)
@@ -34,7 +34,7 @@ def lesson(group: Group) -> tuple[float, float]:
 
 
 def main(name: str, num_groups: int) -> None:
-    recipe, _ = find(name)
+    recipe, _ = plain_recipe(name)
     with tempfile.TemporaryDirectory() as folder:
         files = prepare(recipe.model.source, Path(folder), print)
         sampler = Sampler(recipe, Path(folder), 5)

@@ -17,6 +17,7 @@ from typing import IO, Any, NamedTuple
 
 import torch
 
+from benchmarks.recipes import plain_recipe
 from p2prl import engines
 from p2prl.config import NodeConfig
 from p2prl.models.load import ROUNDED, ModelFiles, prepare
@@ -25,7 +26,7 @@ from p2prl.models.shape import find_shape
 from p2prl.planning.engine import SHARE, Plan
 from p2prl.planning.machine import GPU_OVERHEAD, USUAL_LENGTH, plan_node
 from p2prl.planning.trainer import MicroBatchSize, learner_memory_use
-from p2prl.recipe import REVISION, Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.recipe.presets import HUB_OBJECTIVE
 from p2prl.recipe.sections import ModelSection, ObjectiveSection, SamplingSection
 from p2prl.records import Group, Trajectory, Version
@@ -213,7 +214,7 @@ class Turn:
 
 
 def recipe_of(source: str, files: ModelFiles, case: Case, answer_tokens: int) -> Recipe:
-    recipe, _ = find("addition")
+    recipe, _ = plain_recipe("addition")
     learner = {
         "training": case.training, "compute": "bfloat16", "micro_batch_tokens": PASS_TOKENS, "learning_rate": 1e-6,
         "groups_per_step": GROUPS, "lora": recipe.learner.lora.model_copy(update={"rank": 4}),
@@ -221,7 +222,6 @@ def recipe_of(source: str, files: ModelFiles, case: Case, answer_tokens: int) ->
     with_norms = recipe.objective.model_copy(update={"baseline": "min_variance"})
     return recipe.model_copy(
         update={
-            "revision": REVISION,
             "model": ModelSection(source=source, hash=files.hash.hex()),
             "sampling": SamplingSection(group_size=GROUP_SIZE, max_new_tokens=answer_tokens),
             "objective": with_norms if case.special == OPTIONS else ObjectiveSection.model_validate(HUB_OBJECTIVE),

@@ -63,7 +63,6 @@ class Processes:
         self,
         name: str,
         role: str,
-        join: Sequence[str] = (),
         recipe: str = "addition",
         module: str = "p2prl",
         options: Sequence[str] = (),
@@ -76,8 +75,6 @@ class Processes:
         command += ["--parent-pipe", str(self._read_end)]
         for value in LOCAL:
             command += ["--set", value]
-        for address in join:
-            command += ["--join", address]
         home.mkdir(exist_ok=True)
         with (self.root / f"{name}.log").open("wb") as log:
             return self._start([*command, *options], variables, stdout=log, stderr=log)

@@ -21,12 +21,13 @@ from benchmarks.harness.learner import right_answer_probability
 from benchmarks.harness.report import Report, benchmark
 from benchmarks.harness.sampler import Sampler
 from benchmarks.harness.trl_trainer import train_with_trl
+from benchmarks.recipes import plain_recipe
 from benchmarks.staleness.staleness import BASE_RECIPE, TASKS, Run, Settings
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.models.chat.char_tokenizer import write_char_tokenizer
 from p2prl.models.load import load_module
 from p2prl.models.tensors import write_state
-from p2prl.recipe import Recipe, data_folders, find
+from p2prl.recipe import Recipe, data_folders
 from p2prl.trainer.model.policy import Policy
 
 
@@ -42,7 +43,7 @@ def main(
 ) -> None:
     """Train with TRL and print the run."""
     torch.set_num_threads(1)
-    chosen, cache, name = find(recipe, (TASKS,))[0], report.home.models, f"trl:{schedule}:{learning_rate:g}"
+    chosen, cache, name = plain_recipe(recipe, (TASKS,))[0], report.home.models, f"trl:{schedule}:{learning_rate:g}"
     settings = Settings(steps, learning_rate=learning_rate)
     with tempfile.TemporaryDirectory() as scratch:
         kept = Path(scratch)

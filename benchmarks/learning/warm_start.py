@@ -18,16 +18,17 @@ def warm_start(seed: int, target: float, out: Path, recipe: str, prompts: int) -
     import torch
 
     from benchmarks.learning.warm_start_steps import Task, WarmStart, make_warm_start
+    from benchmarks.recipes import plain_recipe
     from benchmarks.staleness.staleness import TASKS
     from p2prl.environments.protocol import HELD_OUT_FROM
     from p2prl.environments.spec import open_environment, spec_of
     from p2prl.models.chat.char_tokenizer import write_char_tokenizer
     from p2prl.models.state import state_hash
     from p2prl.models.tensors import write_state
-    from p2prl.recipe import data_folders, find
+    from p2prl.recipe import data_folders
 
     torch.set_num_threads(1)  # the order of sums, and so the file, depends on it
-    environment = find(recipe, (TASKS,))[0].environment
+    environment = plain_recipe(recipe, (TASKS,))[0].environment
     task: Task = open_environment(spec_of(environment, data_folders((TASKS,))))  # pyright: ignore[reportAssignmentType]
     plan = WarmStart(seed=seed, target=target, measure_from=HELD_OUT_FROM, num_prompts=prompts)
     model = make_warm_start(task, plan, lambda line: click.echo(line, err=True))

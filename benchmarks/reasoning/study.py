@@ -111,7 +111,6 @@ def reasoning(
 def task_recipe(home: Home) -> Recipe:
     """Return a new recipe for the task, as a founder would get it."""
     settings = {
-        "revision": 2,  # of the stored runs
         "sampling.max_new_tokens": task.MAX_NEW_TOKENS,
         "learner.groups_per_step": GROUPS_PER_STEP,
         "learner.compute": "float32",  # the same on every CPU

@@ -12,6 +12,7 @@ from typing import Any
 from benchmarks.harness.processes import Cost, Processes, cost
 from benchmarks.harness.report import Figure, Report, Say, benchmark, median, quantile
 from benchmarks.speed import commands, rollout
+from p2prl import attach
 from p2prl.api.client import Daemon
 from p2prl.errors import P2prlError
 from p2prl.runtime.paths import Home
@@ -41,8 +42,8 @@ def _quiet(processes: Processes, say: Say) -> tuple[list[Figure], LagStatus]:
     """The figures of a daemon with nothing to do, and its event loop's lag."""
     say("two relays and a bare hivemind node start")
     first = processes.daemon("relay0", "relay")
-    status = _wait(processes, "relay0", first, lambda status: status.state.now == "working")
-    second = processes.daemon("relay1", "relay", status.swarm.addresses[:1])
+    _wait(processes, "relay0", first, lambda status: status.state.now == "working")
+    second = processes.daemon("relay1", "relay", attach(processes.root / "relay0").invite())
     _wait(processes, "relay1", second, lambda status: status.swarm.peers_alive > 0)
     bare, _ = processes.background("benchmarks.traffic.bare_hivemind")
     say(f"commands: {commands.NUM_ROUNDS} rounds")

@@ -18,13 +18,14 @@ import msgspec
 import psutil
 
 from benchmarks.harness.measuring import read_plan, run, say
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed import bare_engine
 from benchmarks.speed.rollout import LENGTHS, Measured, Pair, Plan
 from p2prl.environments.messages import scoring_item
 from p2prl.environments.mixture import own_index
 from p2prl.environments.spec import open_environment, spec_of
 from p2prl.models.load import ModelFiles, load_tokenizer, prepare
-from p2prl.recipe import Recipe, data_folders, find
+from p2prl.recipe import Recipe, data_folders
 from p2prl.records import Completion, Prompt, Sampling, Version
 from p2prl.rollout import group_sampler, messages
 from p2prl.runtime.children import Child
@@ -38,7 +39,7 @@ Batches = list[tuple[list[Prompt], int]]  # prompts and seed of each
 
 async def measure(folder: Path) -> Measured:
     plan = read_plan(folder, Plan)
-    recipe, _ = find(plan.recipe)
+    recipe, _ = plain_recipe(plan.recipe)
     sampling = recipe.sampling.model_copy(update={"max_new_tokens": plan.max_new_tokens})
     recipe = recipe.model_copy(update={"sampling": sampling})
     cache = Path(plan.models_cache) if plan.models_cache else folder / "models"

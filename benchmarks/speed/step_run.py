@@ -22,9 +22,10 @@ import torch
 from torch.nn.utils import get_total_norm
 
 from benchmarks.harness.measuring import read_plan, run, say
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed.step import VARIANTS, Measured, Plan
 from p2prl.objectives.registry import find_objective
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.recipe.sections import ObjectiveSection
 from p2prl.records import Completion, Segment, Trajectory
 from p2prl.step_records import StepInput
@@ -54,7 +55,7 @@ async def measure(folder: Path) -> Measured:
     plan = read_plan(folder, Plan)
     torch.set_num_threads(plan.threads)
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    recipe, _ = find(plan.recipe)
+    recipe, _ = plain_recipe(plan.recipe)
     policy = Policy.load(recipe, Path(plan.models_cache) if plan.models_cache else folder / "models", device)
     step = draw(policy, plan)
     num_tokens = plan.num_groups * plan.group_size * (plan.prompt_tokens + plan.answer_tokens)

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from benchmarks.harness.lockstep import Lockstep
 from benchmarks.harness.report import Figure, benchmark
+from benchmarks.recipes import plain_recipe
 from p2prl import engines
 from p2prl import recipe as recipes
 from p2prl.config import NodeConfig
@@ -108,7 +109,7 @@ def recipe_of(case):
     """Return the case with the objective and arithmetic that `recipe new` writes."""
     if case == LORA:
         return typical_recipe(SMOLLM2, {})
-    document = tomlkit.parse(recipes.find("smollm2-chain-sum")[1]).unwrap()
+    document = tomlkit.parse(plain_recipe("smollm2-chain-sum")[1]).unwrap()
     document["objective"] = HUB_OBJECTIVE
     document["learner"]["compute"] = COMPUTE
     for section, values in CASES[case].items():

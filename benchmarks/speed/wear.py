@@ -25,6 +25,7 @@ import tomlkit
 import p2prl
 from benchmarks.harness.processes import Processes
 from benchmarks.harness.report import Figure, Report, add_line, benchmark
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe as recipes
 from p2prl.errors import P2prlError
 from p2prl.models.load import prepare
@@ -105,7 +106,7 @@ def figures(now: Run, before: Run | None) -> Iterator[Figure]:
 
 
 def recipe_text(checkpoint_every: int) -> str:
-    document = tomlkit.parse(recipes.find("smollm2-chain-sum")[1]).unwrap()
+    document = tomlkit.parse(plain_recipe("smollm2-chain-sum")[1]).unwrap() | {"invite_only": True}
     document["objective"] = presets.HUB_OBJECTIVE
     document["sampling"] |= {"group_size": 4, "max_new_tokens": 24}
     document["learner"] |= {"groups_per_step": 2, "max_age": presets.MAX_AGE, "checkpoint_every": checkpoint_every}

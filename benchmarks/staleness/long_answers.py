@@ -15,8 +15,9 @@ import click
 import msgspec
 
 from benchmarks.harness.report import Report, add_line, benchmark, read_lines
+from benchmarks.recipes import plain_recipe
 from benchmarks.staleness.staleness import TASKS
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 
 if TYPE_CHECKING:
     from p2prl.trainer.collate import Rows
@@ -38,7 +39,9 @@ def long_answers(report: Report, recipe: str, answers: int, raw: Path) -> None:
     """The effective sample size of fresh and stale answers of 16 to 1,024 tokens, by four measures."""
     if not raw.exists():
         with tempfile.TemporaryDirectory() as scratch:
-            for scored in _measure(find(recipe, (TASKS,))[0], report.home.models, answers, Path(scratch) / "weights"):
+            for scored in _measure(
+                plain_recipe(recipe, (TASKS,))[0], report.home.models, answers, Path(scratch) / "weights"
+            ):
                 add_line(raw, scored)
                 report.say(f"scored at age {scored.age}")
     table = {each.age: [measures(each.log_ratios, length) for length in LENGTHS] for each in read_lines(raw, Scored)}

@@ -23,9 +23,10 @@ import msgspec
 from blake3 import blake3
 from pydantic import ValidationError
 
+from benchmarks.recipes import plain_recipe
 from p2prl import __version__
 from p2prl.errors import ConfigError
-from p2prl.recipe import Recipe, explain, find
+from p2prl.recipe import Recipe, explain
 from p2prl.recipe.presets import TINY_LEARNER, TINY_OBJECTIVE
 from p2prl.recipe.sections import LearnerSection, ObjectiveSection
 
@@ -154,7 +155,7 @@ def recipe_of(spec: RunSpec) -> Recipe:
         "max_age": settings.max_age,
         "longest_wait_s": 1.0,  # one tick: a step is made with what has come
     }
-    return with_objective(find(spec.recipe, (TASKS,))[0], spec.objective, learner)
+    return with_objective(plain_recipe(spec.recipe, (TASKS,))[0], spec.objective, learner)
 
 
 def with_objective(recipe: Recipe, text: str, learner: dict[str, Any]) -> Recipe:

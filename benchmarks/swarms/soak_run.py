@@ -19,11 +19,11 @@ import tomlkit
 
 from benchmarks.harness.processes import Processes, label
 from benchmarks.harness.report import Say
+from benchmarks.recipes import plain_recipe
 from benchmarks.speed.node import read_status
 from p2prl.errors import P2prlError
 from p2prl.founder_code import consent
 from p2prl.founder_code.source import source_hash
-from p2prl.recipe import find
 from p2prl.runtime.paths import Home
 from p2prl.telemetry.status import Status
 
@@ -66,7 +66,7 @@ class Soak:
             home = Home.locate(root / name)
             home.create()
             home.config_file.write_text(f'[storage]\ncache = "{LIMIT_MB}MB"\n')
-        recipe = tomlkit.parse(find("addition")[1]).unwrap()
+        recipe = tomlkit.parse(plain_recipe("addition")[1]).unwrap()
         recipe["learner"] |= {"max_in_flight": 2, "longest_wait_s": 5.0}
         recipe["reward"] = {"file": "rewards.py", "hash": source_hash(REWARDS.encode()), "functions": ["correct"]}
         (root / "rewards.py").write_text(REWARDS)

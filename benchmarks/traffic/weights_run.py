@@ -16,9 +16,10 @@ import torch
 
 from benchmarks.harness.measuring import read_plan, run, say
 from benchmarks.harness.sampler import Sampler
+from benchmarks.recipes import plain_recipe
 from benchmarks.traffic import deltas
 from benchmarks.traffic.weights import Plan
-from p2prl.recipe import Recipe, find
+from p2prl.recipe import Recipe
 from p2prl.records import Group, Version
 from p2prl.step_records import StepInput
 from p2prl.trainer.collate import collate
@@ -102,7 +103,7 @@ def _link(current: Path, name: Path) -> None:
 
 
 def _recipe(plan: Plan, rate: float) -> Recipe:
-    recipe, _ = find(plan.recipe)
+    recipe, _ = plain_recipe(plan.recipe)
     learner = {"learning_rate": rate, "micro_batch_tokens": plan.micro_batch_tokens}
     return recipe.model_copy(
         update={

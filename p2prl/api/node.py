@@ -72,10 +72,9 @@ class Node:
 
     def invite(self) -> str:
         """Return the address that others join this swarm with."""
-        swarm = self.status().swarm
-        if not swarm.invite:
+        if not (invite := self._daemon().read("/api/v1/invite", str)):
             raise P2prlError("the node is still connecting and has no address yet. Try again in a few seconds")
-        return swarm.invite if swarm.invite_is_whole else self._daemon().read("/api/v1/invite", str)
+        return invite
 
     def metrics(self) -> list[dict[str, float]]:
         """Return the training curves of the whole run: a dict for each step that this home knows, ready for a DataFrame."""

@@ -289,7 +289,7 @@ class Node:
         access = AccessSettings(
             token=ensure_token(context.home.token), port=port_of(self._web_socket), hosts=context.config.web.hosts
         )
-        app = make_app(self._status.status_for_api, self.control, context.log.events, context.measures.metrics, access)
+        app = make_app(self._status.status, self.control, context.log.events, context.measures.metrics, access)
         self._server = Server(app, self._web_socket)
         await self._server.start()
         write_node_file(context.home, self.url)

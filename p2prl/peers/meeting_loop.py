@@ -58,15 +58,6 @@ class MeetingLoop:
         )
         return invite_text(invite) if addresses else ""
 
-    def invite_for_status(self) -> str:
-        """Return the whole invite where scripts may take it from the status, or else "".
-
-        That is while the recipe's file admits too.
-        """
-        invite = self.invite()  # first, since it loads a list that has ended the file's key
-        members = self._context.members
-        return invite if members and members.file_secret else ""
-
     async def run(self) -> None:
         while True:
             await self.follow_consent()

@@ -24,7 +24,6 @@ from p2prl.errors import ConfigError
 from p2prl.recipe import admission_key, outdated
 from p2prl.recipe.outdated import REVISION
 from p2prl.recipe.presets import MAX_BATCH_SCALE, TUNED_BATCH
-from p2prl.recipe.revisions import RULES, Rules
 from p2prl.recipe.sections import (
     MIXTURE,
     EnvironmentSection,
@@ -43,7 +42,7 @@ from p2prl.recipe.sections import (
 )
 from p2prl.recipe.trl_settings import ADVICE
 from p2prl.recipe.values import SCHEMA, canonical, older_defaults
-from p2prl.records import COMPLETION_BYTES, MAX_GROUP_BYTES, MAX_GROUP_SIZE, PROMPT_BYTES, TOKEN_BYTES, Version
+from p2prl.records import Version
 from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.toml_model import Section, decode_toml, explain
 
@@ -203,11 +202,6 @@ class Recipe(Section):
         return self
 
     @property
-    def rules(self) -> Rules:
-        """What the members of this recipe's swarm agree on."""
-        return RULES[self.revision]
-
-    @property
     def is_outdated(self) -> bool:
         """Whether the recipe has the rules of an earlier release, under which no node trains."""
         return bool(outdated.why_outdated(self))
@@ -270,52 +264,15 @@ class Recipe(Section):
         """The most tokens that the policy samples for one completion."""
         return self.environment.max_turns * self.sampling.max_new_tokens
 
-    most_drawn = max_sampled_tokens  # its released name
-
     @property
     def max_completion_tokens(self) -> int:
         """The maximum length of one completion, including the environment's replies."""
         return self.max_sampled_tokens + (self.environment.max_given_tokens if self.environment.max_turns > 1 else 0)
 
-    longest_answer = max_completion_tokens  # its released name
-
-    @property
-    def pool_sizes(self) -> range:
-        """The sizes that a leader before 0.7 may ask groups to have: multiples of `group_size` that fit into a record."""
-        group_size = self.sampling.group_size
-        num_fitting = (MAX_GROUP_BYTES - PROMPT_BYTES) // (COMPLETION_BYTES + TOKEN_BYTES * self.max_completion_tokens)
-        largest = min(group_size * (self.learner.surplus // self.learner.max_screening), num_fitting, MAX_GROUP_SIZE)
-        return range(group_size, max(group_size, largest) + 1, group_size)
-
     @property
     def plans_sharing(self) -> bool:
         """Whether the leader decides for each step if a committee shares it."""
         return self.learner.committee > 1
-
-    @property
-    def has_sharing_formats(self) -> bool:
-        """Whether deltas may have small pieces, and whole gradients a dense encoding. Nodes before 0.6 read neither."""
-        return self.plans_sharing and self.rules.has_sharing_formats
-
-    @property
-    def replays_steps(self) -> bool:
-        """Always false: since 0.7, a standby copies the optimiser state under every recipe."""
-        return False
-
-    @property
-    def weighs_pools(self) -> bool:
-        """Whether a leader of 0.6 trains on a weighted sample of each pool, which is a group of such a size."""
-        return self.learner.committee == 1 or self.rules.has_sharing_formats
-
-    @property
-    def max_pool_multiple(self) -> int:
-        """The largest size that a leader of 0.6 asks for, in multiples of `group_size`."""
-        return len(self.pool_sizes) if self.weighs_pools else 1
-
-    @property
-    def group_sizes(self) -> frozenset[int]:
-        """All sizes that a group may have, as a pool or for a hard prompt."""
-        return frozenset({*self.pool_sizes, self.sampling.max_group_size})
 
     @property
     def step_tokens(self) -> int:

@@ -276,11 +276,6 @@ class SamplingSection(Section):
     def max_group_size(self) -> int:
         return self.hard_group_size or self.group_size
 
-    @property
-    def num_kept(self) -> int:
-        """How many completions of an enlarged group a leader before 0.7 trains on."""
-        return max(2, self.group_size // 2)
-
     @model_validator(mode="after")
     def _hard_groups_are_larger(self) -> "SamplingSection":
         if self.hard_group_size and (not self.by_difficulty or self.hard_group_size < self.group_size):
@@ -290,8 +285,6 @@ class SamplingSection(Section):
     @property
     def is_verifiable(self) -> bool:
         return self.draws == "dictated"
-
-    is_dictated = is_verifiable  # its released name
 
     @field_validator("top_p", "top_k", mode="before")
     @classmethod

@@ -68,22 +68,13 @@ class SwarmStatus(Record, frozen=True, kw_only=True):
     peers_relayed: int = 0
     reachability: str = "unknown"  # of this node's port from outside: yes or no
     addresses: tuple[str, ...] = ()
-    invite: str = ""  # empty until the node has an address
+    invite: str = ""  # without the secrets, which `p2prl invite` adds; empty until the node has an address
     start_step: int = 0  # of the version that this recipe starts from
     generation: int = 0  # how many recipes came before this one
     num_nodes: int = 0  # online, with this one; an estimate in a swarm too large for each node to know all others
     no_leader: str = ""  # for display, while no leader is online; `leader` may still name the last one
     invite_scope: str = ""  # from where the invite works, for display
     ipfs: str = "off"  # or undecided (off, and the owner was not asked), connecting, unreachable, announced
-    invite_is_whole: bool = True  # false if it lacks secrets, which `p2prl invite` adds
-
-    def __rich_repr__(self) -> list[tuple[str, object]]:
-        """Leave out the invite's secrets, since notebooks and tracebacks are shared."""
-        return list((msgspec.structs.asdict(self) | {"invite": self.invite.partition("#")[0]}).items())
-
-    def __repr__(self) -> str:
-        fields = ", ".join(f"{name}={value!r}" for name, value in self.__rich_repr__())
-        return f"SwarmStatus({fields})"
 
 
 class MembersReport(Record, frozen=True, kw_only=True):

@@ -16,7 +16,10 @@ REMOVED = """
     p2prl.objectives:gepo p2prl.objectives:gepo_vcpo p2prl.objectives.gepo:is_clipped
     p2prl.objectives.objective:answer_mean p2prl.objectives.objective:answer_share p2prl.objectives.objective:within_answer
     p2prl.objectives.objective:one_of p2prl.objectives.objective:positive
-    p2prl.recipe:Recipe.defaults p2prl.recipe:WeightsSection
+    p2prl.recipe:Recipe.defaults p2prl.recipe:Recipe.rules p2prl.recipe:Recipe.most_drawn p2prl.recipe:Recipe.longest_answer
+    p2prl.recipe:Recipe.pool_sizes p2prl.recipe:Recipe.group_sizes p2prl.recipe:Recipe.weighs_pools
+    p2prl.recipe:Recipe.max_pool_multiple p2prl.recipe:Recipe.has_sharing_formats p2prl.recipe:Recipe.replays_steps
+    p2prl.recipe:SamplingSection.num_kept p2prl.recipe:SamplingSection.is_dictated p2prl.recipe:WeightsSection
     p2prl.records:Group.teaches p2prl.rollout.messages:Setup.most_batch_tokens
 """.split()
 REMOVED_ARGUMENTS = {
@@ -25,7 +28,7 @@ REMOVED_ARGUMENTS = {
     "Setup": "named_adapters",
     "StepInput": "bases anchor kept pool_multiple pools",
 }
-REMOVED_FROM_SURFACE = {"wire", "weights.codec", "HeldLots"}
+REMOVED_FROM_SURFACE = {"wire", "weights.codec", "HeldLots", "invite_is_whole"}
 
 
 def frozen(kind):
@@ -57,7 +60,7 @@ def test_the_surface_only_grows():
     assert released["errors"].items() <= current["errors"].items()
     for part in ("commands", "api"):
         for name, members in released[part].items():
-            assert set(members) <= set(current[part][name]), name
+            assert set(members) - REMOVED_FROM_SURFACE <= set(current[part][name]), name
     for name, fields in released["wire"].items():
         assert name in REMOVED_FROM_SURFACE or current["wire"][name][: len(fields)] == fields, name
 

@@ -11,8 +11,9 @@ KEY = {"admission_key": "5a" * 16}
 
 
 def write_recipe(folder: Path, settings: dict[str, Any] | None = None, name: str = "sums", **options: Any) -> str:
-    """Write a recipe for the built-in model, and return its path. `settings` have the keys of `--set`."""
-    request = RecipeRequest(name=name, path=folder / f"{name}.toml", settings={**KEY, **(settings or {})}, **options)
+    """Write a recipe for the built-in model, and return its path. `settings` are as in `--set`; None drops a key."""
+    settings = {key: value for key, value in {**KEY, **(settings or {})}.items() if value is not None}
+    request = RecipeRequest(name=name, path=folder / f"{name}.toml", settings=settings, **options)
     new_recipe(Home.locate(folder / "laptop"), request, Reporter())
     return str(request.path)
 

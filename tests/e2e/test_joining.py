@@ -18,6 +18,7 @@ from tests.e2e.conftest import DEADLINE_S
 from tests.e2e.recipe_files import write_recipe
 from tests.e2e.test_chaos import address
 from tests.e2e.test_own_task import p2prl
+from tests.unit.cli.homes import add_versions
 
 pytestmark = pytest.mark.slow
 IDLE = ("--role", "relay")
@@ -39,16 +40,17 @@ def assert_joins(node, founder, file):
 
 def assert_refused(node, file):
     assert node.process.wait(DEADLINE_S) == 2, node.log
-    assert "current invite" in node.log and not owner_at(node, file)
+    assert "`p2prl invite`" in node.log and not owner_at(node, file)
 
 
-def test_the_file_and_the_status_admit_until_the_first_removal(make_node, tmp_path):
+def test_a_file_with_a_key_admits_until_the_first_removal_and_the_status_never_does(make_node, tmp_path):
     file = write_recipe(tmp_path)
     founder = make_node("founder").start(*IDLE, "--set", "log.level=debug", recipe=file)
-    invite = invite_in_status(founder)
-    by_status = make_node("by-status").start(*IDLE, recipe=invite)
-    assert_joins(by_status, founder, file)
-    by_file = make_node("by-file").start(*IDLE, "--join", address(by_status), recipe=file)
+    assert "#" not in invite_in_status(founder)
+    invite = attach(founder.home).invite()
+    by_invite = make_node("by-invite").start(*IDLE, recipe=invite)
+    assert_joins(by_invite, founder, file)
+    by_file = make_node("by-file").start(*IDLE, "--join", address(by_invite), recipe=file)
     assert_joins(by_file, founder, file)
 
     daemon = Daemon.find(Home.locate(founder.home))
@@ -57,6 +59,7 @@ def test_the_file_and_the_status_admit_until_the_first_removal(make_node, tmp_pa
         repr(status),
         pretty_repr(status),
         p2prl(founder.home, "status"),
+        p2prl(founder.home, "status", "--json"),
         p2prl(founder.home, "recipe", "show", file),
     ]
     shown += [next(data for kind, data in daemon.events("status") if kind == "status").decode()]
@@ -66,13 +69,12 @@ def test_the_file_and_the_status_admit_until_the_first_removal(make_node, tmp_pa
         assert not any(secret.hex() in text for text in shown)
 
     p2prl(founder.home, "swarm", "revoke", "--yes")
-    assert "#" not in invite_in_status(founder)
     assert_refused(make_node("late-file").start(*IDLE, "--join", address(founder), recipe=file), file)
     assert_refused(make_node("late-invite").start(*IDLE, recipe=invite), file)
 
 
 def test_a_swarm_without_a_key_admits_by_its_invite_alone(make_node, tmp_path):
-    file = write_recipe(tmp_path, {"invite_only": True})
+    file = write_recipe(tmp_path, {"admission_key": None})
     keyed = write_recipe(tmp_path, {}, "keyed")
     founder = make_node("founder").start(*IDLE, recipe=file)
     assert "#" not in invite_in_status(founder)
@@ -94,6 +96,19 @@ def test_a_friend_waits_for_an_absent_founder_and_one_who_began_alone_joins_too(
     founder.start(*IDLE, "--set", f"swarm.port={at.split('/')[4]}", recipe=file)
     assert_joins(early, founder, file)
     assert_joins(hasty.start(*IDLE, "--join", at, recipe=file), founder, file)
+
+
+def test_a_home_that_has_trained_alone_joins_only_with_consent(make_node, tmp_path):
+    file = write_recipe(tmp_path)
+    founder, hasty = (make_node(name).start(*IDLE, recipe=file) for name in ("founder", "hasty"))
+    at, _ = address(founder), address(hasty)
+    assert hasty.end() == 0
+    recipe = recipes.load(Path(file))
+    add_versions(Home.locate(hasty.home).of(recipe.swarm_id), 3, (3,), recipe=recipe)
+    alone = owner_at(hasty, file)
+    assert hasty.start(*IDLE, "--join", at, recipe=file).process.wait(DEADLINE_S) == 2
+    assert "add --yes" in hasty.log and owner_at(hasty, file) == alone
+    assert_joins(hasty.start(*IDLE, "--join", at, "--yes", recipe=file), founder, file)
 
 
 def test_the_first_node_behind_a_relay_founds_the_swarm_and_the_next_one_joins_it(make_node, tmp_path):

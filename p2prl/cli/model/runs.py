@@ -4,6 +4,8 @@ import click
 
 from p2prl.cli.options import home_of, json_command, print_json, wants_json
 from p2prl.cli.render import echo
+from p2prl.cli.swarm.consent import is_interactive
+from p2prl.errors import ConfigError
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape
 from p2prl.telemetry.status import RunRow
@@ -38,7 +40,12 @@ def delete(ctx: click.Context, run: str, yes: bool) -> None:
     """Delete RUN's versions, checkpoints and scores. The node must be stopped."""
     from p2prl.operations.runs.delete_run import delete_run
 
-    label = delete_run(home_of(ctx), run, lambda question: yes or click.confirm(question, abort=True, err=True))
+    def confirm(question: str) -> None:
+        if not is_interactive():
+            raise ConfigError(f"nothing was deleted. To delete {run} with all its training, add --yes")
+        click.confirm(question, abort=True, err=True)
+
+    label = delete_run(home_of(ctx), run, (lambda _: None) if yes else confirm)
     echo(f"The run {label} is deleted.")
     echo(f"Downloaded models stay in the cache. To see whether you can delete that: {home_of(ctx).command} paths")
 

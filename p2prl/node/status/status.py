@@ -187,7 +187,6 @@ def _swarm(stores: Stores, meeting: MeetingLoop) -> status.SwarmStatus:
         invite=meeting.invite(with_secrets=False),
         invite_scope=where_invite_works(addresses, stores.peers.reachability, stores.context.transport.meeting_state()),
         ipfs=meeting.state,
-        invite_is_whole=bool(stores.context.rosters.founder) or not (meeting.meeting or stores.context.members),
         start_step=stores.versions.base.step,
         generation=stores.context.recipe.parent.generation,
         num_nodes=stores.peers.num_members(),

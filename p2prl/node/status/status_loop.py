@@ -4,8 +4,6 @@ import asyncio
 import math
 from collections import deque
 
-from msgspec.structs import replace
-
 from p2prl.errors import NotMember
 from p2prl.leadership.store import NONE_IS_ABLE
 from p2prl.node.achievement import ProgressLog
@@ -43,13 +41,6 @@ class StatusLoop:
         if self._loops.contribution is not None:  # so that a version or a score is never shown without its warning
             self._loops.contribution.check_training()
         return make_status(self._stores, self._loops, self._rates)
-
-    def status_for_api(self) -> Status:
-        """Return the status for a caller who is logged in, and so could ask for the invite anyway."""
-        status = self.status()
-        if invite := self._loops.peers.meeting.invite_for_status():
-            return replace(status, swarm=replace(status.swarm, invite=invite, invite_is_whole=True))
-        return status
 
     async def run(self, control: Control, logs: Logs) -> None:
         context = self._stores.context

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from p2prl import recipe
 from p2prl.cli.model.chat import _talk
 from p2prl.operations.runs.tool_chat import ToolChat
 from p2prl.records import Completion, Segment
@@ -61,22 +60,6 @@ def test_the_commands_name_the_limits_and_refuse_what_no_worker_can_run(tmp_path
     scored = json.loads(p2prl("eval ladder.toml --limit 1 --greedy --engine transformers --json").stdout)
     assert scored["ended_by"] == {"sampling.max_new_tokens": 4}  # one whole group
     assert ["never varies" in warning for warning in scored["warnings"]] == [False, True]
-
-
-@pytest.mark.parametrize(
-    ("options", "largest"),
-    [
-        ("game.py", 8),
-        ("game.py --set revision=1", 64),
-        ("http://127.0.0.1:1 --set revision=1", 8),
-        ("http://127.0.0.1:1 --set learner.surplus=32", 64),
-    ],
-)
-def test_groups_outgrow_an_openenv_server_only_if_the_founder_asks(tmp_path, options, largest):
-    families.write(families.Family("", "", "llama", {"max_position_embeddings": 1024}), tmp_path / "model")
-    result = p2prl(f"recipe new game --model folder:model --no-try --no-trust-code --environment-factory {options}")
-    assert result.exit_code == 0, result.output
-    assert max(recipe.load(Path("game.toml")).group_sizes) == largest
 
 
 def test_a_chat_runs_the_models_calls(tmp_path, monkeypatch, capsys):

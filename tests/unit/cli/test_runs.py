@@ -143,7 +143,8 @@ def test_nothing_is_deleted_in_doubt(home):
     train(home, write("calm", "1e-4", "attempt = 2\n"), {1: 0.5})
     for name in ("calm", "", "addition", find_run(home).id[:2]):
         assert p2prl(home, "runs", "delete", name, "--yes").exit_code == 2
-    assert p2prl(home, "runs", "delete", "hasty").exit_code  # nobody confirms
+    unconfirmed = p2prl(home, "runs", "delete", "hasty")
+    assert unconfirmed.exit_code == 2 and "add --yes" in unconfirmed.output
     lock = take_lock(home)
     assert p2prl(home, "runs", "delete", "hasty", "--yes").exit_code == 7
     lock.release()
