@@ -1,14 +1,15 @@
-"""Every request of a grid still gives the swarm id that 0.8.0 wrote for it, in each of that release's revisions."""
+"""Every request of a grid gives its recorded swarm id."""
 
+import json
 from unittest import mock
 
 import pytest
 
 from p2prl.node.startup import base_model
-from tests.releases.swarm_ids import REQUESTS, stored_ids, swarm_id, workplace
+from tests.releases.swarm_ids import FILE, REQUESTS, swarm_id, workplace
 
 pytestmark = pytest.mark.slow
-HINT = "a released revision got another value, or one more key. Set it only where the newest row of DEFAULTS says so"
+HINT = "a default has changed. If that is meant, tell the changelog and run: python -m tests.releases.swarm_ids"
 
 
 @pytest.fixture(scope="module")
@@ -28,6 +29,5 @@ def _workplace(tmp_path_factory):
 
 @pytest.mark.usefixtures("_workplace")
 @pytest.mark.parametrize("name", REQUESTS)
-def test_a_request_gives_the_ids_of_0_8(name):
-    stored = stored_ids("0.8.0")[name]
-    assert [swarm_id(name, revision) for revision in range(1, len(stored) + 1)] == stored, HINT
+def test_a_request_gives_its_id(name):
+    assert swarm_id(name) == json.loads(FILE.read_text())[name], HINT

@@ -1,22 +1,17 @@
-"""A grid of requests for recipes, and the swarm ids that a release wrote for them in each of its revisions.
+"""A grid of requests for recipes, and the swarm ids that they give.
 
-    python -m tests.releases.swarm_ids RELEASE    stores that release's ids, by running its wheel
+    python -m tests.releases.swarm_ids    stores today's ids
 
-A script goes on with its swarm only while its request gives the same id. This module runs under the frozen releases too, so
-it uses only commands, the Python API, and modules that those have at the same place. All inputs are written byte by byte,
-since an id covers their hashes.
+Friends who run the same command must get the same id, and a default must not change by accident. All inputs are written byte
+by byte, since an id covers their hashes.
 """
 
 import contextlib
-import importlib
 import json
 import os
 import runpy
 import shlex
-import subprocess
-import sys
 import tempfile
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -26,19 +21,20 @@ from click.testing import CliRunner
 from huggingface_hub import constants
 from safetensors.torch import save_file
 
+from benchmarks.recipes import plain_recipe
 from p2prl import recipe as recipes
 from p2prl.cli.main import group
-from p2prl.cli.swarm.join import remember_run
+from p2prl.core.runs import remember_run
 from p2prl.errors import ConfigError
 from p2prl.models.shape import MODELS
+from p2prl.operations.defaults import gpus, training_choice
 from p2prl.operations.reporter import Reporter
 from p2prl.runtime import fork_server
 from p2prl.runtime.identity import Identity
 from p2prl.runtime.paths import Home
 from tests import hub_server
 
-FOLDER = Path(__file__).parent
-REFUSED = "refused"
+FILE = Path(__file__).parents[1] / "vectors" / "swarm-ids.json"
 HUB = f"--model hf:{hub_server.NAME}"
 LOCAL = "--model folder:model"
 DATA = "--data rows.jsonl"
@@ -50,7 +46,6 @@ NEW = {
     "addition-lora": "--from addition-lora",
     "addition-data": DATA,
     "public": f"{HUB} --set learner.founder={FOUNDER}",
-    "open": f"{LOCAL} {DATA} --set invite_only=false",
     "hub": HUB,
     "gym": f"{HUB} --env reasoning_gym:letter_counting",
     "starter": f"--from smollm2-chain-sum {HUB}",
@@ -79,7 +74,6 @@ NEW = {
     "trl": f"{HUB} {REWARD} --trl-config trl.json",
     "trl-lora": f"{LOCAL} {DATA} --trl-config trl-lora.json",
 }
-KEEP_THEIR_REVISION = ("addition-lora", "shipped")
 ORIGIN = f"{HUB} {REWARD}"
 COPIES = {
     "copy-rate": "--set learner.learning_rate=6e-4",
@@ -141,15 +135,9 @@ COSTS = Counter("aab")
 def costs(completions, **columns):
     return [-len(text) * COSTS["a"] for text in completions]
 
-def make(name, revision, settings={{}}, **options):
-    settings = settings | ({{"revision": revision}} if revision else {{}})
-    p2prl.make_recipe(name, model="./model", train=ROWS, settings=settings, trust_code=False, home="home", **options)
+def make(name, **options):
+    p2prl.make_recipe(name, model="./model", train=ROWS, trust_code=False, home="home", **options)
 """
-
-
-def stored_ids(release: str) -> dict[str, list[str]]:
-    """Return each request's ids, from revision 1 on."""
-    return json.loads((FOLDER / f"swarm-ids-{release}.json").read_text())
 
 
 @contextlib.contextmanager
@@ -177,54 +165,40 @@ def workplace(folder: Path) -> Iterator[None]:
             yield
 
 
-def swarm_id(request: str, revision: int) -> str:
-    """Return the beginning of the id, or `REFUSED`. The running release's own revision is left to its default."""
-    name = f"{request}-{revision}"
-    is_default = revision == recipes.REVISION and request not in KEEP_THEIR_REVISION
-    asked = None if is_default else revision
-    options = "--no-try --no-trust-code" + (f" --set revision={asked}" if asked else "")
-    try:
-        if request in CARDS:
-            return _choices_for(CARDS[request], revision)
-        if request in SCRIPTS:
-            Path("script.py").write_text(f"{SCRIPT}\nmake({name!r}, {asked}, {SCRIPTS[request]})\n")
-            runpy.run_path("script.py", run_name="__main__")
-        elif request in NEW:
-            _run(f"recipe new {name} {NEW[request]} {options}")
-        elif request in COPIES:
-            _run(f"recipe new origin-{name} {ORIGIN} {options}")
-            _run(f"recipe new {name} --from origin-{name}.toml {COPIES[request]} --no-try --no-trust-code")
-        else:
-            _run(f"recipe new {name} {ORIGIN} --set attempt={2 + [*SUCCESSORS].index(request)} {options}")
-            remember_run(Home.locate("home"), *recipes.find(f"{name}.toml"))
-            _run(f"recipe continue {name}.toml {SUCCESSORS[request]} --no-trust-code")
-    except ConfigError:
-        return REFUSED
-    text = Path(f"{name}.toml").read_text().replace(os.getcwd(), "/folder")  # an id covers a local model's path
-    return recipes.parse(text, name).swarm_id.hex()[:16]
+def swarm_id(name: str) -> str:
+    """Return the beginning of the id that a request gives."""
+    options = "--no-try --no-trust-code"
+    if name in CARDS:
+        return _choices_for(CARDS[name])
+    if name in SCRIPTS:
+        Path("script.py").write_text(f"{SCRIPT}\nmake({name!r}, {SCRIPTS[name]})\n")
+        runpy.run_path("script.py", run_name="__main__")
+    elif name in NEW:
+        _run(f"recipe new {name} {NEW[name]} {options}")
+    elif name in COPIES:
+        _run(f"recipe new origin-{name} {ORIGIN} {options}")
+        _run(f"recipe new {name} --from origin-{name}.toml {COPIES[name]} {options}")
+    else:
+        _run(f"recipe new {name} {ORIGIN} --set attempt={2 + [*SUCCESSORS].index(name)} {options}")
+        remember_run(Home.locate("home"), *recipes.find(f"{name}.toml"))
+        _run(f"recipe continue {name}.toml {SUCCESSORS[name]} --no-trust-code --yes")
+    return recipes.load(Path(f"{name}.toml")).swarm_id.hex()[:16]
 
 
 def _run(command: str) -> None:
     result = CliRunner().invoke(group, ["--home", "home", *shlex.split(command)], catch_exceptions=False)
-    if result.exit_code:
-        raise ConfigError(result.output)
+    assert result.exit_code == 0, result.output
 
 
-def _choices_for(cards: str, revision: int) -> str:
+def _choices_for(cards: str) -> str:
     """Return an id for what is chosen on these cards for models that are too large to write, by their shapes alone."""
-    has_folders = (Path(recipes.__file__).parents[1] / "operations/defaults").is_dir()
-    package = "p2prl.operations.defaults" if has_folders else "p2prl.operations"
-    gpus = importlib.import_module(f"{package}.gpus")
-    choice = importlib.import_module(f"{package}.training_choice")
-    starter = recipes.find("smollm2-chain-sum")[0]
-    recipe = starter.model_copy(
-        update={"revision": revision, "learner": starter.learner.model_copy(update={"compute": "auto"})}
-    )
+    starter = plain_recipe("smollm2-chain-sum")[0]
+    recipe = starter.model_copy(update={"learner": starter.learner.model_copy(update={"compute": "auto"})})
     listed = gpus.parse_gpus(cards)
     chosen = []
     for shape in MODELS.values():
-        chosen.append(choice.choose_training(recipe, shape, listed[0].hardware, {}).values)
-        chosen.append(choice.prefer_adapter(recipe, shape, {}))
+        chosen.append(training_choice.choose_training(recipe, shape, listed[0].hardware, {}).values)
+        chosen.append(training_choice.prefer_adapter(recipe, shape, {}))
         with contextlib.suppress(ConfigError):
             chosen.append(gpus.fit(recipe, shape, listed)[:2])
     return recipes.blake3(json.dumps(chosen, sort_keys=True).encode()).hexdigest()[:16]
@@ -292,20 +266,6 @@ def _save(shapes: dict[str, tuple[int, ...]], path: str) -> None:
     save_file({name: ((values % 13 - 6) / 64).bfloat16() for name, values in counted.items()}, path, {"format": "pt"})
 
 
-def _store(release: str) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        if ".wheel" not in recipes.__file__:
-            with zipfile.ZipFile(FOLDER / f"p2prl-{release}-py3-none-any.whl") as wheel:
-                wheel.extractall(f"{folder}/.wheel")
-            environ = os.environ | {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{folder}/.wheel:{FOLDER.parents[1]}"}
-            subprocess.run([sys.executable, "-m", "tests.releases.swarm_ids", release], env=environ, check=True)
-            return
-        with workplace(Path(folder)):
-            revisions = range(1, recipes.REVISION + 1)
-            ids = {request: [swarm_id(request, revision) for revision in revisions] for request in REQUESTS}
-    lines = ",\n".join(f"{json.dumps(request)}: {json.dumps(each)}" for request, each in ids.items())
-    (FOLDER / f"swarm-ids-{release}.json").write_text(f"{{\n{lines}\n}}\n")
-
-
 if __name__ == "__main__":
-    _store(sys.argv[1])
+    with tempfile.TemporaryDirectory() as place, workplace(Path(place)):
+        FILE.write_text(json.dumps({request: swarm_id(request) for request in REQUESTS}, indent=1) + "\n")

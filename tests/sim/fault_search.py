@@ -29,7 +29,7 @@ from tests.sim.memory_transport import Conditions, Link
 from tests.sim.reasons import false_reasons
 from tests.sim.scenarios import (
     LEADER,
-    RELEASE_0_5,
+    ONE_TRAINER,
     BadDisk,
     BadJudge,
     Continue,
@@ -184,7 +184,7 @@ def _with_real_limits(seed: int) -> Scenario:
         is_dictated=bool(num_learners) and source.random() < 0.7,
         eval_prompts=source.choice((0, 0, 32)),
         eval_every=16,
-        **RELEASE_0_5 | {"committee": source.choice((1, 1, 3)), "surplus": 1, "checkpoint_every": 20},
+        **ONE_TRAINER | {"committee": source.choice((1, 1, 3)), "surplus": 1, "checkpoint_every": 20},
     )
     if learning.committee > 1 and random.Random(f"revision {seed}").random() < 0.5:
         learning = msgspec.structs.replace(learning, committee=16, batch_growth=4)
@@ -247,7 +247,7 @@ def with_speeds(scenario: Scenario, speeds: tuple[float, ...]) -> Scenario:
 
 def _with_new_recipe(source: random.Random, scenario: Scenario) -> Scenario:
     """Give the swarm the settings of `recipe new`. In half of the seeds, sharing a step pays."""
-    keys = (*RELEASE_0_5, "max_age", "checkpoint_every")
+    keys = (*ONE_TRAINER, "max_age", "checkpoint_every")
     learning = replace(scenario.learning, **{key: getattr(Learning(), key) for key in keys})
     pace = replace(scenario.pace, has_large_checkpoints=True)
     if source.random() < 0.5:

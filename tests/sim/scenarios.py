@@ -15,7 +15,7 @@ from tests.sim.memory_transport import Conditions, Link
 LEADER = -1
 LAST = -2
 # These fields of `Learning` give a recipe with one learner, whose surplus exceeds what a leader uses.
-RELEASE_0_5 = {"committee": 1, "part_share": 0.01, "batch_growth": 1, "surplus": 32}
+ONE_TRAINER = {"committee": 1, "part_share": 0.01, "batch_growth": 1, "surplus": 32}
 
 
 class Kill(msgspec.Struct, frozen=True, tag=True):
