@@ -282,7 +282,7 @@ def test_a_teacher_writes_demonstrations_and_a_run_returns_to_its_warm_start(sh)
     Path("solved.jsonl").unlink()
     sh("generate teacher.toml --trust-code --count 200 --demonstrations-out solved.jsonl")
     rows = [json.loads(line) for line in Path("solved.jsonl").read_text().splitlines()]
-    assert rows and all(row["answer"] in str(row["completion"]) for row in rows)
+    assert {row["reward"] for row in rows} == {1}
 
 
 @pytest.mark.long
@@ -436,6 +436,7 @@ def test_a_founder_accepts_helpers(sh):
 
 @pytest.mark.long
 def test_a_founders_key_offline(sh):
+    assert sh.train("run addition", step=1).end() == 0  # That makes the node's identity.
     sh.values["PEER"] = sh.json("id")["peer_id"]
     offline = sh.other("offline")
     offline("swarm create addition --name sums --learner PEER --key /media/stick/founder.key --out roster.txt")

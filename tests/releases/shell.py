@@ -8,10 +8,12 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import torch
 import transformers
 from click.testing import CliRunner
+from huggingface_hub import constants
 
 from p2prl.cli.main import group
 from p2prl.runtime.paths import Home
@@ -102,7 +104,8 @@ class Shell:
     def __call__(self, command, typed=None, exit_codes=(0,)):
         """Run a command in this process, which has imported torch already, and return its standard output."""
         runner = CliRunner(env={"P2PRL_HOME": str(self.home)})
-        result = runner.invoke(group, shlex.split(self.filled(command)), input=typed, catch_exceptions=False)
+        with mock.patch.object(constants, "HF_HUB_OFFLINE", False):  # Loading a model sets this for its process.
+            result = runner.invoke(group, shlex.split(self.filled(command)), input=typed, catch_exceptions=False)
         self.screen = result.output
         assert result.exit_code in exit_codes, f"{command}\n{self.screen}"
         return result.stdout
