@@ -69,7 +69,8 @@ class Family:
     @property
     def is_packed(self):
         """Whether the trainer packs sequences and the engine batches continuously. gpt-oss has sinks, and Gemma 2 a cap."""
-        return self.model_type not in ("gpt_oss", "mamba", "qwen3_5_text", "qwen4_text") and self.kind != HYBRID
+        unpacked = ("gpt_oss", "gemma2", "mamba", "qwen3_5_text", "qwen4_text")
+        return self.model_type not in unpacked and self.kind != HYBRID
 
     @property
     def name(self):
