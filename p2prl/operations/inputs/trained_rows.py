@@ -66,7 +66,7 @@ def without_trained(home: Home, recipe: Recipe, stages: Iterable[Recipe], report
     if not trained:
         return environment
     if trained.issuperset(tests):
-        raise ConfigError("every test row is one that the model trains or has trained on; name another test set")
+        raise ConfigError("every test row is among the run's training rows or demonstrations; name others with --test")
     with staged_file(home) as staged:
         with staged.open("wb") as file:
             for row in read_stored(path):
@@ -75,8 +75,10 @@ def without_trained(home: Home, recipe: Recipe, stages: Iterable[Recipe], report
         name, digest = keep_file(home, staged, stem_of(environment.name))
     if source := recall(home, environment.name):
         remember(home, name, source)
-    count = counted(sum(task in trained for task in tests), "row")
-    reporter.note(f"The test set leaves out {count} of the run's training data or demonstrations.")
+    count = sum(task in trained for task in tests)
+    reporter.note(
+        f"The test set leaves out {counted(count, 'row')} that the run trains on; {len(tests) - count:,} stay."
+    )
     return environment.model_copy(update={"name": name, "params": environment.params | {"hash": digest}})
 
 

@@ -113,7 +113,7 @@ def test_a_stage_whose_column_has_more_rows_does_not_repeat_it():
     parent = trained("--data", "rows.jsonl", "--demonstrations", "column:answer")
     write("more.jsonl", sums(10, 31))
     run("recipe", "new", "stage", "--from", "mine.toml", "--data", "more.jsonl", "--demonstrations", "column:answer")
-    said = run("recipe", "continue", "stage.toml")
+    said = run("recipe", "continue", "stage.toml", "--test", "test.jsonl")
     recipe = recipes.load(Path("stage.toml"))
     assert recipe.warm_start == parent.warm_start and recipe.warm_start_step == 1 and "are not used" in said
 

@@ -1,7 +1,6 @@
 """`p2prl eval` with the built-in model: sampling, and test sets that the recipe does not name."""
 
 import json
-import shlex
 from pathlib import Path
 
 import pytest
@@ -106,11 +105,9 @@ def test_every_command_gives_reward_functions_whole_groups_and_reports_each_by_i
 
 
 @pytest.mark.slow
-def test_a_test_set_without_the_trained_template_gets_a_warning_whose_advice_works(tmp_path):
+def test_another_test_set_gets_the_trained_template(tmp_path):
     Path("rows.csv").write_text("question,answer\n" + "".join(f"{number}+20,1\n" for number in range(10, 60)))
     p2prl(tmp_path, "recipe", "new", "a", "--from", "addition", "--data", "rows.csv", "--param", "template={question}=")
     words = ["eval", "a.toml", "--test", "rows.csv", "--greedy", "--limit", "2", "--out", "all.jsonl"]
-    warning = next(line for line in p2prl(tmp_path, *words).stderr.splitlines() if "trained with" in line)
-    Path("all.jsonl").unlink()
-    assert "trained with" not in p2prl(tmp_path, *words, *shlex.split(warning.partition("apply it:")[2])).stderr
+    assert p2prl(tmp_path, *words).exit_code == 0
     assert json.loads(Path("all.jsonl").read_text().splitlines()[0])["prompt"].endswith("+20=")

@@ -223,12 +223,12 @@ def test_a_successor_goes_on_counting_rows_until_it_gets_another_end(monkeypatch
 
 
 @pytest.mark.slow
-def test_a_recipe_that_is_made_anew_and_tests_on_trained_rows_continues_with_a_warning():
+def test_a_recipe_that_is_made_anew_continues_without_the_trained_rows_in_its_test_set():
     found()
     run("recipe", "new", "other", "--data", "more.jsonl")
-    assert "were training rows" in run("recipe", "continue", "other.toml", "--dry-run")
+    assert "leaves out 6 rows" in run("recipe", "continue", "other.toml", "--dry-run")
     said = run("recipe", "continue", "--data", "more.jsonl", "--epochs", "2", "--dry-run")
-    assert "were training rows" not in said and "learner.last_version: 0 → 4" in said
+    assert "leaves out" not in said and "learner.last_version: 0 → 4" in said
 
 
 @pytest.mark.slow

@@ -7,7 +7,6 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from p2prl.recipe.needs import oldest_release
 
 from p2prl.config import NodeConfig
 from p2prl.errors import ConfigError
