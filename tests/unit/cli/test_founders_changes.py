@@ -243,3 +243,19 @@ def test_an_export_gets_the_system_prompt_and_the_examples_that_all_rows_share(i
     run("recipe", "new", "mine", "--data", "chats.jsonl")
     preamble = common_preamble(Home.locate("home"), recipes.load(Path("mine.toml")))
     assert list(preamble) == (chat(0)[:3] if is_shared else [])
+
+
+@pytest.mark.slow
+def test_a_successor_sends_a_column_only_while_it_is_listed():
+    Path("rows.jsonl").write_text(Path("rows.jsonl").read_text().replace("{", '{"email": "a@example.org", '))
+    home = Home.locate("home")
+
+    def shared(recipe):
+        return (home.datasets / recipe.environment.name.removeprefix("dataset:")).read_text()
+
+    assert "@example.org" in shared(found("--param", "columns=email"))
+    without, said = continued("--param", "columns=[]")
+    assert "@example.org" not in shared(without) and "only their names: email" in said
+    Path("rows.jsonl").unlink()
+    again, _ = continued("--param", "columns=email")
+    assert "@example.org" in shared(again)

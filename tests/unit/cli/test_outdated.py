@@ -112,3 +112,11 @@ def test_a_script_that_misses_its_outdated_run_is_told_and_starts_nothing(home):
     assert find_run(home).recipe.swarm_id == old.swarm_id
     follow_advice(home, refusal.value, "recipe continue")
     assert set_up(home, "mine.toml", ()).recipe.start.step == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["env show", "generate --count 1", "recipe try --prompts 4"])
+def test_an_outdated_recipe_can_be_looked_at_under_todays_rules(home, command):
+    Path("mine.toml").write_text(BY_HAND)
+    result = p2prl(home, *command.split(), "mine.toml")
+    assert result.exit_code == 0 and "follow today's rules" in " ".join(result.output.split()), result.output

@@ -17,6 +17,7 @@ from p2prl.founder_code.secret_check import refuse_secrets, secret_variables
 from p2prl.founder_code.source import outline
 from p2prl.operations.consent import settle_consent
 from p2prl.operations.inputs.reward_file import RewardFile
+from p2prl.operations.inputs.shared_data import tell_what_members_get
 from p2prl.operations.reporter import Reporter
 from p2prl.recipe import find
 from p2prl.recipe.sections import RewardSection
@@ -67,7 +68,9 @@ def write(files):
 def recipe_with(home, code, files=()):
     write(code)
     section = RewardFile(next(iter(code)), files=files).section(home, Path.cwd(), False, notes := Notes())
-    return find("addition")[0].model_copy(update={"reward": RewardSection(**section)}), notes.text
+    recipe = find("addition")[0].model_copy(update={"reward": RewardSection(**section)})
+    tell_what_members_get(home, recipe, notes)
+    return recipe, notes.text
 
 
 @pytest.mark.parametrize("code", [BESIDE, IN_PACKAGE])
