@@ -101,6 +101,10 @@ class NodeContext:
     def generates(self) -> bool:
         return self.config.node.role in ("full", "rollout") and not self.recipe.is_outdated
 
+    def shuts_out(self, peer: str) -> bool:
+        """Whether the owner has shut this peer out, so that nothing which it has sent may be trained on."""
+        return self.members is not None and peer != self.me and self.members.shuts_out(peer)
+
     def now(self) -> float:
         """Monotonic seconds, for timeouts and pauses."""
         return self.clock.monotonic()

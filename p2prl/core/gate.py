@@ -123,11 +123,15 @@ class Gate:
             raise NotMember("it follows another owner", peer=peer) from None
         if not self._is_member(peer):
             admission.refusals[peer] = theirs.number
+            if method == LINEAGE and admission.knows(peer):  # it may have accepted an owner in place of this node
+                return
             raise NotMember(REFUSAL, peer=peer)
         if admission.ticket != before or theirs.members != admission.signed:  # it lacks our new proof, or the list
             await self._inner.call(peer, METHOD, self._pass_for(peer), timeout_s=timeout_s)
 
     def _require_member(self, peer: str, method: str) -> None:
+        if method == LINEAGE and peer in self._admission.removed:  # it gets only the successor that took over from it
+            return
         if not self._is_member(peer) and not (method in FOR_CONFIRMED and peer in self._admission.confirmed):
             raise NotMember(REFUSAL)
 

@@ -212,6 +212,17 @@ class Lineage:
         """Return the last successor on the way to a swarm whose signer became the run's owner."""
         return next((link for link in reversed(self.path_to(swarm)) if link.changes_owner), None)
 
+    def takeovers(self) -> list[tuple[VerifiedSuccessor, VerifiedSuccessor]]:
+        """Return the successors with a later owner than this recipe's, the newest first, each after its change of owner."""
+        ours = [link.id for link in self.path_to(self.recipe.swarm_id) if link.changes_owner]
+        found = []
+        for end in sorted(self.links.values(), key=lambda link: (-link.recipe.parent.generation, link.swarm)):
+            theirs = [link for link in self.path_to(end.swarm) if link.changes_owner]
+            goes_further = len(theirs) > len(ours) and [link.id for link in theirs[: len(ours)]] == ours
+            if goes_further and theirs[-1].record.takes_over:
+                found.append((theirs[-1], end))
+        return found
+
     def newest(self) -> list[VerifiedSuccessor]:
         """Return the successors of the highest generation, unless that is the recipe's own and it is the only one.
 

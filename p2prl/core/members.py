@@ -110,6 +110,14 @@ class Members(Admission):
     def knows(self, peer: str) -> bool:
         return peer in self.known()
 
+    def shuts_out(self, peer: str) -> bool:
+        """Whether the owner has removed the peer, or has replaced the secret without confirming it."""
+        is_replaced = self._list is not None and bool(self._list.follows or self._list.removed)
+        if peer in self.removed or not is_replaced:
+            return peer in self.removed
+        _, number = self._met.get(peer, ("", 0))
+        return not (peer in self.confirmed or peer in self.proven or number == self.ticket.number)
+
     def ever_known(self) -> dict[str, str]:
         """Like `known`, with those who were removed or not confirmed, and with the owner if that is another node."""
         met = {peer: name for peer, (name, _) in self._met.items()}

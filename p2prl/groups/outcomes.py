@@ -12,6 +12,7 @@ TRAINED = ""  # an outcome; the others are reasons for giving a group up
 SCREENED_OUT = "screened_out"  # the group lost in screening, which counts as used and not as wasted
 PASSED_OVER = "passed_over"  # the leader had the group in time, and it grew too old there
 UNDONE = "undone"  # The group was sampled before a warm start or a recovery, which says nothing about its worker.
+REMOVED = "removed"  # The owner has shut out its worker.
 QUEUE_S = "queue_s"  # in a manifest's metrics: the mean time from the admission of its groups to its publication
 REMEMBERED = 16  # outcomes kept
 NUM_TIMINGS = 32  # timing samples kept

@@ -15,6 +15,7 @@ from p2prl.allocation.screening import Candidate, Selection
 from p2prl.allocation.supply import Queue
 from p2prl.core.context import NodeContext
 from p2prl.groups import batch_selection, rewards
+from p2prl.groups.outcomes import REMOVED
 from p2prl.groups.store import Groups
 from p2prl.groups.table import StoredGroup
 from p2prl.learner.audit_queue import AuditQueue
@@ -108,6 +109,9 @@ class BatchBuilder:
 
     def _unused(self) -> list[StoredGroup]:
         rows = self._groups.to_train()
+        if shut_out := set(filter(self._context.shuts_out, {row.maker for row in rows})):
+            self._groups.drop([row.id for row in rows if row.maker in shut_out], REMOVED)
+            rows = self._groups.to_train()
         if (pending := self._pending()) is None:
             return rows
         used = {*pending.step.group_ids, *pending.screened_out}

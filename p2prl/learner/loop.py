@@ -395,11 +395,19 @@ class LearnerLoop:
             if not follows_head or not leadership.leads or report.version.term != leadership.term:
                 self._trainer.forget_weights()  # The head or the lead has changed, so the groups wait for another step.
                 return
+            if self._has_removed_work(step, receipts):
+                self._trainer.forget_weights()
+                return
             report.metrics.update(self._recovery.metrics(restoration))
             made = self._conclude(report, step, receipts, selection, unscreened)
             self._publisher.begin(made, partial(self._on_publication_end, made))
             unless_published.pop_all()
         await self._after_step(made)
+
+    def _has_removed_work(self, step: StepInput, receipts: Sequence[PartReceipt]) -> bool:
+        """Whether a worker or a member of the committee was removed while the step was made."""
+        has_removed_worker = any(self._context.shuts_out(group.maker) for group in step.groups)
+        return has_removed_worker or any(self._committee.is_revoked(receipt.member) for receipt in receipts)
 
     async def _make_warm_start(self, batch: dict[Hash, Group]) -> None:
         """Its manifest lists this batch, as every manifest must. Their rewards show what the model earned before."""

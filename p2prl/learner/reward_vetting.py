@@ -28,15 +28,18 @@ class RewardVetting:
             await self._reject(row.id)
         return False
 
+    def _is_learner(self, peer: str) -> bool:
+        return self._context.rosters.may_learn(peer) and not self._context.shuts_out(peer)
+
     async def _reject(self, group_id: Hash) -> bool:
         context = self._context
         for group in (await self._groups.load_one(group_id)).values() if context.recipe.has_tools else ():
-            if not context.rosters.may_learn(codec.signer_of(group.receipt)):
+            if not self._is_learner(codec.signer_of(group.receipt)):
                 self._verdicts.refuse(group.maker, group_id, "unknown_host")
                 return True
         signed = self._groups.signed_rewards(group_id)
         scorer = codec.signer_of(signed) if signed else ""
-        if context.rosters.may_learn(scorer) and not context.trust.judges.differs(scorer):
+        if self._is_learner(scorer) and not context.trust.judges.differs(scorer):
             return False
         self._groups.forget_rewards(group_id)
         return True

@@ -8,11 +8,13 @@ one for `Lineage.chosen` (see `node/startup/inheritance.py` for the files that c
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from p2prl.core.context import NodeContext
 from p2prl.core.lineage import VerifiedSuccessor
+from p2prl.core.members import Members
 from p2prl.founder_code.consent import may_score, stored_consent
 from p2prl.node.stores import Stores
 from p2prl.peers.lineage_exchange import LineageExchange
@@ -30,6 +32,7 @@ RETRY_S = 60.0  # after a successor failed to start; doubled with each failure
 MAX_RETRY_S = 3600.0
 LINGER_S = 20.0  # at most, for transfers of the version that the successor starts from
 QUIET_S = 2.0  # without an upload, after which peers count as served
+NEWS_S = 86400.0
 NOTICE = "successor"
 CODE_NOTICE = "successor_code"
 OUTDATED_NOTICE = "outdated"
@@ -64,7 +67,7 @@ def decide(
 
     `newest` has several successors if the lineage forked. `follows` is the setting swarm.follow. `obstacle` returns why
     this machine can't follow a recipe unasked, or "". `command` is how the user calls p2prl. `owner` is the swarm's
-    owner, if that is another node.
+    owner.
     """
     others = [link for link in newest if link.swarm != recipe.swarm_id]
     if not others:
@@ -79,9 +82,6 @@ def decide(
         message = f"this run was continued more than once, with different recipes: {names}"
         fix = f"the next `p2prl recipe continue` of either one settles it. To choose now: {command} recipe follow ID"
         return Decision(message=message, fix=fix)
-    if link.record.takes_over and link.signer != owner and recipe.invite_only:
-        message = f"{unique_name(link.signer)} offers to replace the swarm's owner, and to go on as {description}"
-        return Decision(message=message, fix=f"only if the owner's key is lost, and you know that node: {follow}")
     if not recipe.learner.founder and link.signer != owner:
         if why := obstacle(link.recipe):
             description += f", but {why}"
@@ -96,6 +96,29 @@ def decide(
         message = f"{signer} continued this run as {description}, but {why}"
         return Decision(message=message, fix=f"to follow now: {follow}", pauses=True)
     return Decision(follow=link)
+
+
+def takeover_notice(context: NodeContext, members: Members, heir: str, swarm: bytes) -> Decision:
+    """Say that `heir` runs the successor `swarm` as its owner. Any member can sign one, so nothing is done unasked."""
+    name = unique_name(heir)
+    run = swarm.hex()[:8]
+    command = context.home.command
+    if heir in members.removed:
+        message = (
+            f"{name} replaced the swarm's owner in {run}, and the owner has removed it since. Its followers train apart"
+        )
+        return Decision(message=message, fix="nothing, unless you meant to follow it: then ask it for its invite")
+    if members.owner != context.me:
+        message = f"{name} offers to replace the swarm's owner, and goes on as {run}. Whoever follows it trains apart"
+        fix = f"if the members have agreed on that, and you know that node: {command} recipe follow {run}"
+        return Decision(message=message, fix=fix)
+    followers = [friend for peer, friend in members.known().items() if peer in members.refusals and peer != heir]
+    who = f", with {' and '.join(followers[:3])}" if followers else ""
+    return Decision(
+        message=f"{name} has taken this run over as its owner, and goes on as {run}{who}. This node trains apart from that",
+        fix=f"to join, ask that node to run `p2prl swarm roster --add {context.me}`, and run its invite. To keep the run "
+        f"yours: {command} swarm revoke {heir}",
+    )
 
 
 def outdated_notice(context: NodeContext) -> tuple[str, str]:
@@ -126,6 +149,8 @@ class Succession:
         self._started_at = stores.context.now()
         self._asked_at = stores.context.now()
         self._searched_at = stores.context.now()
+        self._has_asked_owner = False
+        self._heard_at = dict.fromkeys(stores.context.lineage.links, -math.inf)  # of takeovers, by swarm
         self._extra_resources: dict[bytes, str] = {}  # results of `needs_consent`, by swarm
 
     async def run(self) -> None:
@@ -146,6 +171,11 @@ class Succession:
         now = self._context.now()
         self._context.lineage.reload()
         await self.exchange.ask_those_ahead()
+        owner = self._context.members.owner if self._context.members else ""
+        if owner not in self._stores.peers.others():
+            self._has_asked_owner = False
+        elif not self._has_asked_owner:  # It knows of all that has happened while the two were apart.
+            self._has_asked_owner = await self.exchange.ask([owner])
         leader = self._stores.leadership.leader
         has_other_leader = leader != self._context.me and leader in self._stores.peers.live()
         if now - self._asked_at >= ASK_S:
@@ -169,7 +199,7 @@ class Succession:
         if len(newest) == 1 and newest[0].swarm not in self._extra_resources:
             demands = await asyncio.to_thread(self.needs_consent, lineage.agreed(), newest[0].recipe)
             self._extra_resources[newest[0].swarm] = demands
-        owner = context.members.owner if context.members and context.members.owner != context.me else ""
+        owner = context.members.owner if context.members else ""
         outcome = decide(
             context.recipe, newest, context.config.swarm.follow, self._obstacle, context.home.command, owner
         )
@@ -178,12 +208,26 @@ class Succession:
         if outcome.follow:
             lineage.choose(outcome.follow.swarm, by_owner=False)
             return outcome.follow.recipe
+        if not outcome.pauses:
+            outcome = self._takeover() or outcome
         if self.exchange.unreadable and not outcome.message:  # a successor that this release can't parse
             message = f"this run was continued, but {self.exchange.unreadable}"
             outcome = Decision(
                 message=message, fix=UPDATE, pauses=bool(context.rosters.founder and context.config.swarm.follow)
             )
         self._show(outcome)
+        return None
+
+    def _takeover(self) -> Decision | None:
+        """The owner ends an offer by removing its signer. Members that hear of both at once are still told, for a while."""
+        context = self._context
+        if (members := context.members) is None:
+            return None
+        for change, end in context.lineage.takeovers():
+            heard_at = self._heard_at.setdefault(change.swarm, context.now())
+            is_news = members.owner != context.me and context.now() - heard_at < NEWS_S
+            if change.signer != members.owner and (change.signer not in members.removed or is_news):
+                return takeover_notice(context, members, change.signer, end.swarm)
         return None
 
     def _obstacle(self, recipe: Recipe) -> str:

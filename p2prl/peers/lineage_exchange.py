@@ -82,6 +82,12 @@ class LineageExchange:
         if request.root != self._context.recipe.root_id:
             return
         theirs = set(request.known)
+        if self._context.members and peer in self._context.members.removed:
+            link = self._lineage.last_change_of_owner(self._context.swarm)
+            if link and link.record.takes_over and link.id[:8] not in theirs:  # An owner that returns must hear of it.
+                yield link.swarm
+                yield link.signed
+            return
         if theirs.difference(self._known_ids()) and len(self._ahead) < MAX_NOTIFIED:
             self._ahead[peer] = None
         yield self._context.swarm

@@ -77,6 +77,29 @@ def members_of(swarm, versions):
     return {place.number for place in swarm.places if place.peer in members}
 
 
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_the_gradient_of_a_helper_that_is_revoked_in_a_step_is_not_used(has_arrived):
+    async def program(swarm):
+        helper = swarm.places[2].peer
+
+        def is_in_step():
+            gathering = swarm.lives[0].loops.learner._shared._open
+            if not gathering or gathering.round.is_over:
+                return False
+            return helper in (
+                {part.member for part in gathering.added.values()} if has_arrived else gathering.round.units
+            )
+
+        offer(swarm, (2, 3))
+        sign(swarm, accept=(2, 3))
+        assert await swarm.until(lambda: members_of(swarm, swarm.chain()[-1:]) >= {2, 3}, 400, 1.0)
+        assert await swarm.until(is_in_step, 200, 0.05)
+        sign(swarm, revoke=(2,))
+        assert members_of(swarm, await versions_in(swarm, 60)) == {0, 3}
+
+    play(swarm_with_helpers(), program)
+
+
 def test_58_a_helper_that_forges_is_barred_until_it_is_revoked_under_any_roster_leader_and_recipe():
     async def program(swarm):
         offer(swarm, (2, 3))

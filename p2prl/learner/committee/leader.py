@@ -227,7 +227,14 @@ class Committee:
         self._checks.num_partials |= Counter({peer: row.parts for peer, row in rows.items()})
 
     def may_work(self, peer: str) -> bool:
-        return peer in self._membership.members and not self._is_excluded(peer)
+        return peer in self._membership.members and not self._is_excluded(peer) and not self.is_revoked(peer)
+
+    def is_revoked(self, peer: str) -> bool:
+        """Whether the founder or the owner no longer lets this peer compute gradients."""
+        context = self._context
+        is_named = context.rosters.may_learn(peer) or peer in context.helpers.accepted
+        is_allowed = is_named or context.recipe.learner.members == "any"
+        return peer != context.me and (not is_allowed or context.shuts_out(peer))
 
     def _is_excluded(self, peer: str) -> bool:
         return peer in self._checks.barred and not self.is_friend(peer)

@@ -229,7 +229,7 @@ class SharedSteps:
     def _drop_silent(self, current: Round) -> None:
         deadline = self._context.now() - SILENT_S - self._leadership.lag_s
         for peer, contact in self._contacts.items():
-            if peer in current.units and contact.heard_at < deadline:
+            if peer in current.units and (contact.heard_at < deadline or self._committee.is_revoked(peer)):
                 current.drop(peer)
 
     async def _add_own(self, gathering: _Gathering, unit: GroupIds, trainer: TrainerClient) -> protocol.Reply:
@@ -248,6 +248,9 @@ class SharedSteps:
         self, gathering: _Gathering, peer: str, group_ids: GroupIds, path: Path, trainer: TrainerClient, check: Check
     ) -> None:
         """Add a member's gradient or refuse it. A large norm is no fault, but a reason to compute the gradient again."""
+        if self._committee.is_revoked(peer):
+            gathering.round.drop(peer, group_ids)
+            return
         size = len(group_ids)
         unit = replace(unit_of(gathering.step, group_ids), parts=(PartFile(str(path), size),))
 

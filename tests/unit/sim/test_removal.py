@@ -140,3 +140,27 @@ def test_an_owner_that_restores_a_backup_and_removes_another_readmits_nobody(tmp
         assert "members_merged" in notices(swarm.lives[0])
 
     simulator.play(scenario(4), program)
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+@pytest.mark.parametrize("leader", [0, 1])
+def test_nothing_that_a_removed_member_has_sent_is_trained_on(is_named, leader):
+    async def program(swarm):
+        removed = swarm.places[2].peer
+        life = swarm.lives[leader]
+
+        def is_in_step_and_waiting():
+            num_waiting = sum(row.maker == removed for row in life.stores.groups.to_train())
+            return life.context.measures.step_began_at is not None and num_waiting >= 6
+
+        assert await swarm.until(lambda: len(swarm.members_at(0).known()) == 2 and is_in_step_and_waiting(), 200, 0.5)
+        removal = Removal(keep=(swarm.places[1].peer,), remove=(removed,) * is_named)
+        remove_members(swarm.places[0].home, swarm.world.recipe, removal)
+        assert await swarm.until(lambda: life.context.members.confirmed > {swarm.places[0].peer}, 10, 0.1)
+        since = swarm.now
+        await asyncio.sleep(90)
+        later = [each for each in swarm.recorder.published.values() if each.at > since and each.node != 2]
+        assert len(later) > 3 and removed not in {group.maker for each in later for group in each.groups}
+
+    pace = Pace(step_s=10.0, generate_s=1.0)
+    simulator.play(scenario(3, 0, pace, groups_per_step=4, scorers=(leader,)), program)
