@@ -20,6 +20,7 @@ from p2prl.errors import ConfigError
 from p2prl.runtime.toml_model import Section, decode_toml, explain
 
 ENV_PREFIX = "P2PRL_"
+RETIRED_KEYS = {"rollout.adapters"}  # A stored config may have these, which have no effect.
 NOT_CONFIG = {"P2PRL_HOME", "P2PRL_COMMAND", "P2PRL_INSTALLER", "P2PRL_INVITE", "P2PRL_FORCE_SHARING"}
 
 
@@ -115,8 +116,6 @@ class RolloutSection(Section):
     dtype: Literal["auto", "float32", "bfloat16", "int8", "nf4"] = "auto"
     """auto: bfloat16 where the hardware has it, else float32; int8 where that does not fit. nf4: 4 bits, for recipes that
     allow it."""
-    adapters: Literal["merged", "name"] = "merged"
-    """Has no effect: vLLM always merges LoRA versions into its weights."""
     memory: Size = 0
     """The most memory that the engine may take, like "8GB", which leaves room on the GPU for other programs or a second
     node; 0: most of what is free."""
@@ -200,6 +199,7 @@ def load(path: Path, environ: Mapping[str, str], overrides: Sequence[str] = ()) 
         for section, entries in layer.items():
             if not isinstance(entries, dict):
                 raise ConfigError(f"{origin}: {section!r} must be a section, like [{section}]")
+            entries = {key: value for key, value in entries.items() if f"{section}.{key}" not in RETIRED_KEYS}
             values[section] = values.get(section, {}) | entries
             origins |= {f"{section}.{key}": origin for key in entries}
         _validate(values, origin)

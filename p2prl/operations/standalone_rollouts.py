@@ -93,11 +93,6 @@ class StandaloneRollouts:
         await self.engine.load(state, version)
 
     async def _start(self, weights: Path | None) -> None:
-        rollout = self.engine.config.rollout
-        if weights is not None and rollout.adapters == "name":  # "name": vLLM's own LoRA support
-            self._say("rollout.adapters is set to merged: vLLM can't load this model's weights as adapters")
-            merged = rollout.model_copy(update={"adapters": "merged"})
-            self.engine.config = self.engine.config.model_copy(update={"rollout": merged})
         self._say(f"loading the model {weights or self._recipe.model.source}")
         if weights is None:
             model = await prepare_base(self._recipe, self._home)

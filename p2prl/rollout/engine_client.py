@@ -166,7 +166,6 @@ class EngineClient:
             engine=self._choice.engine,
             compiles=self._choice.compiles,
             lora=lora_of(recipe),
-            adapters=config.adapters,
             device="cuda" if self.plan.device == "cuda" else "auto",
             dtype=config.dtype,
             group_size=recipe.sampling.max_group_size,

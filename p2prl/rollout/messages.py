@@ -17,9 +17,9 @@ from p2prl.runtime.failure import FailureKind
 class Setup(Wish, frozen=True, tag=True):
     """The first message: the model to load, and the memory planner's settings (inherited from `Wish`).
 
-    `lora`: set if versions are LoRA adapters, None if they are full weights. `adapters`: whether vLLM gets them "merged"
-    into the weights or by "name", as a LoRA request. `device`: "cuda" fails if the GPU is gone. `stop`: the stop strings of
-    every request. `sleeps`: whether the daemon will send `Sleep`. `compiles`: whether transformers may compile its step.
+    `lora`: set if versions are LoRA adapters, None if they are full weights. `device`: "cuda" fails if the GPU is gone.
+    `stop`: the stop strings of every request. `sleeps`: whether the daemon will send `Sleep`.
+    `compiles`: whether transformers may compile its step.
     """
 
     source: str
@@ -28,7 +28,6 @@ class Setup(Wish, frozen=True, tag=True):
     pad_id: int
     threads: int = 1
     lora: Lora | None = None
-    adapters: str = "merged"
     device: str = "auto"
     stop: tuple[str, ...] = ()
     sleeps: bool = False

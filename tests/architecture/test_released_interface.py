@@ -25,10 +25,10 @@ REMOVED = """
 REMOVED_ARGUMENTS = {
     "Batch": "sample_weight signal_share",
     "Recipe": "weights wire",
-    "Setup": "named_adapters",
+    "Setup": "adapters named_adapters",
     "StepInput": "bases anchor kept pool_multiple pools",
 }
-REMOVED_FROM_SURFACE = {"wire", "weights.codec", "HeldLots", "invite_is_whole"}
+REMOVED_FROM_SURFACE = {"wire", "weights.codec", "rollout.adapters", "HeldLots", "invite_is_whole"}
 
 
 def frozen(kind):

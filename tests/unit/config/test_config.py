@@ -69,3 +69,9 @@ def test_a_rate_is_read_the_way_people_write_it(tmp_path: Path, text: str, rate:
 
 def test_every_key_is_documented() -> None:
     assert "" not in config.descriptions().values()
+
+
+def test_a_file_with_a_retired_key_opens(tmp_path: Path) -> None:
+    (tmp_path / "config.toml").write_text('[rollout]\nadapters = "name"\nengine = "vllm"\n')
+    loaded, origins = config.load(tmp_path / "config.toml", {})
+    assert loaded.rollout.engine == "vllm" and "rollout.adapters" not in origins

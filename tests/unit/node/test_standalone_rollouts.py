@@ -180,12 +180,3 @@ async def test_an_engine_that_hangs_is_not_started_again(tmp_path: Path) -> None
     with pytest.raises(ChildDied, match="hung"):
         await hung.rollouts.start()
     assert hung.engine.num_starts == 1
-
-
-@pytest.mark.parametrize(("given", "wanted"), [(False, "name"), (True, "merged")])
-async def test_other_weights_are_never_had_by_name(tmp_path: Path, given: bool, wanted: str) -> None:
-    local = Local(tmp_path)
-    local.rollouts.engine.config = NodeConfig.model_validate({"rollout": {"adapters": "name"}})
-    await local.rollouts.start(tmp_path if given else None)
-    assert [setup.adapters for setup in local.engine.setups] == [wanted]
-    assert any("adapters" in said for said in local.said) == given
