@@ -104,15 +104,15 @@ class PartReceipt(Wire, frozen=True):
 class Manifest(Wire, frozen=True):
     """Describes a published version. Made and signed by the leader, read by every node.
 
-    Any one of `contents` yields the version's weights. The first is the delta from `parent`, or an anchor (the full
+    Any one of `contents` yields the version's weights. The first is the delta from `parent`, or a keyframe (the full
     weights) where a delta would not be smaller. `num_groups` is cumulative along the chain. `group_rewards[i]` is the mean
-    reward of `group_ids[i]`, and `makers[i]` the tag of its worker (`short_peer_hash`). The first manifest of a term
+    reward of `group_ids[i]`, and `workers[i]` the tag of its worker (`short_peer_hash`). The first manifest of a term
     carries its `votes` (signed `Vote`s). The base model has no manifest: the `parent_id` of step 1 is 32 zero bytes.
-    Without `parts`, `learner` computed the gradient alone. `rho_on` is the effective sample size ratio that the batch would
-    have if it were on-policy, and `fresh_ess` has the statistics behind that estimate, by engine precision.
+    Without `parts`, `learner` computed the gradient alone. `on_policy_ess` is the effective sample size ratio that the
+    batch would have if it were on-policy, and `fresh_ess` has the statistics behind that estimate, by engine precision.
 
     Screening prefers groups whose rewards differ. If it put a group into the batch, `group_rewards[i]` and
-    `group_answers[i]` are those of the group it displaced. So their mean stays an unbiased
+    `group_sizes[i]` are those of the group it displaced. So their mean stays an unbiased
     estimate of the policy's reward.
     """
 
@@ -123,14 +123,14 @@ class Manifest(Wire, frozen=True):
     contents: Annotated[tuple[Content, ...], Meta(min_length=1, max_length=4)]
     group_ids: Annotated[tuple[Hash, ...], Meta(max_length=1024)]
     group_rewards: Annotated[tuple[float, ...], Meta(max_length=1024)]
-    group_answers: Annotated[tuple[Count, ...], Meta(max_length=1024)]  # completions in each group
+    group_sizes: Annotated[tuple[Count, ...], Meta(max_length=1024)]  # completions in each group
     num_groups: Count
-    rho_on: float
+    on_policy_ess: float
     votes: Annotated[tuple[Annotated[bytes, Meta(max_length=1024)], ...], Meta(max_length=16)]
     metrics: Annotated[dict[Name, float], Meta(max_length=MAX_MANIFEST_METRICS)]
     published_at: float  # unix seconds, the learner's clock
     roster: Count = 0  # number of the roster that the learner knew; 0 in a swarm without a founder
-    makers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()  # the worker of each group
+    workers: Annotated[tuple[Tag, ...], Meta(max_length=1024)] = ()  # the worker of each group
     parts: Annotated[tuple[PartReceipt, ...], Meta(max_length=1024)] = ()  # partial gradients
     fresh_ess: Annotated[dict[Name, FreshEss], Meta(max_length=8)] = {}
     difficulty: Annotated[bytes, Meta(max_length=MAX_DIFFICULTY_BYTES)] = b""  # see `groups.difficulty`
@@ -202,7 +202,7 @@ class Group(Wire, frozen=True):
     worker, and a hash of (worker, versions[0], counter) determines the prompt index. The id is `codec.SignedRecord.id`.
     """
 
-    maker: PeerId  # the worker that generated the rollouts
+    worker: PeerId
     counter: Count
     environment: Name
     environment_version: Name
@@ -268,7 +268,7 @@ class GroupHeader(Wire, frozen=True):
 class Announcement(Wire, frozen=True):
     """Announces one worker's new groups to the leader and the standby, which pull the bodies that are not attached."""
 
-    maker: PeerId  # the worker that generated the rollouts
+    worker: PeerId
     headers: Annotated[tuple[GroupHeader, ...], Meta(min_length=1, max_length=8)]
 
 
@@ -276,8 +276,8 @@ class Lease(Wire, frozen=True):
     """Says that the leader is alive, and names its head. Signed by the leader and gossiped.
 
     `sequence` rises with every lease. `manifest_id` is 32 zero bytes while the head is the base model. `standby` keeps a
-    warm learner, to lead next. With `resigns`, the leader can't go on: the standby may ask for votes at once. `allowance` is
-    how many thousandths of a group one worker may have in flight, and `new_allowance` the same for a new key; 0: no limit.
+    warm learner, to lead next. With `resigns`, the leader can't go on: the standby may ask for votes at once. `quota` is
+    how many thousandths of a group one worker may have in flight, and `new_quota` the same for a new key; 0: no limit.
     `num_nodes` is the size of the swarm as the leader counts it; 0: unknown.
     """
 
@@ -290,8 +290,8 @@ class Lease(Wire, frozen=True):
     num_groups: Count
     standby: Annotated[str, Meta(max_length=64)] = ""
     resigns: bool = False
-    allowance: Count = 0  # a proven worker's in-flight quota
-    new_allowance: Count = 0  # that of a new worker
+    quota: Count = 0  # a proven worker's in-flight quota
+    new_quota: Count = 0  # that of a new worker
     num_nodes: Count = 0
     members: Annotated[tuple[Tag, ...], Meta(max_length=MAX_COMMITTEE)] = ()  # of the committee, without helpers
     signed_at: Count = 0  # unix seconds by the leader's clock, which exposes replays; 0: not set
@@ -471,10 +471,10 @@ class StepInput(msgspec.Struct, frozen=True):
     ages: tuple[tuple[Count, ...], ...]
     parent: Version
     term: Count
-    rho_on: float  # effective sample size ratio of on-policy data; 0.0: to be measured
-    fresh: tuple[Group, ...] = ()  # more on-policy groups, only to measure rho_on
+    on_policy_ess: float = msgspec.field(name="rho_on")  # 0.0: to be measured. Archives have the former name.
+    fresh: tuple[Group, ...] = ()  # more on-policy groups, only to measure `on_policy_ess`
     parts: tuple[PartFile, ...] = ()  # partial gradients
-    fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for rho_on, by engine precision
+    fresh_ess: dict[str, FreshEss] = {}  # the parent's statistics for that, by engine precision
     chances: dict[Hash, float] = {}  # sampling probability of each group's prompt, relative to uniform
     reward_range: tuple[float, float] = UNIT_RANGE  # the objective sees these rewards as 0 and 1
     steered_rate: float = 0.0  # the parent's STEERED_RATE; 0.0: it has none
@@ -493,7 +493,7 @@ class StepReport(msgspec.Struct, frozen=True):
     version: Version
     path: str
     contents: tuple[Content, ...]
-    rho_on: float
+    on_policy_ess: float
     metrics: dict[str, float]
     num_answers: Count  # completions
     num_tokens: Count

@@ -36,6 +36,6 @@ def verdicts(policy: Policy, recipe: Recipe, folder: Path, groups: list[Group], 
     audits = Audits(b"")
     given = zip(groups, ids, reply.evidence, strict=True)
     return [
-        audits.audited(group.maker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
+        audits.audited(group.worker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
         for group, group_id, evidence in given
     ]

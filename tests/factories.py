@@ -43,8 +43,8 @@ def knowledge(**over: Any) -> AdmissionLookups:
     known = AdmissionLookups(
         age_of=lambda version: max(0, 10 - version.step),
         seen=lambda group_id: False,
-        group_at=lambda maker, counter: None,
-        lottery=lambda maker, version, counter: prompt_index(maker, version, counter),
+        group_at=lambda worker, counter: None,
+        lottery=lambda worker, version, counter: prompt_index(worker, version, counter),
     )
     return msgspec.structs.replace(known, **over)
 
@@ -61,12 +61,12 @@ def completion(*token_ids: int, **over: Any) -> Completion:
 
 
 def group(
-    maker: int = 0, counter: int = 0, *, step: int = 5, rewards: tuple[float, ...] = (1.0, 0.0), **over: Any
+    worker: int = 0, counter: int = 0, *, step: int = 5, rewards: tuple[float, ...] = (1.0, 0.0), **over: Any
 ) -> Group:
-    """A group that identity `maker` honestly drew under version `step`."""
-    peer, under = identity(maker).peer_id, version(step)
+    """A group that identity `worker` honestly drew under version `step`."""
+    peer, under = identity(worker).peer_id, version(step)
     plain = Group(
-        maker=peer,
+        worker=peer,
         counter=counter,
         environment="addition",
         environment_version="p2prl==0.1.0",
@@ -82,19 +82,19 @@ def group(
     return msgspec.structs.replace(plain, **over)
 
 
-def signed(record: Any, maker: int = 0) -> tuple[bytes, bytes]:
+def signed(record: Any, worker: int = 0) -> tuple[bytes, bytes]:
     """Return (id, sealed bytes)."""
-    data = codec.sign_record(record, identity(maker), SWARM)
+    data = codec.sign_record(record, identity(worker), SWARM)
     return codec.signed_id(data), data
 
 
-def anchor(step: int = 1) -> Content:
+def keyframe(step: int = 1) -> Content:
     """A version's whole state of 1000 bytes, which no peer has."""
     return content(b"content %d" % step, 1000)
 
 
 def content(label: bytes, num_bytes: int, base: Version | None = None) -> Content:
-    """A file of one piece, which no peer has: an anchor, or a delta if it has a base."""
+    """A file of one piece, which no peer has: a keyframe, or a delta if it has a base."""
     pieces = (codec.content_hash(label),)
     return Content("anchor" if base is None else "delta", base, content_name(num_bytes, pieces), num_bytes, pieces)
 
@@ -106,12 +106,12 @@ def manifest(step: int = 1, learner: int = 0, **over: Any) -> Manifest:
         parent=version(step - 1),
         parent_id=bytes(32) if step == 1 else codec.content_hash(b"manifest %d" % (step - 1)),
         learner=identity(learner).peer_id,
-        contents=(anchor(step),),
+        contents=(keyframe(step),),
         group_ids=(codec.content_hash(b"group %d" % step),),
         group_rewards=(0.5,),
-        group_answers=(2,),
+        group_sizes=(2,),
         num_groups=step,
-        rho_on=0.9,
+        on_policy_ess=0.9,
         votes=(),
         metrics={"loss": 0.1},
         published_at=NOW,

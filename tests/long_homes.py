@@ -76,7 +76,7 @@ def _signed_chain(recipe, keys: list[Identity], weights: Mapping[int, Path], pea
     swarm = recipe.swarm_id
     leader = keys[-1].peer_id
     vote = codec.sign_record(Vote(1, leader, leader, (leader,)), keys[-1], swarm)
-    makers = tuple(short_peer_hash(keys[number % len(keys)].peer_id) for number in range(NUM_GROUPS))
+    workers = tuple(short_peer_hash(keys[number % len(keys)].peer_id) for number in range(NUM_GROUPS))
     deleted = content_of(builtin.WEIGHTS, "anchor", None)
     last = max(weights)
     parent = recipe.start
@@ -91,15 +91,15 @@ def _signed_chain(recipe, keys: list[Identity], weights: Mapping[int, Path], pea
             parent_id=parent_id,
             learner=leader,
             contents=(content_of(path, "anchor", None) if path else deleted,),
-            group_ids=tuple(source.randbytes(32) for _ in makers),
-            group_rewards=tuple(source.random() for _ in makers),
-            group_answers=(8,) * NUM_GROUPS,
+            group_ids=tuple(source.randbytes(32) for _ in workers),
+            group_rewards=tuple(source.random() for _ in workers),
+            group_sizes=(8,) * NUM_GROUPS,
             num_groups=NUM_GROUPS * step,
-            rho_on=1.0,
+            on_policy_ess=1.0,
             votes=(vote,) if step == 1 else (),
             metrics={name: source.random() / 100 for name in METRICS} | score_metrics(scored, score),
             published_at=time.time() - STEP_S * (last - step),
-            makers=makers,
+            workers=workers,
         )
         signed = codec.sign_record(manifest, keys[-1], swarm)
         parent = manifest.version

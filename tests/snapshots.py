@@ -34,7 +34,7 @@ class StoredVersion(NamedTuple):
 
 
 def store_version(
-    write: Callable[[Path], Hash], folders: Folders, bases: Sequence[DeltaBase], anchor: bool
+    write: Callable[[Path], Hash], folders: Folders, bases: Sequence[DeltaBase], keyframe: bool
 ) -> StoredVersion:
     """Name the snapshot that `write` makes by its hash, and write its deltas."""
     folders.states.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -42,4 +42,4 @@ def store_version(
     name = write(snapshot)
     path = path_of(folders.states, name)
     commit(snapshot, path)
-    return StoredVersion(path, name, *write_contents(path, name, folders.blobs, bases, anchor))
+    return StoredVersion(path, name, *write_contents(path, name, folders.blobs, bases, keyframe))

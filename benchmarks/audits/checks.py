@@ -5,7 +5,7 @@ In: a recipe. Out: a line for each check. In each round a swarm's members draw t
     python -m benchmarks.audits.checks addition 60               # rounds
     python -m benchmarks.audits.checks smollm2-chain-sum 6 2     # with 2 groups a step, as a step takes long
 
-The makers are known ones, of whose groups one in AUDIT_ONE_GROUP_IN is audited. Of new keys all are, at first.
+The workers are known ones, of whose groups one in AUDIT_ONE_GROUP_IN is audited. Of new keys all are, at first.
 """
 
 import sys
@@ -93,12 +93,12 @@ class Round:
         known = admission.AdmissionLookups(
             age_of=lambda version: 0,
             seen=lambda group_id: False,
-            group_at=lambda maker, counter: None,
-            lottery=lambda maker, version, counter: prompt_index(maker, version, counter, self.num_prompts),
+            group_at=lambda worker, counter: None,
+            lottery=lambda worker, version, counter: prompt_index(worker, version, counter, self.num_prompts),
         )
         for data in signed:
             found = codec.verify_record(data, Group, self.recipe.swarm_id)
-            assert not admission.examine(found.record, found.id, found.record.maker, self.rules, known)
+            assert not admission.examine(found.record, found.id, found.record.worker, self.rules, known)
             assert admission.conclude(found.record, found.id, self.scorer.check(scoring_item_of(found.record))).admitted
 
     def score(self) -> None:

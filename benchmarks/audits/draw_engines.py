@@ -43,7 +43,7 @@ from p2prl.trainer.model.policy import Policy
 from p2prl.trust.audits import LOG_LIMIT, log_likelihood_ratio
 from p2prl.trust.logprob_check import LogprobCheck
 
-SEED = 11  # of the maker, and so of its prompts
+SEED = 11  # of the worker, and so of its prompts
 PER_CALL = 2  # groups
 LEARNERS = ("float32", "bfloat16")
 HEAD = (
@@ -157,7 +157,7 @@ def read(file: Path) -> list[dict[str, Any]]:
 
 
 def groups_until_out(bets: Sequence[float]) -> int:
-    """Return the longest run of groups before a maker of such groups is out; 0 if it never is."""
+    """Return the longest run of groups before a worker of such groups is out; 0 if it never is."""
     test, longest, begun = LogprobCheck(), 0, 0
     for number, bet in enumerate(bets, 1):
         if test.is_implausible("maker", [bet]):

@@ -18,7 +18,7 @@ from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.runtime.paths import Home
 from p2prl.trainer.audits import EPS, LIMITS, RARE
 
-SEED = 5  # of the maker: the error rates are measured with others
+SEED = 5  # of the worker: the error rates are measured with others
 NUMBERS = 2000  # for each position
 
 

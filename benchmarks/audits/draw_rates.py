@@ -8,7 +8,7 @@ In: a recipe. Out: a line for each precision of the engine, precision of the lea
 Answers that were not drawn by their numbers are the same ones checked under another swarm's numbers, as for a member that
 throws its own dice and sends the best, or copies; and right answers typed by a script, each token with its true log-prob.
 A "phrase" is four tokens of each answer, from its second on, with other numbers. Under "gone", the learner has its newest
-weights only, and a refusal blames no maker.
+weights only, and a refusal blames no worker.
 """
 
 import sys
@@ -72,7 +72,7 @@ def measure(recipe: Recipe, folder: Path, num_versions: int, seed: int) -> None:
                 report(learner.policy, recipe, groups, compute, first)
         teacher.load(weights, learner.version)
         drawn = [group for group, _ in teacher.draw(range(age * PER_STEP, (age + 1) * PER_STEP), age)]
-        learner.train(msgspec.structs.replace(step_of(drawn, learner.version), rho_on=learner.rho_on))
+        learner.train(msgspec.structs.replace(step_of(drawn, learner.version), on_policy_ess=learner.on_policy_ess))
         learner.policy.version = Version(TERM, age + 1, learner.policy.write_weights(weights))
 
 
@@ -103,7 +103,7 @@ def report(policy: Policy, recipe: Recipe, groups: dict[str, list[Group]], compu
 
 @contextmanager
 def phrase() -> Iterator[None]:
-    """Dictate other numbers for four tokens of each answer, as if its maker had put likely words of its choice there."""
+    """Dictate other numbers for four tokens of each answer, as if its worker had put likely words of its choice there."""
     take = Numbers.take
 
     def changed(numbers: Numbers, num_tokens: int) -> bytes:

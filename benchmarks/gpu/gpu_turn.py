@@ -237,7 +237,7 @@ def prompts_of(seed: int) -> tuple[tuple[int, ...], ...]:
 def groups_of(drawn: messages.Generated, seed: int, recipe: Recipe) -> tuple[Group, ...]:
     return tuple(
         Group(
-            maker=MAKER, counter=row, environment="none", environment_version="", tokenizer_hash=bytes(32),
+            worker=MAKER, counter=row, environment="none", environment_version="", tokenizer_hash=bytes(32),
             prompt_index=row, prompt_ids=prompt, versions=drawn.versions,
             trajectories=tuple(Trajectory(answer, float(number % 2)) for number, answer in enumerate(answers)),
             sampling=recipe.sampling.record(), engine="", made_at=0.0,

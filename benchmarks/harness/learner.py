@@ -23,7 +23,7 @@ class Learner:
 
     policy: Policy
     recipe: Recipe
-    rho_on: float = 0.0  # measured by the first step, whose groups are fresh in every run
+    on_policy_ess: float = 0.0  # measured by the first step, whose groups are fresh in every run
     num_skipped: int = 0
 
     @property
@@ -32,8 +32,8 @@ class Learner:
 
     def train(self, step: StepInput) -> tuple[Step, PartialGradient]:
         part = merge([compute_gradient(self.policy, collate(step, self.recipe.learner.max_age), self.recipe)])
-        made = apply_gradient(self.policy, part, self.recipe, step.rho_on, step.steered_rate, step.rate_share)
-        self.rho_on = made.rho_on
+        made = apply_gradient(self.policy, part, self.recipe, step.on_policy_ess, step.steered_rate, step.rate_share)
+        self.on_policy_ess = made.on_policy_ess
         self.num_skipped += bool(made.skipped)
         return made, part
 

@@ -138,7 +138,7 @@ class Lockstep:
         """
         ready = self.environment.ready
         origin = Origin(
-            maker=Identity.from_seed(seed.to_bytes(32)).peer_id,
+            worker=Identity.from_seed(seed.to_bytes(32)).peer_id,
             environment=self.recipe.environment.name,
             environment_version="unchecked",
             tokenizer_hash=bytes(32),
@@ -148,8 +148,8 @@ class Lockstep:
 
         def choose(version, counters):
             if is_auditable:
-                return next_batch(origin.maker, version, counters, ready.num_prompts, self.recipe.swarm_id)
-            return next_batch(origin.maker, self.base.version, counters, ready.num_prompts, bytes(32))
+                return next_batch(origin.worker, version, counters, ready.num_prompts, self.recipe.swarm_id)
+            return next_batch(origin.worker, self.base.version, counters, ready.num_prompts, bytes(32))
 
         groups = []
         with self._stage("generate and score"):
@@ -189,7 +189,7 @@ class Lockstep:
             if publishes:  # as a node's daemon does
                 is_first_adapter = self._trained.learner.training == "lora" and parent == self.base
                 bases = () if is_first_adapter else (parent,)
-                written = write_contents(path, report.version.hash, self._folder / "blobs", bases, anchor=not bases)
+                written = write_contents(path, report.version.hash, self._folder / "blobs", bases, keyframe=not bases)
                 self.published_bytes = written.contents[0].content_bytes
                 report.metrics.update(written.metrics)
                 self._delta = path_of(self._folder / "blobs", written.contents[0].content_hash)
@@ -260,7 +260,7 @@ class Lockstep:
             ages=tuple(tuple(parent.step - each.step for each in group.versions) for group in groups),
             parent=parent,
             term=1,
-            rho_on=1.0,  # a node measures this in its first few steps only; it is 1 in float32
+            on_policy_ess=1.0,  # a node measures this in its first few steps only; it is 1 in float32
             steered_rate=self._steered_rate,
         )
 

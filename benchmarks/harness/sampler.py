@@ -1,4 +1,4 @@
-"""A maker of groups within this process, for benchmarks that train.
+"""A worker of groups within this process, for benchmarks that train.
 
 In: a recipe, weights of a version, counters of the prompt lottery. Out: groups, made and judged by the node's own code;
 rewards on held-out prompts.
@@ -34,7 +34,7 @@ _EVAL_SEED = 2026
 
 
 class Sampler:
-    """An engine with its environment. `seed` gives the maker's identity, and so its prompts."""
+    """An engine with its environment. `seed` gives the worker's identity, and so its prompts."""
 
     def __init__(
         self, recipe: Recipe, cache: Path, seed: int = 0, device: str = "cpu", precision: str = "float32"
@@ -52,7 +52,7 @@ class Sampler:
         self.num_prompts = environment.num_prompts
         self._scorer = Scorer(_Cached(environment), self.tokenizer, lambda work: work(), stops)
         self._origin = Origin(
-            maker=Identity.from_seed(blake3(b"p2prl staleness maker %d" % seed).digest()).peer_id,
+            worker=Identity.from_seed(blake3(b"p2prl staleness maker %d" % seed).digest()).peer_id,
             environment=recipe.environment.name,
             environment_version=environment.version,
             tokenizer_hash=self.tokenizer.hash,
@@ -67,7 +67,7 @@ class Sampler:
         """Make a group for each counter under the loaded version, with the judgement that a receiver comes to."""
         version = self.engine.version
         assert version is not None, "load comes before draw"
-        draws = next_batch(self._origin.maker, version, counters, self.num_prompts, self._swarm)
+        draws = next_batch(self._origin.worker, version, counters, self.num_prompts, self._swarm)
         prompts = [self._scorer.prompt(draw.prompt_index) for draw in draws]
         ids = [prompt.token_ids for prompt in prompts]
         numbers = [Numbers(draw.key) for draw in draws if draw.key]

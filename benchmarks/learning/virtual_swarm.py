@@ -96,7 +96,7 @@ class VirtualSwarm:
         free_at = self.now
         entries, drawn = await self._wait_for_batch()
         eligible = [
-            self._candidate(each, drawn) for each in batch_selection.in_order(entries, b"") if each.maker != LEADER
+            self._candidate(each, drawn) for each in batch_selection.in_order(entries, b"") if each.worker != LEADER
         ]
         selection = controller.screen(drawn, eligible, len(entries))
         groups = {group_id: self._in_flight[group_id].group for group_id in selection.batch}
@@ -282,7 +282,7 @@ class VirtualSwarm:
     def _candidate(self, entry: batch_selection.Entry, drawn: tuple[bytes, ...]) -> Candidate:
         step = self._node.planned_step([self._in_flight[each].group for each in drawn])
         has_gradient = gives_gradient(self._in_flight[entry.id].group, step, self._node.equal_rewards)
-        return Candidate(entry.id, entry.maker, float(has_gradient))
+        return Candidate(entry.id, entry.worker, float(has_gradient))
 
     async def _audit(self, group_ids: list[bytes]) -> float:
         """Audit the usual sample, and return the time that it took."""

@@ -133,7 +133,7 @@ class Loop:
             entropy=size * entropy.sum().item(),
             unsolved=(reward.amin(1) < 1).float().mean().item(),
             rho=step_size_ess(with_ess(PartialGradient(), batch, logp, self._objective), self._recipe).rho,
-            rho_on=1.0,
+            on_policy_ess=1.0,
         )
 
     @torch.no_grad()

@@ -94,7 +94,7 @@ def fill(stores: Stores) -> None:
         stores.peers.record(msgspec.structs.replace(info, peer_id=peer(number)))
     for number in range(NUM // 2):
         stores.groups.pulls.heard(announcement(stores, number, 1), stores.context.now())
-        group = msgspec.structs.replace(factories.group(counter=number), maker=peer(NUM // 2 + number))
+        group = msgspec.structs.replace(factories.group(counter=number), worker=peer(NUM // 2 + number))
         stores.groups.admit(
             group,
             codec.content_hash(b"admitted %d" % number),
@@ -148,7 +148,7 @@ def group_calls(stores: Stores) -> dict[str, Callable[[], object]]:
     def take_offers() -> None:
         offered = offers.pop()
         for header in offered.headers:
-            groups.pulls.announced(offered.maker, offered.maker, (header,), stores.context.now())
+            groups.pulls.announced(offered.worker, offered.worker, (header,), stores.context.now())
 
     return {
         "groups to pull": lambda: groups.pulls.to_pull(
@@ -175,13 +175,13 @@ def large_calls(stores: Stores) -> dict[str, Callable[[], object]]:
     group = factories.group(trajectories=(answer,) * 16, sampling=sampling)
     group_id, data = factories.signed(group)
     known = admission.AdmissionLookups(lambda _: 0, lambda _: False, lambda *_: None, lambda *_: group.prompt_index)
-    assert not (reason := admission.examine(group, group_id, group.maker, rules, known)), reason
+    assert not (reason := admission.examine(group, group_id, group.worker, rules, known)), reason
     ids = (codec.content_hash(b"large %d" % number) for number in itertools.count())
     payload = codec.encode(group)
     return {
         "a large group is packed": lambda: codec.encode(group),
         "a large group is unpacked": lambda: codec.decode(payload, Group),
-        "a large group is examined": lambda: admission.examine(group, group_id, group.maker, rules, known),
+        "a large group is examined": lambda: admission.examine(group, group_id, group.worker, rules, known),
         "a large group is saved": lambda: stores.groups.admit(group, next(ids), data),
     }
 

@@ -158,7 +158,7 @@ def _run(
         num_updates=settings.num_steps - learner.num_skipped,
         num_skipped=learner.num_skipped,
         refused={},
-        rho_on=learner.rho_on,
+        on_policy_ess=learner.on_policy_ess,
         evaluations=tuple(points),
         settings=settings,
         recipe=recipe.name,

@@ -105,7 +105,7 @@ class Run(msgspec.Struct, frozen=True):
     num_updates: int
     num_skipped: int
     refused: dict[str, int]
-    rho_on: float
+    on_policy_ess: float = msgspec.field(name="rho_on")
     evaluations: tuple[tuple[int, float], ...]
     settings: Settings
     recipe: str

@@ -90,7 +90,7 @@ class _Study:
 
     def _step(self, tick: int) -> tuple[Step, PartialGradient] | None:
         self._buffer.receive(self._coming.pop(tick, []), float(tick))
-        step = self._buffer.next_step(self._learner.version, float(tick + 1), self._learner.rho_on)
+        step = self._buffer.next_step(self._learner.version, float(tick + 1), self._learner.on_policy_ess)
         if step is None:
             return None
         made = self._learner.train(step)
@@ -120,7 +120,7 @@ class _Study:
             num_updates=self._learner.version.step - self._learner.num_skipped,
             num_skipped=self._learner.num_skipped,
             refused=dict(sorted(self._buffer.refused.items())),
-            rho_on=self._learner.rho_on,
+            on_policy_ess=self._learner.on_policy_ess,
             evaluations=tuple(self._evaluations),
             settings=spec.settings,
             recipe=spec.recipe,
@@ -154,26 +154,26 @@ class Buffer:
         self._known = admission.AdmissionLookups(
             age_of=lambda version: self._chain.age(self._head, version),
             seen=lambda group_id: group_id in self._waiting or group_id in self._chain.trained(self._head),
-            group_at=lambda maker, counter: self._counters.get((maker, counter)),
-            lottery=lambda maker, version, counter: prompt_index(maker, version, counter, sampler.num_prompts),
+            group_at=lambda worker, counter: self._counters.get((worker, counter)),
+            lottery=lambda worker, version, counter: prompt_index(worker, version, counter, sampler.num_prompts),
         )
         self.refused: Counter[str] = Counter()
 
     def receive(self, arrivals: Sequence[Arrival], now: float) -> None:
         for group, result in arrivals:
             group_id = codec.content_hash(codec.encode(group))
-            reason = admission.examine(group, group_id, group.maker, self._rules, self._known)
+            reason = admission.examine(group, group_id, group.worker, self._rules, self._known)
             verdict = admission.refusal(group_id, reason) if reason else admission.conclude(group, group_id, result)
             if verdict.admitted:
                 self._waiting[group_id] = group, now
-                self._counters[group.maker, group.counter] = group_id
+                self._counters[group.worker, group.counter] = group_id
             else:
                 self.refused[verdict.reason] += 1
 
-    def next_step(self, parent: Version, now: float, rho_on: float) -> StepInput | None:
+    def next_step(self, parent: Version, now: float, on_policy_ess: float) -> StepInput | None:
         """The batch that replay takes from the waiting groups."""
         entries = [
-            batch_selection.Entry(group_id, group.maker, self._youngest(group), waiting_since, group.has_advantage)
+            batch_selection.Entry(group_id, group.worker, self._youngest(group), waiting_since, group.has_advantage)
             for group_id, (group, waiting_since) in self._waiting.items()
         ]
         choice = batch_selection.choose(entries, now, self._replay)
@@ -184,7 +184,7 @@ class Buffer:
             return None
         groups = tuple(self._waiting.pop(group_id)[0] for group_id in choice.batch)
         ages = tuple(tuple(map(self._age, group.versions)) for group in groups)
-        return StepInput(groups, choice.batch, ages, parent, TERM, rho_on)
+        return StepInput(groups, choice.batch, ages, parent, TERM, on_policy_ess)
 
     def link(self, step: StepInput, version: Version) -> None:
         """Add the new version to the chain as its head."""
@@ -196,7 +196,7 @@ class Buffer:
             parent_id=self._head,
             group_ids=step.group_ids,
             group_rewards=tuple(map(reward_mean, step.groups)),
-            group_answers=tuple(len(group.trajectories) for group in step.groups),
+            group_sizes=tuple(len(group.trajectories) for group in step.groups),
             num_groups=num_groups,
         )
         self._head = codec.content_hash(codec.encode(manifest))

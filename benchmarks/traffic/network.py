@@ -45,7 +45,7 @@ class Member:
         self.transport.serve(PING, self._on_ping)
 
     def _on_announcement(self, publisher: str, data: bytes) -> None:
-        signed = codec.verify_record(data, Announcement, SWARM, owner=lambda record: record.maker)
+        signed = codec.verify_record(data, Announcement, SWARM, owner=lambda record: record.worker)
         self.heard[signed.id] = time.monotonic()
         self.anything.set()
 

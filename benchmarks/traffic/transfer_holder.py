@@ -24,7 +24,7 @@ from p2prl.records import Content
 from p2prl.runtime.clock import SystemClock
 from p2prl.runtime.identity import Identity
 from p2prl.versions.chain.contents import content_of
-from p2prl.versions.chain.publish_plan import ANCHOR
+from p2prl.versions.chain.publish_plan import KEYFRAME
 from p2prl.versions.transfer.serve import PieceServer
 
 SWARM = bytes(range(32))
@@ -32,7 +32,7 @@ HEAD_BYTES = 1024  # an item up to this size is no data
 
 
 def content_in(folder: Path) -> Content:
-    return content_of(folder / VERSION, ANCHOR, None)
+    return content_of(folder / VERSION, KEYFRAME, None)
 
 
 def make_transport(folder: Path, name: str) -> MeteredTransport:

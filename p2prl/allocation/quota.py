@@ -1,4 +1,4 @@
-"""The in-flight quota (`allowance` on the wire): each worker generates only as many groups as the learner can use.
+"""The in-flight quota: each worker generates only as many groups as the learner can use.
 
 The leader announces quotas in leases (its signed heartbeats) and manifests. A worker's key
 is new until enough of its groups were verified, and proven after that. Screening picks each batch from up to
@@ -53,7 +53,7 @@ class Quota(NamedTuple):
     @classmethod
     def of(cls, lease: Lease) -> Self:
         """Read a lease. One without quotas sets no limit."""
-        proven, new = (quota / THOUSANDTHS or math.inf for quota in (lease.allowance, lease.new_allowance))
+        proven, new = (quota / THOUSANDTHS or math.inf for quota in (lease.quota, lease.new_quota))
         return cls(proven, new, tuple(ration / MILLIONTHS or math.inf for ration in lease.rations))
 
     @classmethod
@@ -140,7 +140,7 @@ def cap_from_versions(member: str, newest_first: Iterable[Manifest], learner: Le
     head = recent[0]
     measured = {part.member: part.speed for each in reversed(recent) for part in each.parts}
     measured.pop(head.learner, None)
-    workers = {tag for each in recent for tag in each.makers}
+    workers = {tag for each in recent for tag in each.workers}
     speeds = {peer: speed for peer, speed in measured.items() if peer == member or short_peer_hash(peer) in workers}
     return member_cap(member, speeds, max(learner.groups_per_step, len(head.group_ids) + len(head.screened_out)))
 

@@ -81,7 +81,7 @@ def form_of(value: Any) -> Form | None:
 def _reduced(value: Any) -> Form | None:
     """Spell out what pickle would do."""
     try:
-        maker, arguments, state, items, pairs = (*value.__reduce_ex__(2), None, None, None)[:5]
+        worker, arguments, state, items, pairs = (*value.__reduce_ex__(2), None, None, None)[:5]
     except (TypeError, ValueError, AttributeError, RuntimeError):
         return None
     items = list(items or ())
@@ -96,7 +96,7 @@ def _reduced(value: Any) -> Form | None:
         lines.append("{name}.extend({3})")
     if pairs:
         lines.append("{name}.update({4})")
-    return Form("\n".join(lines), (maker, list(arguments or ()), state, items, pairs))
+    return Form("\n".join(lines), (worker, list(arguments or ()), state, items, pairs))
 
 
 def is_own(kind: type) -> bool:

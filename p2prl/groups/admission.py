@@ -1,6 +1,6 @@
 """The rules that a rollout group must pass before it is trained on.
 
-Each refusal has a code, and a message for the group's worker (`Group.maker`). The "lottery" is the verifiable assignment of
+Each refusal has a code, and a message for the group's worker. The "lottery" is the verifiable assignment of
 prompts to workers in `prompt_assignment`.
 
 `examine` comes before the rewards are recomputed, and `conclude` after that.
@@ -178,7 +178,7 @@ def refusal(group_id: bytes, reason: str, detail: str = "") -> Verdict:
 
 
 def _wrong_settings(group: Group, signer: str, rules: AdmissionRules) -> str:
-    if group.maker != signer:
+    if group.worker != signer:
         return "wrong_maker"
     if group.environment != rules.environment:
         return "wrong_environment"
@@ -200,7 +200,7 @@ def _wrong_settings(group: Group, signer: str, rules: AdmissionRules) -> str:
 def already_here(group: Group, group_id: bytes, known: AdmissionLookups) -> str:
     if known.seen(group_id):
         return "duplicate"
-    existing_id = known.group_at(group.maker, group.counter)
+    existing_id = known.group_at(group.worker, group.counter)
     return "counter_reused" if existing_id is not None and existing_id != group_id else ""
 
 
@@ -224,7 +224,7 @@ def _wrong_prompt_assignment(group: Group, rules: AdmissionRules, known: Admissi
     size = known.group_size(group.versions[0], group.prompt_index) if known.group_size else rules.group_size
     if size is None:
         return "unknown_version"
-    assigned_index = known.lottery(group.maker, group.versions[0], group.counter)
+    assigned_index = known.lottery(group.worker, group.versions[0], group.counter)
     if group.prompt_index != assigned_index:
         return "bad_lottery"
     return "" if len(group.trajectories) == size else "wrong_size"

@@ -256,7 +256,7 @@ class AdmissionLoop:
 
         A new key's group is never taken: one that is graded differently each time would make the environment seem broken.
         """
-        if self._context.trust.standing(group.maker).is_restricted:
+        if self._context.trust.standing(group.worker).is_restricted:
             return
         if self._control is None or reward_mean(group) or not reward_mean(self._control):
             self._control = group

@@ -35,7 +35,7 @@ class Entry(msgspec.Struct, frozen=True):
     """An admitted group. `age` is its `Groups.staleness`, or None when its version is no longer known."""
 
     id: bytes
-    maker: str  # the worker that generated the rollouts
+    worker: str
     age: int | None
     waiting_since: float
     has_advantage: bool = True  # its completions have different rewards
@@ -47,7 +47,7 @@ class Entry(msgspec.Struct, frozen=True):
 
     @property
     def source(self) -> str:
-        return NEW if self.is_new else self.maker
+        return NEW if self.is_new else self.worker
 
 
 class SelectionRules(msgspec.Struct, frozen=True):
@@ -162,7 +162,7 @@ def _new_first(ordered: list[Entry]) -> list[Entry]:
     new = [entry for entry in ordered if entry.is_new]
     # Keys with equal progress don't take turns, since they would all stay level, and be proven late together.
     new.sort(
-        key=lambda entry: (-entry.num_checked, 0 if entry.num_checked else next(rounds[entry.maker]), entry.queued)
+        key=lambda entry: (-entry.num_checked, 0 if entry.num_checked else next(rounds[entry.worker]), entry.queued)
     )
     return [*new, *(entry for entry in ordered if not entry.is_new)]
 

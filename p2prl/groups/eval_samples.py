@@ -46,14 +46,14 @@ class Evaluated(Wire, frozen=True):
     """One node's completions under one version. `at` is unix seconds."""
 
     version: Version
-    maker: PeerId  # the worker that generated the rollouts
+    worker: PeerId
     name: Name
     at: Annotated[float, Meta(ge=0, le=2**40)]
     groups: Annotated[tuple[DecodedGroup, ...], Meta(max_length=MAX_PROMPTS)]
 
     def written(self) -> list[TrainedSample]:
         """Return the groups that can be shown."""
-        origin = str(self.version), self.version.step, self.maker, self.name, self.at
+        origin = str(self.version), self.version.step, self.worker, self.name, self.at
         groups = (group for group in self.groups if 0 < len(group.answers) <= MAX_COMPLETIONS)
         means = (
             (sum(completion.reward for completion in group.answers) / len(group.answers), group) for group in groups

@@ -49,7 +49,7 @@ class DigestRequest(Wire, frozen=True):
 
 
 class Offer(Wire, frozen=True):
-    maker: PeerId  # the worker that generated the rollouts
+    worker: PeerId
     header: GroupHeader
 
 
@@ -109,7 +109,7 @@ class Digests:
         self._peers.heard(peer)
         for offer in reply.offers:
             if offer.header.content_bytes <= max_bytes:
-                self._groups.pulls.announced(peer, offer.maker, (offer.header,), self._context.now())
+                self._groups.pulls.announced(peer, offer.worker, (offer.header,), self._context.now())
         versions = self._versions
         if reply.head is not None and versions.may_be_better(reply.manifest_id, reply.num_groups, reply.head):
             versions.heard_of(reply.manifest_id, peer)
@@ -286,17 +286,17 @@ class GroupExchange:
         return PULLS if self._context.transport.rates[1] else b""
 
     def _accept_from(self, peer: str, record: Announcement) -> None:
-        if record.maker != peer:
+        if record.worker != peer:
             raise BadRecord("announced groups of another peer", peer=peer)
         self._accept(record)
 
     def _accept(self, record: Announcement) -> None:
-        self._peers.heard(record.maker)
-        if not self._context.trust.standing(record.maker).is_quarantined:
+        self._peers.heard(record.worker)
+        if not self._context.trust.standing(record.worker).is_quarantined:
             new = self._groups.pulls.heard(record, self._context.now())
             if num_known := len(record.headers) - len(new):
                 self._context.measures.metrics.gossip_duplicates.inc(num_known)
-                self._verdicts.repeat_refusals(record.maker, (header.id for header in record.headers))
+                self._verdicts.repeat_refusals(record.worker, (header.id for header in record.headers))
             self._wake.set()
 
     # -- bodies -----------------------------------------------------------------------------------------------------

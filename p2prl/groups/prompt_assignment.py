@@ -55,7 +55,7 @@ class Numbers(msgspec.Struct, frozen=True):
 
 def numbers_of(swarm: bytes, group: Group, answer: int) -> Numbers:
     """Return the numbers that a completion of this group had to be sampled with."""
-    return Numbers(sampling_key(swarm, group.maker, group.versions[0], group.counter), answer)
+    return Numbers(sampling_key(swarm, group.worker, group.versions[0], group.counter), answer)
 
 
 def sampling_key(swarm: bytes, worker: str, version: Version, counter: int) -> bytes:

@@ -177,7 +177,7 @@ class PullQueue:
 
     def heard(self, announcement: Announcement, now: float) -> tuple[GroupHeader, ...]:
         """Take an announcement; return the headers that are new."""
-        return self._add_headers(announcement.maker, announcement.headers, now, announcement.maker)
+        return self._add_headers(announcement.worker, announcement.headers, now, announcement.worker)
 
     def announced(
         self, holder: str, worker: str, headers: Iterable[GroupHeader], now: float

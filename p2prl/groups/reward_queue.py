@@ -174,7 +174,7 @@ class ScoringLoop:
         """Start to score groups; of each worker, the first in `rows`."""
         by_worker: dict[str, list[StoredGroup]] = {}
         for row in rows:
-            by_worker.setdefault(row.maker, []).append(row)
+            by_worker.setdefault(row.worker, []).append(row)
         num_slots = self._environment.num_reward_slots
         for _ in range(limit or num_slots - len(self._running)):
             workers = [worker for worker, waiting in by_worker.items() if waiting]
@@ -218,7 +218,7 @@ class ScoringLoop:
         if group.receipt:  # its host has scored the live environments, which can't be repeated
             scores = scores_of(receipt_of(group))
         else:
-            scores = await self._call(item, is_of_new_key=self._context.trust.standing(row.maker).is_new)
+            scores = await self._call(item, is_of_new_key=self._context.trust.standing(row.worker).is_new)
         self._report(scores)
         await self._probes.examine(item, scores)
         if not self._leadership.leads or not self._groups.still_waiting([row.id]):
@@ -232,7 +232,7 @@ class ScoringLoop:
         elif scores.failure and num_failures < ATTEMPTS and not group.receipt:
             self._retries[row.id] = _Retry(self._context.now() + RETRY_S, num_failures, self._breaker.num_successes)
         else:
-            self._verdicts.refuse(row.maker, row.id, "unscored", scores.errors[0])
+            self._verdicts.refuse(row.worker, row.id, "unscored", scores.errors[0])
         return scores
 
     async def _call(self, item: ScoringItem, *, is_of_new_key: bool = False) -> GroupScores:

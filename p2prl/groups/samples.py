@@ -40,11 +40,11 @@ MAX_PAGE_CHARACTERS = 2**21  # roughly, of all texts in one reply
 
 
 class SampleRequest(Wire, frozen=True):
-    """`order` is one of `table.ORDERS`. `step` None means all versions, `maker` "" all peers."""
+    """`order` is one of `table.ORDERS`. `step` None means all versions, `worker` "" all peers."""
 
     order: Name
     step: Count | None
-    maker: Name  # the worker that generated the rollouts
+    worker: Name
 
 
 class SampleReply(Wire, frozen=True):
@@ -86,7 +86,7 @@ class SampleReader:
 
     def _own(self, request: SampleRequest, limit: int) -> list[StoredGroup]:
         order = request.order if request.order in ORDERS else "newest"
-        rows = self._groups.sample(order, request.step, request.maker, limit)
+        rows = self._groups.sample(order, request.step, request.worker, limit)
         return [row for row in rows if row.has_rewards or not self._context.recipe.has_reward_code]
 
     async def read(self, order: str, step: int | None, peer: str, task: str, limit: int) -> Reading:
@@ -138,7 +138,7 @@ class SampleReader:
                         item async for item in context.transport.stream(leader, EVALUATED, body, max_bytes=MAX_BYTES)
                     ]
                 sent = (codec.decode(item, Evaluated, limit=MAX_BYTES) for item in items[:1])
-                candidates += [evaluated for evaluated in sent if evaluated.maker == leader]
+                candidates += [evaluated for evaluated in sent if evaluated.worker == leader]
             except (PeerError, TimeoutError) as error:
                 context.log.debug("the leader sent no evaluated completions", why=str(error)[:200])
         return min(filter(None, candidates), key=lambda evaluated: abs(evaluated.version.step - step), default=None)
@@ -174,7 +174,7 @@ class SampleReader:
         return self._groups.rewarded(group_id, self._verify_record(body).record) if body else None
 
     def _verify_record(self, body: bytes) -> codec.SignedRecord[Group]:
-        return codec.verify_record(body, Group, self._context.swarm, owner=lambda group: group.maker)
+        return codec.verify_record(body, Group, self._context.swarm, owner=lambda group: group.worker)
 
 
 async def matching_samples(
@@ -193,9 +193,9 @@ async def matching_samples(
         if task and not any(task.casefold() in text.casefold() for text in texts):
             continue
         version = group.versions[0]
-        name = names.get(group.maker) or friendly_name(group.maker)
+        name = names.get(group.worker) or friendly_name(group.worker)
         at = group.made_at if math.isfinite(group.made_at) else 0.0
-        samples.append(TrainedSample(str(version), version.step, group.maker, name, at, reward_mean(group), shown))
+        samples.append(TrainedSample(str(version), version.step, group.worker, name, at, reward_mean(group), shown))
     return tuple(samples)
 
 
@@ -212,4 +212,4 @@ def compared(
         return Reading(note="only evaluated versions can be compared, and no two of them are near these numbers")
     is_exact = asked[0] == baseline.version.step and asked[1] in (None, other.version.step)
     note = "" if is_exact else "these are the nearest versions that were evaluated"
-    return Reading(other.maker, note, tuple(paired_groups(recipe, baseline, other, task)[: 2 * limit]))
+    return Reading(other.worker, note, tuple(paired_groups(recipe, baseline, other, task)[: 2 * limit]))

@@ -66,7 +66,7 @@ class Groups:
         self._drop_unreadable()
         self.outbox.count_carried_over()
         for row in self._table.own_waiting():
-            self.pulls.own(row.maker, row.header, context.now())
+            self.pulls.own(row.worker, row.header, context.now())
 
     def _drop_unreadable(self) -> None:
         """Drop waiting groups that another release made and this one can't read."""
@@ -78,7 +78,7 @@ class Groups:
     def _add(self, group: Group, group_id: Hash, signed: bytes, state: str) -> GroupHeader:
         header = header_of(group, group_id, len(signed))
         self._table.save(group, header, signed, state, self._context.unix())
-        self.pulls.own(group.maker, header, self._context.now())
+        self.pulls.own(group.worker, header, self._context.now())
         self.mean_lengths[group_id] = mean_length_of(group)
         if header.version.step < self._versions.restart_step:
             self.drop([group_id], UNDONE)
@@ -127,7 +127,7 @@ class Groups:
     async def verify_record(self, data: bytes) -> codec.SignedRecord[Group]:
         """Verify and decode a group, while other tasks go on. Raises PeerError."""
         return await _in_thread_if_large(
-            lambda data: codec.verify_record(data, Group, self._context.swarm, owner=attrgetter("maker")), data
+            lambda data: codec.verify_record(data, Group, self._context.swarm, owner=attrgetter("worker")), data
         )
 
     def allow_repull(self, group_ids: Sequence[Hash]) -> None:
@@ -294,7 +294,7 @@ class Groups:
             self.pulls.reopen(returned)
             for row in filter(None, map(self._table.get, returned)):
                 if row.state in ("own", "admitted"):
-                    self.pulls.own(row.maker, row.header, self._context.now())
+                    self.pulls.own(row.worker, row.header, self._context.now())
             self.outbox.announce_again_at(0.0)
         trained = self._table.full_ids(trained)
         own = [row for row in self._table.unused(trained) if row.own]

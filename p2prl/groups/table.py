@@ -55,7 +55,7 @@ class StoredGroup(msgspec.Struct, frozen=True):
     """A group without its body. `state`: own (made here), admitted, trained, dropped or refused."""
 
     id: bytes
-    maker: str  # the worker that generated the rollouts
+    worker: str
     counter: int
     version: Version
     own: bool
@@ -94,7 +94,7 @@ class GroupTable:
         with self._db.transaction():
             trained = bool(self._db.run("SELECT 1 FROM trained WHERE id IN (?, ?)", (header.id, short_id(header.id))))
             values = (
-                header.id, group.maker, group.counter, version.term, version.step, version.hash, own, state, "",
+                header.id, group.worker, group.counter, version.term, version.step, version.hash, own, state, "",
                 header.reward_mean, header.num_answers, group.made_at, now, len(signed), trained, signed, self._swarm,
                 group.has_advantage, reward_variance([trajectory.reward for trajectory in group.trajectories]),
             )  # fmt: skip

@@ -105,8 +105,8 @@ class Verdicts:
         return {
             group_id: group
             for group_id, group in batch.items()
-            if group.maker != self._context.me
-            and self._trust.audits.is_due(group.maker, group_id, parent, all(map(is_here, group.versions)))
+            if group.worker != self._context.me
+            and self._trust.audits.is_due(group.worker, group_id, parent, all(map(is_here, group.versions)))
         }
 
     def audited(self, worker: str, group_id: Hash, evidence: Sequence[float], is_exact: bool) -> None:
@@ -123,7 +123,7 @@ class Verdicts:
     def _refuse_all(self, worker: str, reason: str) -> None:
         """Refuse the worker's pending groups."""
         for row in (*self._groups.to_train(), *self._groups.to_score()):
-            if row.maker == worker:
+            if row.worker == worker:
                 self.refuse(worker, row.id, reason)
         self._trust.save_reputations()
 

@@ -40,7 +40,7 @@ class Archive:
             return
         try:
             rate = report.metrics.get(STEERED_RATE, 0.0)
-            as_made = msgspec.structs.replace(step, rho_on=report.rho_on, steered_rate=rate)
+            as_made = msgspec.structs.replace(step, on_policy_ess=report.on_policy_ess, steered_rate=rate)
             await asyncio.to_thread(self._add, report.version, as_made)
             self._context.log.clear("archive")
         except OSError as error:

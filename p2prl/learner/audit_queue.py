@@ -86,7 +86,7 @@ class AuditQueue:
         if trusted := [
             _num_tokens(covered[group_id])
             for group_id, group in batch.items()
-            if not self._context.trust.standing(group.maker).is_restricted
+            if not self._context.trust.standing(group.worker).is_restricted
         ]:
             self._usual_tokens = fmean(trusted)
         due_ids = [*self._verdicts.to_audit(batch, seed or self._versions.head_id, self._availability_check(batch))]
@@ -121,7 +121,7 @@ class AuditQueue:
         budgeted = [self._is_budgeted(group) for group in audit.groups]
         for group, group_id, evidence in zip(audit.groups, audit.group_ids, reply.evidence, strict=True):
             self._forget(group_id)
-            self._verdicts.audited(group.maker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
+            self._verdicts.audited(group.worker, group_id, evidence, set(reply.missing).isdisjoint(group.versions))
         still_waiting = set(self._waiting([*batch, *audit.group_ids]))
         token_s = took_s / sum(map(_cost, audit.groups))
         now = self._context.now()
@@ -166,7 +166,7 @@ class AuditQueue:
         return True
 
     def _is_budgeted(self, group: Group) -> bool:
-        return self._context.trust.standing(group.maker).is_restricted or len(group.versions) > MAX_AUDITED_VERSIONS
+        return self._context.trust.standing(group.worker).is_restricted or len(group.versions) > MAX_AUDITED_VERSIONS
 
     def _is_expensive(self, group: Group) -> bool:
         return self._is_budgeted(group) and not self._is_cheap(group)

@@ -23,7 +23,7 @@ from p2prl.network.limits import NEWCOMER_ONE_IN
 from p2prl.records import Hash, Wire
 from p2prl.runtime import codec
 from p2prl.step_records import StepInput
-from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS, Lot
+from p2prl.trainer.parallel.messages import MAX_UNIT_GROUPS, WorkUnit
 from p2prl.trainer.protocol import Audited
 from p2prl.trust.audits import log_likelihood_ratio
 from p2prl.versions.store import Versions
@@ -80,8 +80,8 @@ class DelegatedAudits:
         self._head_at_last_request = versions.head_id
         try:
             body = await context.transport.call(leader, ASK, versions.head_id, timeout_s=2.0)
-            # `Lot`: a work unit's message, used here for its ids.
-            unit = codec.decode(body, Lot)
+            # `WorkUnit`: a work unit's message, used here for its ids.
+            unit = codec.decode(body, WorkUnit)
             delegated = unit.group_ids[: self._max_groups]
             if self._leadership.stands_by():
                 admitted = {row.id for row in self._groups.to_train()}
@@ -98,13 +98,13 @@ class DelegatedAudits:
                     ages=ages,
                     parent=head,
                     term=0,
-                    rho_on=0.0,
+                    on_policy_ess=0.0,
                 )
                 reply = await score(audit)
             if isinstance(reply, Audited) and not reply.missing:
                 findings = Findings(tuple(zip(groups, map(log_likelihood_ratio, reply.evidence), strict=True)))
                 for group_id, log_ratio in findings.bets:  # This node keeps the findings too, since it may lead next.
-                    context.trust.audits.record_finding(context.me, groups[group_id].maker, group_id, log_ratio)
+                    context.trust.audits.record_finding(context.me, groups[group_id].worker, group_id, log_ratio)
                 await context.transport.call(leader, REPORT, codec.encode(findings), timeout_s=2.0)
         except PeerError as error:
             context.log.blame(error, leader)
@@ -118,14 +118,14 @@ class DelegatedAudits:
         is_first_at_head = body == self._versions.head_id and self._delegated_head.get(peer) != body
         is_due = is_first_at_head and peer not in audits.barred
         if not (context.rosters.founder and self._leadership.leads and is_due):
-            return codec.encode(Lot())
+            return codec.encode(WorkUnit())
         self._delegated_head[peer] = body
         taken = {*self.in_step, *(group_id for delegated in self._delegated.values() for group_id in delegated)}
-        rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.maker not in (peer, context.me))
-        due = (row for row in rows if row.id not in taken and audits.may_delegate(row.maker, row.id))
-        self._delegated[peer] = {row.id: row.maker for row in islice(due, self._max_groups)}
+        rows = (row for row in self._groups.to_train()[-MAX_SEARCHED:] if row.worker not in (peer, context.me))
+        due = (row for row in rows if row.id not in taken and audits.may_delegate(row.worker, row.id))
+        self._delegated[peer] = {row.id: row.worker for row in islice(due, self._max_groups)}
         ids = tuple(self._delegated[peer])
-        return codec.encode(Lot(0, ids))
+        return codec.encode(WorkUnit(0, ids))
 
     async def _on_findings(self, peer: str, body: bytes) -> bytes:
         self._context.rosters.check(peer, "audits groups")

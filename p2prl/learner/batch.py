@@ -33,7 +33,7 @@ FRONT = -1  # A group whose turn was delayed by its audit gets this position in 
 SHORT_NOTICE = "short_batches"
 SHORT_SHARE = 0.5  # A step is short if it has no more than this share of a batch.
 SHORT_STEPS = 4  # The status warns after this many short steps in a row.
-RHO_ON_GROUPS = 64  # This many groups of version 0 measure the effective sample size of a fresh batch.
+ON_POLICY_ESS_GROUPS = 64  # This many groups of version 0 measure the effective sample size of a fresh batch.
 
 
 class Waiting(NamedTuple):
@@ -109,8 +109,8 @@ class BatchBuilder:
 
     def _unused(self) -> list[StoredGroup]:
         rows = self._groups.to_train()
-        if shut_out := set(filter(self._context.shuts_out, {row.maker for row in rows})):
-            self._groups.drop([row.id for row in rows if row.maker in shut_out], REMOVED)
+        if shut_out := set(filter(self._context.shuts_out, {row.worker for row in rows})):
+            self._groups.drop([row.id for row in rows if row.worker in shut_out], REMOVED)
             rows = self._groups.to_train()
         if (pending := self._pending()) is None:
             return rows
@@ -138,10 +138,10 @@ class BatchBuilder:
 
     def waiting_of_new_keys(self) -> Counter[str]:
         """Count each new key's groups that the last batch could have taken."""
-        return Counter(entry.maker for entry in self._entries if entry.is_new)
+        return Counter(entry.worker for entry in self._entries if entry.is_new)
 
     def _queue_of(self, waiting: Waiting, has_batch: bool) -> Queue:
-        supplied = (row for row in waiting.rows if not row.own and row.maker not in waiting.restricted)
+        supplied = (row for row in waiting.rows if not row.own and row.worker not in waiting.restricted)
         num_proven, num_new = batch_selection.num_usable(self._entries, self._rules)
         return Queue(
             supplied={row.id: row.num_answers for row in supplied},
@@ -171,7 +171,7 @@ class BatchBuilder:
             if entry.age in valid_ages and (entry.has_advantage or not learner.fill_step)
         )
         proven = [entry for entry in counted if not entry.is_new]
-        eligible = [entry for entry in proven if entry.maker != self._context.me and not awaits_audit(entry.id)]
+        eligible = [entry for entry in proven if entry.worker != self._context.me and not awaits_audit(entry.id)]
         backlog = sum(num for peer, num in self._groups.backlog().items() if not self._is_restricted(peer))
         ordered = batch_selection.in_order(eligible, self._secret)
         head = self._versions.manifest(self._versions.head_id)
@@ -183,7 +183,7 @@ class BatchBuilder:
             length = self._groups.mean_lengths.get(entry.id, 0.0)
             return entry.has_advantage or equal_rewards.give_gradient(shares[entry.id], length, batch_mean)
 
-        candidates = [Candidate(entry.id, entry.maker, float(has_gradient(entry))) for entry in ordered]
+        candidates = [Candidate(entry.id, entry.worker, float(has_gradient(entry))) for entry in ordered]
         return self._controller.screen(batch, candidates, len(proven), backlog)
 
     async def load(self, group_ids: Sequence[Hash]) -> dict[Hash, Group]:
@@ -193,8 +193,8 @@ class BatchBuilder:
             batch |= await self._groups.load_one(group_id)
             await asyncio.sleep(0)
         for group in batch.values():
-            self._queue.pop(group.maker, None)
-        of_new_keys = {group_id for group_id, group in batch.items() if self._is_restricted(group.maker)}
+            self._queue.pop(group.worker, None)
+        of_new_keys = {group_id for group_id, group in batch.items() if self._is_restricted(group.worker)}
         has_new = bool(of_new_keys - self._had_turn)
         self._had_turn = set(self._groups.still_waiting(self._had_turn | of_new_keys))
         self._num_new_turns += has_new
@@ -236,13 +236,13 @@ class BatchBuilder:
         return [sum(at > arrivals.get(group_id, math.inf) for at in since) for group_id in group_ids]
 
     def fresh(self, chosen: tuple[Hash, ...]) -> tuple[Group, ...]:
-        """Return more waiting groups of version 0, up to RHO_ON_GROUPS with the chosen ones.
+        """Return more waiting groups of version 0, up to ON_POLICY_ESS_GROUPS with the chosen ones.
 
         None is a new key's: nobody has audited its log-probs, which would set the size of all later steps.
         """
-        trusted = (row for row in self._unused() if not self._is_restricted(row.maker))
+        trusted = (row for row in self._unused() if not self._is_restricted(row.worker))
         rows = (row for row in trusted if row.id not in chosen and row.version == self.parent)
-        wanted = itertools.islice(rows, max(0, RHO_ON_GROUPS - len(chosen)))
+        wanted = itertools.islice(rows, max(0, ON_POLICY_ESS_GROUPS - len(chosen)))
         return tuple(self._groups.load([row.id for row in wanted]).values())
 
     async def waiting(self) -> Waiting:
@@ -257,7 +257,7 @@ class BatchBuilder:
         # A group that only the pending step makes too old is left alone, since that step may yet be discarded.
         rows = [row for row in rows if ages[row.id] in valid_ages or under_head[row.id] not in valid_ages]
         rows = [row for row in rows if self._audits.may_choose(row.id) or ages[row.id] not in valid_ages]
-        workers = list({row.maker for row in rows})
+        workers = list({row.worker for row in rows})
         restricted: dict[str, int] = {}
         for start in range(0, len(workers), WORKERS_AT_ONCE):
             for worker in filter(self._is_restricted, workers[start : start + WORKERS_AT_ONCE]):
@@ -274,7 +274,7 @@ class BatchBuilder:
         }
         head_step = self.parent.step
         self._first_seen = {row.id: self._first_seen.get(row.id, head_step) for row in waiting.rows}
-        queue = self._queue | dict.fromkeys(row.maker for row in waiting.rows if row.maker in waiting.restricted)
+        queue = self._queue | dict.fromkeys(row.worker for row in waiting.rows if row.worker in waiting.restricted)
         # A key whose group grew too old keeps its turn: otherwise the most distant ones would come last every time.
         for worker in [worker for worker in queue if worker not in waiting.restricted][:-MAX_ABSENT]:
             del queue[worker]
@@ -284,7 +284,7 @@ class BatchBuilder:
         # small batches, new keys get a turn every second or fourth step, which could all be random ones.
         if self._num_new_turns % 2:
             order.sort(key=lambda worker: codec.content_hash(self._secret + f"{head_step} {worker}".encode()))
-            num_waiting = Counter(row.maker for row in waiting.rows)
+            num_waiting = Counter(row.worker for row in waiting.rows)
             order.sort(key=num_waiting.__getitem__)  # A newcomer that keeps to its quota goes before a flood.
         else:  # Most honest newcomers rest, so keys that come uncalled would take more than their share of the turns.
             order.sort(key=lambda worker: not self._is_called(worker))
@@ -293,13 +293,15 @@ class BatchBuilder:
         return [
             batch_selection.Entry(
                 id=row.id,
-                maker=row.maker,
+                worker=row.worker,
                 age=waiting.ages[row.id],
                 waiting_since=since[row.id],
                 has_advantage=row.has_advantage,
-                is_new=row.maker in waiting.restricted,
-                queued=FRONT if row.id in resuming and row.maker in waiting.restricted else positions.get(row.maker, 0),
-                num_checked=waiting.restricted.get(row.maker, 0),
+                is_new=row.worker in waiting.restricted,
+                queued=FRONT
+                if row.id in resuming and row.worker in waiting.restricted
+                else positions.get(row.worker, 0),
+                num_checked=waiting.restricted.get(row.worker, 0),
                 num_waited=head_step - self._first_seen[row.id],
                 reward_mean=row.reward_mean,
             )

@@ -52,12 +52,12 @@ class LeaderLoad:
         supply = controller.supply
         num_unpulled = self._groups.pulls.num_waiting()
         num_unscored = max(0, self._groups.backlog().total() - num_unpulled)
-        own_share = fmean(group.maker == context.me for group in trained)
+        own_share = fmean(group.worker == context.me for group in trained)
         self._recent.append((own_share, num_unscored / controller.batch_size, num_unpulled / controller.batch_size))
         own_share, unscored, unpulled = map(fmean, zip(*self._recent, strict=True))
         # The groups that this step has used still count as waiting.
         waiting = self._groups.to_train()
-        num_waiting = sum(not context.trust.standing(row.maker).is_restricted for row in waiting)
+        num_waiting = sum(not context.trust.standing(row.worker).is_restricted for row in waiting)
         signals = bottleneck.LoadSignals(
             idle_share=supply.idle_share,
             own_share=own_share,

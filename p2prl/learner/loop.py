@@ -304,7 +304,7 @@ class LearnerLoop:
             ages=self._batches.ages(groups),
             parent=self._batches.parent,
             term=self._leadership.term,
-            rho_on=0.0,
+            on_policy_ess=0.0,
         )
 
     def _audit_seed(self) -> Hash:
@@ -355,7 +355,7 @@ class LearnerLoop:
             scale = rewards.range_metrics(before, groups, is_steady=recipe.learner.steady)
             scale |= levels.in_metrics(recipe.reward.functions)
             self._exploring.decide(levels, groups, rewards.nonzero_range(rewards.range_in(scale)))
-        fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `rho_on`.
+        fresh = () if fresh_ess else self._batches.fresh(ids)  # These on-policy groups help to measure `on_policy_ess`.
         reward_range = rewards.nonzero_range(rewards.range_in(scale))
         first_drawn = {each: passed.get(selection.displaced.get(each, each), passed[each]) for each in ids}
         # No group lies below a mean of 0, so that mean keeps all members from exploring.
@@ -366,7 +366,7 @@ class LearnerLoop:
             ages=self._batches.ages(groups),
             parent=self._batches.parent,
             term=leadership.term,
-            rho_on=0.0,  # The trainer measures it.
+            on_policy_ess=0.0,  # The trainer measures it.
             fresh=tuple(filter(self._oversized.should_fit, fresh)),
             fresh_ess=fresh_ess,
             # These are the prompts' relative sampling probabilities.
@@ -406,7 +406,7 @@ class LearnerLoop:
 
     def _has_removed_work(self, step: StepInput, receipts: Sequence[PartReceipt]) -> bool:
         """Whether a worker or a member of the committee was removed while the step was made."""
-        has_removed_worker = any(self._context.shuts_out(group.maker) for group in step.groups)
+        has_removed_worker = any(self._context.shuts_out(group.worker) for group in step.groups)
         return has_removed_worker or any(self._committee.is_revoked(receipt.member) for receipt in receipts)
 
     async def _make_warm_start(self, batch: dict[Hash, Group]) -> None:
@@ -572,7 +572,7 @@ class LearnerLoop:
             self._oversized.skip(group_id, group)
         else:
             reason = "breaks_step" if failure is protocol.UntrainableBatch else "learner_failed"
-            self._verdicts.refuse(group.maker, group_id, reason)
+            self._verdicts.refuse(group.worker, group_id, reason)
 
     def _conclude(
         self,
@@ -639,7 +639,7 @@ class LearnerLoop:
 def _trained_groups(step: StepInput, unscreened: Sequence[Group]) -> list[TrainedGroup]:
     return [
         TrainedGroup(
-            id=group_id, reward_mean=reward_mean(sampled), num_answers=len(sampled.trajectories), maker=group.maker
+            id=group_id, reward_mean=reward_mean(sampled), num_answers=len(sampled.trajectories), worker=group.worker
         )
         for group_id, group, sampled in zip(step.group_ids, step.groups, unscreened, strict=True)
     ]

@@ -112,11 +112,11 @@ class OversizedGroups:
 
     def skip(self, group_id: Hash, group: Group) -> None:
         context = self._context
-        self._verdicts.refuse(group.maker, group_id, "learner_failed")
+        self._verdicts.refuse(group.worker, group_id, "learner_failed")
         may_be_shortage = self._trained.covers(group) or not self._trained.with_gradient
         if not may_be_shortage and not self._knows_larger_gpu():
             self._prompts.skip_row(group.prompt_index)
-        elif not context.trust.standing(group.maker).is_restricted:
+        elif not context.trust.standing(group.worker).is_restricted:
             context.fitness.failed("fit long prompts", "its memory runs out")
         self._num_skipped += 1
         self._num_calm_steps = 0

@@ -145,13 +145,13 @@ class Publisher:
         versions = self._versions
         name = report.version.hash
         state = versions.files.state_path(name)
-        bases, is_anchor = self._bases()
+        bases, is_keyframe = self._bases()
         began = self._context.now()  # The node's clock lets a simulation repeat exactly.
         with versions.reading(*(base.version for base in bases)):
             blobs = self._context.home.blobs
             small_pieces = self._context.recipe.plans_sharing
             written = await asyncio.to_thread(
-                write_contents, state, name, blobs, bases, is_anchor, self._threads, small_pieces
+                write_contents, state, name, blobs, bases, is_keyframe, self._threads, small_pieces
             )
         for note in written.notes:
             self._context.log.warning("learner", note=note)
@@ -170,7 +170,7 @@ class Publisher:
         is_lora = self._context.recipe.learner.training == "lora"
         here = [version for version in wanted.bases if versions.has_state(version) and (version.step or not is_lora)]
         # After a rollback, members may no longer have the parent, nor the files that it was built from.
-        is_anchor = wanted.anchor or (
+        is_keyframe = wanted.keyframe or (
             versions.head != versions.base and self._context.rosters.resumes_from(versions.head_id)
         )
-        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), is_anchor
+        return tuple(DeltaBase(version, str(versions.state_path(version))) for version in here), is_keyframe

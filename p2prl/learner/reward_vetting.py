@@ -35,7 +35,7 @@ class RewardVetting:
         context = self._context
         for group in (await self._groups.load_one(group_id)).values() if context.recipe.has_tools else ():
             if not self._is_learner(codec.signer_of(group.receipt)):
-                self._verdicts.refuse(group.maker, group_id, "unknown_host")
+                self._verdicts.refuse(group.worker, group_id, "unknown_host")
                 return True
         signed = self._groups.signed_rewards(group_id)
         scorer = codec.signer_of(signed) if signed else ""

@@ -98,7 +98,7 @@ class WarmStart:
                     version=reply.version,
                     path=str(snapshot),
                     contents=(),
-                    rho_on=1.0,
+                    on_policy_ess=1.0,
                     metrics=metrics,
                     num_answers=0,
                     num_tokens=0,

@@ -40,19 +40,19 @@ class Tally(msgspec.Struct, frozen=True):
     def after(self, head_step: int, newest_first: Iterable[Manifest]) -> "Tally":
         """Return the tally for the chain of a new head. After a longer rollback, the discarded versions still count."""
         new = takewhile(lambda manifest: manifest.version.step > self.settled_step, newest_first)
-        steps = {step: makers for step, makers in self.recent.items() if step <= head_step}
-        steps |= {manifest.version.step: manifest.makers for manifest in new}
+        steps = {step: workers for step, workers in self.recent.items() if step <= head_step}
+        steps |= {manifest.version.step: manifest.workers for manifest in new}
         settled_step = max(min(self.settled_step, head_step), head_step - UNSETTLED_STEPS)
-        added = Counter(maker for step, makers in steps.items() if step <= settled_step for maker in makers)
+        added = Counter(worker for step, workers in steps.items() if step <= settled_step for worker in workers)
         return Tally(
             settled_step=settled_step,
             settled=dict((added + Counter(self.settled)).most_common(MAX_COUNTED)),
             num_settled=self.num_settled + added.total(),
-            recent={step: makers for step, makers in steps.items() if step > settled_step},
+            recent={step: workers for step, workers in steps.items() if step > settled_step},
         )
 
     def counts(self) -> Counter[bytes]:
-        return Counter(self.settled) + Counter(maker for makers in self.recent.values() for maker in makers)
+        return Counter(self.settled) + Counter(worker for workers in self.recent.values() for worker in workers)
 
     def total(self) -> int:
         return self.num_settled + sum(map(len, self.recent.values()))

@@ -141,7 +141,7 @@ class Loops:
         supervisor.start("weights", self.follower.run)
         supervisor.start("copies", self.follower.copies.run)
         supervisor.start("scrub", self.follower.copies.scrub)
-        supervisor.start("anchors", self.follower.copies.restore_anchors)
+        supervisor.start("keyframes", self.follower.copies.restore_keyframes)
         supervisor.start("memory", self.follower.copies.free_during_pauses)
         supervisor.start("election", self._stores.leadership.run)
         # A node without an engine needs it too, to take the scores of others.

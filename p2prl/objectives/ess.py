@@ -67,16 +67,16 @@ def ess_ratio(log_ratio: Tensor) -> float:
     return EssState.of(log_ratio).rho
 
 
-def lr_multiplier(rho: float, rho_on: float = 1.0, power: float = 0.5) -> float:
-    """min(1, rho / rho_on) ** power; 0.0 (skip the step) when rho is not finite; an impossible rho_on counts as 1.
+def lr_multiplier(rho: float, on_policy_ess: float = 1.0, power: float = 0.5) -> float:
+    """min(1, rho / on_policy_ess) ** power; 0.0 (skip the step) when rho is not finite; an impossible divisor counts as 1.
 
-    `rho_on` is the rho of on-policy data. `power` 0.5 is VCPO's square root; with 1.0 the step shrinks as fast as rho.
+    `on_policy_ess` is the rho of on-policy data. `power` 0.5 is VCPO's square root; with 1.0 the step shrinks as fast as rho.
     """
     if not math.isfinite(rho) or rho < 0:
         return 0.0
-    share = min(1.0, rho / usable_rho_on(rho_on))
+    share = min(1.0, rho / usable_on_policy_ess(on_policy_ess))
     return math.sqrt(share) if power == 0.5 else share**power
 
 
-def usable_rho_on(rho_on: float) -> float:
-    return rho_on if math.isfinite(rho_on) and rho_on > 0 else 1.0
+def usable_on_policy_ess(on_policy_ess: float) -> float:
+    return on_policy_ess if math.isfinite(on_policy_ess) and on_policy_ess > 0 else 1.0

@@ -195,7 +195,7 @@ def _check_settings(home: Home, recipe: Recipe, origin: Recipe, request: RecipeR
         reporter.warn(
             "learner.lora has no effect, since all weights are trained. For LoRA, add --set learner.training=lora"
         )
-    if recipe.objective != origin.objective and request.settings:
+    if recipe.objective != origin.objective and any(key.startswith("objective") for key in request.settings):
         check_changed_objective(recipe, request.settings, reporter)
 
 

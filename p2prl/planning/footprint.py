@@ -37,7 +37,7 @@ BREAK_FACTOR = 20  # a gap of so many typical ones between two versions is a bre
 EARLY_STEPS = 64
 USUAL_UPLINK = 2.5e6  # bytes a second
 USUAL_RAM_BYTES = 16 * 10**9
-KEPT_STATES = 4  # the newest version, two anchors and the best version, where none is in memory
+KEPT_STATES = 4  # the newest version, two keyframes and the best version, where none is in memory
 KEPT_COPIES = 2  # the same where they are: the copy that the newest version follows from, and the best version
 VERSION_WRITE_BYTES = 200_000  # that the database and the file system write for each version, in whole pages
 # Fitted to lone leaders of the built-in model, with 8 and 32 groups a step.

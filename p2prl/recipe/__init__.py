@@ -47,7 +47,7 @@ from p2prl.runtime.releases import UPDATE, too_old_for
 from p2prl.runtime.toml_model import Section, decode_toml, explain
 
 __all__ = [
-    "MAX_ANSWER_TOKENS",
+    "MAX_COMPLETION_TOKENS",
     "MAX_RECIPE_BYTES",
     "MIXTURE",
     "NAME",
@@ -81,7 +81,7 @@ UNSAID = 4  # the schema of a recipe that names none; raising it would move such
 NEEDS = "0.9.0"  # The oldest release that can run a new recipe. Raise it with a key or a rule that all members need.
 MAX_RECIPE_BYTES = 32 * 2**10
 NAME = r"^[a-z0-9][a-z0-9-]{0,63}$"
-MAX_ANSWER_TOKENS = 2**17  # as in `records.Tokens`
+MAX_COMPLETION_TOKENS = 2**17  # as in `records.Tokens`
 
 
 class Recipe(Section):
@@ -150,10 +150,10 @@ class Recipe(Section):
 
     @model_validator(mode="after")
     def _short_enough(self) -> "Recipe":
-        if self.max_completion_tokens > MAX_ANSWER_TOKENS:
+        if self.max_completion_tokens > MAX_COMPLETION_TOKENS:
             raise ValueError(
                 f"environment.max_turns times sampling.max_new_tokens and environment.max_given_tokens are "
-                f"{self.max_completion_tokens} tokens, over {MAX_ANSWER_TOKENS}; lower one"
+                f"{self.max_completion_tokens} tokens, over {MAX_COMPLETION_TOKENS}; lower one"
             )
         return self
 

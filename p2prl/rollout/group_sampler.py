@@ -58,7 +58,7 @@ class PromptChoice(msgspec.Struct, frozen=True):
 class Origin(msgspec.Struct, frozen=True):
     """Fields that all groups of one node share."""
 
-    maker: str  # This worker generated the rollouts.
+    worker: str
     environment: str
     environment_version: str
     tokenizer_hash: bytes

@@ -294,7 +294,7 @@ class RolloutLoop:
             return 0
         by_worker = defaultdict[str, list[bool]](list)
         for row in self._groups.to_train():
-            by_worker[row.maker].append(row.has_advantage)
+            by_worker[row.worker].append(row.has_advantage)
         slots = {
             NEW if self._context.trust.standing(worker).is_restricted else worker: num_slots(has_advantage, recipe)
             for worker, has_advantage in by_worker.items()
@@ -445,7 +445,7 @@ class RolloutLoop:
         ready = self._environment.ready
         assert ready is not None
         origin = group_sampler.Origin(
-            maker=context.me,
+            worker=context.me,
             environment=context.recipe.environment.name,
             environment_version=ready.environment_version,
             tokenizer_hash=ready.tokenizer_hash,

@@ -1,4 +1,4 @@
-"""Estimate `rho_on`: the effective sample size ratio that a batch would have if it were fully on-policy (fresh).
+"""Estimate `on_policy_ess`: the effective sample size ratio that a batch would have if it were fully on-policy (fresh).
 
 Engines round weights differently, so even fresh completions have a ratio below 1 that depends on their precision. Each
 precision is measured separately and weighted by its share of the batch. Otherwise a few int8 workers would reduce the step
@@ -12,7 +12,7 @@ import msgspec
 import torch
 
 from p2prl.engines import precision_of
-from p2prl.objectives.ess import EssState, usable_rho_on
+from p2prl.objectives.ess import EssState, usable_on_policy_ess
 from p2prl.recipe import Recipe
 from p2prl.records import FreshEss, Group
 from p2prl.step_records import StepInput
@@ -29,7 +29,7 @@ Aged = tuple[Group, tuple[int, ...]]  # This is a group with the staleness of ea
 
 
 @torch.no_grad()
-def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[float, dict[str, FreshEss]]:
+def measure_on_policy_ess(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[float, dict[str, FreshEss]]:
     """Return the batch's rho if it were fresh, 0.0 without a usable completion, and the sums by precision."""
     known = dict(step.fresh_ess)
     expected = EssState()
@@ -43,7 +43,7 @@ def measure_rho_on(policy: Policy, step: StepInput, recipe: Recipe) -> tuple[flo
         if not state.n:  # Without fresh groups of a precision, staleness can't be told from rounding.
             state = _measure(policy, sampled, step, recipe)
         expected = expected.merge(state.scaled(sum(len(group.trajectories) for group, _ in sampled)))
-    return usable_rho_on(expected.rho) if expected.n else 0.0, known
+    return usable_on_policy_ess(expected.rho) if expected.n else 0.0, known
 
 
 def _by_precision(groups: Iterable[Aged]) -> dict[str, list[Aged]]:

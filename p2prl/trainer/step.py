@@ -18,7 +18,7 @@ from torch import Tensor
 
 from p2prl.errors import BatchError
 from p2prl.objectives.batch import Batch
-from p2prl.objectives.ess import usable_rho_on
+from p2prl.objectives.ess import usable_on_policy_ess
 from p2prl.objectives.groups import group_index, group_sum
 from p2prl.objectives.objective import Loss, Objective, token_mean, within_completion
 from p2prl.objectives.penalties import base_kl, entropy_gap
@@ -58,7 +58,7 @@ class Step:
     """The result of a step; `skipped` is why it was not made, else empty."""
 
     metrics: dict[str, float]
-    rho_on: float
+    on_policy_ess: float
     skipped: str
     fresh_ess: dict[str, FreshEss] = field(default_factory=dict)
 
@@ -199,20 +199,20 @@ def apply_gradient(
     policy: Policy,
     partial_grad: PartialGradient,
     recipe: Recipe,
-    rho_on: float,
+    on_policy_ess: float,
     steered_rate: float = 0.0,
     rate_share: float = 1.0,
 ) -> Step:
     """Make one optimiser step of the merged partial gradient, which is scaled in place.
 
-    `rho_on` is the rho of fresh completions; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
+    `on_policy_ess` is the rho of fresh completions; with 0.0 this batch is taken to be fresh, and its own rho becomes rho_on.
     """
     section = recipe.objective
     learner = recipe.learner
     per = recipe_objective(recipe).per
     rho = step_size_ess(partial_grad, recipe).rho
     if partial_grad.num_completions:
-        rho_on = usable_rho_on(rho_on or rho)
+        on_policy_ess = usable_on_policy_ess(on_policy_ess or rho)
     divisor = partial_grad.divisor(per)
     norm = policy.gradient_norm(partial_grad.gradient) / divisor
     solved_from = section.solved_from(partial_grad.maxima.get("reward_max", 0.0))
@@ -221,7 +221,7 @@ def apply_gradient(
         entropy=partial_grad.sums.get("entropy", 0.0),
         unsolved=unsolved_share(partial_grad.lowest, solved_from),
         rho=rho,
-        rho_on=rho_on,
+        on_policy_ess=on_policy_ess,
     )
     allowed = allowed_rate(recipe, steered_rate)
     size = step_size(recipe, allowed, facts, policy.version.step, policy.optimiser.warmup_factor, rate_share)
@@ -242,7 +242,7 @@ def apply_gradient(
         "solved_groups": float(sum(reward >= solved_from for reward, _ in partial_grad.lowest)),
         "grad_norm": norm,
         "grad_multiplier": factor,
-        "rho_on": rho_on,
+        "rho_on": on_policy_ess,
         "skipped": float(bool(skipped)),
         "optimiser_steps": float(policy.optimiser.num_steps),
     }
@@ -253,7 +253,7 @@ def apply_gradient(
             "batch_multiplier": size.batch,
             "entropy_multiplier": size.entropy,
         }
-    return Step(step_metrics(partial_grad, per) | used, rho_on, skipped)
+    return Step(step_metrics(partial_grad, per) | used, on_policy_ess, skipped)
 
 
 def _reason_to_skip(partial_grad: PartialGradient, rho: float, norm: float) -> str:

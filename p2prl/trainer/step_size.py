@@ -22,7 +22,7 @@ class BatchFacts(NamedTuple):
     entropy: float  # in nats, summed over all tokens
     unsolved: float  # the share of its prompts
     rho: float  # its effective sample size ratio
-    rho_on: float  # the same for on-policy completions
+    on_policy_ess: float  # the same for on-policy completions
 
 
 class StepSize(NamedTuple):
@@ -47,7 +47,7 @@ def step_size(
     """Return the size of the step after version `step`. A founder's own rate has no brake, and does not follow the batch."""
     objective = recipe.objective
     learner = recipe.learner
-    staleness = lr_multiplier(facts.rho, facts.rho_on, objective.step_power)
+    staleness = lr_multiplier(facts.rho, facts.on_policy_ess, objective.step_power)
     growth = min(facts.num_groups, learner.max_batch) / learner.groups_per_step
     batch = min(math.sqrt(growth), MAX_RATE_GROWTH) if learner.max_step_kl else 1.0
     warmup = warmup_share(step - recipe.warmup_origin, learner.warmup_steps)

@@ -1,7 +1,7 @@
 """Serves the daemon's requests with a policy: computes gradients, makes versions, and loads those of other learners.
 
 Learners can share a step: each computes the partial gradient of a work unit (some of the groups), and the leader merges
-them. Fresh means on-policy, and `rho_on` is the effective sample size ratio of fresh data.
+them. Fresh means on-policy, and `on_policy_ess` is the effective sample size ratio of fresh data.
 
 Invariant: a request that fails gets a reply with the reason, and the policy is what it was before, bit for bit. The
 exceptions are a warm start, and a step whose weights can't be written: the policy then has no version until it
@@ -44,7 +44,7 @@ from p2prl.step_records import DeltaBase, Ratios, StepInput, StepReport
 from p2prl.trainer import checkpoint, divergence, protocol, steering, warm_start
 from p2prl.trainer.audits import check_sampling
 from p2prl.trainer.collate import Rows, collate
-from p2prl.trainer.fresh_ess import measure_rho_on
+from p2prl.trainer.fresh_ess import measure_on_policy_ess
 from p2prl.trainer.metrics import PartialGradient, by_group, with_log_ratios
 from p2prl.trainer.model.policy import PartialStepError, Policy
 from p2prl.trainer.objective_options import recipe_objective
@@ -272,7 +272,7 @@ class Trainer(RequestServer):
             version=policy.version,
             path=request.snapshot,
             contents=(),
-            rho_on=result.rho_on,
+            on_policy_ess=result.on_policy_ess,
             metrics=result.metrics | {name: until - since for name, (since, until) in stages},
             num_answers=partial_grad.num_completions,
             num_tokens=partial_grad.num_tokens,
@@ -292,17 +292,17 @@ class Trainer(RequestServer):
         with ThreadPoolExecutor(1) as pool:
             reserving = pool.submit(self._reserve, snapshot)
             partial_grad = self._sum.take() if request.is_summed else self._gradient(rows)
-            measure = partial(measure_rho_on, policy, step)
-            known = (step.rho_on, step.fresh_ess) if step.rho_on else self._retry_on_oom(measure)
+            measure = partial(measure_on_policy_ess, policy, step)
+            known = (step.on_policy_ess, step.fresh_ess) if step.on_policy_ess else self._retry_on_oom(measure)
         window, movement = self._measure_movement(rows)
         choice = steering.choose_rate(self._recipe, step.steered_rate, movement)
         # GPUs may round differently, and all must make the same step.
-        rho_on, fresh_ess = self.ranks.from_rank_zero(known)
+        on_policy_ess, fresh_ess = self.ranks.from_rank_zero(known)
         with self.ranks.sharing_errors():
             reserving.result()
         self._before_change()
         timestamps.append(time.perf_counter())
-        result = apply_gradient(policy, partial_grad, self._recipe, rho_on, choice.rate, step.rate_share)
+        result = apply_gradient(policy, partial_grad, self._recipe, on_policy_ess, choice.rate, step.rate_share)
         self._window = window.with_step(result.metrics["lr"])
         # The version has no hash until its weights are written.
         policy.version = Version(step.term, step.parent.step + 1, ZERO_HASH)

@@ -43,10 +43,10 @@ class WorkerSuspicion:
     def must_recompute(self, unit: StepInput, claimed: Ratios) -> bool:
         """Test the log ratios that a partial gradient reports, and return whether the leader must recompute them."""
         for group, group_id, ratios in zip(unit.groups, unit.group_ids, claimed, strict=False):
-            if self._claimed_check.is_implausible(group.maker, ratios):
+            if self._claimed_check.is_implausible(group.worker, ratios):
                 self._suspect.add(group_id)
         return not self._suspect.isdisjoint(unit.group_ids) or any(
-            group.maker in self._watched for group in unit.groups
+            group.worker in self._watched for group in unit.groups
         )
 
     def scored(self, unit: StepInput, ratios: Ratios) -> None:
@@ -59,7 +59,7 @@ class WorkerSuspicion:
         )
         suspects = []
         for group, group_id, claimed, is_ours in zip(step.groups, step.group_ids, reported, ours, strict=True):
-            worker = group.maker
+            worker = group.worker
             ratios = claimed if is_ours else self._recomputed.get(group_id, ())
             if is_ours or worker in self._watched or updated_statistic(-math.inf, ratios) > LOG_LIMIT:
                 self._check_logprobs(worker, group_id, ratios)

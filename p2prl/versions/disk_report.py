@@ -1,6 +1,6 @@
 """Report the versions on this node's disk, why each is kept, and the progress towards a better one. Pure.
 
-A state is a version's full weights. A content is a downloadable file: a delta, or an anchor (a published state).
+A state is a version's full weights. A content is a downloadable file: a delta, or a keyframe (a published state).
 `held.parts` are partial downloads.
 """
 
@@ -10,10 +10,10 @@ import msgspec
 
 from p2prl.records import Hash, Manifest, Roster, Version
 from p2prl.versions.chain.download_plan import cheapest_path, sources_of
-from p2prl.versions.chain.publish_plan import ANCHOR, has_anchor
+from p2prl.versions.chain.publish_plan import KEYFRAME, has_keyframe
 from p2prl.versions.chain.retention import DiskUsage, Garbage, RetentionRules, find_garbage
 
-# These, and ANCHOR, are the values of `VersionFiles.kept`.
+# These, and KEYFRAME, are the values of `VersionFiles.kept`.
 NEWEST = "newest"
 OLDER = "within max age"
 CHAIN = "leads to the newest"
@@ -23,7 +23,7 @@ RECOVERABLE = "a version to go back to"
 
 
 class ContentFile(msgspec.Struct, frozen=True):
-    """A content of a version. An anchor `is_held` when the state file is."""
+    """A content of a version. A keyframe `is_held` when the state file is."""
 
     kind: str
     base_step: int | None
@@ -42,7 +42,7 @@ class VersionFiles(msgspec.Struct, frozen=True):
 
     @property
     def held_bytes(self) -> int:
-        return self.state_bytes + sum(part.num_bytes for part in self.parts if part.is_held and part.kind != ANCHOR)
+        return self.state_bytes + sum(part.num_bytes for part in self.parts if part.is_held and part.kind != KEYFRAME)
 
 
 class Files(msgspec.Struct, frozen=True):
@@ -150,7 +150,7 @@ def _holding(
             content.kind,
             content.base.step if content.base else None,
             content.content_bytes,
-            content.content_hash in held.contents or (content.kind == ANCHOR and state_bytes > 0),
+            content.content_hash in held.contents or (content.kind == KEYFRAME and state_bytes > 0),
         )
         for content in manifest.contents
     )
@@ -174,5 +174,5 @@ def _reason(manifest: Manifest, head: Version, held: DiskUsage, garbage: Garbage
     if version in needs.recoverable:
         return RECOVERABLE
     if keeps_state:
-        return ANCHOR if has_anchor(manifest) else CHAIN
+        return KEYFRAME if has_keyframe(manifest) else CHAIN
     return OLDER if head.step - version.step <= needs.max_age else CHAIN

@@ -2,7 +2,7 @@
 
 A delta is on the disk before its content is returned, and a failure removes every new file. A delta that is hardly smaller
 than the state is dropped. There is always at least one content: first the delta from the parent, or else the state itself,
-as an anchor.
+as a keyframe.
 """
 
 import time
@@ -16,7 +16,7 @@ from p2prl.errors import BadRecord, DeltaError, StoreError
 from p2prl.records import Content, Hash
 from p2prl.step_records import DeltaBase
 from p2prl.versions.chain.contents import content_of
-from p2prl.versions.chain.publish_plan import ANCHOR, DELTA
+from p2prl.versions.chain.publish_plan import DELTA, KEYFRAME
 from p2prl.versions.deltas import delta
 from p2prl.versions.weight_files import commit, path_of, staged_path
 
@@ -36,7 +36,7 @@ def write_contents(
     name: Hash,
     blobs: Path,
     bases: Sequence[DeltaBase],
-    anchor: bool,
+    keyframe: bool,
     threads: int = 1,
     small_pieces: bool = False,
 ) -> Written:
@@ -68,8 +68,8 @@ def write_contents(
                 if content is not None:
                     contents.append(content)
             metrics["encode_s"] = time.perf_counter() - began
-            if anchor or not contents:
-                contents.append(content_of(state, ANCHOR, None))
+            if keyframe or not contents:
+                contents.append(content_of(state, KEYFRAME, None))
             undo.pop_all()
     except OSError as error:
         raise StoreError(

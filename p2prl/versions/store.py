@@ -1,7 +1,7 @@
 """All policy versions that this node knows: their manifests, the head in use, and their weights.
 
 The chain is the head with its ancestors. To follow a head is to download it. A state is a file of full weights, and an
-anchor a published state. The roster is the founder's signed list of learners, which can also roll training back.
+keyframe a published state. The roster is the founder's signed list of learners, which can also roll training back.
 
 This object alone knows the state of versions, in memory and on disk. A manifest is kept only when it is signed
 by a peer that may learn, has the votes for a new term, and has plausible sizes. A head is adopted only when its weights are
@@ -110,22 +110,22 @@ def newest(
 ) -> set[bytes]:
     """Return the manifests to keep of the head's chain, which `history` has with the newest first.
 
-    They reach back to the second newest anchor, to the files that peers download now and to `from_step`, at least as far as
+    They reach back to the second newest keyframe, to the files that peers download now and to `from_step`, at least as far as
     ages and settling need them. They have at most MAX_CHAIN_BYTES: a peer that downloads older files starts again with
-    another anchor.
+    another keyframe.
     """
     since_uploaded = max(
         (n for n, (_, m) in enumerate(history) if any(c.content_hash in uploaded for c in m.contents)), default=-1
     )
     kept: set[bytes] = set()
-    num_anchors = num_bytes = 0
+    num_keyframes = num_bytes = 0
     for number, (manifest_id, manifest) in enumerate(history):
         num_bytes += sizes.get(manifest_id, 0)
-        is_enough = number > max(since_uploaded, max_age + SETTLED) and num_anchors >= retention.KEEP_ANCHORS
+        is_enough = number > max(since_uploaded, max_age + SETTLED) and num_keyframes >= retention.KEEP_KEYFRAMES
         if (is_enough and manifest.version.step < from_step) or (kept and num_bytes > MAX_CHAIN_BYTES):
             break
         kept.add(manifest_id)
-        num_anchors += publish_plan.has_anchor(manifest)
+        num_keyframes += publish_plan.has_keyframe(manifest)
     return kept
 
 
@@ -346,7 +346,7 @@ class Versions:
             returned=returned,
             head=self.manifest(manifest_id),
             branch=branch,
-            workers=[tag for manifest in counted for tag in manifest.makers],
+            workers=[tag for manifest in counted for tag in manifest.workers],
             is_reset=is_reset,
             fork_step=self.tree.link(fork_id).version.step,
             is_switch=fork_id != before,

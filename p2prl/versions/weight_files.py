@@ -1,6 +1,6 @@
-"""This node's weight files, by hash: states (full weights) and contents (downloaded deltas and anchors).
+"""This node's weight files, by hash: states (full weights) and contents (downloaded deltas and keyframes).
 
-An anchor is a published state. Contents and their partial downloads (parts) are on the disk, in the `blobs` folder. A state
+A keyframe is a published state. Contents and their partial downloads (parts) are on the disk, in the `blobs` folder. A state
 is in memory where there is room, on the disk, or in both places. Readers get a path, and need not know which.
 
 A file on the disk gets its name only after it was synced, so a named file is whole, even after a crash.

@@ -28,12 +28,20 @@ REMOVED_ARGUMENTS = {
     "Setup": "adapters named_adapters",
     "StepInput": "bases anchor kept pool_multiple pools",
 }
+RENAMED = {
+    "maker": "worker", "makers": "workers", "allowance": "quota", "new_allowance": "new_quota", "rho_on": "on_policy_ess",
+    "group_answers": "group_sizes", "Lot": "WorkUnit", "LotRequest": "WorkUnitRequest",
+}  # fmt: skip
 REMOVED_FROM_SURFACE = {"wire", "weights.codec", "rollout.adapters", "HeldLots", "invite_is_whole"}
 
 
 def frozen(kind):
     (path,) = RELEASES.glob(f"{kind}-*.json")
     return json.loads(path.read_text())
+
+
+def renamed(name):
+    return re.sub(r"^\w+", lambda word: RENAMED.get(word[0], word[0]), name)
 
 
 def removed_arguments(name):
@@ -43,7 +51,7 @@ def removed_arguments(name):
 def test_released_signatures_are_kept():
     is_removed = re.compile(rf"({'|'.join(map(re.escape, REMOVED))})($|[:.])").match
     released = {
-        name: [each for each in signature if each.partition("=")[0] not in removed_arguments(name)]
+        name: [renamed(each) for each in signature if each.partition("=")[0] not in removed_arguments(name)]
         for name, signature in frozen("signatures").items()
         if not is_removed(name)
     }
@@ -54,6 +62,7 @@ def test_released_signatures_are_kept():
 
 def test_the_surface_only_grows():
     released = frozen("surface")
+    released["wire"] = {renamed(name): list(map(renamed, fields)) for name, fields in released["wire"].items()}
     current = surface()
     for part, names in released.items():
         assert set(names) - REMOVED_FROM_SURFACE <= set(current[part]), part

@@ -138,7 +138,8 @@ class Siege:
         term = parent.term + 1 if term is None else term
         report = StepReport(
             version=Version(term, parent.step + 1, stored.hash), path=str(stored.path), contents=stored.contents,
-            rho_on=1.0, metrics={"age_mean": 0.0, "age_max": 0.0}, num_answers=1, num_tokens=1, wall_s=1.0, log_ratios=(),
+            on_policy_ess=1.0, metrics={"age_mean": 0.0, "age_max": 0.0}, num_answers=1, num_tokens=1, wall_s=1.0,
+            log_ratios=(),
         )  # fmt: skip
         invented = [codec.content_hash(b"never made %d %d" % (parent.step, number)) for number in range(num_groups)]
         vote = life.context.sign_record(Vote(term, me, me, (me,)))

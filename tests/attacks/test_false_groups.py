@@ -184,7 +184,7 @@ def test_27_who_forges_rewards_or_prompts_is_out_within_a_few_groups(
 
     def make_group(*given) -> Group:
         group = honest(*given)
-        return forgers.get(group.maker, lambda same: same)(group)
+        return forgers.get(group.worker, lambda same: same)(group)
 
     monkeypatch.setattr(group_sampler, "make_group", make_group)
 
@@ -223,7 +223,7 @@ def test_45_the_standby_spares_the_leader_audits_and_can_frame_no_maker(
     scored, score = dict[LearnerScript, set[tuple[str, int]]](), LearnerScript._evidence
 
     def evidence(script: LearnerScript, group: Group, *more: Any) -> tuple[float, ...]:
-        scored.setdefault(script, set()).add((group.maker, group.counter))
+        scored.setdefault(script, set()).add((group.worker, group.counter))
         return score(script, group, *more)
 
     monkeypatch.setattr(LearnerScript, "_evidence", evidence)
@@ -254,7 +254,9 @@ def test_56_a_forged_best_completion_is_in_every_audit(memory_path: Path, monkey
 
     def watched(script, group, has_weights):
         evidence = evidence_of(script, group, has_weights)
-        audited.append((group.maker, len(evidence), max(evidence) > 0, max(each.reward for each in group.trajectories)))
+        audited.append(
+            (group.worker, len(evidence), max(evidence) > 0, max(each.reward for each in group.trajectories))
+        )
         return evidence
 
     monkeypatch.setattr(LearnerScript, "_evidence", watched)
@@ -265,10 +267,10 @@ def test_56_a_forged_best_completion_is_in_every_audit(memory_path: Path, monkey
             me = siege.places[3].peer
             await siege.until(lambda: not leader.context.trust.standing(me).is_restricted, 300)
             cheat.is_proven = True
-            await siege.until(lambda: any(maker == me and is_forged for maker, _, is_forged, _ in audited), 120)
+            await siege.until(lambda: any(worker == me and is_forged for worker, _, is_forged, _ in audited), 120)
             audited.clear()
             await siege.until(lambda: shuts_out(siege, siege.life(3)), 120)
-            assert all(best == 1.0 and is_forged for maker, _, is_forged, best in audited if maker == me)
+            assert all(best == 1.0 and is_forged for worker, _, is_forged, best in audited if worker == me)
             assert {size for _, size, *_ in audited} == {4}
             assert not any(shuts_out(siege, siege.life(number)) for number in (1, 2))
 

@@ -22,7 +22,7 @@ from p2prl.node.startup import peer_files
 from p2prl.records import Group, Manifest
 from p2prl.runtime import codec
 from p2prl.runtime.clock import LoopClock
-from p2prl.trainer.parallel.messages import Lot
+from p2prl.trainer.parallel.messages import WorkUnit
 from p2prl.versions.sync import attestation, model_files
 from tests import factories
 from tests.attacks.siege import Siege, besieged, run
@@ -113,7 +113,7 @@ def test_47_a_peer_that_lists_the_models_files_drop_by_drop_is_given_up() -> Non
 def test_48_no_false_version_hides_among_many_true_old_ones(
     memory_path: Path, monkeypatch: pytest.MonkeyPatch, steps: tuple[int, ...]
 ) -> None:
-    """No signer is checked before the roster's version, and the makers that such a manifest names would count as proven."""
+    """No signer is checked before the roster's version, and the workers that such a manifest names would count as proven."""
     monkeypatch.setattr(attestation, "MILESTONES_PER_CALL", 4)
 
     async def attack() -> None:
@@ -152,12 +152,12 @@ def test_49_a_leader_cannot_feed_its_standby_groups_that_break_the_rules(
     async def lend(audits: DelegatedAudits, peer: str, body: bytes) -> bytes:
         context, groups = audits._context, audits._groups
         group = msgspec.structs.replace(
-            factories.group(counter=FALSE), maker=context.me, versions=(audits._versions.head,)
+            factories.group(counter=FALSE), worker=context.me, versions=(audits._versions.head,)
         )
         signed, body_of = context.sign_record(group), groups.body
         lent.append(name := codec.signed_id(signed))
         monkeypatch.setattr(groups, "body", lambda wanted: signed if wanted == name else body_of(wanted))
-        return codec.encode(Lot(0, (name,)))
+        return codec.encode(WorkUnit(0, (name,)))
 
     def evidence(script: LearnerScript, group: Group, *more: Any) -> tuple[float, ...]:
         scored.add(group.counter)

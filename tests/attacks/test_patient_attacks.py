@@ -115,7 +115,7 @@ def junk(template: Group, key: Identity, versions: tuple[Version, ...]) -> Group
     segments = (Segment(0, LONGEST - len(versions) + 1), *(Segment(number, 1) for number in range(1, len(versions))))
     tokens = (template.prompt_ids[-2],) * (LONGEST - 1) + (END_ID,)
     typed = Trajectory(Completion(tokens, struct.pack("<f", -0.1) * LONGEST, segments, "stop"), 0.0)
-    group = replace(template, maker=key.peer_id, counter=0, versions=versions, prompt_index=index)
+    group = replace(template, worker=key.peer_id, counter=0, versions=versions, prompt_index=index)
     group = replace(group, prompt_ids=SCORER.prompt(index).token_ids, trajectories=(typed,) * len(group.trajectories))
     rewards = SCORER.check(scoring_item_of(group)).rewards
     return replace(group, trajectories=tuple(replace(typed, reward=reward) for reward in rewards))

@@ -69,7 +69,7 @@ async def test_42_keys_that_a_thief_named_as_makers_are_new_again_after_one_rost
     thief = siege.life(1 - number)
     await siege.until(lambda: siege.are_on(good) == 3, 30)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(manifest, "short_peer_hash", lambda maker: tag)
+        patch.setattr(manifest, "short_peer_hash", lambda worker: tag)
         evil = [siege.publish_alone(thief) for _ in range(3 * store.NEW_GROUPS // GROUPS_PER_STEP)]
     await siege.claim(thief, 2)
     await siege.until(lambda: not leader.context.trust.standing(friend).is_new, 30)

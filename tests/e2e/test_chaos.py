@@ -236,7 +236,7 @@ def check_chains(nodes: Sequence[Any], newest: int, dead: Sequence[Any] = (), ea
         assert not list(node.home.glob("state/*corrupt*"))
         assert "Traceback" not in node.log
     rows = [group for node in nodes for group in groups_of(node)]
-    waiting = {group for group, own, state in rows if own}  # with the maker, which announces it again or gave it up
+    waiting = {group for group, own, state in rows if own}  # with the worker, which announces it again or gave it up
     waiting |= {group for node in dead for group, own, _ in groups_of(node) if own}
     lost = {group for group, own, state in rows if state == "admitted"} - trained - waiting
     assert not lost, "admitted groups that are in no version and with no maker"

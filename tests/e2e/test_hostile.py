@@ -125,12 +125,12 @@ async def test_groups_that_must_not_be_trained_on_are_refused_and_attributed(mak
     header = await _first_offer(attacker, victim)
     stolen = await _pull(attacker, victim, header)
     group = codec.verify_record(stolen, Group, attacker.swarm).record
-    mine = msgspec.structs.replace(group, maker=attacker.key.peer_id)
+    mine = msgspec.structs.replace(group, worker=attacker.key.peer_id)
     served = [
         *variants(attacker, mine, victim).values(),
         *(data for data in GARBAGE if data),
         attacker.sign_record(mine),  # another's work, signed as its own: the lottery does not fit
-        attacker.sign_record(group),  # signed by one who is not its maker
+        attacker.sign_record(group),  # signed by one who is not its worker
         attacker.sign_record(mine) + bytes(2**20),  # more than was announced
         stolen,
     ]

@@ -38,7 +38,7 @@ def test_24_a_liar_about_log_probs_is_shut_out_and_the_others_learn_on_at_full_s
     leader = make_node("leader").start("--role", "learner", recipe=file)
     leader.wait(lambda: leader.status().get("swarm", {}).get("addresses"), "addresses")
     (address, *_) = leader.status()["swarm"]["addresses"]
-    maker = make_node("maker").start("--role", "rollout", "--join", address, recipe=file)
+    worker = make_node("maker").start("--role", "rollout", "--join", address, recipe=file)
     leader.wait(lambda: leader.step() >= 2, "second version")
     liar = make_node("liar").start(
         "--role", "rollout", "--join", address, recipe=file, launcher=(sys.executable, "-c", LIE)
@@ -54,9 +54,9 @@ def test_24_a_liar_about_log_probs_is_shut_out_and_the_others_learn_on_at_full_s
     leader.wait(lambda: leader.step() >= known + 5, "versions without it")
     last = leader.status()["training"]["last"]
     assert last["ess_ratio"] > 0.5 and last["lr_multiplier"] > 0.5
-    assert row(liar)["refused"] >= 1 and not row(maker)["quarantined"] and row(maker)["refused"] == 0
+    assert row(liar)["refused"] >= 1 and not row(worker)["quarantined"] and row(worker)["refused"] == 0
     # The liar may be convicted before it knows the leader. It then ignores the verdict, but still learns of its quarantine.
     liar.wait(lambda: "quarantined" in [each["code"] for each in liar.status()["health"]], "the liar's warning")
     assert set(liar.status()["given"]["refused"]) <= {"unlikely_draws", "quarantined", "too_old"}
-    for node in (liar, maker, leader):
+    for node in (liar, worker, leader):
         assert node.end() == 0

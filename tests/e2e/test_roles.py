@@ -31,21 +31,21 @@ def test_a_learner_a_maker_and_a_relay_are_a_swarm(make_node) -> None:
     learner = make_node("learner").start("--role", "learner")
     learner.wait(lambda: learner.status().get("swarm", {}).get("addresses"), "addresses")
     (address, *_) = learner.status()["swarm"]["addresses"]
-    maker = make_node("maker").start("--role", "rollout", "--join", address, "--set", "rollout.dtype=int8")
+    worker = make_node("maker").start("--role", "rollout", "--join", address, "--set", "rollout.dtype=int8")
     relay = make_node("relay").start("--role", "relay", "--join", address)
     relay.wait(lambda: relay.step() >= 5, "fifth version at the relay")
-    maker.wait(lambda: maker.status()["policy"]["step"] >= 5, "fifth version in the maker's engine")
-    assert "transformers on cpu in int8" in maker.log, "a coarse precision is enough to take part"
-    made, trained, idle = maker.status(), learner.status(), relay.status()
+    worker.wait(lambda: worker.status()["policy"]["step"] >= 5, "fifth version in the maker's engine")
+    assert "transformers on cpu in int8" in worker.log, "a coarse precision is enough to take part"
+    made, trained, idle = worker.status(), learner.status(), relay.status()
     assert trained["swarm"]["role"] == "leader" and trained["given"]["groups"] == 0
     assert made["given"]["groups"] >= 5 * 16 and made["swarm"]["role"] == "follower"
     assert idle["given"]["groups"] == 0 and idle["state"]["now"] == "working"
     assert not [process for process in relay.descendants() if "engine_process" in " ".join(process.cmdline())]
-    assert not [process for process in maker.descendants() if "trainer.process" in " ".join(process.cmdline())]
+    assert not [process for process in worker.descendants() if "trainer.process" in " ".join(process.cmdline())]
     row = peers_of(learner)["rollout"]
     assert row["groups"] > 0 and row["received_bytes"] > 10_000 and row["trust"] > 0.9 and row["faults"] == 0
 
-    here, there = series(learner), series(maker)
+    here, there = series(learner), series(worker)
     steps = here["p2prl_train_steps_total"]
     assert steps >= 5
     assert any(f'torch="{version("torch")}"' in name for name in here)
@@ -60,7 +60,7 @@ def test_a_learner_a_maker_and_a_relay_are_a_swarm(make_node) -> None:
     assert there["p2prl_rollout_reward_count"] >= 80 * 8
     assert there["p2prl_train_steps_total"] == 0
     assert there["p2prl_swarm_policy_version"] >= 1  # refreshed once a second
-    for node in (relay, maker, learner):
+    for node in (relay, worker, learner):
         assert node.end() == 0
 
 

@@ -63,7 +63,7 @@ class Lies:
         manifest = msgspec.structs.replace(
             factories.manifest(), version=Version(1, 1, bytes(range(32))), parent=base, learner=me,
             votes=(sign_record(Vote(1, me, me, (me,))),), group_ids=groups, group_rewards=(1.0,) * num_groups,
-            group_answers=(8,) * num_groups, num_groups=num_groups, roster=99,
+            group_sizes=(8,) * num_groups, num_groups=num_groups, roster=99,
         )  # fmt: skip
         self._version, self._signed = manifest.version, sign_record(manifest)
         self.evil = codec.signed_id(self._signed)

@@ -58,7 +58,7 @@ def test_two_nodes_learn_a_task_of_two_turns(make_node, echo: str) -> None:
     leader = make_node("leader").start(recipe=echo)
     leader.wait(lambda: leader.status().get("swarm", {}).get("addresses"), "addresses")
     (address, *_) = leader.status()["swarm"]["addresses"]
-    maker = make_node("maker").start("--role", "rollout", "--join", address, recipe=echo)
+    worker = make_node("maker").start("--role", "rollout", "--join", address, recipe=echo)
     rewards: list[float] = []
 
     def learned() -> bool:
@@ -69,7 +69,7 @@ def test_two_nodes_learn_a_task_of_two_turns(make_node, echo: str) -> None:
 
     leader.wait(learned, "better answers", deadline_s=TRAIN_S)
     trained = groups(leader, recipe.load(Path(echo)).swarm_id)
-    assert len({group.maker for group in trained}) == 2
+    assert len({group.worker for group in trained}) == 2
     answers = [trajectory.completion for group in trained for trajectory in group.trajectories]
     for answer in answers:
         drawn = [part.drawn for part in answer.segments]
@@ -77,7 +77,7 @@ def test_two_nodes_learn_a_task_of_two_turns(make_node, echo: str) -> None:
     assert sum(len(answer.segments) > 1 for answer in answers) > len(answers) / 2, (
         "most first answers end by themselves"
     )
-    for node in (leader, maker):
+    for node in (leader, worker):
         status = node.status()
         assert all(loop["ok"] and not loop["restarts"] for loop in status["state"]["loops"].values()), node.log
         assert node.end() == 0

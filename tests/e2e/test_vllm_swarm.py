@@ -101,15 +101,15 @@ def train(make_node, recipe: str, folder: Path, *args: str):
     leader = make_node("transformers", home(folder / "transformers"))
     leader.start("--set", "rollout.engine=transformers", "--join", address, recipe=recipe)
     leader.wait(lambda: leader.step() >= 1, "first version", deadline_s=START_S)
-    maker = address.rpartition("/")[2]
+    worker = address.rpartition("/")[2]
 
     def learned() -> bool:
         """Groups of vLLM also under weights that it was given since it runs."""
         newest = trained(leader)
-        return len(newest) == 2 and newest[maker] >= 1 and leader.step() >= 3
+        return len(newest) == 2 and newest[worker] >= 1 and leader.step() >= 3
 
     leader.wait(learned, "vLLM's answers under a new version in training", deadline_s=TRAIN_S)
-    return with_vllm, leader, maker
+    return with_vllm, leader, worker
 
 
 def end(wait_gone, *nodes) -> None:
@@ -139,12 +139,12 @@ def test_turns_of_vllm_are_trained_on_and_have_the_log_probs_of_their_version(
     text = TWO_TURNS.format(folder=folder, hash=prepare(f"folder:{folder}", cache, print).hash.hex())
     path = tmp_path / "two-turns.toml"
     path.write_text(text)
-    with_vllm, leader, maker = train(make_node, str(path), tmp_path, "--set", "rollout.dtype=float32")
+    with_vllm, leader, worker = train(make_node, str(path), tmp_path, "--set", "rollout.dtype=float32")
 
     swarm = parse(text, "two-turns").swarm_id
     with closing(sqlite3.connect(f"file:{leader.home / 'state' / 'node.db'}?mode=ro", uri=True)) as database:
         sql = "SELECT body FROM groups WHERE trained = 1 AND maker = ? AND step = 0"
-        groups = [codec.verify_record(body, Group, swarm).record for (body,) in database.execute(sql, (maker,))]
+        groups = [codec.verify_record(body, Group, swarm).record for (body,) in database.execute(sql, (worker,))]
     module, num_given = load_module(f"folder:{folder}", cache, torch.float32), 0
     for group in (group for group in groups if len(group.versions) == 1):
         for answer in (trajectory.completion for trajectory in group.trajectories):

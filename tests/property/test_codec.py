@@ -110,10 +110,10 @@ def test_a_kind_that_only_a_newer_release_knows_is_skipped() -> None:
 
 
 def test_a_record_of_another_swarm_kind_or_owner_is_refused() -> None:
-    data = codec.sign_record(factories.group(maker=1), factories.identity(0), SWARM)
+    data = codec.sign_record(factories.group(worker=1), factories.identity(0), SWARM)
     with pytest.raises(WrongSwarm):
         codec.verify_record(data, records.Group, bytes(32))
     with pytest.raises(BadRecord):
         codec.verify_record(data, records.Manifest, SWARM)
     with pytest.raises(BadSignature):
-        codec.verify_record(data, records.Group, SWARM, owner=lambda group: group.maker)
+        codec.verify_record(data, records.Group, SWARM, owner=lambda group: group.worker)

@@ -651,7 +651,7 @@ class _Search:
             each.node == number and since < each.at < since + self._patience_s / 2 for each in recorder.made.values()
         )
         trained = (
-            group.maker for version in recorder.published.values() if version.at > since for group in version.groups
+            group.worker for version in recorder.published.values() if version.at > since for group in version.groups
         )
         screened = (
             recorder.made[each.group].node
@@ -682,7 +682,7 @@ class _Search:
         swarm = self._swarm
         me = swarm.places[number].peer
         trained_at = max(
-            (each.at for each in swarm.chain() if any(group.maker == me for group in each.groups)), default=0.0
+            (each.at for each in swarm.chain() if any(group.worker == me for group in each.groups)), default=0.0
         )
         made = swarm.recorder.made
         lost = swarm.recorder.lost

@@ -44,6 +44,6 @@ def _lost(trace: Trace) -> Iterable[str]:
     kept = {group for end in trace.ends for group in end.waiting} | trace.used | too_old
     alive = {end.node for end in trace.ends if end.alive}
     for group in sorted(disturbed(trace) - kept):
-        worker = trace.groups.makers.get(group)
+        worker = trace.groups.workers.get(group)
         if worker in alive:
             yield f"group {group[:8]} of node {worker} was admitted once, then neither trained on nor waited for"

@@ -139,7 +139,7 @@ def _refuse_half(reason: str, after_s: float = 0.0) -> Callable[..., None]:
 async def _give_up_at_once(score: Callable, loop: ScoringLoop, row: Any) -> object:
     scores = await score(loop, row)
     if scores and scores.is_unscored:
-        loop._verdicts.refuse(row.maker, row.id, "unscored")
+        loop._verdicts.refuse(row.worker, row.id, "unscored")
     return scores
 
 

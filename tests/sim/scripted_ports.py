@@ -424,7 +424,7 @@ class LearnerScript(RequestServer):
             version=Version(step.term, step.parent.step + 1, state_hash),
             path=snapshot,
             contents=(),
-            rho_on=1.0,
+            on_policy_ess=1.0,
             metrics=metrics,
             num_answers=len(rewards),
             num_tokens=num_tokens,

@@ -327,7 +327,7 @@ class Swarm:
     def trained_by(self, since: float = 0.0) -> Counter[int]:
         """Count the groups of each node (-1: other keys) in the best chain's versions from `since` on."""
         groups = (group for version in self.chain() if version.at >= since for group in version.groups)
-        return Counter(self._number_of.get(group.maker, -1) for group in groups)
+        return Counter(self._number_of.get(group.worker, -1) for group in groups)
 
     async def until(self, holds: Callable[[], object], within_s: float, every_s: float = 0.5) -> bool:
         """Wait until `holds()`; return False if it does not in time."""
@@ -635,7 +635,7 @@ class Swarm:
             made=sum(place.totals().made for place in self.places),
             trained=sum(len(step.groups) for step in steps if step.on_chain),
             refused=dict(refused),
-            makers=self._makers(),
+            workers=self._workers(),
             dropped=self._dropped(),
         )
         seen = (recorder.heads, recorder.leaders, recorder.falls, recorder.faults, steps, ends, groups, sent)
@@ -665,7 +665,7 @@ class Swarm:
             # The best of all heads, as any node that knows them all would choose.
             best = max(living, key=lambda versions: versions.tree.key(versions.head_id))
             behind = {id: index for index, id in enumerate(best.tree.ancestors(best.head_id))}
-        steps, whole = [], {short_id(bytes.fromhex(group)): group for group in self._makers()}
+        steps, whole = [], {short_id(bytes.fromhex(group)): group for group in self._workers()}
         for id, manifest in sorted(manifests.items(), key=lambda item: (item[1].version.step, item[0])):
             version, metrics = manifest.version, manifest.metrics
             steps.append(
@@ -693,7 +693,7 @@ class Swarm:
         waiting = tuple(row.id.hex() for row in place.life.stores.groups.own_waiting())
         return End(place.number, True, str(versions.head), behind.get(versions.head_id), waiting)
 
-    def _makers(self) -> dict[str, int]:
+    def _workers(self) -> dict[str, int]:
         return {group.hex(): made.node for group, made in self.recorder.made.items()}
 
     def _dropped(self) -> dict[str, str]:

@@ -87,7 +87,7 @@ class Groups(msgspec.Struct, frozen=True):
     made: int
     trained: int
     refused: dict[str, int]
-    makers: dict[str, int]  # group id -> its worker, of every group made
+    workers: dict[str, int]  # group id -> its worker, of every group made
     dropped: dict[str, str]  # group id -> why its worker gave it up
 
 

@@ -142,7 +142,7 @@ def check_full_step(case, step):
     check_gradient(case, policy, step)
     parent = DeltaBase(step.parent, str(case.files.weights))
     report = train(case, recipe, policy, step)
-    assert write_contents(case.work / report.path, report.version.hash, case.work, [parent], anchor=False).contents
+    assert write_contents(case.work / report.path, report.version.hash, case.work, [parent], keyframe=False).contents
     folder, written = exported(case, "whole", report)
     assert written.weights_hash == report.version.hash.hex()
     base, trained = (load_file(each / "model.safetensors") for each in (case.folder, folder))

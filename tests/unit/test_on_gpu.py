@@ -103,7 +103,7 @@ def cycle(
         step = StepInput(groups, ids, ((0,),) * len(groups), policy.version, 1, 0.0)
         reply = learner.handle(train_request(0, step, folder))
         assert isinstance(reply, protocol.Trained)
-        written = write_contents(Path(reply.report.path), reply.report.version.hash, folder, bases, anchor=False)
+        written = write_contents(Path(reply.report.path), reply.report.version.hash, folder, bases, keyframe=False)
         for content in written.contents[: len(bases)]:
             delta.apply(
                 WEIGHTS,

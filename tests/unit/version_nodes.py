@@ -116,7 +116,7 @@ class Swarm:
         return Node(stores, Follower(stores.context, stores.peers, stores.versions, frozenset, tuple))
 
     def grow(
-        self, num: int, anchors: Sequence[int] = (), since: dict[int, int] | None = None, tell: Tell | None = None
+        self, num: int, keyframes: Sequence[int] = (), since: dict[int, int] | None = None, tell: Tell | None = None
     ):
         """Versions by the learner; `tell` may replace what a manifest says of its contents."""
         versions, context = self.learner.versions, self.learner.context
@@ -126,7 +126,7 @@ class Swarm:
             froms = [parent, *([self.version((since or {})[step])] if step in (since or {}) else [])]
             bases = [DeltaBase(version, str(versions.state_path(version))) for version in froms]
             made = store_version(
-                lambda path, step=step: write_version(path, words(step)), folders, bases, step in anchors
+                lambda path, step=step: write_version(path, words(step)), folders, bases, step in keyframes
             )
             version, contents = Version(1, step, made.hash), list(made.contents)
             contents = tell(step, parent, version, contents) if tell is not None else contents

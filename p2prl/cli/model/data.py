@@ -44,7 +44,7 @@ def export(ctx: click.Context, file: Path, run: str, as_json: bool) -> None:
 
     \b
     step, version       the version that was trained on the completion
-    group, maker        one group for each prompt; maker is the worker's peer id
+    group, worker        one group for each prompt; worker is the worker's peer id
     prompt, text        the prompt and the completion
     prompt_ids          the prompt, as tokens
     token_ids           the completion, as tokens
@@ -148,7 +148,7 @@ def rows_of(version: Version, step: StepInput, tokenizer: "Tokenizer") -> Iterat
 
     for group_id, group, ages in zip(step.group_ids, step.groups, step.ages, strict=True):
         group_columns = {
-            "step": version.step, "version": str(version), "group": group_id.hex(), "maker": group.maker,
+            "step": version.step, "version": str(version), "group": group_id.hex(), "maker": group.worker,
             "made_at": group.made_at, "environment": group.environment, "prompt_index": group.prompt_index,
             "prompt": tokenizer.decode(group.prompt_ids), "prompt_ids": group.prompt_ids,
             "temperature": group.sampling.temperature, "engine": group.engine,

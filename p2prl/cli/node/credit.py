@@ -84,7 +84,7 @@ def credit(ctx: click.Context, receipt: bool, text: str | None, proof: Path | No
     echo(f"today  {_describe_credit(today)}\never   {_describe_credit(ever)}")
     if contribution.achievement:
         echo(_describe_achievement(contribution.achievement, example))
-    if any(manifest.group_ids and not manifest.makers for manifest in versions.chain):  # `makers`: the workers
+    if any(manifest.group_ids and not manifest.workers for manifest in versions.chain):
         echo("Versions made by p2prl 0.1.0 name no workers, so your groups in them are not counted.")
     if contribution.refused:
         refused = ", ".join(

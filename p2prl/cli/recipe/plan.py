@@ -82,7 +82,7 @@ def plan(
         )
     speed_up = predict(chosen, machine_plan, workers) if workers else None
     recent = () if model else versions_of(home, chosen, "").chain[-RECENT_VERSIONS:]
-    num_workers = len({worker for manifest in recent for worker in manifest.makers})
+    num_workers = len({worker for manifest in recent for worker in manifest.workers})
     pace = measured_pace(recent, num_workers - 1)
     use = worker_footprint(chosen, machine_plan, pace, settings.storage.cache)
     as_learner = learner_footprint(chosen, machine_plan, pace, settings.storage.cache)

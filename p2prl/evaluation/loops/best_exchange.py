@@ -23,7 +23,7 @@ from p2prl.records import Content, Version, Wire
 from p2prl.runtime import codec
 from p2prl.runtime.bounded import BoundedDict
 from p2prl.versions.chain.contents import check_content, content_of
-from p2prl.versions.chain.publish_plan import ANCHOR
+from p2prl.versions.chain.publish_plan import KEYFRAME
 from p2prl.versions.store import Versions
 from p2prl.versions.sync.serve import ServedFile
 from p2prl.versions.sync.weights import WeightsFetcher
@@ -192,7 +192,9 @@ class BestExchange:
                         await self._weights.save(best.version)
                         self._keeper.update()
                 if (best := find_best(states)) and best.is_saved:
-                    self._offer = BestOffer(best.version, await asyncio.to_thread(content_of, best.path, ANCHOR, None))
+                    self._offer = BestOffer(
+                        best.version, await asyncio.to_thread(content_of, best.path, KEYFRAME, None)
+                    )
             except (P2prlError, OSError) as error:
                 self._context.log.debug("can't offer the best version", why=str(error)[:200])
             self._is_asked.clear()

@@ -61,7 +61,7 @@ def wrong_receipt(group: Group, swarm: bytes, num_functions: int, may_host: Call
         return "bad_receipt"
     receipt = signed.record
     is_final = receipt.rewards is not None and rewards.fits(receipt.rewards, len(group.trajectories), num_functions)
-    if not is_final or receipt.digest != digest_of(group.maker, group.counter, scoring_item_of(group)):
+    if not is_final or receipt.digest != digest_of(group.worker, group.counter, scoring_item_of(group)):
         return "bad_receipt"
     return "" if may_host(signed.signer) else "unknown_host"
 

@@ -25,7 +25,7 @@ from p2prl.runtime import codec
 from p2prl.runtime.identity import friendly_name
 from p2prl.step_records import StepInput
 from p2prl.trainer import protocol
-from p2prl.trainer.parallel.messages import GroupIds, Lot
+from p2prl.trainer.parallel.messages import GroupIds, WorkUnit
 from p2prl.trainer.protocol import gradient_bytes
 from p2prl.trust.suspicion import WorkerSuspicion
 from p2prl.versions.chain.credit import learner_rows
@@ -302,8 +302,8 @@ def unit_of(step: StepInput, group_ids: Sequence[Hash]) -> StepInput:
     )
 
 
-def lot_of(step: StepInput, unit: GroupIds) -> Lot:
-    return Lot(unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range, mean_reward=step.mean_reward)
+def work_unit_of(step: StepInput, unit: GroupIds) -> WorkUnit:
+    return WorkUnit(unit_number(unit), unit, unit_of(step, unit).ages, step.reward_range, mean_reward=step.mean_reward)
 
 
 def unit_number(unit: GroupIds) -> int:

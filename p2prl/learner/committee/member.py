@@ -1,6 +1,6 @@
 """Compute work units for the leader, as a member of its committee, and offer the partial gradients.
 
-A work unit (`Lot` on the wire) is a subset of a step's groups.
+A work unit (`WorkUnit` on the wire) is a subset of a step's groups.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from p2prl.records import Group, Hash, Version
 from p2prl.runtime import codec
 from p2prl.step_records import StepInput
 from p2prl.trainer.parallel import messages as wire
-from p2prl.trainer.parallel.messages import GroupIds, Lot, LotRequest, PartOffer
+from p2prl.trainer.parallel.messages import GroupIds, PartOffer, WorkUnit, WorkUnitRequest
 from p2prl.trainer.protocol import hash_of
 from p2prl.versions.store import Versions
 
@@ -47,17 +47,17 @@ class CommitteeMember:
         self._groups = groups
         self._exchange = exchange
         self._gpu_lock = gpu_lock
-        self._last_offer: tuple[int, Lot, PartOffer] | None = None  # The first item is the term.
+        self._last_offer: tuple[int, WorkUnit, PartOffer] | None = None  # The first item is the term.
         self._late_call: asyncio.Task[bytes] | None = None
         context.transport.serve_stream(wire.GRADIENT, partial(serve_partial, context))
 
     async def help(self, parent_id: Hash, parent: Version, compute: Compute) -> bool:
         """Ask the leader for a work unit, compute it, and offer the partial gradient. Return whether there was one."""
-        reply = await self._call(wire.WORK_UNIT, LotRequest(parent_id), wire.WAIT_S + 3)
+        reply = await self._call(wire.WORK_UNIT, WorkUnitRequest(parent_id), wire.WAIT_S + 3)
         leader = self._leadership.leader
         heartbeats = asyncio.create_task(self._send_heartbeats(), name="heartbeats")
         try:
-            unit = codec.decode(reply, Lot) if reply else Lot()
+            unit = codec.decode(reply, WorkUnit) if reply else WorkUnit()
             if unit.head_id and not self._context.rosters.may_learn(self._context.me):
                 self._versions.heard_of(unit.head_id, leader)
             if unit.group_ids:
@@ -72,10 +72,10 @@ class CommitteeMember:
     def report_late(self, parent_id: Hash) -> None:
         """Tell the leader that our trainer is ready but behind, without waiting: it may then keep work for us."""
         if self._late_call is None or self._late_call.done():
-            call = self._call(wire.WORK_UNIT, LotRequest(parent_id))
+            call = self._call(wire.WORK_UNIT, WorkUnitRequest(parent_id))
             self._late_call = asyncio.create_task(call, name="tell the leader that we are late")
 
-    async def _deliver(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> None:
+    async def _deliver(self, unit: WorkUnit, parent_id: Hash, parent: Version, compute: Compute) -> None:
         """Offer the unit's gradient. The leader assigns a unit again if that offer is lost."""
         term = self._leadership.term
         last = self._last_offer
@@ -86,7 +86,7 @@ class CommitteeMember:
         self._last_offer = (term, unit, offer) if offer.num_bytes else None
         await self._call(wire.PARTIAL, offer)
 
-    async def _compute(self, unit: Lot, parent_id: Hash, parent: Version, compute: Compute) -> PartOffer:
+    async def _compute(self, unit: WorkUnit, parent_id: Hash, parent: Version, compute: Compute) -> PartOffer:
         groups = await self.fetch(self._leadership.leader, unit.group_ids)
         if [len(group.versions) for group in groups] != [len(ages) for ages in unit.ages]:
             raise BadRecord("sent ages that don't fit the groups of a work unit")
@@ -96,7 +96,7 @@ class CommitteeMember:
             ages=unit.ages,
             parent=parent,
             term=0,
-            rho_on=1.0,
+            on_policy_ess=1.0,
             reward_range=nonzero_range(unit.reward_range),
             mean_reward=unit.mean_reward,
         )
@@ -138,7 +138,7 @@ class CommitteeMember:
         if bodies.keys() != {*group_ids}:
             raise Unreachable("did not send the groups of a step", peer=leader)
         signed = (
-            codec.verify_record(bodies[group_id], Group, self._context.swarm, owner=lambda group: group.maker)
+            codec.verify_record(bodies[group_id], Group, self._context.swarm, owner=lambda group: group.worker)
             for group_id in group_ids
         )
         groups = tuple(verified.record for verified in signed)

@@ -29,10 +29,10 @@ from p2prl.learner.committee.exchange import download
 from p2prl.learner.committee.leader import (
     Check,
     Committee,
-    lot_of,
     num_tokens,
     unit_number,
     unit_of,
+    work_unit_of,
 )
 from p2prl.learner.committee.round import Round, Unit
 from p2prl.learner.trainer_client import TrainerClient
@@ -45,7 +45,16 @@ from p2prl.runtime.bounded import BoundedDict
 from p2prl.runtime.waiting import wait_for
 from p2prl.step_records import PartFile, StepInput
 from p2prl.trainer import protocol
-from p2prl.trainer.parallel.messages import BUSY, PARTIAL, WAIT_S, WORK_UNIT, GroupIds, Lot, LotRequest, PartOffer
+from p2prl.trainer.parallel.messages import (
+    BUSY,
+    PARTIAL,
+    WAIT_S,
+    WORK_UNIT,
+    GroupIds,
+    PartOffer,
+    WorkUnit,
+    WorkUnitRequest,
+)
 from p2prl.versions.store import Versions
 
 TICK_S = 0.2
@@ -161,7 +170,7 @@ class SharedSteps:
         if plan is not None and not any(receipt.checked for receipt in receipts):
             self._timings.record_overrun(took_s - plan.summed_s)
         self._timings.after_step({receipt.member for receipt in receipts})
-        self._controller.resize_batch([*sizes.values()], [group.maker for group in step.groups], self._claims())
+        self._controller.resize_batch([*sizes.values()], [group.worker for group in step.groups], self._claims())
         self.alone_s = self._timings.alone_token_s * sum(sizes.values())
         return step, receipts, reply
 
@@ -308,18 +317,18 @@ class SharedSteps:
     async def _on_work_request(self, peer: str, body: bytes) -> bytes:
         """Reply with a work unit, or with an empty one if there is none within WAIT_S."""
         now = self._context.now
-        parent_id = codec.decode(body, LotRequest).parent_id
+        parent_id = codec.decode(body, WorkUnitRequest).parent_id
         ends_at = now() + WAIT_S
         self._peers.heard(peer)
         while self._leadership.leads and self._committee.may_work(peer):
             self._record_request(peer, parent_id)
             if (gathering := self._open_on(parent_id)) and (unit := gathering.round.assign(peer, now())):
-                return codec.encode(lot_of(gathering.step, unit))
+                return codec.encode(work_unit_of(gathering.step, unit))
             if parent_id != self._versions.head_id or now() >= ends_at:
                 break
             await self._wait()
         head_id = self._versions.head_id  # Only learners hear every lease, so a helper would hear of it seconds later.
-        return codec.encode(Lot(head_id=head_id if self._leadership.leads and parent_id != head_id else None))
+        return codec.encode(WorkUnit(head_id=head_id if self._leadership.leads and parent_id != head_id else None))
 
     def _record_request(self, peer: str, parent_id: Hash) -> None:
         """Record a member's latency in loading a version. Members ask in lone steps too, so this needs no trial."""

@@ -89,7 +89,7 @@ def training_summary(
     `recipe`: fields that come from the recipe.
     """
     steps = Counter(manifest.learner for manifest in chain)
-    workers = Counter(tag for manifest in chain for tag in manifest.makers)  # short hashes of peer ids
+    workers = Counter(tag for manifest in chain for tag in manifest.workers)  # short hashes of peer ids
     comparable = [manifest for manifest in chain if manifest.version.step > since]
     size = max(1, math.ceil(len(comparable) / NUM_SPANS))
     return Training(
@@ -98,7 +98,7 @@ def training_summary(
         step=version.step,
         state_hash=version.hash.hex(),
         num_groups=_num_groups(chain),
-        num_answers=sum(sum(manifest.group_answers) for manifest in chain),
+        num_answers=sum(sum(manifest.group_sizes) for manifest in chain),
         learners=tuple(sorted(steps.items(), key=lambda item: (-item[1], item[0]))),
         makers=tuple((name_of_digest(tag), number) for tag, number in workers.most_common(MAX_WORKERS)),
         spans=tuple(_span(comparable[begin : begin + size], scores) for begin in range(0, len(comparable), size)),
@@ -125,9 +125,7 @@ def _num_groups(chain: Sequence[Manifest]) -> int:
 
 
 def _span(manifests: Sequence[Manifest], scores: Mapping[int, float]) -> Span:
-    pairs = [
-        pair for manifest in manifests for pair in zip(manifest.group_rewards, manifest.group_answers, strict=False)
-    ]
+    pairs = [pair for manifest in manifests for pair in zip(manifest.group_rewards, manifest.group_sizes, strict=False)]
     num_answers = sum(completions for _, completions in pairs)
     total = math.fsum(reward * completions for reward, completions in pairs if math.isfinite(reward))
     evaluated_steps = [manifest.version.step for manifest in manifests if manifest.version.step in scores]

@@ -1,6 +1,6 @@
 """Count each node's credit: how much of the training data and steps it contributed, according to the versions' manifests.
 
-A manifest's `makers` are the workers of its groups. The table of curves keeps this node's share of each version.
+A manifest names the workers of its groups. The table of curves keeps this node's share of each version.
 """
 
 from collections import Counter
@@ -22,9 +22,9 @@ class Shares:
     """Each node's share of the recent training data. It comes from signed manifests, so all nodes agree on it."""
 
     def __init__(self, newest_first: Iterable[Manifest]) -> None:
-        makers = [each.makers for each in islice(newest_first, RECENT_VERSIONS)]
-        self.num_steps = len(makers)
-        self._groups = Counter(chain.from_iterable(makers))
+        workers = [each.workers for each in islice(newest_first, RECENT_VERSIONS)]
+        self.num_steps = len(workers)
+        self._groups = Counter(chain.from_iterable(workers))
         self._total = self._groups.total()
 
     def of(self, peer: str) -> float | None:

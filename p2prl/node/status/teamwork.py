@@ -16,7 +16,7 @@ NUM_VERSIONS = 8
 class Teamwork:
     def __init__(self, newest_first: Iterable[Manifest]) -> None:
         self._recent = list(islice(newest_first, NUM_VERSIONS))
-        self._workers = {tag for manifest in self._recent for tag in manifest.makers}
+        self._workers = {tag for manifest in self._recent for tag in manifest.workers}
         self._learners = {peer for manifest in self._recent for peer in groups_by_learner(manifest)}
 
     def work_of(self, peer: str) -> str:
@@ -45,6 +45,6 @@ class Teamwork:
 
 def _leaders_share(manifests: Sequence[Manifest]) -> float:
     """Return the smaller of the leader's shares of the rollouts and of the gradients."""
-    generated = sum(each.makers.count(short_peer_hash(each.learner)) for each in manifests)
+    generated = sum(each.workers.count(short_peer_hash(each.learner)) for each in manifests)
     trained = sum(groups_by_learner(each)[each.learner] for each in manifests)
     return min(generated, trained) / max(1, sum(len(each.group_ids) for each in manifests))

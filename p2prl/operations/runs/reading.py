@@ -63,7 +63,7 @@ def _stored_groups(versions: StoredVersions, request: AnswersRequest) -> list[Gr
     with closing(ReadOnlyDatabase(versions.home.database)) as database:
         table = GroupTable(database, recipe.swarm_id)
         for row in table.sample(request.order, request.step, "", MAX_SAMPLED):
-            is_wanted = any(name.startswith(request.peer) for name in (row.maker, friendly_name(row.maker)))
+            is_wanted = any(name.startswith(request.peer) for name in (row.worker, friendly_name(row.worker)))
             rewards = table.rewards(row.id)
             if not is_wanted or (recipe.has_reward_code and not rewards) or not (body := table.body(row.id)):
                 continue

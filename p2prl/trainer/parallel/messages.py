@@ -5,7 +5,7 @@ needs besides. A learner calls `lot` for work, `busy` while it computes, and `pa
 partial gradient's file by the stream `gradient`. The standby calls `checkpoint`, and pulls its file by the stream
 `optimiser`.
 
-In the names of messages and methods, "lot" means work unit and "part" means partial gradient.
+In the names of methods, "lot" means work unit and "part" means partial gradient.
 """
 
 import struct
@@ -31,14 +31,14 @@ MAX_HEAD_BYTES = _LENGTH.size + HEADER_BYTES
 GroupIds = Annotated[tuple[Hash, ...], Meta(max_length=MAX_UNIT_GROUPS)]
 
 
-class LotRequest(Wire, frozen=True):
+class WorkUnitRequest(Wire, frozen=True):
     """Asks for work on the version whose manifest is `parent_id`, which the caller has loaded."""
 
     parent_id: Hash
     stops_drawing: bool = False  # Unused; it keeps its position.
 
 
-class Lot(Wire, frozen=True):
+class WorkUnit(Wire, frozen=True):
     """A work unit: the groups to compute, none while there is no work. `ages[g][v]`: staleness of group g's version v."""
 
     number: Count = 0

@@ -1,6 +1,6 @@
 """Count whose rollout groups the model learned from, and sign a receipt for one's own.
 
-A manifest's `makers` are hashes of the groups' workers, its `group_answers` their numbers of completions, and its `parts`
+A manifest's `workers` are hashes of the groups' workers, its `group_sizes` their numbers of completions, and its `parts`
 say which learner computed which share of the gradient.
 
 Learners name the workers of the groups in each manifest that they sign. So nobody has to believe the receipt's owner: a
@@ -58,17 +58,17 @@ class Receipt(Wire, frozen=True):
 
 def credit_in(manifest: Manifest, peer: str) -> Credit:
     """Count the groups of one version. Versions of 0.1.0 name no workers, and count for nobody."""
-    workers = manifest.makers if len(manifest.makers) == len(manifest.group_ids) else ()
+    workers = manifest.workers if len(manifest.workers) == len(manifest.group_ids) else ()
     tag = short_peer_hash(peer)
     groups = workers.count(tag)
-    completions = sum(size for worker, size in zip(workers, manifest.group_answers, strict=False) if worker == tag)
+    completions = sum(size for worker, size in zip(workers, manifest.group_sizes, strict=False) if worker == tag)
     return Credit(groups, len(workers), int(groups > 0), completions)
 
 
 def credits_peer(manifest: Manifest, peer: str) -> bool:
     """Whether the peer made a group of this version, or computed a partial gradient for the leader."""
     helped = peer != manifest.learner and any(receipt.member == peer for receipt in manifest.parts)
-    return helped or short_peer_hash(peer) in manifest.makers
+    return helped or short_peer_hash(peer) in manifest.workers
 
 
 def decode_stored_manifest(signed: bytes) -> Manifest:
@@ -135,9 +135,9 @@ MAX_LEARNERS = 32
 
 def step_row(manifest: Manifest) -> StepRow:
     """Return the row of a version for the page's table of steps, and who computed its gradient."""
-    completions = sum(manifest.group_answers)
+    completions = sum(manifest.group_sizes)
     metrics = finite(manifest.metrics)
-    total = sum(r * n for r, n in zip(manifest.group_rewards, manifest.group_answers, strict=True))
+    total = sum(r * n for r, n in zip(manifest.group_rewards, manifest.group_sizes, strict=True))
     return StepRow(
         step=manifest.version.step,
         version=str(manifest.version),

@@ -1,8 +1,8 @@
 """Find the cheapest downloads that lead to a version. Pure.
 
 A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
-anchor (a published state). Each content of a version is a source for it. A path begins at a state on disk or at an
-anchor, and each source begins where the one before ended.
+keyframe (a published state). Each content of a version is a source for it. A path begins at a state on disk or at an
+keyframe, and each source begins where the one before ended.
 """
 
 import heapq
@@ -13,8 +13,8 @@ from collections.abc import Set as AbstractSet
 import msgspec
 
 from p2prl.records import Content, Hash, Manifest, Version
-from p2prl.versions.chain.publish_plan import ANCHOR, changes_nothing
-from p2prl.versions.chain.retention import KEEP_ANCHORS
+from p2prl.versions.chain.publish_plan import KEYFRAME, changes_nothing
+from p2prl.versions.chain.retention import KEEP_KEYFRAMES
 
 SourceId = tuple[Hash, Hash, bytes]
 
@@ -34,7 +34,7 @@ class WeightSource(msgspec.Struct, frozen=True):
 
 
 class Path(msgspec.Struct, frozen=True):
-    """Sources that lead from `base`, a state on the disk, to a version; without `base` the first one is an anchor.
+    """Sources that lead from `base`, a state on the disk, to a version; without `base` the first one is a keyframe.
 
     `num_bytes` are to be downloaded.
     """
@@ -69,18 +69,18 @@ def cheapest_path(
     them lately) and `bad_sources` (they gave weights with another hash) are not used.
     Dijkstra's algorithm, from the target back.
 
-    A node that has only the base, at step `start`, takes an anchor when two anchors are newer, since other nodes have
+    A node that has only the base, at step `start`, takes a keyframe when two keyframes are newer, since other nodes have
     deleted the old deltas (see `find_garbage`). This does not apply to a path from a later state, as peers keep the deltas
     that follow a recent download.
     """
     tie_breaker = itertools.count()
-    # Entries: bytes, number of sources, tie breaker, version, sources from there to the target, anchors passed, and whether
+    # Entries: bytes, number of sources, tie breaker, version, sources from there to the target, keyframes passed, and whether
     # peers have probably deleted one of these sources.
     queue: list[tuple] = [(0, 0, next(tie_breaker), target, (), 0, False)]
     done = set[Version]()
     last_resort = None
     while queue:
-        num_bytes, num_sources, _, version, linked, num_anchors, is_deleted = heapq.heappop(queue)
+        num_bytes, num_sources, _, version, linked, num_keyframes, is_deleted = heapq.heappop(queue)
         if version is None or version.hash in states:
             path = Path(version, tuple(_unlinked(linked)), num_bytes)
             if version is None or version.step > start or not is_deleted:
@@ -90,7 +90,7 @@ def cheapest_path(
             continue
         done.add(version)
         version_sources = sources.get(version, ())
-        num_newer = num_anchors + any(source.content.kind == ANCHOR for source in version_sources)
+        num_newer = num_keyframes + any(source.content.kind == KEYFRAME for source in version_sources)
         for source in version_sources:
             content = source.content
             name = source.content.content_hash
@@ -103,7 +103,7 @@ def cheapest_path(
                 continue
             is_here = name in contents or name in parts
             cost = 0 if name in contents else max(1, content.content_bytes - parts.get(name, 0))
-            is_gone = is_deleted or (num_anchors >= KEEP_ANCHORS and not is_here)
+            is_gone = is_deleted or (num_keyframes >= KEEP_KEYFRAMES and not is_here)
             entry = (
                 num_bytes + cost,
                 num_sources + 1,

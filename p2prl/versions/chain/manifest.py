@@ -86,7 +86,7 @@ class TrainedGroup(msgspec.Struct, frozen=True):
     id: Hash
     reward_mean: float
     num_answers: int  # completions
-    maker: str  # the worker that generated the rollouts
+    worker: str
 
 
 class Parent(msgspec.Struct, frozen=True):
@@ -124,14 +124,14 @@ def make_manifest(
         contents=report.contents,
         group_ids=tuple(listed(group.id) for group in groups),
         group_rewards=tuple(group.reward_mean for group in groups),
-        group_answers=tuple(group.num_answers for group in groups),
+        group_sizes=tuple(group.num_answers for group in groups),
         num_groups=parent.num_groups + len(groups),
-        rho_on=report.rho_on,
+        on_policy_ess=report.on_policy_ess,
         votes=votes,
         metrics={name[:128]: float(report.metrics[name]) for name in sorted(names[:MAX_MANIFEST_METRICS])},
         published_at=now,
         roster=roster,
-        makers=tuple(short_peer_hash(group.maker) for group in groups),
+        workers=tuple(short_peer_hash(group.worker) for group in groups),
         parts=receipts,
         fresh_ess=report.fresh_ess,
         difficulty=difficulty,

@@ -14,7 +14,7 @@ from p2prl.planning.resources import COPY_EVERY_S, MAX_DELTAS, max_delta_bytes
 from p2prl.records import Content, Hash, Manifest, Version
 from p2prl.versions.chain.publish_plan import changes_nothing
 
-ANCHOR_WAIT_S = 900.0  # a copy that is due waits so long for an anchor, since peers can download that from this node
+KEYFRAME_WAIT_S = 900.0  # a copy that is due waits so long for a keyframe, since peers can download that from this node
 
 
 class Recovery(NamedTuple):
@@ -79,7 +79,7 @@ def is_copy_urgent(recovery: Recovery | None, state_bytes: int, budget_bytes: in
 
 
 def next_copy(
-    head: Version, *, is_anchor: bool, is_urgent: bool, since_copy_s: float, lasting: Sequence[Version]
+    head: Version, *, is_keyframe: bool, is_urgent: bool, since_copy_s: float, lasting: Sequence[Version]
 ) -> Version | None:
     """Return the version to write in full now, if any.
 
@@ -90,5 +90,5 @@ def next_copy(
         return None
     if lasting:
         return min(lasting, key=lambda version: version.step)
-    has_waited = since_copy_s >= COPY_EVERY_S + ANCHOR_WAIT_S
-    return head if is_urgent or is_anchor or has_waited else None
+    has_waited = since_copy_s >= COPY_EVERY_S + KEYFRAME_WAIT_S
+    return head if is_urgent or is_keyframe or has_waited else None

@@ -3,7 +3,7 @@
 The chain is the head with its ancestors. Versions on other branches are "beside" the chain.
 
 A state is a file with a version's full weights. A content is a downloadable file: a delta from another version, or an
-anchor (a published state). Files are named by their hash, so versions with the same weights share one.
+keyframe (a published state). Files are named by their hash, so versions with the same weights share one.
 
 The head's state, the files on the disk that rebuild it, and files in use are never garbage; everything else that is kept
 fits the budget. Learners also need old weights for audits, which score a rollout under the version that sampled it, to
@@ -18,13 +18,15 @@ import msgspec
 
 from p2prl.planning.resources import MEMORY_STATES, NUM_UPCOMING
 from p2prl.records import Hash, Manifest, Version
-from p2prl.versions.chain.publish_plan import ANCHOR, has_anchor
+from p2prl.versions.chain.publish_plan import KEYFRAME, has_keyframe
 from p2prl.versions.chain.recovery import Recovery, find_recoveries, find_spare
 from p2prl.versions.chain.tree import BASE_ID
 
-KEEP_ANCHORS = 2
-KEEP_PULLED = 4  # more anchors that are kept because peers are downloading them
-OLD_ANCHOR_ROOM = 2.5  # states of budget needed to keep an old anchor for a peer: it, the head, and room for new deltas
+KEEP_KEYFRAMES = 2
+KEEP_PULLED = 4  # more keyframes that are kept because peers are downloading them
+OLD_KEYFRAME_ROOM = (
+    2.5  # states of budget needed to keep an old keyframe for a peer: it, the head, and room for new deltas
+)
 
 
 class DiskUsage(msgspec.Struct, frozen=True):
@@ -95,16 +97,16 @@ def find_garbage(
 
     * the head's state or the files that rebuild it, and files in use;
     * downloads for versions beside the chain, as one may be the next head;
-    * an anchor that peers are downloading from us, or else the newest one, and all deltas since then;
+    * a keyframe that peers are downloading from us, or else the newest one, and all deltas since then;
     * for audits, one state from before the last `max_age` versions and the deltas since, from which any of them is rebuilt;
-    * the newest KEEP_ANCHORS anchors and the deltas since, unless these are larger than a state; deltas of the last
-      `max_age` versions; contents and anchors beside the chain; a learner's spare copy and the deltas since;
+    * the newest KEEP_KEYFRAMES keyframes and the deltas since, unless these are larger than a state; deltas of the last
+      `max_age` versions; contents and keyframes beside the chain; a learner's spare copy and the deltas since;
     * for audits, the states of the last `max_age` versions: the newest few, then evenly spaced ones, so that rebuilding is
       quick.
 
-    When the budget is too small, the oldest of the least important files go first. A peer that never finishes an old anchor
-    does not displace the newest one: its anchor is kept only while there is room for it and the deltas since. States that an
-    audit has rebuilt for a moment don't displace the files that they were rebuilt from.
+    When the budget is too small, the oldest of the least important files go first. A peer that never finishes an old keyframe
+    does not displace the newest one: its keyframe is kept only while there is room for it and the deltas since. States that
+    an audit has rebuilt for a moment don't displace the files that they were rebuilt from.
     """
     ranks: dict[tuple[str, Hash], KeepPriority] = {}
     chain = list(chain)
@@ -178,7 +180,7 @@ def _beside(manifests: Iterable[Manifest]) -> Iterator[tuple[str, Hash, KeepPrio
         for content in manifest.contents:
             yield "content", content.content_hash, (OLD, step)
             yield "part", content.content_hash, (PART, step)
-        if has_anchor(manifest):
+        if has_keyframe(manifest):
             yield "state", manifest.version.hash, (OLD, step)
 
 
@@ -198,19 +200,23 @@ def _on_chain(
         {content.kind for content in manifest.contents if content.content_hash in rules.pulled} for manifest in chain
     ]
     last_pulled = max((number for number, kinds in enumerate(pulled) if kinds), default=-1)
-    published = [number for number, manifest in enumerate(chain) if has_anchor(manifest)]
-    anchors = [number for number in published if chain[number].version.hash in held.states]
-    pulled_anchors = [number for number in anchors if ANCHOR in pulled[number]]
-    pulled_anchors = [
+    published = [number for number, manifest in enumerate(chain) if has_keyframe(manifest)]
+    keyframes = [number for number in published if chain[number].version.hash in held.states]
+    pulled_keyframes = [number for number in keyframes if KEYFRAME in pulled[number]]
+    pulled_keyframes = [
         n
-        for n in pulled_anchors
-        if n == anchors[0] or OLD_ANCHOR_ROOM * state_bytes + delta_bytes_since[n] <= rules.budget
+        for n in pulled_keyframes
+        if n == keyframes[0] or OLD_KEYFRAME_ROOM * state_bytes + delta_bytes_since[n] <= rules.budget
     ][:KEEP_PULLED]
-    for number in {*anchors[:KEEP_ANCHORS], *pulled_anchors}:
+    for number in {*keyframes[:KEEP_KEYFRAMES], *pulled_keyframes}:
         version = chain[number].version
-        if delta_bytes_since[number] <= state_bytes or number in pulled_anchors:
-            yield "state", version.hash, (PULLED if number in (pulled_anchors or anchors[:1]) else OLD, version.step)
-    oldest = published[KEEP_ANCHORS - 1] if len(published) >= KEEP_ANCHORS else len(chain)
+        if delta_bytes_since[number] <= state_bytes or number in pulled_keyframes:
+            yield (
+                "state",
+                version.hash,
+                (PULLED if number in (pulled_keyframes or keyframes[:1]) else OLD, version.step),
+            )
+    oldest = published[KEEP_KEYFRAMES - 1] if len(published) >= KEEP_KEYFRAMES else len(chain)
     for number, manifest in enumerate(chain):
         step = manifest.version.step
         is_linked = number <= oldest and delta_bytes_since[number] <= state_bytes

@@ -37,7 +37,7 @@ class TreeNode(msgspec.Struct, frozen=True):
     num_groups: int
     group_ids: tuple[bytes, ...] = ()
     group_rewards: tuple[float, ...] = ()
-    group_answers: tuple[int, ...] = ()  # completions in each group
+    group_sizes: tuple[int, ...] = ()  # completions in each group
     roster: int = 0  # the number of the roster that its learner knew
 
 
@@ -111,7 +111,7 @@ def check_child(manifest: Manifest, parent: TreeNode, max_batch: int) -> None:
         (version.term <= max_term, "has a term far beyond its parent's"),
         (0 < len(groups) <= max_batch, f"lists {len(groups)} groups, not 1 to {max_batch}"),
         (
-            len(groups) == len(manifest.group_rewards) == len(manifest.group_answers),
+            len(groups) == len(manifest.group_rewards) == len(manifest.group_sizes),
             "doesn't give one reward and one count of completions for each group",
         ),
         (
@@ -121,7 +121,7 @@ def check_child(manifest: Manifest, parent: TreeNode, max_batch: int) -> None:
         ),
         (len(set(groups)) == len(groups), "lists a group twice"),
         (all(map(math.isfinite, manifest.group_rewards)), "has a reward that isn't finite"),
-        (all(count > 0 for count in manifest.group_answers), "lists a group without completions"),
+        (all(count > 0 for count in manifest.group_sizes), "lists a group without completions"),
         (
             not manifest.parts or sum(receipt.num_groups for receipt in manifest.parts) == len(groups),
             "has partial gradients of other groups",
@@ -194,7 +194,7 @@ class VersionTree:
             num_groups=manifest.num_groups,
             group_ids=manifest.group_ids,
             group_rewards=manifest.group_rewards,
-            group_answers=manifest.group_answers,
+            group_sizes=manifest.group_sizes,
             roster=manifest.roster,
         )
         self._valid.assess(link)
@@ -414,7 +414,7 @@ def first_last_rewards(
     newest_first = iter(newest_first)
     recent = list(islice(newest_first, REWARD_STEPS))
     since_step = recent[0].version.step - min(REWARD_STEPS, (recent[0].version.step - first[0].version.step) // 8)
-    num_newest = max(window, sum(sum(link.group_answers) for link in recent if link.version.step > since_step))
+    num_newest = max(window, sum(sum(link.group_sizes) for link in recent if link.version.step > since_step))
     newest = islice(_rewards(itertools.chain(recent, newest_first), newest=True), num_newest)
     return sum(oldest[:window]) / window, sum(newest) / num_newest
 
@@ -422,6 +422,6 @@ def first_last_rewards(
 def _rewards(links: Iterable[TreeNode | Manifest], *, newest: bool = False) -> Iterator[float]:
     """Yield its group's mean reward for each completion, in the order of training or the newest first."""
     for link in links:
-        groups = list(zip(link.group_rewards, link.group_answers, strict=True))
+        groups = list(zip(link.group_rewards, link.group_sizes, strict=True))
         for reward, size in reversed(groups) if newest else groups:
             yield from repeat(reward, size)

@@ -1,6 +1,6 @@
 """Encode the change between two states (weight files) as a small, bit-exact delta, and apply deltas. Blocking; no torch.
 
-A word is 16 bits, a chunk a run of words, and a frame the coded changes of several chunks. An anchor is a published state.
+A word is 16 bits, a chunk a run of words, and a frame the coded changes of several chunks. A keyframe is a published state.
 
     encode:  both states, chunk by chunk -> difference -> frames -> file
     apply:   parent, chunk by chunk -> patch by one delta after the other -> file -> its state hash
@@ -171,13 +171,13 @@ def _require_same(old: Sequence[TensorLocation], new: Sequence[TensorLocation]) 
     if added or removed:
         raise DeltaError(
             f"the states have different tensors: {len(added)} added, {len(removed)} removed, such as "
-            f"{(added or removed)[0]!r}; this version needs an anchor (its full weights)"
+            f"{(added or removed)[0]!r}; this version needs a keyframe (its full weights)"
         )
     for name, (dtype, shape) in after.items():
         if before[name] != (dtype, shape):
             was, is_now = (f"{kind} {list(form)}" for kind, form in (before[name], (dtype, shape)))
             raise DeltaError(
-                f"tensor {name!r} was {was} and is {is_now}; this version needs an anchor (its full weights)"
+                f"tensor {name!r} was {was} and is {is_now}; this version needs a keyframe (its full weights)"
             )
 
 
@@ -194,7 +194,7 @@ def _require_chain(headers: Sequence[Header], expected: bytes) -> None:
 
 def _wrong_result(parent: Path, header: Header) -> str:
     if state_hash(parent) != header.parent:
-        return f"the delta starts from state {header.parent.hex()[:16]}, not from the state here; fetch an anchor"
+        return f"the delta starts from state {header.parent.hex()[:16]}, not from the state here; fetch a keyframe"
     return _WRONG_RESULT
 
 

@@ -1,8 +1,8 @@
 """Write a version's full weights to the disk now and then or after damage, and free their memory during a pause.
 
-`chain/recovery.py` decides when a copy is due. An anchor is a version that newcomers can download in full.
+`chain/recovery.py` decides when a copy is due. A keyframe is a version that newcomers can download in full.
 
-Newcomers get anchors from fewer nodes than deltas: from the leader, the standby, relays, other newcomers, and the workers
+Newcomers get keyframes from fewer nodes than deltas: from the leader, the standby, relays, other newcomers, and the workers
 whose hourly copy is that version. A learner keeps reading its copy and the deltas since, to find damage while it still has
 the head in memory.
 """
@@ -13,7 +13,7 @@ from p2prl.core.context import NodeContext
 from p2prl.errors import P2prlError
 from p2prl.planning.resources import COPY_EVERY_S
 from p2prl.records import Hash, Version
-from p2prl.versions.chain.publish_plan import has_anchor
+from p2prl.versions.chain.publish_plan import has_keyframe
 from p2prl.versions.chain.recovery import is_copy_urgent, next_copy
 from p2prl.versions.chain.retention import Garbage
 from p2prl.versions.store import Versions
@@ -21,7 +21,7 @@ from p2prl.versions.sync.weights import WeightsFetcher
 
 NOTICE = "copy_failed"
 PAUSED_POLL_S = 2.0  # enough for a version that was under way to become the head, or to be given up
-ANCHOR_POLL_S = 5.0
+KEYFRAME_POLL_S = 5.0
 DAMAGE_NOTICE = "weights_corrupt"
 SCRUB_S = 60.0  # between two passes over the files
 SCRUB_BYTES_PER_S = 5e6
@@ -61,13 +61,13 @@ class FullCopies:
         lasting = versions.pins().lasting
         recoveries = versions.rebuild_plans(head, *lasting)
         recovery = recoveries.get(head)
-        if recovery is not None and recovery.root != self._root:  # such as an anchor that was downloaded
+        if recovery is not None and recovery.root != self._root:  # such as a keyframe that was downloaded
             self._root = recovery.root
             self._count_copy()
         unsaved = {version for version, each in recoveries.items() if each.deltas}
         due = next_copy(
             head,
-            is_anchor=has_anchor(manifest),
+            is_keyframe=has_keyframe(manifest),
             is_urgent=is_copy_urgent(recovery, versions.max_bytes, versions.budget_bytes),
             since_copy_s=self._context.now() - self._copied_at,
             lasting=[version for version in lasting if version in unsaved],
@@ -84,7 +84,7 @@ class FullCopies:
     async def free_during_pauses(self) -> None:
         """Free the versions in memory while the node is paused.
 
-        Rebuilding from deltas can take minutes. So the head and the newest anchor stay until the disk's budget allows a
+        Rebuilding from deltas can take minutes. So the head and the newest keyframe stay until the disk's budget allows a
         copy, unless RAM is scarce.
         """
         pause = self._context.pause
@@ -99,7 +99,7 @@ class FullCopies:
                 await self._save_ahead()
 
     def _unsaved(self) -> list[Version]:
-        return list(filter(self._needs_saving, (self._versions.head, self._newest_anchor())))
+        return list(filter(self._needs_saving, (self._versions.head, self._newest_keyframe())))
 
     def _may_save_ahead(self) -> bool:
         return self._context.now() >= self._copied_at and not self._context.pause.disk_full
@@ -149,7 +149,7 @@ class FullCopies:
         # The stop may have come after the head was patched into the next version, and before that was adopted.
         built = (name for name, known in versions.known.items() if versions.has_state(known.manifest.version))
         newest = versions.tree.link(versions.tree.best((versions.head_id, *built))).version
-        await self._save(newest, self._newest_anchor())
+        await self._save(newest, self._newest_keyframe())
 
     async def _save(self, *wanted: Version) -> None:
         try:
@@ -158,25 +158,25 @@ class FullCopies:
         except P2prlError as error:
             self._context.log.warning("a version will have to be rebuilt from deltas", why=str(error)[:200])
 
-    def _newest_anchor(self) -> Version:
-        anchors = (manifest.version for _, manifest in self._versions.history() if has_anchor(manifest))
-        return next(anchors, self._versions.base)
+    def _newest_keyframe(self) -> Version:
+        keyframes = (manifest.version for _, manifest in self._versions.history() if has_keyframe(manifest))
+        return next(keyframes, self._versions.base)
 
-    async def restore_anchors(self) -> None:
-        """Rebuild the newest anchor if a crash or a pause took it out of memory: a newcomer may have no other way in."""
+    async def restore_keyframes(self) -> None:
+        """Rebuild the newest keyframe if a crash or a pause took it out of memory: a newcomer may have no other way in."""
         versions = self._versions
         tried: Version | None = None  # only once, since there may be no room to keep it
         while True:
-            await asyncio.sleep(ANCHOR_POLL_S)
+            await asyncio.sleep(KEYFRAME_POLL_S)
             if self._context.pause.current is not None:
                 tried = None
                 continue
-            anchor = self._newest_anchor()
-            if anchor == tried or versions.has_state(anchor):
+            keyframe = self._newest_keyframe()
+            if keyframe == tried or versions.has_state(keyframe):
                 continue
             if self._weights.keeps_history and versions.has_state(versions.head):
-                tried = anchor
+                tried = keyframe
                 try:
-                    await self._weights.rebuild(anchor)
+                    await self._weights.rebuild(keyframe)
                 except P2prlError as error:
-                    self._context.log.debug("the newest anchor can't be rebuilt", why=str(error)[:200])
+                    self._context.log.debug("the newest keyframe can't be rebuilt", why=str(error)[:200])

@@ -8,7 +8,7 @@ A head is adopted only when its whole chain was checked and its weights verified
 Waits end for lack of progress, and a new head of the leader interrupts a slow download from another peer.
 
 If versions come faster than the connection can carry them, the node adopts what it has reached about once a minute and
-plans again. Once the missing deltas are larger than an anchor (the full weights), the plan skips to the anchor.
+plans again. Once the missing deltas are larger than a keyframe (the full weights), the plan skips to the keyframe.
 """
 
 import asyncio

@@ -2,7 +2,7 @@
 
 A content is any downloadable file, named by its hash and listed in a manifest.
 
-A local state file (a version's full weights) is served as that version's anchor (its published full weights) only if their
+A local state file (a version's full weights) is served as that version's keyframe (its published full weights) only if their
 bytes are identical. A damaged file is no longer served, and is fetched again. Whole files are hashed one at a time,
 whatever peers ask for.
 """
@@ -32,7 +32,7 @@ class ServedFiles:
         self._context = context
         self._versions = versions
         self._files = versions.files
-        self._anchors: dict[Hash, Hash] = {}  # the content hash of a state's file, by state, once the file was read
+        self._keyframes: dict[Hash, Hash] = {}  # the content hash of a state's file, by state, once the file was read
         self._hashing_lock = Lock()
         self.model: Mapping[Hash, ServedFile] = {}  # the base model's files, where the recipe names their hash
         self.best: Mapping[Hash, ServedFile] = {}  # the run's best version, once a peer has asked for it
@@ -61,36 +61,36 @@ class ServedFiles:
         return self._files.state_path(state) if state is not None and self._files.has_state(state) else None
 
     def _state_of(self, content_hash: Hash) -> Hash | None:
-        """Return the state whose file is this anchor."""
+        """Return the state whose file is this keyframe."""
         if (state := self._known(content_hash)) is not None:
             return state
-        for state in filter(self._files.has_state, self._anchored(content_hash)):
+        for state in filter(self._files.has_state, self._states_of_keyframe(content_hash)):
             self._hash_state(state)
         return self._known(content_hash)
 
     def _known(self, content_hash: Hash) -> Hash | None:
-        return next((state for state, name in tuple(self._anchors.items()) if name == content_hash), None)
+        return next((state for state, name in tuple(self._keyframes.items()) if name == content_hash), None)
 
     def _hash_state(self, state: Hash) -> None:
         """Hash the file. While another file is read, return at once, so that the peer is told that this one isn't here."""
         if self._hashing_lock.acquire(blocking=False):
             try:
-                if state not in self._anchors:
-                    self._anchors[state] = hash_file(self._files.state_path(state))
+                if state not in self._keyframes:
+                    self._keyframes[state] = hash_file(self._files.state_path(state))
             except OSError:  # just deleted, or unreadable
                 return
             finally:
                 self._hashing_lock.release()
 
-    def _anchored(self, content_hash: Hash) -> list[Hash]:
-        """Return the states whose anchor this content is, according to the manifests."""
+    def _states_of_keyframe(self, content_hash: Hash) -> list[Hash]:
+        """Return the states whose keyframe this content is, according to the manifests."""
         contents = (
             (manifest.version.hash, content) for manifest in self._versions.manifests() for content in manifest.contents
         )
         return [
             state
             for state, content in contents
-            if content.content_hash == content_hash and content.kind == publish_plan.ANCHOR
+            if content.content_hash == content_hash and content.kind == publish_plan.KEYFRAME
         ]
 
     def _pieces(self, content_hash: Hash) -> tuple[Hash, ...]:
@@ -127,19 +127,19 @@ class ServedFiles:
             self._files.forget_state(state)
             return f"the state {state.hex()[:16]}"
 
-    # -- anchors ----------------------------------------------------------------------------------------------------
+    # -- keyframes ----------------------------------------------------------------------------------------------------
 
-    def is_anchor(self, content_hash: Hash, state: Hash) -> None:
+    def is_keyframe(self, content_hash: Hash, state: Hash) -> None:
         """Remember that this content is the file of that state."""
-        self._anchors[state] = content_hash
+        self._keyframes[state] = content_hash
 
     def made(self, state: Hash) -> None:
         """Forget the content hash of a state's file, which was written again, perhaps with another layout."""
-        self._anchors.pop(state, None)
+        self._keyframes.pop(state, None)
 
     def forget_all_but(self, named: set[Hash]) -> None:
         """Forget contents that no manifest names, and states that were deleted."""
         self.lost &= named
-        for state in tuple(self._anchors):
+        for state in tuple(self._keyframes):
             if not self._files.has_state(state):
                 self.made(state)

@@ -1,6 +1,6 @@
 """Fetch the weights of a version by the cheapest path, rebuild old ones, repair damaged files, and delete old files.
 
-A state is a file with full weights. A content is a downloadable file: a delta, or an anchor (a published state).
+A state is a file with full weights. A content is a downloadable file: a delta, or a keyframe (a published state).
 A source is a content with the version that it gives, and a path is a sequence of sources.
 
 A state is used only when its hash is the version's. When a content has the right hash and gives a wrong state, its
@@ -49,8 +49,8 @@ LEG_S = 60.0  # download time after which a node adopts the version that it has 
 MIN_TIMED_S = 2.0  # a shorter download says little about the connection
 READERS_S = 60.0  # for which a worker waits for the readers of the head's state, before it takes a second copy
 POLL_S = 0.05
-RELAY_STATES = retention.KEEP_ANCHORS + 2  # with the head and the next version
-MAX_STATES = 4  # size limit of a path, in states; an honest path is an anchor and at most as many bytes of deltas
+RELAY_STATES = retention.KEEP_KEYFRAMES + 2  # with the head and the next version
+MAX_STATES = 4  # size limit of a path, in states; an honest path is a keyframe and at most as many bytes of deltas
 
 
 class WeightsFetcher:
@@ -78,10 +78,10 @@ class WeightsFetcher:
 
     @property
     def keeps_history(self) -> bool:
-        """Whether this node needs older states: to make deltas, serve anchors, evaluate or audit.
+        """Whether this node needs older states: to make deltas, serve keyframes, evaluate or audit.
 
-        A relay may be the only peer online, and an anchor the only way in for a member that returns. Without room
-        for anchors in memory, keeping them would send most versions through the disk.
+        A relay may be the only peer online, and a keyframe the only way in for a member that returns. Without room
+        for keyframes in memory, keeping them would send most versions through the disk.
         """
         has_room = self._files.memory.budget_bytes >= RELAY_STATES * self._versions.max_bytes
         is_relay = self._context.config.node.role == "relay"
@@ -159,15 +159,15 @@ class WeightsFetcher:
 
     async def _build(self, base: Version | None, sources: Sequence[WeightSource], replaces_head: bool) -> None:
         if sources and base is None:
-            await asyncio.to_thread(self._install_anchor, sources[0])
+            await asyncio.to_thread(self._install_keyframe, sources[0])
             base = sources[0].version
             sources = sources[1:]
         if sources:
-            assert base is not None, "a path begins at a state or an anchor"
+            assert base is not None, "a path begins at a state or a keyframe"
             if replaces_head and await self._may_patch(base, sources):
                 await self._apply(base, sources, self._files.restage(base.hash), is_in_place=True)
             else:
-                if replaces_head and not self.keeps_history:  # such as after a downloaded anchor
+                if replaces_head and not self.keeps_history:  # such as after a downloaded keyframe
                     self._versions.free_unread()
                 await self._apply(base, sources, self._files.stage(self._versions.max_bytes))
 
@@ -281,7 +281,7 @@ class WeightsFetcher:
                 (source for of_version in sources for source in of_version if source.content.content_hash == name), None
             )
             try:
-                if source is not None and source.content.kind == publish_plan.ANCHOR:
+                if source is not None and source.content.kind == publish_plan.KEYFRAME:
                     await self.obtain(source.version, holders)
                 elif source is not None:
                     await self._fetch([source], holders)
@@ -291,21 +291,21 @@ class WeightsFetcher:
 
     # -- in threads -------------------------------------------------------------------------------------------------
 
-    def _install_anchor(self, source: WeightSource) -> None:
-        """Check an anchor and make it the state file."""
+    def _install_keyframe(self, source: WeightSource) -> None:
+        """Check a keyframe and make it the state file."""
         content = source.content
         path = self._files.content_path(source.content.content_hash)
         why = why_state_invalid(path, source.version.hash)
         if why and why_content_invalid(path, content.content_hash):
             self._files.drop_content(content.content_hash)
             raise Unreachable(
-                f"the anchor of version {source.version} was lost or damaged here and is downloaded again"
+                f"the keyframe of version {source.version} was lost or damaged here and is downloaded again"
             )
         if why:
             self._refuse(source, why)
         self._files.add_state(path, source.version.hash)
         self._files.found_content(content.content_hash)  # unlists it, since the file was moved
-        self.served.is_anchor(content.content_hash, source.version.hash)
+        self.served.is_keyframe(content.content_hash, source.version.hash)
 
     async def _apply(
         self, base: Version, sources: Sequence[WeightSource], staged: Path, *, is_in_place: bool = False
@@ -340,7 +340,7 @@ class WeightsFetcher:
         others = (
             source for of_version in sources for source in of_version if source.content.content_hash == content_hash
         )
-        is_state = publish_plan.ANCHOR, True  # an anchor that is here already as the state
+        is_state = publish_plan.KEYFRAME, True  # a keyframe that is here already as the state
         return any(
             source.id not in self._bad and (source.content.kind, self._files.has_state(source.version.hash)) != is_state
             for source in others
@@ -353,8 +353,8 @@ class WeightsFetcher:
         """Register the contents of our own step, and keep them during the block."""
         names = [content.content_hash for content in report.contents]
         for content in report.contents:
-            if content.kind == publish_plan.ANCHOR:
-                self.served.is_anchor(content.content_hash, report.version.hash)
+            if content.kind == publish_plan.KEYFRAME:
+                self.served.is_keyframe(content.content_hash, report.version.hash)
             else:
                 self._files.found_content(content.content_hash)
         self._publishing.update(names)

@@ -1,4 +1,4 @@
-"""The allowance of each maker follows what the learner can use, and nothing is drawn in vain."""
+"""The allowance of each worker follows what the learner can use, and nothing is drawn in vain."""
 
 import math
 import random
@@ -30,8 +30,8 @@ def lease(*allowed: int) -> Lease:
 
 
 @given(st.builds(Quota, st.floats(1e-3, 1e5), st.floats(1e-3, 1e5)))
-def test_a_lease_carries_it(allowance: Quota) -> None:
-    assert Quota.of(lease(*allowance.in_lease()))[:2] == pytest.approx(allowance[:2], abs=5e-4)
+def test_a_lease_carries_it(quota: Quota) -> None:
+    assert Quota.of(lease(*quota.in_lease()))[:2] == pytest.approx(quota[:2], abs=5e-4)
 
 
 def test_a_lease_without_quotas_sets_no_limit() -> None:
@@ -52,12 +52,12 @@ def test_it_falls_only_where_groups_are_to_spare(spare: float, before: float, ag
 
 
 def test_it_falls_where_groups_come_in_bursts_and_never_run_out() -> None:
-    demand, allowance = Demand(LEARNER, Delays()), Quota(12.0, 1.0)
+    demand, quota = Demand(LEARNER, Delays()), Quota(12.0, 1.0)
     cycles = []
     for num_usable in [190, 158, 126, 94, 62] * 10:
         cycles.append(Cycle(num_usable, 0))
-        allowance = demand.after_step(allowance, cycles[-4:], [6] * 32, 8, 32)
-    assert allowance.proven < 10.0
+        quota = demand.after_step(quota, cycles[-4:], [6] * 32, 8, 32)
+    assert quota.proven < 10.0
 
 
 def test_expired_groups_lower_it_unless_the_learner_lacks_groups() -> None:
@@ -96,19 +96,19 @@ def test_a_manifest_of_the_leader_carries_it_until_the_next_lease(changes: dict,
 
 
 def test_it_rises_while_no_group_comes_at_all() -> None:
-    demand, allowance, wait_s = Demand(LEARNER, Delays()), Quota(1e-9, 1e-9), LEARNER.longest_wait_s
+    demand, quota, wait_s = Demand(LEARNER, Delays()), Quota(1e-9, 1e-9), LEARNER.longest_wait_s
     for number in range(20):
-        allowance = demand.after_wait(allowance, wait_s, number * (wait_s + 1)) or allowance
-    assert allowance[:2] == (LEARNER.max_in_flight,) * 2
-    assert not any(demand.after_wait(allowance, wait_s / 2, 1e6 + number * wait_s) for number in range(9)), "some came"
+        quota = demand.after_wait(quota, wait_s, number * (wait_s + 1)) or quota
+    assert quota[:2] == (LEARNER.max_in_flight,) * 2
+    assert not any(demand.after_wait(quota, wait_s / 2, 1e6 + number * wait_s) for number in range(9)), "some came"
 
 
 def test_new_keys_change_only_their_own_allowance() -> None:
     def allowed(num_new: int) -> Quota:
-        demand, allowance = Demand(LEARNER, Delays()), Quota(2.0, 1.0)
+        demand, quota = Demand(LEARNER, Delays()), Quota(2.0, 1.0)
         for _ in range(50):
-            allowance = demand.after_step(allowance, [Cycle(40, num_new)], [2] * 32, 8, 32)
-        return allowance
+            quota = demand.after_step(quota, [Cycle(40, num_new)], [2] * 32, 8, 32)
+        return quota
 
     crowded, calm = allowed(num_new=4000), allowed(num_new=8)
     assert crowded.proven == calm.proven
@@ -172,5 +172,5 @@ def test_members_divide_the_groups_in_flight_by_their_speed_and_other_workers_ha
 )
 def test_the_cap_never_keeps_a_batch_from_filling(workers, since_s, cap):
     parts = tuple(PartReceipt(peer, bytes(32), 1, speed=100) for peer in "abc")
-    head = factories.manifest(1, parts=parts, makers=tuple(map(short_peer_hash, workers)), metrics={"wall_s": 10.0})
+    head = factories.manifest(1, parts=parts, workers=tuple(map(short_peer_hash, workers)), metrics={"wall_s": 10.0})
     assert cap_from_versions("a", [head], LearnerSection(groups_per_step=16), since_s) == pytest.approx(cap)

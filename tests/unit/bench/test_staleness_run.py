@@ -35,7 +35,7 @@ def test_groups_are_as_old_as_asked_for() -> None:
     result, trace = run(spec(age=2, num_steps=5))
     assert trace["age_mean"] == [0, 1, 2, 2, 2]
     assert (result.num_updates, result.num_skipped, result.refused) == (5, 0, {})
-    assert result.rho_on == pytest.approx(1, abs=1e-3)
+    assert result.on_policy_ess == pytest.approx(1, abs=1e-3)
     assert [tick for tick, _ in result.evaluations] == [0]
 
 

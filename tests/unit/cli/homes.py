@@ -55,7 +55,7 @@ def add_versions(
 ) -> list[Manifest]:
     """A chain up to version `num`; the states of `held` lie in the home. `over` gives more fields of a step's manifest.
 
-    Each is an anchor, or a delta that lies in the home too.
+    Each is a keyframe, or a delta that lies in the home too.
     """
     recipe = recipe or RECIPE
     chain: list[Manifest] = []

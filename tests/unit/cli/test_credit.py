@@ -32,7 +32,7 @@ def homes(tmp_path: Path) -> tuple[Home, Home]:
     me = Identity.create(mine.identity).peer_id
     Identity.create(other.identity)
     for home in (mine, other):
-        add_versions(home, 4, (), over=lambda step: {"makers": (short_peer_hash(me if step % 2 else "somebody"),)})
+        add_versions(home, 4, (), over=lambda step: {"workers": (short_peer_hash(me if step % 2 else "somebody"),)})
     return mine, other
 
 
@@ -94,7 +94,7 @@ def test_a_proof_only_fills_gaps_and_only_by_learners(homes, step: int, signer: 
     mine, other = homes
     forget(mine, 2, 3)
     key, proof = Identity.load(other.identity), mine.state / "proof"
-    manifest = factories.manifest(step, signer, makers=(short_peer_hash(key.peer_id),))
+    manifest = factories.manifest(step, signer, workers=(short_peer_hash(key.peer_id),))
     signed = codec.sign_record(manifest, factories.identity(signer), RECIPE.swarm_id)
     Journal(proof).write([Row(b"", signed, 1, step, b"")] * 2)
     for claimed in (1, 2):
@@ -107,7 +107,7 @@ def test_a_learner_cant_prove_more_groups_than_a_gap_has(homes: tuple[Home, Home
     mine, other = homes
     forget(mine, 2, 3)
     key, proof = Identity.load(other.identity), mine.state / "proof"
-    manifest = factories.manifest(3, makers=(short_peer_hash(key.peer_id),) * 3, group_ids=(bytes(32),) * 3)
+    manifest = factories.manifest(3, workers=(short_peer_hash(key.peer_id),) * 3, group_ids=(bytes(32),) * 3)
     Journal(proof).write([Row(b"", codec.sign_record(manifest, factories.identity(0), RECIPE.swarm_id), 1, 3, b"")])
     receipt = write_receipt(read_versions(mine).ids[4], Credit(3, 4), key, RECIPE.swarm_id)
     assert "the proof is false" in p2prl(mine, "credit", "--check", receipt, "--proof", str(proof)).stderr
@@ -123,13 +123,13 @@ def test_a_receipt_of_a_node_that_joined_late_is_true_for_the_others(homes: tupl
 def test_versions_that_name_no_makers_or_too_many_count_for_nobody() -> None:
     manifest, tag = factories.manifest(), short_peer_hash("me")
     assert credit_in(manifest, "me") == Credit()
-    assert credit_in(msgspec.structs.replace(manifest, makers=(tag, tag)), "me") == Credit()
-    assert credit_in(msgspec.structs.replace(manifest, makers=(tag,)), "me") == Credit(1, 1, 1, 2)
+    assert credit_in(msgspec.structs.replace(manifest, workers=(tag, tag)), "me") == Credit()
+    assert credit_in(msgspec.structs.replace(manifest, workers=(tag,)), "me") == Credit(1, 1, 1, 2)
 
 
 def test_it_says_when_versions_name_no_workers(homes: tuple[Home, Home], tmp_path: Path) -> None:
     old = make_home(tmp_path / "old")
     Identity.create(old.identity)
-    add_versions(old, 2, (), over=lambda step: {"makers": ()})
+    add_versions(old, 2, (), over=lambda step: {"workers": ()})
     assert "0.1.0" in p2prl(old, "credit").output
     assert "0.1.0" not in p2prl(homes[0], "credit").output

@@ -51,7 +51,7 @@ async def test_a_row_has_all_that_a_step_used(open_node_stores: MakeStores, tmp_
     row = pyarrow.parquet.read_table(tmp_path / "answers.parquet").to_pylist()[-1]
     made = given.groups[0]
     assert row == {
-        "step": 5, "version": str(report.version), "group": given.group_ids[0].hex(), "maker": made.maker,
+        "step": 5, "version": str(report.version), "group": given.group_ids[0].hex(), "maker": made.worker,
         "made_at": factories.NOW, "engine": "scripted 1", "environment": "addition", "prompt_index": made.prompt_index,
         "prompt": "123",
         "text": "123", "prompt_ids": [3, 4, 5], "temperature": 1.0, "token_ids": [3, 4, 5, 1],

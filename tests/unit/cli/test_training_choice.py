@@ -56,7 +56,7 @@ def test_a_larger_batch_gets_a_higher_rate_but_only_for_its_entropy(num_groups, 
         return recipe.model_copy(update={"learner": recipe.learner.model_copy(update=values)})
 
     def applied(recipe):
-        facts = BatchFacts(num_groups, 128.0, unsolved=1.0, rho=1.0, rho_on=1.0)
+        facts = BatchFacts(num_groups, 128.0, unsolved=1.0, rho=1.0, on_policy_ess=1.0)
         return step_size(recipe, recipe.learner.learning_rate, facts, step=100).rate
 
     small = chosen(SMOLLM2)

@@ -26,7 +26,7 @@ def home(tmp_path: Path) -> Home:
 
 @pytest.fixture
 def chain(home: Home) -> list[Manifest]:
-    """All versions are anchors: the newest two are kept."""
+    """All versions are keyframes: the newest two are kept."""
     return add_versions(home, 4, (1, 3, 4))
 
 

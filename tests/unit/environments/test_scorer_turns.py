@@ -151,7 +151,7 @@ def test_slow_words_count_as_slow_answers() -> None:
 
 @pytest.mark.parametrize("fault", ["raise.", "slow.", "silence.", "percent."])
 def test_tokens_that_were_given_after_a_fault_are_refused(fault: str) -> None:
-    """An honest maker is given nothing there, so these tokens are invented."""
+    """An honest worker is given nothing there, so these tokens are invented."""
     made = scorer()
     for turns in ((fault,), ("a.", fault)):
         token_ids, runs = played(made, 4, *turns)

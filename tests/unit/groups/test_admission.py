@@ -44,7 +44,7 @@ def test_an_honest_group_is_admitted() -> None:
 
 
 CASES: list[tuple[str, Group]] = [
-    ("wrong_maker", group(maker=1)),
+    ("wrong_maker", group(worker=1)),
     ("wrong_environment", group(environment="subtraction")),
     ("wrong_tokenizer", group(tokenizer_hash=bytes(32))),
     ("wrong_sampling", group(sampling=Sampling(0.9, 1.0, 0, 5))),
@@ -103,8 +103,8 @@ def test_a_group_whose_weights_changed_on_the_way_is_good_while_one_token_is_you
 def test_what_this_node_knows_counts() -> None:
     assert verdict_on(group(), age_of=lambda version: None) == "unknown_version"
     assert verdict_on(group(), seen=lambda group_id: group_id == ID) == "duplicate"
-    assert verdict_on(group(), group_at=lambda maker, counter: bytes(32)) == "counter_reused"
-    assert verdict_on(group(), group_at=lambda maker, counter: ID) == ""
+    assert verdict_on(group(), group_at=lambda worker, counter: bytes(32)) == "counter_reused"
+    assert verdict_on(group(), group_at=lambda worker, counter: ID) == ""
 
 
 def test_an_environment_version_is_enforced_where_the_recipe_names_one() -> None:
@@ -184,10 +184,10 @@ def test_verdicts_do_not_depend_on_the_order_of_arrival(source: random.Random) -
     given_ids: set[bytes] = set()
     for found in arriving:
         group_id, _ = factories.signed(found)
-        known = knowledge(seen=given_ids.__contains__, group_at=lambda maker, counter: held.get((maker, counter)))
+        known = knowledge(seen=given_ids.__contains__, group_at=lambda worker, counter: held.get((worker, counter)))
         assert examine(found, group_id, PEER, RULES, known) == expected[found.counter]
         given_ids.add(group_id)
-        held[found.maker, found.counter] = group_id
+        held[found.worker, found.counter] = group_id
 
 
 def test_rules_come_from_the_recipe() -> None:

@@ -25,9 +25,9 @@ RULES = SelectionRules(groups_per_step=4, longest_wait_s=10.0, max_age=5)
 
 
 def entry(
-    number: int, maker: str = "a", age: int | None = 0, waiting_since: float = 0.0, has_advantage: bool = True
+    number: int, worker: str = "a", age: int | None = 0, waiting_since: float = 0.0, has_advantage: bool = True
 ) -> Entry:
-    return Entry(bytes([number]) * 32, maker, age, waiting_since, has_advantage)
+    return Entry(bytes([number]) * 32, worker, age, waiting_since, has_advantage)
 
 
 def numbers(ids: tuple[bytes, ...]) -> list[int]:
@@ -63,8 +63,8 @@ def test_bounds(
     assert len(set(choice.batch)) == len(batch)
     assert all(made in usable for made in batch)
     assert set(choice.dropped) == {made.id for made in given_entries} - {made.id for made in usable}
-    if len({made.maker for made in usable}) >= 3 and batch:
-        most = max(Counter(made.maker for made in batch).values())
+    if len({made.worker for made in usable}) >= 3 and batch:
+        most = max(Counter(made.worker for made in batch).values())
         assert most <= max(1, len(batch) // 2)
     assert bool(batch) == (choice.wait_s == 0.0)
     if not batch and usable:  # it comes at the time it names
@@ -76,21 +76,21 @@ def test_bounds(
 
 
 def test_with_a_surplus_the_chance_to_be_trained_on_depends_on_neither_length_nor_speed() -> None:
-    """Three times more than needed; answers arrive 0 to 6 versions old, from makers with 2 to 10 groups a step."""
-    limits, makers = (
+    """Three times more than needed; answers arrive 0 to 6 versions old, from workers with 2 to 10 groups a step."""
+    limits, workers = (
         SelectionRules(groups_per_step=16, longest_wait_s=10.0, max_age=8),
         {"a": 10, "b": 8, "c": 6, "d": 2},
     )
-    makers |= {"e": 10, "f": 8, "g": 2, "h": 2}
+    workers |= {"e": 10, "f": 8, "g": 2, "h": 2}
     ages, number = (0, 0, 1, 3, 6), itertools.count()
     made, trained = Counter[str | int](), Counter[str | int]()
-    pool: dict[bytes, tuple[str, int, int]] = {}  # maker, age at arrival, step of its version
+    pool: dict[bytes, tuple[str, int, int]] = {}  # worker, age at arrival, step of its version
     for step in range(300):
-        for maker in (maker for maker, num in makers.items() for _ in range(num)):
+        for worker in (worker for worker, num in workers.items() for _ in range(num)):
             age = ages[next(number) % len(ages)]
-            pool[next(number).to_bytes(32)] = maker, age, step - age
-            made.update((maker, age))
-        entries = [Entry(group_id, maker, step - drawn, step) for group_id, (maker, _, drawn) in pool.items()]
+            pool[next(number).to_bytes(32)] = worker, age, step - age
+            made.update((worker, age))
+        entries = [Entry(group_id, worker, step - drawn, step) for group_id, (worker, _, drawn) in pool.items()]
         choice = choose(entries, step, limits)
         for group_id in choice.batch:
             trained.update(pool[group_id][:2])
@@ -188,7 +188,7 @@ def test_age_quantiles_follow_the_segments() -> None:
 def test_new_makers_together_have_a_quarter_of_a_batch(
     given_entries: list[Entry], new: set[str], limits: SelectionRules, now: float
 ) -> None:
-    marked = [msgspec.structs.replace(made, is_new=made.maker in new) for made in given_entries]
+    marked = [msgspec.structs.replace(made, is_new=made.worker in new) for made in given_entries]
     by_id = {made.id: made for made in marked}
     batch = [by_id[group_id] for group_id in choose(marked, now, limits).batch]
     num_new = sum(made.is_new for made in batch)
@@ -207,8 +207,8 @@ def test_a_thousand_new_keys_wait_for_one_old_one_and_train_alone_when_there_is_
 
 
 def test_the_newcomers_quarter_goes_to_the_keys_that_have_come_furthest() -> None:
-    def waiting(maker, count, **values):
-        return [Entry(f"{maker} {number}".encode(), maker, 0, 0.0, **values) for number in range(count)]
+    def waiting(worker, count, **values):
+        return [Entry(f"{worker} {number}".encode(), worker, 0, 0.0, **values) for number in range(count)]
 
     entries = waiting("leader", 16) + waiting("far", 2, is_new=True, num_checked=7, queued=50)
     entries += waiting("begun", 1, is_new=True, num_checked=1, queued=51)

@@ -83,7 +83,7 @@ def test_any_table_is_bounded(table: bytes, period: int | None) -> None:
 def test_a_maker_cannot_choose_the_size_of_its_group(wanted: int | None, size: int, reason: str) -> None:
     group, known = factories.group(rewards=(1.0,) * size), factories.knowledge(group_size=lambda *_: wanted)
     rules = msgspec.structs.replace(factories.RULES, hard_group_size=4)
-    assert admission.examine(group, bytes(32), group.maker, rules, known) == reason
+    assert admission.examine(group, bytes(32), group.worker, rules, known) == reason
 
 
 def test_all_nodes_follow_the_tables(memory_path: Path) -> None:
@@ -91,9 +91,9 @@ def test_all_nodes_follow_the_tables(memory_path: Path) -> None:
         for life in lives:
             history = [manifest for _, manifest in life.stores.versions.history()]
             assert len({manifest.difficulty for manifest in history}) > 3
-            made = {pair for each in history for pair in zip(each.makers, each.group_answers, strict=True)}
-            makers = Counter(size for _, size in made)
-            assert makers.keys() == {2, 4} and min(makers.values()) > 1, "groups of both sizes passed admission"
+            made = {pair for each in history for pair in zip(each.workers, each.group_sizes, strict=True)}
+            workers = Counter(size for _, size in made)
+            assert workers.keys() == {2, 4} and min(workers.values()) > 1, "groups of both sizes passed admission"
             assert life.stores.groups.refused_here == {}
             assert not life.stores.groups.prompts.knows_difficulty(factories.version(3))
 

@@ -59,10 +59,10 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
 ) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = next(life for life in lives if life.stores.leadership.leads)
-        maker = next(life for life in lives if life.context.me not in leader.stores.leadership.validators())
+        worker = next(life for life in lives if life.context.me not in leader.stores.leadership.validators())
         match hindrance:
             case "upload cap":
-                maker.context.transport.set_rates(1e6, None)
+                worker.context.transport.set_rates(1e6, None)
             case "download cap":
                 for life in lives:
                     life.context.transport.set_rates(None, 1e6)
@@ -72,12 +72,12 @@ def test_small_groups_come_with_their_announcement_and_are_pulled_otherwise(
                 for life in lives:
                     life.loops.exchange._delivered.clear()
                     life.loops.exchange._delivered.maxlen = 0
-        await asyncio.sleep(5)  # a maker finds out once that a judge wants no deliveries
+        await asyncio.sleep(5)  # a worker finds out once that a judge wants no deliveries
         heard.clear()
-        before = maker.stores.groups.outbox.counts.admitted
+        before = worker.stores.groups.outbox.counts.admitted
         await asyncio.sleep(10)
-        assert maker.stores.groups.outbox.counts.admitted >= before + 4
-        assert bool(heard[maker.context.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
+        assert worker.stores.groups.outbox.counts.admitted >= before + 4
+        assert bool(heard[worker.context.me, exchange.DELIVER]) == (hindrance in ("none", "crowded out"))
         assert bool(heard[leader.context.me, "group"]) == (hindrance != "none")
 
     monkeypatch.setattr(exchange, "DIGEST_S", 1e9)  # A digest can overtake a delivery, whose groups are then pulled.
@@ -90,14 +90,14 @@ def test_a_false_delivery_is_blamed_on_its_sender_and_admits_nothing(memory_path
         liar, other = (life for life in lives if life is not leader)
         waiting = {row.id for row in leader.stores.groups.to_train()}
 
-        async def deliver(maker: Life, data: bytes) -> None:
+        async def deliver(worker: Life, data: bytes) -> None:
             header = GroupHeader(codec.content_hash(data), len(data), leader.stores.versions.head, 2, 0.5)
-            body = codec.encode(Delivery(Announcement(maker.context.me, (header,)), (data,)))
+            body = codec.encode(Delivery(Announcement(worker.context.me, (header,)), (data,)))
             await liar.context.transport.call(leader.context.me, DELIVER, body)
 
-        for maker, data in (other, b"in another's name"), (liar, bytes(SMALL_BYTES + 1)):
+        for worker, data in (other, b"in another's name"), (liar, bytes(SMALL_BYTES + 1)):
             with pytest.raises(PeerError):
-                await deliver(maker, data)
+                await deliver(worker, data)
         blamed: list[str] = []
         leader.context.log.blame = lambda error, peer="": blamed.append(error.peer or peer)
         await deliver(liar, b"no group")
@@ -127,14 +127,14 @@ def test_what_waits_is_announced_again(memory_path: Path) -> None:
 def test_an_announcement_that_was_lost_is_made_again_soon(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leadership, network = lives[0].stores.leadership, lives[0].world.network
-        maker = next(life for life in lives if life.context.me not in leadership.validators())
-        network.partition([maker.context.me], [place.peer for place in places if place.peer != maker.context.me])
-        maker.stores.groups.outbox.announce_at = 0.0
+        worker = next(life for life in lives if life.context.me not in leadership.validators())
+        network.partition([worker.context.me], [place.peer for place in places if place.peer != worker.context.me])
+        worker.stores.groups.outbox.announce_at = 0.0
         await asyncio.sleep(1)
         network.heal()
         heard.clear()
         await asyncio.sleep(9)
-        assert heard[maker.context.me, "announce"] == 2, "the leader and the standby wait for the next round"
+        assert heard[worker.context.me, "announce"] == 2, "the leader and the standby wait for the next round"
 
     three_nodes_that_wait(memory_path, check)
 
@@ -143,21 +143,21 @@ def test_only_the_leaders_refusal_makes_a_node_give_its_group_up(memory_path: Pa
     async def check(places: list[Place], lives: list[Life], heard: Counter) -> None:
         leader = lives[0].stores.leadership.leader
         led = next(life for life, place in zip(lives, places, strict=True) if place.peer == leader)
-        maker, bystander = (life for life in lives if life is not led)
-        kept, refused = maker.stores.groups.own_waiting()
+        worker, bystander = (life for life in lives if life is not led)
+        kept, refused = worker.stores.groups.own_waiting()
 
         async def tell(sender: Life, group_id: bytes, reason: str) -> None:
             batch = codec.encode(VerdictBatch((Verdict(group_id, False, reason),)))
-            await sender.context.transport.call(maker.context.me, "verdicts", batch)
+            await sender.context.transport.call(worker.context.me, "verdicts", batch)
 
         await tell(bystander, kept.id, "wrong_reward")
         await tell(led, kept.id, "quarantined")
-        assert [row.id for row in maker.stores.groups.own_waiting()] == [kept.id, refused.id]
+        assert [row.id for row in worker.stores.groups.own_waiting()] == [kept.id, refused.id]
         await tell(led, refused.id, "unknown_version")
-        assert [row.id for row in maker.stores.groups.own_waiting()] == [kept.id]
-        made = maker.stores.groups.outbox.counts.groups
+        assert [row.id for row in worker.stores.groups.own_waiting()] == [kept.id]
+        made = worker.stores.groups.outbox.counts.groups
         await asyncio.sleep(5)
-        assert maker.stores.groups.outbox.counts.groups == made + 1, "the place that became free was not used"
+        assert worker.stores.groups.outbox.counts.groups == made + 1, "the place that became free was not used"
 
     three_nodes_that_wait(memory_path, check)
 

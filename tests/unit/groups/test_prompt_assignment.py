@@ -24,8 +24,8 @@ def test_it_never_draws_a_held_out_prompt(step: int, counter: int, num_prompts: 
 
 def test_it_depends_on_maker_version_and_counter() -> None:
     draws = {
-        prompt_index(factories.identity(maker).peer_id, factories.version(step), counter)
-        for maker in range(5)
+        prompt_index(factories.identity(worker).peer_id, factories.version(step), counter)
+        for worker in range(5)
         for step in range(5)
         for counter in range(5)
     }
@@ -40,9 +40,9 @@ def test_it_spreads_over_a_small_data_set() -> None:
 def test_each_token_has_a_number_of_its_own_that_goes_on_over_turns() -> None:
     group = factories.group(counter=3)
     whole = numbers_of(factories.SWARM, group, 1).take(9)
-    key = sampling_key(factories.SWARM, group.maker, group.versions[0], 3)
+    key = sampling_key(factories.SWARM, group.worker, group.versions[0], 3)
     assert Numbers(key, 1, first=4).take(5) == whole[4 * NUMBER_BYTES :]
     others = [numbers_of(factories.SWARM, group, 0), numbers_of(bytes(32), group, 1)]
-    others += [numbers_of(factories.SWARM, factories.group(maker, counter=4 - maker), 1) for maker in range(2)]
+    others += [numbers_of(factories.SWARM, factories.group(worker, counter=4 - worker), 1) for worker in range(2)]
     others.append(numbers_of(factories.SWARM, factories.group(counter=3, step=6), 1))
     assert len({whole, *(other.take(9) for other in others)}) == 6

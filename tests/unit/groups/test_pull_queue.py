@@ -14,8 +14,8 @@ def header(i: int, step: int = 0) -> GroupHeader:
     return GroupHeader(i.to_bytes(8, "big") * 4, 1000, Version(1, step, bytes(32)), 8, 0.5)
 
 
-def announce(queue: PullQueue, maker: str, *headers: GroupHeader, now: float = 0.0) -> tuple[GroupHeader, ...]:
-    return queue.heard(Announcement(maker, headers), now)
+def announce(queue: PullQueue, worker: str, *headers: GroupHeader, now: float = 0.0) -> tuple[GroupHeader, ...]:
+    return queue.heard(Announcement(worker, headers), now)
 
 
 def pulled(pulls) -> list[tuple[str, list[int]]]:
@@ -115,14 +115,14 @@ def test_one_maker_cant_push_out_the_others():
     announce(queue, "quiet", header(1))
     for i in range(10, 60):
         announce(queue, "loud", header(i))
-    assert [h for maker, h in known(queue) if maker == "quiet"] == [header(1)]
+    assert [h for worker, h in known(queue) if worker == "quiet"] == [header(1)]
     assert len(queue) == 4
 
 
 def test_nobody_can_push_out_a_makers_groups_in_its_name():
     queue = PullQueue(PullRules(max_per_announcer=3))
     announce(queue, "maker", header(1))
-    queue.announced("liar", "maker", [header(2)], 0.0)  # a group of the maker's that we had not heard of
+    queue.announced("liar", "maker", [header(2)], 0.0)  # a group of the worker's that we had not heard of
     announce(queue, "maker", header(2))
     for i in range(10, 60):
         queue.announced("liar", "maker", [header(i)], 1.0)
@@ -175,8 +175,8 @@ def test_a_digest_exchange_finds_exactly_what_is_missing(ours, theirs):
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 40)), max_size=120))
 def test_tables_are_bounded_whatever_is_announced(plan):
     queue = PullQueue(PullRules(max_groups=10, max_per_announcer=6, max_done=12, max_sources=2))
-    for now, (maker, i) in enumerate(plan):
-        announce(queue, maker, header(i), now=float(now))
+    for now, (worker, i) in enumerate(plan):
+        announce(queue, worker, header(i), now=float(now))
         for pull in queue.to_pull(float(now), 4):
             queue.failed(pull.headers[0].id, pull.peer, float(now))
         assert len(queue) <= 10 and len(queue._done) <= 12

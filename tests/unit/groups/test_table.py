@@ -35,9 +35,9 @@ def table() -> Iterator[GroupTable]:
         yield opened
 
 
-def keep(table: GroupTable, counter: int, state: str = "admitted", *, maker: int = 1) -> bytes:
-    group = factories.group(maker, counter)
-    group_id, signed = factories.signed(group, maker)
+def keep(table: GroupTable, counter: int, state: str = "admitted", *, worker: int = 1) -> bytes:
+    group = factories.group(worker, counter)
+    group_id, signed = factories.signed(group, worker)
     table.save(group, header_of(group, group_id, len(signed)), signed, state, NOW)
     return group_id
 
@@ -51,10 +51,10 @@ def test_a_group_is_kept_once_with_its_body(table: GroupTable) -> None:
     keep(table, 7, "own")
     found, group = table.get(group_id), factories.group(1, 7)
     assert found is not None and table.body(group_id) == factories.signed(group, 1)[1]
-    assert (found.maker, found.counter, found.version, found.state) == (group.maker, 7, group.versions[0], "admitted")
+    assert (found.worker, found.counter, found.version, found.state) == (group.worker, 7, group.versions[0], "admitted")
     assert (found.reward_mean, found.num_answers, found.own) == (0.5, 2, False)
     assert table.knows(group_id) and not table.knows(bytes(32))
-    assert table.at_counter(group.maker, 7) == group_id and table.at_counter(group.maker, 8) is None
+    assert table.at_counter(group.worker, 7) == group_id and table.at_counter(group.worker, 8) is None
     assert table.body(bytes(32)) is None and table.get(bytes(32)) is None
 
 
@@ -183,7 +183,7 @@ def test_swarms_of_one_file_have_groups_of_their_own(tmp_path: Path) -> None:
         waiting, admitted = keep(table, 1, "own"), keep(table, 2)
     with table_at(path, other) as table:
         assert (table.own_waiting(), table.to_train()) == ([], [])
-        assert table.get(admitted) is None and table.at_counter(factories.group(1, 1).maker, 1) is None
+        assert table.get(admitted) is None and table.at_counter(factories.group(1, 1).worker, 1) is None
         keep(table, 4, "own")
     with table_at(path, one) as table:
         assert (ids(table.own_waiting()), ids(table.to_train())) == ([waiting], [waiting, admitted])
@@ -205,7 +205,7 @@ def test_a_file_of_an_older_release_is_sorted_by_swarm(tmp_path: Path) -> None:
         old.executescript(f"{MIGRATIONS[0]}; PRAGMA user_version = 1;")
         group = factories.group(1, 1)
         group_id, signed = factories.signed(group, 1)
-        row = (group_id, group.maker, 1, 0, 0, bytes(32), 1, "own", "", 0.5, 2, NOW, NOW, len(signed), 0, signed)
+        row = (group_id, group.worker, 1, 0, 0, bytes(32), 1, "own", "", 0.5, 2, NOW, NOW, len(signed), 0, signed)
         old.execute(f"INSERT INTO groups VALUES ({', '.join('?' * len(row))})", row)
         old.commit()
     with table_at(path) as table:

@@ -1,4 +1,4 @@
-"""The leader's calls to makers: refusals at once, admissions in turns."""
+"""The leader's calls to workers: refusals at once, admissions in turns."""
 
 import asyncio
 from pathlib import Path

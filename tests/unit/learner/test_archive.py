@@ -51,7 +51,7 @@ async def test_a_step_comes_back_with_its_groups(open_node_stores: MakeStores) -
         given.ages,
         given.parent,
     )
-    assert (step.rho_on, step.parts, step.fresh) == (0.75, (), ())  # paths of this machine are nobody's business
+    assert (step.on_policy_ess, step.parts, step.fresh) == (0.75, (), ())  # paths of this machine are nobody's business
 
 
 async def test_the_oldest_steps_go_when_the_space_is_used_up(open_node_stores: MakeStores) -> None:

@@ -12,7 +12,7 @@ from p2prl.core.gpu_lock import GpuLock
 from p2prl.errors import P2prlError
 from p2prl.evaluation.loops.recovery import CollapseRecovery
 from p2prl.groups.verdicts import Verdicts
-from p2prl.learner.batch import RHO_ON_GROUPS, BatchBuilder
+from p2prl.learner.batch import ON_POLICY_ESS_GROUPS, BatchBuilder
 from p2prl.learner.load import LeaderLoad
 from p2prl.learner.loop import LearnerLoop
 from p2prl.learner.trainer_client import TrainerClient
@@ -95,7 +95,7 @@ async def test_a_new_key_whose_group_grew_too_old_keeps_its_turn(stores: Stores)
     waiting = await chooses.waiting()
 
     def turns(*workers: str) -> list[int]:
-        rows = [replace(waiting.rows[0], maker=worker) for worker in workers]
+        rows = [replace(waiting.rows[0], worker=worker) for worker in workers]
         return [
             entry.queued
             for entry in chooses.candidates(waiting._replace(rows=rows, restricted=dict.fromkeys(workers, 0)))
@@ -111,7 +111,7 @@ async def test_every_other_turn_of_new_keys_is_in_order_whatever_its_step(stores
     waiting = await chooses.waiting()
     workers = [f"worker {number}" for number in range(8)]
     waiting = waiting._replace(
-        rows=[replace(waiting.rows[0], maker=each) for each in workers], restricted=dict.fromkeys(workers, 0)
+        rows=[replace(waiting.rows[0], worker=each) for each in workers], restricted=dict.fromkeys(workers, 0)
     )
     in_order = []
     for counter in range(1, 5):
@@ -140,15 +140,15 @@ def test_fresh_samples_are_the_fresh_groups_that_the_step_does_not_take(stores: 
     assert made(stores, 99, Version(7, 3, bytes(32))) not in admitted
     chooses = next_batch_of(stores)
     assert [group.counter for group in chooses.fresh(admitted[:2])] == [2, 3, 4]
-    assert chooses.fresh((bytes(32),) * RHO_ON_GROUPS) == ()
-    assert len(chooses.fresh((bytes(32),) * (RHO_ON_GROUPS - 1))) == 1
+    assert chooses.fresh((bytes(32),) * ON_POLICY_ESS_GROUPS) == ()
+    assert len(chooses.fresh((bytes(32),) * (ON_POLICY_ESS_GROUPS - 1))) == 1
 
 
 def test_unaudited_groups_of_new_keys_are_no_fresh_samples(stores: Stores) -> None:
     """False log-probs would set the size of all later steps."""
     made(stores, 0, stores.versions.head)
     chooses = next_batch_of(stores)
-    chooses._is_restricted = lambda maker: True
+    chooses._is_restricted = lambda worker: True
     assert chooses.fresh(()) == ()
 
 
@@ -156,14 +156,14 @@ def test_a_version_is_sent_as_deltas_from_what_is_here(swarm: Swarm) -> None:
     versions, loop = swarm.learner.versions, loop_of(swarm.learner.stores)
 
     def wanted() -> tuple[list[int], bool]:
-        bases, anchor = loop._publisher._bases()
+        bases, keyframe = loop._publisher._bases()
         assert all(base.path == str(versions.state_path(base.version)) for base in bases)
-        return [base.version.step for base in bases], anchor
+        return [base.version.step for base in bases], keyframe
 
     assert wanted() == ([0], False)
     swarm.grow(15)
     assert wanted() == ([15, 0], False)  # the sixteenth since the base
-    swarm.grow(3, anchors=[17])
+    swarm.grow(3, keyframes=[17])
     assert wanted() == ([18], False)
     swarm.grow(14)
     assert wanted() == ([32, 17], False)

@@ -30,7 +30,7 @@ WHOLE = ExportInfo("whole", "cd" * 32, "apache-2.0", True, "p2prl 0.1.0")
 
 def chain(length: int) -> list[Manifest]:
     return [
-        factories.manifest(step, step % 3 == 0, group_rewards=(step / length,), group_answers=(8,))
+        factories.manifest(step, step % 3 == 0, group_rewards=(step / length,), group_sizes=(8,))
         for step in range(1, length + 1)
     ]
 
@@ -52,8 +52,8 @@ def test_versions_are_summed_up_in_a_few_rows() -> None:
 def test_the_card_names_who_wrote_the_answers() -> None:
     peers = [factories.identity(number).peer_id for number in range(2)]
     steps = [
-        factories.manifest(1, makers=(short_peer_hash(peers[0]),)),
-        factories.manifest(2, makers=(*map(short_peer_hash, peers),)),
+        factories.manifest(1, workers=(short_peer_hash(peers[0]),)),
+        factories.manifest(2, workers=(*map(short_peer_hash, peers),)),
     ]
     text = card(training_summary(steps[-1].version, steps, {}, **RECIPE), WHOLE)
     assert f"| {friendly_name(peers[0])} (2 groups), {friendly_name(peers[1])} (1 groups) |" in text
@@ -89,7 +89,7 @@ def test_the_card_has_all_sections() -> None:
 
 def test_numbers_that_are_not_finite_are_left_out() -> None:
     metrics = {"eval_reward": math.inf, "eval_step": 1.0}
-    odd = factories.manifest(1, group_rewards=(math.nan,), metrics=metrics, published_at=1e300, group_answers=(0,))
+    odd = factories.manifest(1, group_rewards=(math.nan,), metrics=metrics, published_at=1e300, group_sizes=(0,))
     made = training_summary(odd.version, [odd], scores_by_step([odd]), **RECIPE)
     assert made.spans[0].reward is None and made.spans[0].eval_reward is None
     assert "| 1 | 1 | 0 |  |  |  |  |" in card(made, WHOLE)

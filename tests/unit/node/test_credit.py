@@ -13,8 +13,8 @@ DAY = 86400
 def test_credit_follows_the_chain_of_the_head() -> None:
     table = CurveWriter(Database(MEMORY), find("addition")[0], "me")
 
-    def grow(step, maker, at):
-        made = factories.manifest(step, makers=(short_peer_hash(maker),), published_at=at)
+    def grow(step, worker, at):
+        made = factories.manifest(step, workers=(short_peer_hash(worker),), published_at=at)
         table.follow(step - 1, [(bytes([step]), made)])
 
     credits, now = Credits(table), factories.NOW

@@ -47,7 +47,7 @@ async def pair(swarm: Swarm) -> tuple[Node, Node]:
 async def test_an_honest_name_with_another_size_or_list_is_refused(
     swarm: Swarm, kind: str, lie: dict[str, Any]
 ) -> None:
-    swarm.grow(2, anchors=[1])
+    swarm.grow(2, keyframes=[1])
     node, stranger = await pair(swarm)
     honest = swarm.content(1, kind)
     PartialFile.open(node.context.home.blobs, honest)

@@ -214,7 +214,7 @@ def test_files_of_old_versions_go_also_where_versions_were_skipped(memory_path: 
             versions, home = life.stores.versions, life.context.home
             assert versions.head.step > 60
             states = [path for path in home.states.rglob("*") if path.is_file()]
-            assert len(states) <= retention.KEEP_ANCHORS + 2  # the head, and one that was read or made just now
+            assert len(states) <= retention.KEEP_KEYFRAMES + 2  # the head, and one that was read or made just now
             named = {c.content_hash.hex() for manifest in versions.manifests() for c in manifest.contents}
             contents = {path.name: path.stat().st_size for path in home.blobs.rglob("*/[!.]*") if path.is_file()}
             assert contents.keys() <= named
@@ -224,31 +224,31 @@ def test_files_of_old_versions_go_also_where_versions_were_skipped(memory_path: 
 
 
 class Suspicious(LogprobCheck):
-    """A check that finds one maker's log-probs implausible."""
+    """A check that finds one worker's log-probs implausible."""
 
     def __init__(self, liar: str) -> None:
         super().__init__()
         self._liar = liar
 
-    def is_implausible(self, maker: str, log_ratios: Sequence[float]) -> bool:
-        return super().is_implausible(maker, [log_ratio + 12.0 * (maker == self._liar) for log_ratio in log_ratios])
+    def is_implausible(self, worker: str, log_ratios: Sequence[float]) -> bool:
+        return super().is_implausible(worker, [log_ratio + 12.0 * (worker == self._liar) for log_ratio in log_ratios])
 
 
 @pytest.mark.slow
 def test_who_claims_what_nobody_draws_is_out_for_hours_and_hears_it(memory_path: Path) -> None:
     async def check(places: list[Place], lives: list[Life], attacker: Attacker) -> None:
-        leader, maker = lives[0].stores, lives[1].stores
-        lives[0].context.trust.logprobs = Suspicious(maker.context.me)
+        leader, worker = lives[0].stores, lives[1].stores
+        lives[0].context.trust.logprobs = Suspicious(worker.context.me)
         await asyncio.sleep(20)
-        assert leader.context.trust.standing(maker.context.me).is_quarantined
-        assert not [row for row in leader.groups.to_train() if row.maker == maker.context.me]
-        assert maker.groups.outbox.counts.refused["unlikely_draws"] >= 1
+        assert leader.context.trust.standing(worker.context.me).is_quarantined
+        assert not [row for row in leader.groups.to_train() if row.worker == worker.context.me]
+        assert worker.groups.outbox.counts.refused["unlikely_draws"] >= 1
         before = leader.versions.head.step
         await asyncio.sleep(20)
         assert leader.versions.head.step > before, "the others train on"
-        makers = lives[0]._place.database.run("SELECT maker FROM groups WHERE step > ?", (before,))
-        assert {maker for (maker,) in makers} == {leader.context.me}
-        standing = leader.context.trust._reputations.of(maker.context.me)
+        workers = lives[0]._place.database.run("SELECT maker FROM groups WHERE step > ?", (before,))
+        assert {worker for (worker,) in workers} == {leader.context.me}
+        standing = leader.context.trust._reputations.of(worker.context.me)
         assert not quarantined(standing, leader.context.unix() + 12 * 3600)
 
     beside_an_attacker(memory_path, check)

@@ -1,4 +1,4 @@
-"""A node whose line is slower than anchors come arrives at the head in the end. Real files under virtual time."""
+"""A node whose line is slower than keyframes come arrives at the head in the end. Real files under virtual time."""
 
 import asyncio
 from collections.abc import Callable
@@ -17,10 +17,10 @@ from tests.unit.versions.transfer.transfers import virtual
 
 STATE_BYTES = 9 * 2**20  # three pieces
 NUM_CHANGED = 600_000  # words of a step: a delta is 4 % of the state
-STEP_S, ANCHOR_EVERY = 100.0, 2
-BEGAN = 4 * ANCHOR_EVERY + 1  # versions before the node joins: the newest is an anchor
-ANCHOR_S = STEP_S * ANCHOR_EVERY
-RATE = STATE_BYTES / (3 * ANCHOR_S)  # an anchor takes three times their interval
+STEP_S, KEYFRAME_EVERY = 100.0, 2
+BEGAN = 4 * KEYFRAME_EVERY + 1  # versions before the node joins: the newest is a keyframe
+KEYFRAME_S = STEP_S * KEYFRAME_EVERY
+RATE = STATE_BYTES / (3 * KEYFRAME_S)  # a keyframe takes three times their interval
 MAX_STEPS = 24
 
 
@@ -47,7 +47,7 @@ def held_bytes(node: Node) -> int:
 async def grow(swarm: Swarm) -> None:
     """One version; what the learner does not need any more goes."""
     step = len(swarm.manifests) + 1
-    swarm.grow(1, anchors=[step] if step % ANCHOR_EVERY == 1 else [])
+    swarm.grow(1, keyframes=[step] if step % KEYFRAME_EVERY == 1 else [])
     swarm.learner.follower._collected_head = b""
     await swarm.learner.follower._collect_garbage()
 
@@ -111,8 +111,8 @@ def test_it_arrives_at_the_head_while_anchors_come_three_times_as_fast(memory_pa
         assert got < 1.05 * (STATE_BYTES + deltas), "one anchor, and the deltas since: nothing twice"
         await asyncio.sleep(200.0)
         await grow(swarm)
-        anchors = [step for step in swarm.learner.steps() if step % ANCHOR_EVERY == 1]
-        assert len(anchors) <= retention.KEEP_ANCHORS, "nobody takes the old one any more"
+        keyframes = [step for step in swarm.learner.steps() if step % KEYFRAME_EVERY == 1]
+        assert len(keyframes) <= retention.KEEP_KEYFRAMES, "nobody takes the old one any more"
         swarm.close()
 
     virtual(program)
@@ -120,7 +120,7 @@ def test_it_arrives_at_the_head_while_anchors_come_three_times_as_fast(memory_pa
 
 @pytest.mark.slow
 def test_a_joiner_that_is_cut_off_goes_on_with_what_it_has_half_of(memory_path: Path) -> None:
-    """The partial download is used after a newer anchor was published, and after a restart."""
+    """The partial download is used after a newer keyframe was published, and after a restart."""
 
     async def program():
         swarm = slow_swarm(memory_path)
@@ -133,10 +133,10 @@ def test_a_joiner_that_is_cut_off_goes_on_with_what_it_has_half_of(memory_path: 
         await asyncio.sleep(0.95 * STATE_BYTES / RATE)  # two of its pieces are here
         obtaining.cancel()
         await asyncio.gather(obtaining, return_exceptions=True)
-        for _ in range(ANCHOR_EVERY):
+        for _ in range(KEYFRAME_EVERY):
             await grow(swarm)
         await joiner.fetcher.collect()
-        newest = BEGAN + ANCHOR_EVERY
+        newest = BEGAN + KEYFRAME_EVERY
         lost = frozenset(swarm.content(step).content_hash for step in range(1, BEGAN))
         swarm.network.crash(joiner.context.me)
         for node in (joiner, swarm.node(1)):

@@ -20,12 +20,12 @@ from tests.unit.conftest import MakeStores
 
 
 def follow(stores: Stores, num: int, held: tuple[int, ...]) -> None:
-    """Make a chain of `num` versions, all anchors; the states of the steps in `held` are on this disk."""
+    """Make a chain of `num` versions, all keyframes; the states of the steps in `held` are on this disk."""
     versions = stores.versions
     before, parent = versions.base, codec.ZERO_HASH
     for step in range(1, num + 1):
         version = Version(1, step, codec.content_hash(b"state %d" % step))
-        content = factories.anchor(step)
+        content = factories.keyframe(step)
         made = factories.manifest(step, version=version, parent=before, parent_id=parent, contents=(content,))
         parent, before = codec.content_hash(b"manifest %d" % step), version
         versions.tree.add(parent, made)
@@ -77,8 +77,8 @@ def test_the_report_of_a_node_without_versions_is_empty(stores: Stores) -> None:
 def test_downloads_are_reported(stores: Stores) -> None:
     follow(stores, 3, ())
     stores.versions.head_id = codec.ZERO_HASH  # a newcomer, which has no version yet
-    anchor = next(m for m in stores.versions.manifests() if m.version.step == 3).contents[0]
-    stores.versions.transfers[anchor.content_hash] = Progress(400, 1000, num_peers=2, bytes_per_s=50.0)
+    keyframe = next(m for m in stores.versions.manifests() if m.version.step == 3).contents[0]
+    stores.versions.transfers[keyframe.content_hash] = Progress(400, 1000, num_peers=2, bytes_per_s=50.0)
     stores.versions.transfers[bytes(32)] = Progress(1, 2)  # of a version that was forgotten meanwhile
     awaited = weights_report(stores).awaited
     assert awaited is not None

@@ -36,13 +36,13 @@ def listed(founder: int = 0, peer: str = "host") -> VerifiedCard:
 
 def news(roster_by: int = 0, learner: int = 1, expires_at: float = NOW + 9, **manifest: Any) -> News:
     roster = Roster(1, (RosterLearner(LEARNER.peer_id, int(expires_at)),))
-    maker = identity(learner)
-    lease = Lease(1, maker.peer_id, 5, version(7), bytes(32), 0, 0)
+    worker = identity(learner)
+    lease = Lease(1, worker.peer_id, 5, version(7), bytes(32), 0, 0)
     made = factories.manifest(7, learner=learner, group_rewards=(0.25, 0.75), published_at=NOW - 3, **manifest)
     return News(
         codec.sign_record(roster, identity(roster_by), SWARM),
-        codec.sign_record(lease, maker, SWARM),
-        codec.sign_record(made, maker, SWARM),
+        codec.sign_record(lease, worker, SWARM),
+        codec.sign_record(made, worker, SWARM),
         4,
     )
 

@@ -139,7 +139,7 @@ async def test_finding_the_wrong_delta_of_a_long_path_leaves_no_file_behind(swar
 
 @pytest.mark.parametrize("damage", ["rotted", "gone"])
 async def test_an_anchor_that_rotted_before_it_was_used_is_nobodys_fault(swarm: Swarm, damage: str) -> None:
-    swarm.grow(1, anchors=[1], tell=lambda step, parent, version, contents: contents[1:])
+    swarm.grow(1, keyframes=[1], tell=lambda step, parent, version, contents: contents[1:])
     content = swarm.content(1, "anchor")
     node = await newcomer(swarm)
     path = path_of(node.context.home.blobs, content.content_hash)
@@ -154,18 +154,18 @@ async def test_an_anchor_that_rotted_before_it_was_used_is_nobodys_fault(swarm: 
 
 
 async def test_an_anchor_whose_state_is_made_again_is_compared_again(swarm: Swarm) -> None:
-    """The downloaded anchor may have a different layout than the state that deltas give."""
-    swarm.grow(2, anchors=[2])
+    """The downloaded keyframe may have a different layout than the state that deltas give."""
+    swarm.grow(2, keyframes=[2])
     node = await newcomer(swarm)
-    name, anchor = swarm.version(2).hash, swarm.content(2, "anchor").content_hash
-    node.fetcher.served.is_anchor(bytes(32), name)
+    name, keyframe = swarm.version(2).hash, swarm.content(2, "anchor").content_hash
+    node.fetcher.served.is_keyframe(bytes(32), name)
     await obtain(swarm, node, 2)
-    assert node.fetcher.served.find(anchor) == node.versions.files.state_path(name)
+    assert node.fetcher.served.find(keyframe) == node.versions.files.state_path(name)
 
 
 async def test_parts_of_what_is_not_wanted_any_more_go(swarm: Swarm) -> None:
     """Partial files of versions on our own chain go too: the version is here, or was not needed."""
-    swarm.grow(4, anchors=[2, 4])
+    swarm.grow(4, keyframes=[2, 4])
     node = await newcomer(swarm)
     await obtain(swarm, node, 3)
     node.versions.adopt(swarm.manifests[2][0])

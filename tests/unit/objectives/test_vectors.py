@@ -94,10 +94,10 @@ def test_effective_sample_size_is_the_reference(case: int) -> None:
 
 
 @pytest.mark.parametrize("case", range(len(CASES)))
-@pytest.mark.parametrize(("name", "rho_on"), [("vcpo_cap8_base1", 1.0), ("vcpo_cap8_base0.55_sum", 0.55)])
-def test_step_size_of_a_batch_is_the_reference(case: int, name: str, rho_on: float) -> None:
+@pytest.mark.parametrize(("name", "on_policy_ess"), [("vcpo_cap8_base1", 1.0), ("vcpo_cap8_base0.55_sum", 0.55)])
+def test_step_size_of_a_batch_is_the_reference(case: int, name: str, on_policy_ess: float) -> None:
     batch, logp = batch_of(CASES[case], torch.float64)
     expected = CASES[case]["expect"][name]
     rho = EssState.of(log_ratio(batch.prepare(), logp.detach())).rho
     assert rho == pytest.approx(expected["ess_ratio"], rel=1e-9)
-    assert lr_multiplier(rho, rho_on) == pytest.approx(expected["lr_multiplier"], rel=1e-9)
+    assert lr_multiplier(rho, on_policy_ess) == pytest.approx(expected["lr_multiplier"], rel=1e-9)

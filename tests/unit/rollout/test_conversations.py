@@ -148,7 +148,7 @@ async def test_answers_in_turns_are_admitted_by_every_receiver_and_no_other(
     turns = [len(split_turns(each.token_ids, turn_lengths(each.segments)).drawn) for each in completions]
     assert len(made) == 6 and 2 in turns, turns
     known = factories.knowledge(
-        age_of=lambda version: 0, lottery=lambda maker, under, counter: prompt_index(maker, under, counter, None)
+        age_of=lambda version: 0, lottery=lambda worker, under, counter: prompt_index(worker, under, counter, None)
     )
     rules = admission.rules_of(sums(), ready.tokenizer_hash, ready.stop_ids, ready.num_prompts, engine.ready.vocab_size)
     assert {admission.examine(group, bytes(32), MAKER, rules, known) for group in made} == {""}

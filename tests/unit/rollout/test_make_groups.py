@@ -34,7 +34,7 @@ def test_draws_follow_the_lottery() -> None:
 def test_a_group_says_what_was_drawn() -> None:
     draw, prompt = draw_and_prompt()
     group = group_sampler.make_group(ORIGIN, draw, prompt, ANSWERS, (version(3),), JUDGED, 12.0)
-    assert (group.maker, group.counter, group.prompt_index) == (MAKER, 7, draw.prompt_index)
+    assert (group.worker, group.counter, group.prompt_index) == (MAKER, 7, draw.prompt_index)
     assert group.versions == (version(3),)
     assert [(t.completion, t.reward, t.detail) for t in group.trajectories] == [
         (ANSWERS[0], 1.0, "right"),
@@ -69,7 +69,7 @@ def test_parts_that_do_not_fit_make_no_group(result: ScoringResult) -> None:
 
 
 def test_seeds_differ_between_makers_and_calls() -> None:
-    seeds = {group_sampler.call_seed(maker, counter) for maker in (MAKER, "another") for counter in range(50)}
+    seeds = {group_sampler.call_seed(worker, counter) for worker in (MAKER, "another") for counter in range(50)}
     assert len(seeds) == 100
     assert all(0 <= seed < 2**63 for seed in seeds)
 

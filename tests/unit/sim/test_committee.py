@@ -8,7 +8,7 @@ import pytest
 from p2prl.learner.committee.checks import PROBATION, GradientChecks
 from p2prl.learner.committee.member import CommitteeMember
 from p2prl.step_records import StepInput
-from p2prl.trainer.parallel.messages import Lot
+from p2prl.trainer.parallel.messages import WorkUnit
 from tests.sim import scripted_ports
 from tests.sim.invariants import broken
 from tests.sim.memory_transport import Conditions
@@ -89,9 +89,9 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
             (30.0, 0.0) if name in false else each for name, each in zip(unit.group_ids, honest(unit), strict=True)
         )
 
-    async def deliver(helper: CommitteeMember, unit: Lot, *more: Any) -> None:
+    async def deliver(helper: CommitteeMember, unit: WorkUnit, *more: Any) -> None:
         groups = await helper.fetch(helper._leadership.leader, unit.group_ids)
-        if not false and groups[0].maker != helper._leadership.leader:
+        if not false and groups[0].worker != helper._leadership.leader:
             false.append(unit.group_ids[0])
         await delivers(helper, unit, *more)
 
@@ -104,8 +104,8 @@ def test_a_maker_is_blamed_for_a_group_that_a_member_computed(monkeypatch: pytes
     trace = four(30.0, num_versions=4)
     (found,) = (step for step in trace.chain if false[0].hex() in step.groups)
     assert any(checked for _, checked in found.parts)
-    later = {trace.groups.makers[name] for step in trace.chain[found.step :] for name in step.groups}
-    assert later and trace.groups.makers[false[0].hex()] not in later
+    later = {trace.groups.workers[name] for step in trace.chain[found.step :] for name in step.groups}
+    assert later and trace.groups.workers[false[0].hex()] not in later
 
 
 def test_the_next_leader_of_a_single_learner_has_a_recent_optimiser() -> None:

@@ -53,11 +53,11 @@ def test_a_loop_that_failed(trace: Trace) -> None:
 
 @pytest.mark.parametrize(("reason", "is_lost"), [("wrong_reward", True), ("too_old", False), ("", True)])
 def test_a_group_that_was_admitted_and_is_gone(trace: Trace, reason: str, is_lost: bool) -> None:
-    maker = next(end.node for end in trace.ends if end.alive)
+    worker = next(end.node for end in trace.ends if end.alive)
     (fall,) = trace.falls
     falls = (msgspec.structs.replace(fall, waiting=("f" * 64,)),)
     dropped = {"f" * 64: reason} if reason else {}
-    groups = msgspec.structs.replace(trace.groups, makers={**trace.groups.makers, "f" * 64: maker}, dropped=dropped)
+    groups = msgspec.structs.replace(trace.groups, workers={**trace.groups.workers, "f" * 64: worker}, dropped=dropped)
     spoilt = msgspec.structs.replace(trace, falls=falls, groups=groups)
     assert "f" * 64 in disturbed(spoilt)
     assert bool(broken(spoilt)) is is_lost

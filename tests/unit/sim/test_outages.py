@@ -85,7 +85,7 @@ def test_a_standby_that_joins_a_thinned_chain_refuses_no_group(monkeypatch: pyte
     monkeypatch.setattr(follower, "MAX_WHOLE", 10)
     for module in ("versions.store", "versions.sync.follower"):
         monkeypatch.setattr(f"p2prl.{module}.SETTLED", 4)
-    monkeypatch.setattr("p2prl.versions.chain.publish_plan.ANCHOR_EVERY", 4)
+    monkeypatch.setattr("p2prl.versions.chain.publish_plan.KEYFRAME_EVERY", 4)
 
     async def program(swarm: Swarm) -> None:
         await swarm.until(lambda: swarm.best().head.step >= 50, 200)
@@ -109,12 +109,12 @@ def test_groups_that_grew_too_old_leave_the_standbys_store() -> None:
         swarm.world.network.partition([swarm.places[2].peer], [leader.context.me], one_way=True)
         leader.loops.exchange._digests.due = list  # so that the worker's groups reach the standby alone
         assert await swarm.until(
-            lambda: any(not row.own and row.maker != leader.context.me for row in standby.stores.groups.to_train()), 60
+            lambda: any(not row.own and row.worker != leader.context.me for row in standby.stores.groups.to_train()), 60
         )
         await swarm.kill(2)
         step = swarm.best().head.step
         await swarm.until(lambda: swarm.best().head.step >= step + 12, 100)
-        assert swarm.places[2].peer not in {row.maker for row in standby.stores.groups.to_train()}
+        assert swarm.places[2].peer not in {row.worker for row in standby.stores.groups.to_train()}
 
     learning = Learning(groups_per_step=2, max_in_flight=4, max_age=4)
     play(replace(SMALL, num_nodes=3, num_learners=2, pace=Pace(step_s=1.0), learning=learning), program)

@@ -81,12 +81,12 @@ def test_a_contributor_keeps_its_name_and_its_groups_after_a_restart_of_the_obse
         await asyncio.sleep(60)
         counting.cancel()
         await asyncio.gather(counting, return_exceptions=True)
-        makers = [maker for _, manifest in stores.versions.history() for maker in manifest.makers]
+        workers = [worker for _, manifest in stores.versions.history() for worker in manifest.workers]
         await swarm.kill(0)
         swarm.start(0)
         row = row_of(swarm, 2, at=0)
         assert (row.name, row.presence, round(row.seen_s / 60)) == (name, "left", 1)
-        assert row.run_groups == makers.count(short_peer_hash(row.peer_id))
-        assert row.run_share == row.run_groups / len(makers)
+        assert row.run_groups == workers.count(short_peer_hash(row.peer_id))
+        assert row.run_share == row.run_groups / len(workers)
 
     play(PUBLIC, program)

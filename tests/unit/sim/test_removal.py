@@ -150,7 +150,7 @@ def test_nothing_that_a_removed_member_has_sent_is_trained_on(is_named, leader):
         life = swarm.lives[leader]
 
         def is_in_step_and_waiting():
-            num_waiting = sum(row.maker == removed for row in life.stores.groups.to_train())
+            num_waiting = sum(row.worker == removed for row in life.stores.groups.to_train())
             return life.context.measures.step_began_at is not None and num_waiting >= 6
 
         assert await swarm.until(lambda: len(swarm.members_at(0).known()) == 2 and is_in_step_and_waiting(), 200, 0.5)
@@ -160,7 +160,7 @@ def test_nothing_that_a_removed_member_has_sent_is_trained_on(is_named, leader):
         since = swarm.now
         await asyncio.sleep(90)
         later = [each for each in swarm.recorder.published.values() if each.at > since and each.node != 2]
-        assert len(later) > 3 and removed not in {group.maker for each in later for group in each.groups}
+        assert len(later) > 3 and removed not in {group.worker for each in later for group in each.groups}
 
     pace = Pace(step_s=10.0, generate_s=1.0)
     simulator.play(scenario(3, 0, pace, groups_per_step=4, scorers=(leader,)), program)

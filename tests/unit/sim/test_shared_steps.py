@@ -181,7 +181,7 @@ def test_members_need_no_reward_code_and_everybody_sees_their_work_and_the_pace(
         _, newest = next(iter(life.stores.versions.history()))
         a_quarter = (short_peer_hash(newest.learner),) * 2 + (short_peer_hash("a friend"),) * 6
         overstated = [
-            replace(each, alone_ms=10**7, makers=a_quarter, parts=()) for _, each in life.stores.versions.history()
+            replace(each, alone_ms=10**7, workers=a_quarter, parts=()) for _, each in life.stores.versions.history()
         ]
         assert Teamwork(overstated).speed_up == 4
 

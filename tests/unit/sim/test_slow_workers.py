@@ -109,7 +109,7 @@ def test_a_group_may_take_minutes_to_upload(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.slow
 def test_a_worker_whose_line_is_slower_than_the_versions_skips_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A delta takes 1.5 versions, and an anchor 15. No cap tells the node that its line is slow."""
+    """A delta takes 1.5 versions, and a keyframe 15. No cap tells the node that its line is slow."""
     monkeypatch.setattr(scripted_ports, "WEIGHTS_BYTES", 600_000)
 
     async def program(swarm: Swarm) -> None:

@@ -74,7 +74,7 @@ def test_a_leader_that_also_generates_asks_for_no_workers_while_batches_wait():
 def test_a_lone_node_trains_on_plain_groups_as_fast_as_without_a_surplus():
     async def program(swarm: Swarm) -> float:
         versions = await last_versions(swarm, 12, after=0)
-        assert {size for each in versions for size in each.group_answers} == {4}
+        assert {size for each in versions for size in each.group_sizes} == {4}
         assert swarm.lives[0].status().training.bottleneck == "generation"
         return swarm.chain()[11].at
 
@@ -123,7 +123,7 @@ def test_the_leader_generates_again_when_its_workers_leave(has_gpu):
         versions = await last_versions(swarm, 20, after=swarm.best().head.step)
         times = [left_at, *(version.at for version in swarm.chain() if version.at > left_at)]
         assert max(later - earlier for earlier, later in pairwise(times)) < 30
-        assert versions[-1].group_answers == (4, 4)
+        assert versions[-1].group_sizes == (4, 4)
         assert mean_of(versions[-4:], "age_mean") < 4
 
     play(replace(SWARM, paces={0: replace(PACE, has_gpu=has_gpu)}), program)

@@ -62,10 +62,10 @@ def at(event: Event) -> float:
 
 
 def untrained(trace: Trace) -> list[str]:
-    """Groups taken from under a learner whose makers live, and that no learner took up again."""
+    """Groups taken from under a learner whose workers live, and that no learner took up again."""
     alive = {end.node for end in trace.ends if end.alive}
     left = sorted(disturbed(trace) - trace.used)
-    return [group for group in left if trace.groups.makers.get(group) in alive]
+    return [group for group in left if trace.groups.workers.get(group) in alive]
 
 
 def moves_on(trace: Trace, until: float, within_s: float = 8.0) -> bool:
@@ -172,7 +172,7 @@ def test_engine_and_learner_take_turns_on_a_gpu() -> None:
     trace = few(40.0, Kill(15.0, LEADER), Restart(20.0, LAST), nodes=4, pace=Pace(generate_s=1.0, has_gpu=True))
     assert broken(trace) == () and trace.faults == ()
     assert moves_on(trace, 40.0) and len(trace.chain) > 5
-    assert {trace.groups.makers[group] for group in trace.trained} == {0, 1, 2, 3}
+    assert {trace.groups.workers[group] for group in trace.trained} == {0, 1, 2, 3}
 
 
 def test_a_learner_that_hears_of_the_founders_roster_after_its_start_takes_turns_too() -> None:

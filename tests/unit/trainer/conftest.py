@@ -42,7 +42,9 @@ def sample(
     return ids[:, prompts.shape[1] :], torch.cat(logps, 1)
 
 
-def make_step(policy: Policy, num_groups: int, seed: int, *, group_size: int = 8, age: int = 0, rho_on: float = 1.0):
+def make_step(
+    policy: Policy, num_groups: int, seed: int, *, group_size: int = 8, age: int = 0, on_policy_ess: float = 1.0
+):
     """A `StepInput` of groups drawn under the policy's present weights."""
     environment, tokenizer = load_environment("addition", {"digits": 2}), CharTokenizer()
     indices = [seed * 10_000 + number for number in range(num_groups)]
@@ -56,7 +58,7 @@ def make_step(policy: Policy, num_groups: int, seed: int, *, group_size: int = 8
         trajectories = [_trajectory(environment, tokenizer, index, *answer) for answer in answers]
         groups.append(_group(index, prompts[number], tuple(trajectories), policy.version))
     ids = tuple(number.to_bytes(32, "little") for number in range(num_groups))
-    return StepInput(tuple(groups), ids, ((age,),) * num_groups, policy.version, 1, rho_on)
+    return StepInput(tuple(groups), ids, ((age,),) * num_groups, policy.version, 1, on_policy_ess)
 
 
 def _trajectory(environment, tokenizer, index: int, tokens: list[int], logps: numpy.ndarray) -> Trajectory:
@@ -69,7 +71,7 @@ def _trajectory(environment, tokenizer, index: int, tokens: list[int], logps: nu
 
 def _group(index: int, prompt: list[int], trajectories: tuple[Trajectory, ...], version: Version) -> Group:
     return Group(
-        maker=MAKER,
+        worker=MAKER,
         counter=0,
         environment="addition",
         environment_version="1",

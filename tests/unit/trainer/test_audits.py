@@ -41,7 +41,7 @@ def test_drawn_answers_pass_and_copied_ones_cost_their_sender_its_place(
     groups = [group for group, _ in sampler.draw(range(NUM_GROUPS), 1)]
     assert verdicts(policy, recipe, tmp_path, groups) == [""] * NUM_GROUPS
     thief = factories.identity(9).peer_id
-    copied = [msgspec.structs.replace(group, maker=thief) for group in groups]
+    copied = [msgspec.structs.replace(group, worker=thief) for group in groups]
     assert "undrawn_maker" in verdicts(policy, recipe, tmp_path, copied)[:8]
 
 

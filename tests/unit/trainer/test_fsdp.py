@@ -68,7 +68,7 @@ def step_for(policy: Policy, sizes: tuple[int, ...] = (4,) * 5, prompt_length: i
         msgspec.structs.replace(each, trajectories=each.trajectories[:size])
         for each, size in zip(made.groups, sizes, strict=True)
     ]
-    return msgspec.structs.replace(made, groups=tuple(groups), rho_on=0.0)
+    return msgspec.structs.replace(made, groups=tuple(groups), on_policy_ess=0.0)
 
 
 def train(learner: Trainer, given: StepInput) -> Any:

@@ -237,7 +237,7 @@ def test_a_version_is_sent_as_what_changed_in_the_adapters(recipe, tmp_path, too
         reply = learner.handle(train_request(number, step, tmp_path))
         assert isinstance(reply, protocol.Trained)
         report = reply.report
-        contents = write_contents(Path(report.path), report.version.hash, tmp_path, bases, anchor=False).contents
+        contents = write_contents(Path(report.path), report.version.hash, tmp_path, bases, keyframe=False).contents
         bases = (DeltaBase(report.version, report.path),)
     assert [content.kind for content in contents] == ["delta"]
     assert contents[0].content_bytes < 0.5 * Path(bases[0].path).stat().st_size

@@ -114,7 +114,7 @@ def computed_units(learner: Trainer, step: StepInput, folder: Path) -> list[Step
 
 
 def test_a_step_from_files_is_the_step_of_one_learner(learner, policy, tools, tmp_path) -> None:
-    step = tools.make_step(policy, 4, 1, rho_on=0.0)
+    step = tools.make_step(policy, 4, 1, on_policy_ess=0.0)
     total = GradientSum(policy, learner._recipe)
     for number, unit in enumerate(computed_units(learner, step, tmp_path)):
         total.add_file(unit, collate(unit, 8), Path(unit.parts[0].path), math.inf)

@@ -51,15 +51,15 @@ def test_a_child_trains_writes_versions_follows_and_checkpoints(policy, recipe, 
 
     try:
         assert ask(setup_of(recipe, tmp_path)).version == policy.version
-        trained = ask(train_request(1, tools.make_step(policy, 4, 1, rho_on=0.0), tmp_path))
+        trained = ask(train_request(1, tools.make_step(policy, 4, 1, on_policy_ess=0.0), tmp_path))
         assert isinstance(trained, protocol.Trained) and trained.id == 1
         first = trained.report
         path = Path(first.path)
         assert (first.version.term, first.version.step) == (1, 1)
         assert state_hash(path) == first.version.hash
-        assert first.rho_on > 0.999
+        assert first.on_policy_ess > 0.999
 
-        onward = msgspec.structs.replace(tools.make_step(policy, 4, 2, rho_on=1.0), parent=first.version)
+        onward = msgspec.structs.replace(tools.make_step(policy, 4, 2, on_policy_ess=1.0), parent=first.version)
         trained = ask(train_request(7, onward, tmp_path))
         assert isinstance(trained, protocol.Trained)
         second = trained.report
@@ -145,7 +145,7 @@ def test_a_group_outside_the_vocabulary_is_named_and_stops_nothing(learner, poli
     prompt = msgspec.structs.replace(step.groups[0], prompt_ids=(2**30,))
     bad = msgspec.structs.replace(step, groups=(prompt, *step.groups[1:]))
     assert reply_to(learner, train_request(2, bad, tmp_path)).bad_groups == (step.group_ids[0],)
-    fresh = msgspec.structs.replace(step, rho_on=0.0, fresh=(prompt, step.groups[1]))
+    fresh = msgspec.structs.replace(step, on_policy_ess=0.0, fresh=(prompt, step.groups[1]))
     assert isinstance(reply_to(learner, train_request(3, fresh, tmp_path)), protocol.Trained)
 
 

@@ -117,7 +117,7 @@ def test_the_divergence_is_that_of_plain_torch_on_an_earlier_batch_whatever_work
     ],
 )
 def test_the_rate_follows_the_root_of_a_batch_as_far_as_its_entropy_allows(num_groups, entropy, learner, factor):
-    facts = BatchFacts(num_groups, entropy, unsolved=1.0, rho=1.0, rho_on=1.0)
+    facts = BatchFacts(num_groups, entropy, unsolved=1.0, rho=1.0, on_policy_ess=1.0)
     assert step_size(braked(**learner), 1.0, facts, step=100).rate == pytest.approx(factor)
 
 
@@ -125,7 +125,7 @@ def test_the_rate_follows_the_root_of_a_batch_as_far_as_its_entropy_allows(num_g
 def test_the_new_optimiser_after_a_warm_start_is_warmed_up_anywhere_in_a_run(start):
     version = Version(1, start, bytes(32)) if start else None
     recipe = successor_of(braked(warmup_steps=4), version, warm_start={"hash": "0" * 64})
-    facts = BatchFacts(4, 1e6, unsolved=1.0, rho=1.0, rho_on=1.0)
+    facts = BatchFacts(4, 1e6, unsolved=1.0, rho=1.0, on_policy_ess=1.0)
     assert [step_size(recipe, 1.0, facts, start + step).schedule for step in (1, 2, 3, 4)] == [0.5, 0.75, 1.0, 1.0]
 
 

@@ -20,7 +20,7 @@ from p2prl.trainer.step_size import gradient_factor
 
 def train(policy: Policy, recipe: Recipe, step):
     part = merge([compute_gradient(policy, collate(step, recipe.learner.max_age), recipe)])
-    return apply_gradient(policy, part, recipe, step.rho_on)
+    return apply_gradient(policy, part, recipe, step.on_policy_ess)
 
 
 def small_batches(recipe: Recipe, tokens: int) -> Recipe:
@@ -28,10 +28,10 @@ def small_batches(recipe: Recipe, tokens: int) -> Recipe:
 
 
 def test_fresh_answers_are_on_policy(policy, recipe, tools) -> None:
-    step = train(policy, recipe, tools.make_step(policy, 8, 1, rho_on=0.0))
+    step = train(policy, recipe, tools.make_step(policy, 8, 1, on_policy_ess=0.0))
     assert step.metrics["ess_ratio"] > 0.999
     assert step.metrics["kl"] < 1e-6
-    assert step.rho_on > 0.999
+    assert step.on_policy_ess > 0.999
     assert step.metrics["lr"] == pytest.approx(recipe.learner.learning_rate * step.metrics["unsolved_multiplier"])
 
 
@@ -113,7 +113,7 @@ def test_a_bad_answer_does_not_stop_the_step(policy, recipe, tools) -> None:
 
 @pytest.mark.parametrize("name", ["gepo", "gepo_vcpo"])
 def test_log_ratios_are_reported_for_each_group(policy, recipe, tools, name: str) -> None:
-    """A maker that claims lower log-probs than it drew by shows up in its own group."""
+    """A worker that claims lower log-probs than it drew by shows up in its own group."""
     objective = recipe.objective.model_copy(update={"name": name})
     step = tools.make_step(policy, 4, 7)
     claims = step.groups[2].trajectories[3].completion
@@ -162,7 +162,7 @@ def test_broken_weights_skip_the_step(policy, recipe, tools) -> None:
 @pytest.mark.parametrize(("power", "multiplier"), [(0.5, 0.5), (1.0, 0.25)])
 def test_stale_answers_take_a_smaller_step(policy, recipe, tools, power: float, multiplier: float) -> None:
     recipe = recipe.model_copy(update={"objective": recipe.objective.model_copy(update={"step_power": power})})
-    done = train(policy, recipe, tools.make_step(policy, 4, 8, rho_on=4.0))
+    done = train(policy, recipe, tools.make_step(policy, 4, 8, on_policy_ess=4.0))
     assert done.metrics["lr_multiplier"] == pytest.approx(multiplier, abs=1e-3)
     usual = recipe.learner.learning_rate * done.metrics["unsolved_multiplier"]
     assert done.metrics["lr"] == pytest.approx(usual * multiplier, rel=1e-2)

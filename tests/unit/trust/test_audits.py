@@ -1,4 +1,4 @@
-"""Honest makers are audited less and less; those who don't draw are found, also when they mostly do."""
+"""Honest workers are audited less and less; those who don't draw are found, also when they mostly do."""
 
 import math
 import random
@@ -63,7 +63,7 @@ def test_a_bet_is_finite_and_never_won_without_evidence(evidence: list[float]) -
 
 
 def test_honest_groups_are_refused_less_often_than_the_limit_says() -> None:
-    """The odds of an answer are at most fair: here 1 in 50 is 25 to 1 against its maker, where 1 in 25 would be fair."""
+    """The odds of an answer are at most fair: here 1 in 50 is 25 to 1 against its worker, where 1 in 25 would be fair."""
     source, count = random.Random(2), 20_000
     refused = 0
     for _ in range(count):
@@ -96,10 +96,10 @@ def test_a_stamp_of_weights_that_are_gone_evades_no_audit_and_a_failure_costs_th
 
 def test_a_learner_that_passes_false_groups_is_found_and_its_word_is_void() -> None:
     known, names = Audits(b"secret"), [bytes([number]) * 32 for number in range(40)]
-    makers = {name: f"key {name[0] // 10}" for name in names}
+    workers = {name: f"key {name[0] // 10}" for name in names}
     for name in names:
-        known.record_finding("liar", makers[name], name, -99.0)
-    due = [name for name in names if known.is_due(makers[name], name, b"")]
-    assert 0 < len(due) < 20 and known.audited(makers[due[0]], due[0], [2.0] * 8) == "undrawn"
+        known.record_finding("liar", workers[name], name, -99.0)
+    due = [name for name in names if known.is_due(workers[name], name, b"")]
+    assert 0 < len(due) < 20 and known.audited(workers[due[0]], due[0], [2.0] * 8) == "undrawn"
     known.record_finding("liar", "key 3", b"later", -99.0)
-    assert all(known.is_due(makers.get(name, "key 3"), name, b"") for name in (*names, b"later"))
+    assert all(known.is_due(workers.get(name, "key 3"), name, b"") for name in (*names, b"later"))

@@ -42,10 +42,10 @@ def test_the_bet_is_fair_whatever_share_of_the_groups_arrives() -> None:
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 2**53))))
 def test_any_counters_are_taken_and_what_is_remembered_is_bounded(given: list[tuple[str, int]]) -> None:
     known = CounterCheck()
-    for maker, counter in itertools.chain(given, given):
-        known.add(maker, counter)
-        assert all(map(math.isfinite, known._log_statistics.get(maker, ())))
-        assert len(known._history[maker]) <= counter_check.HISTORY_LENGTH
+    for worker, counter in itertools.chain(given, given):
+        known.add(worker, counter)
+        assert all(map(math.isfinite, known._log_statistics.get(worker, ())))
+        assert len(known._history[worker]) <= counter_check.HISTORY_LENGTH
 
 
 def test_a_maker_that_chooses_among_the_last_versions_is_found_and_one_that_follows_a_rollback_is_not() -> None:

@@ -1,4 +1,4 @@
-"""Honest makers are believed however stale they are; who claims to draw what nobody draws is found out at once."""
+"""Honest workers are believed however stale they are; who claims to draw what nobody draws is found out at once."""
 
 import math
 import random

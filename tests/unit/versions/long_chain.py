@@ -20,7 +20,7 @@ CHANGED = 80  # words of a state, by a step
 DELTA_BYTES = 500
 
 
-async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "", step_s: float = 0.0) -> None:
+async def lengthen(node: Node, until: int, num_groups: int = 2, worker: str = "", step_s: float = 0.0) -> None:
     """Publish versions as `node`, up to the step `until`."""
     versions, context = node.versions, node.context
     vote = context.sign_record(Vote(1, context.me, context.me, (context.me,)))
@@ -30,13 +30,13 @@ async def lengthen(node: Node, until: int, num_groups: int = 2, maker: str = "",
             await asyncio.sleep(step_s)
         history = (manifest for _, manifest in versions.history())
         wanted = publish_plan.to_publish(history, versions.base, len(words(0)))
-        has_files = has_files or (wanted.anchor and until - step < WITH_FILES)
+        has_files = has_files or (wanted.keyframe and until - step < WITH_FILES)
         state, contents = _write(node, step, wanted) if has_files else _deleted(step, wanted)
         report = StepReport(Version(1, step, state), "", contents, 1.0, {}, 2, 10, 1.0, ())
         if has_files:
             versions.files.open()
         groups = [
-            TrainedGroup(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, maker or context.me)
+            TrainedGroup(codec.content_hash(b"group %d %d" % (step, each)), 0.5, 8, worker or context.me)
             for each in range(num_groups)
         ]
         versions.adopt(versions.sign(report, groups, (vote,)))
@@ -54,13 +54,13 @@ def _write(node: Node, step: int, wanted: publish_plan.NextContents) -> tuple[by
     values += ((step - 1 - np.arange(values.size) % blocks) // blocks + 1).astype("<u2")
     bases = [DeltaBase(each, str(versions.state_path(each))) for each in wanted.bases if versions.has_state(each)]
     folders = Folders(home.states, home.blobs)
-    made = store_version(lambda path: write_version(path, values.tobytes()), folders, bases, wanted.anchor)
+    made = store_version(lambda path: write_version(path, values.tobytes()), folders, bases, wanted.keyframe)
     return made.hash, made.contents
 
 
 def _deleted(step: int, wanted: publish_plan.NextContents) -> tuple[bytes, tuple[Content, ...]]:
     """Return what a manifest says of files that no peer has any more."""
     contents = [factories.content(b"delta %d %d" % (step, base.step), DELTA_BYTES, base) for base in wanted.bases]
-    if wanted.anchor:
+    if wanted.keyframe:
         contents.append(factories.content(b"anchor %d" % step, len(words(0))))
     return codec.content_hash(b"state %d" % step), tuple(contents)

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2prl.records import Content, Manifest, Roster, RosterLearner
-from p2prl.versions.chain.publish_plan import ANCHOR
+from p2prl.versions.chain.publish_plan import KEYFRAME
 from p2prl.versions.chain.retention import DiskUsage, RetentionRules
 from p2prl.versions.disk_report import CHAIN, GARBAGE, NEWEST, OLDER, PULLED, Files, make_disk_report
 from tests import factories
@@ -17,12 +17,12 @@ def delta(step: int, num_bytes: int = 10) -> Content:
     return factories.content(b"delta %d" % step, num_bytes, factories.version(step - 1))
 
 
-def chain(length: int, anchors: frozenset[int]) -> list[Manifest]:
+def chain(length: int, keyframes: frozenset[int]) -> list[Manifest]:
     """The newest first."""
     made = []
     for step in range(length, 0, -1):
-        contents = (factories.anchor(step),) if step == 1 else (delta(step),)
-        contents += (factories.anchor(step),) if step in anchors and step > 1 else ()
+        contents = (factories.keyframe(step),) if step == 1 else (delta(step),)
+        contents += (factories.keyframe(step),) if step in keyframes and step > 1 else ()
         made.append(factories.manifest(step, contents=contents))
     return made
 
@@ -41,14 +41,14 @@ def test_each_version_has_a_reason() -> None:
         manifests, held(manifests, (1, 10, 20, 25, 30)), RetentionRules(max_age=4, budget=10**9), BASE
     )
     kept = {each.version.step: each.kept for each in found.versions}
-    assert (kept[30], kept[20], kept[10]) == (NEWEST, ANCHOR, ANCHOR)
+    assert (kept[30], kept[20], kept[10]) == (NEWEST, KEYFRAME, KEYFRAME)
     assert (kept[28], kept[21], kept[25], kept[5]) == (OLDER, CHAIN, CHAIN, GARBAGE)
-    assert kept[1] == GARBAGE  # a third anchor
+    assert kept[1] == GARBAGE  # a third keyframe
     first = found.versions[0]
     assert (first.state_bytes, first.held_bytes, first.parts[0].base_step) == (STATE, STATE + 10, 29)
-    anchor = found.versions[10]
-    assert anchor.held_bytes == STATE + 10  # the anchor is the state file
-    assert [part.is_held for part in anchor.parts] == [True, True]
+    keyframe = found.versions[10]
+    assert keyframe.held_bytes == STATE + 10  # the keyframe is the state file
+    assert [part.is_held for part in keyframe.parts] == [True, True]
 
 
 def test_a_branch_that_the_founder_revoked_is_not_waited_for() -> None:
@@ -72,18 +72,18 @@ def test_unknown_files_are_counted() -> None:
 
 
 def test_the_version_that_a_newcomer_waits_for_is_reported() -> None:
-    """On its disk are two deltas of the path, half of the anchor, and an unknown file."""
+    """On its disk are two deltas of the path, half of the keyframe, and an unknown file."""
     ahead = chain(30, frozenset({10, 20}))[:-1]  # nothing leads to the first
     deltas = {delta(step).content_hash: 10 for step in (21, 22, 3)}
-    anchor = next(content for content in ahead[10].contents if content.kind == "anchor")
-    here = DiskUsage({}, deltas | {bytes(32): 7}, {anchor.content_hash: anchor.content_bytes // 2})
+    keyframe = next(content for content in ahead[10].contents if content.kind == "anchor")
+    here = DiskUsage({}, deltas | {bytes(32): 7}, {keyframe.content_hash: keyframe.content_bytes // 2})
     found = make_disk_report([], here, RetentionRules(4, 10**9), BASE, ahead)
     assert found.versions == () and found.others == Files(1, 7)
-    assert found.ahead == Files(4, 30 + anchor.content_bytes // 2), "they belong to known versions"
+    assert found.ahead == Files(4, 30 + keyframe.content_bytes // 2), "they belong to known versions"
     awaited = found.awaited
     assert awaited is not None and awaited.version == ahead[0].version
-    assert awaited.total == Files(11, anchor.content_bytes + 100) and awaited.whole == Files(2, 20)
-    assert awaited.here_bytes == 20 + anchor.content_bytes // 2
+    assert awaited.total == Files(11, keyframe.content_bytes + 100) and awaited.whole == Files(2, 20)
+    assert awaited.here_bytes == 20 + keyframe.content_bytes // 2
     assert make_disk_report(ahead[:1], here, RetentionRules(4, 10**9), BASE, ahead[1:]).awaited is None, (
         "the newest is here"
     )
@@ -96,18 +96,18 @@ def test_what_a_peer_downloads_is_kept() -> None:
         each.version.step: each.kept
         for each in make_disk_report(manifests, held(manifests, (10, 20, 30)), needs, BASE).versions
     }
-    assert (kept[4], kept[5], kept[6], kept[20]) == (GARBAGE, PULLED, CHAIN, ANCHOR)
+    assert (kept[4], kept[5], kept[6], kept[20]) == (GARBAGE, PULLED, CHAIN, KEYFRAME)
 
 
 @given(
     length=st.integers(1, 40),
-    anchors=st.frozensets(st.integers(1, 40)),
+    keyframes=st.frozensets(st.integers(1, 40)),
     states=st.sets(st.integers(1, 40)),
     max_age=st.integers(1, 50),
     budget=st.integers(0, 5000),
 )
-def test_the_reason_agrees_with_what_is_deleted(length, anchors, states, max_age, budget) -> None:
-    manifests = chain(length, anchors)
+def test_the_reason_agrees_with_what_is_deleted(length, keyframes, states, max_age, budget) -> None:
+    manifests = chain(length, keyframes)
     here = held(manifests, tuple(sorted(step for step in states if step <= length)))
     found = make_disk_report(manifests, here, RetentionRules(max_age, budget), BASE)
     for each in found.versions:

@@ -27,7 +27,7 @@ def delta(step: int, num_bytes: int = 100, base: int | None = None) -> Content:
     return content(f"delta {since} {step}", num_bytes, version(since))
 
 
-def anchor(step: int, num_bytes: int = STATE_BYTES) -> Content:
+def keyframe(step: int, num_bytes: int = STATE_BYTES) -> Content:
     return content(f"anchor {step}", num_bytes)
 
 
@@ -47,18 +47,18 @@ def path_to(step: int, manifests: list[Manifest], *states: int, contents=(), wit
 
 
 def test_a_follower_takes_the_delta_and_a_newcomer_the_anchor_with_later_deltas() -> None:
-    manifests = chain_of((anchor(1),), (delta(2),), (delta(3), anchor(3)), (delta(4),), (delta(5),))
+    manifests = chain_of((keyframe(1),), (delta(2),), (delta(3), keyframe(3)), (delta(4),), (delta(5),))
     assert path_to(5, manifests, 4) == Path(
         version(4), (WeightSource(version(5), delta(5), factories.identity(0).peer_id),), 100
     )
     joining = path_to(5, manifests)
     assert joining is not None
-    assert [source.content for source in joining.sources] == [anchor(3), delta(4), delta(5)]
+    assert [source.content for source in joining.sources] == [keyframe(3), delta(4), delta(5)]
     assert (joining.base, joining.num_bytes) == (None, STATE_BYTES + 200)
 
 
 def test_a_cumulative_delta_is_taken_when_it_is_cheaper() -> None:
-    manifests = chain_of((anchor(1),), (delta(2),), (delta(3),), (delta(4), delta(4, 150, base=1)), (delta(5),))
+    manifests = chain_of((keyframe(1),), (delta(2),), (delta(3),), (delta(4), delta(4, 150, base=1)), (delta(5),))
     behind = path_to(5, manifests, 1)
     assert behind is not None
     assert [source.content for source in behind.sources] == [delta(4, 150, base=1), delta(5)]
@@ -68,32 +68,32 @@ def test_a_cumulative_delta_is_taken_when_it_is_cheaper() -> None:
 
 
 def test_contents_on_the_disk_cost_nothing_and_failed_ones_are_not_used() -> None:
-    manifests = chain_of((anchor(1),), (delta(2),), (delta(3), anchor(3)))
+    manifests = chain_of((keyframe(1),), (delta(2),), (delta(3), keyframe(3)))
     held = path_to(3, manifests, 1, contents=[delta(2), delta(3)])
     assert held is not None and held.num_bytes == 0 and held.base == version(1)
     other = path_to(3, manifests, 1, without=[delta(3)])
-    assert other is not None and [source.content for source in other.sources] == [anchor(3)]
-    assert path_to(3, manifests, 1, without=[delta(2), anchor(3)]) is None
+    assert other is not None and [source.content for source in other.sources] == [keyframe(3)]
+    assert path_to(3, manifests, 1, without=[delta(2), keyframe(3)]) is None
     assert path_to(3, manifests, 3) == Path(version(3), (), 0)
     assert path_to(9, manifests, 1) is None
 
 
 def test_half_an_anchor_costs_the_other_half() -> None:
-    manifests = chain_of((anchor(1),), (delta(2, 300),), (delta(3, 300), anchor(3)))
-    ways, parts = download_plan.sources_of(manifests), {anchor(1).content_hash: 700}
+    manifests = chain_of((keyframe(1),), (delta(2, 300),), (delta(3, 300), keyframe(3)))
+    ways, parts = download_plan.sources_of(manifests), {keyframe(1).content_hash: 700}
     fresh, begun = (
         download_plan.cheapest_path(version(3), ways, set()),
         download_plan.cheapest_path(version(3), ways, set(), parts=parts),
     )
     assert fresh is not None and begun is not None
-    assert ([source.content for source in fresh.sources], fresh.num_bytes) == ([anchor(3)], STATE_BYTES)
-    assert [source.content for source in begun.sources] == [anchor(1), delta(2, 300), delta(3, 300)]
+    assert ([source.content for source in fresh.sources], fresh.num_bytes) == ([keyframe(3)], STATE_BYTES)
+    assert [source.content for source in begun.sources] == [keyframe(1), delta(2, 300), delta(3, 300)]
     assert begun.num_bytes == STATE_BYTES - 700 + 600
 
 
 def test_a_wrong_source_bars_its_content_only_for_that_version() -> None:
     shared = delta(3, base=1)
-    manifests = chain_of((anchor(1),), (delta(2),), (shared,))
+    manifests = chain_of((keyframe(1),), (delta(2),), (shared,))
     ways = download_plan.sources_of(manifests)
     (way,) = ways[version(3)]
     other = msgspec.structs.replace(way, version=version(9))
@@ -119,7 +119,7 @@ def webs(draw: st.DrawFn) -> tuple[list[Manifest], set[int], set[int]]:
         bases = draw(st.lists(st.none() | st.integers(0, step - 1), min_size=1, max_size=3, unique=True))
         sizes = [draw(st.integers(1, 50)) for _ in bases]
         pairs = zip(bases, sizes, strict=True)
-        ways = [anchor(step, size) if base is None else delta(step, size, base) for base, size in pairs]
+        ways = [keyframe(step, size) if base is None else delta(step, size, base) for base, size in pairs]
         manifests.append(factories.manifest(step, contents=tuple(ways)))
     return manifests, draw(st.sets(st.integers(1, num))), draw(st.sets(st.integers(0, num)))
 
@@ -164,7 +164,7 @@ def test_a_long_chain_is_searched_quickly() -> None:
 
 
 def test_a_newcomer_takes_no_deltas_that_others_have_deleted() -> None:
-    """Each delta is 1 % of a state, so that those since version 0 cost less than an anchor until version 100."""
+    """Each delta is 1 % of a state, so that those since version 0 cost less than a keyframe until version 100."""
     manifests: list[Manifest] = []
     states: dict[bytes, int] = {}
     contents: dict[bytes, int] = {}
@@ -172,7 +172,7 @@ def test_a_newcomer_takes_no_deltas_that_others_have_deleted() -> None:
     for step in range(1, 90):
         due = publish_plan.to_publish(manifests, BASE, STATE_BYTES)
         deltas = [delta(step, 10 if base.step == step - 1 else 60, base.step) for base in due.bases]
-        manifests.insert(0, factories.manifest(step, contents=(*deltas, *([anchor(step)] if due.anchor else []))))
+        manifests.insert(0, factories.manifest(step, contents=(*deltas, *([keyframe(step)] if due.keyframe else []))))
         states[version(step).hash] = STATE_BYTES
         contents |= {each.content_hash: each.content_bytes for each in deltas}
         garbage = retention.find_garbage(
@@ -183,22 +183,22 @@ def test_a_newcomer_takes_no_deltas_that_others_have_deleted() -> None:
         path = download_plan.cheapest_path(version(step), download_plan.sources_of(manifests), {BASE.hash})
         assert path is not None
         for source in path.sources:
-            is_anchor = source.content.base is None
-            is_here = source.version.hash in states if is_anchor else source.content.content_hash in contents
+            is_keyframe = source.content.base is None
+            is_here = source.version.hash in states if is_keyframe else source.content.content_hash in contents
             assert is_here, f"nobody has the {source.content.kind} of version {source.version.step} at version {step}"
         num_from_base += path.base is not None
     assert 50 < num_from_base < 60, "until the second anchor, deltas since version 0 are cheapest"
 
 
 def test_a_newcomer_takes_old_deltas_when_there_is_nothing_else() -> None:
-    contents = [(delta(step, 10), *([anchor(step)] if step in (3, 6) else [])) for step in range(1, 9)]
-    path = path_to(8, chain_of(*contents), 0, without=[anchor(3), anchor(6)])
+    contents = [(delta(step, 10), *([keyframe(step)] if step in (3, 6) else [])) for step in range(1, 9)]
+    path = path_to(8, chain_of(*contents), 0, without=[keyframe(3), keyframe(6)])
     assert path is not None and len(path.sources) == 8
 
 
 def test_the_deltas_since_a_state_that_was_downloaded_lately_are_taken() -> None:
     """Peers keep them for a slow node, see `recent_uploads.py`."""
-    contents = [(delta(step, 10), anchor(step)) for step in range(1, 9)]
+    contents = [(delta(step, 10), keyframe(step)) for step in range(1, 9)]
     path = path_to(8, chain_of(*contents), 0, 2)
     assert path is not None and (path.base, len(path.sources)) == (version(2), 6)
 
@@ -212,8 +212,8 @@ def test_anchors_and_cumulative_deltas_come_when_they_are_due() -> None:
     for step in range(1, 80):
         wanted = publish_plan.to_publish(manifests, BASE, STATE_BYTES)
         assert wanted.bases[0] == version(step - 1)
-        seen.append((step, wanted.anchor, wanted.bases[1:]))
-        ways = [delta(step, 10), *([anchor(step)] if wanted.anchor else [])]
+        seen.append((step, wanted.keyframe, wanted.bases[1:]))
+        ways = [delta(step, 10), *([keyframe(step)] if wanted.keyframe else [])]
         manifests = [factories.manifest(step, contents=tuple(ways)), *manifests]
     assert [step for step, due, _ in seen if due] == [27, 54]  # more than a quarter of 1000 bytes since the last
     assert [(step, bases) for step, _, bases in seen if bases] == [
@@ -224,7 +224,7 @@ def test_anchors_and_cumulative_deltas_come_when_they_are_due() -> None:
 
 
 def test_the_first_version_is_a_delta_from_the_base() -> None:
-    assert publish_plan.to_publish([], BASE, STATE_BYTES) == NextContents((BASE,), anchor=False)
+    assert publish_plan.to_publish([], BASE, STATE_BYTES) == NextContents((BASE,), keyframe=False)
 
 
 # -- what to collect ------------------------------------------------------------------------------------------------
@@ -238,7 +238,7 @@ def held_of(states: dict[int, int], contents: list[Content]) -> DiskUsage:
 
 
 def test_the_head_and_two_anchors_with_the_deltas_since_are_kept() -> None:
-    ways = [(delta(step, 10), *([anchor(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
+    ways = [(delta(step, 10), *([keyframe(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
     manifests = chain_of(*ways)
     held = held_of(dict.fromkeys(range(1, 36), STATE_BYTES), [way[0] for way in ways])
     garbage = retention.find_garbage(manifests, held, EVERYTHING)
@@ -247,7 +247,7 @@ def test_the_head_and_two_anchors_with_the_deltas_since_are_kept() -> None:
 
 
 def test_recent_deltas_and_files_in_use_are_kept() -> None:
-    ways = [(delta(step, 10), anchor(step)) for step in range(1, 31)]
+    ways = [(delta(step, 10), keyframe(step)) for step in range(1, 31)]
     held = held_of(dict.fromkeys(range(1, 31), STATE_BYTES), [way[0] for way in ways])
     needs = RetentionRules(12, 2**60, frozenset({version(3).hash}), frozenset({delta(4, 10).content_hash}))
     garbage = retention.find_garbage(chain_of(*ways), held, needs)
@@ -256,14 +256,14 @@ def test_recent_deltas_and_files_in_use_are_kept() -> None:
 
 
 def test_an_anchor_is_deleted_when_the_deltas_since_are_larger_than_a_state() -> None:
-    ways = [(delta(step, 300), *([anchor(step)] if step == 1 else [])) for step in range(1, 10)]
+    ways = [(delta(step, 300), *([keyframe(step)] if step == 1 else [])) for step in range(1, 10)]
     held = held_of({1: STATE_BYTES, 9: STATE_BYTES}, [way[0] for way in ways])
     assert retention.find_garbage(chain_of(*ways), held, EVERYTHING).states == {version(1).hash}
 
 
 def test_versions_beside_the_chain_are_kept() -> None:
     manifests = chain_of((delta(1),), (delta(2),))
-    other = factories.manifest(2, contents=(content("side", 90, version(1)), anchor(2)))
+    other = factories.manifest(2, contents=(content("side", 90, version(1)), keyframe(2)))
     beside = [msgspec.structs.replace(other, version=msgspec.structs.replace(version(7), step=2))]
     held = held_of({2: STATE_BYTES, 7: STATE_BYTES}, [delta(1), delta(2), content("side", 90, version(1)), delta(9)])
     assert retention.find_garbage(manifests, held, EVERYTHING, beside) == Garbage(
@@ -276,7 +276,7 @@ def homes(draw: st.DrawFn) -> tuple[list[Manifest], DiskUsage, RetentionRules]:
     num = draw(st.integers(1, 20))
     ways = []
     for step in range(1, num + 1):
-        more = [anchor(step)] if draw(st.booleans()) else []
+        more = [keyframe(step)] if draw(st.booleans()) else []
         ways.append((delta(step, draw(st.integers(1, 400))), *more))
     strange = {content_hash(b"strange %d" % number): 7 for number in range(draw(st.integers(0, 3)))}
     states = {version(step).hash: STATE_BYTES for step in {num, *draw(st.sets(st.integers(1, num)))}}
@@ -314,11 +314,11 @@ def test_what_is_kept_fits_the_budget_and_what_is_in_use_is_kept(home) -> None:
 
 
 def test_an_anchor_that_a_peer_downloads_is_kept_with_the_deltas_since() -> None:
-    """A slow peer has half of anchor 10. With little room, the newest anchor stays for newcomers."""
-    ways = [(delta(step, 10), *([anchor(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
+    """A slow peer has half of keyframe 10. With little room, the newest keyframe stays for newcomers."""
+    ways = [(delta(step, 10), *([keyframe(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
     manifests, states = chain_of(*ways), {step: STATE_BYTES for step in (10, 20, 30, 35)}
     held = held_of(states, [way[0] for way in ways])
-    pulled = frozenset({anchor(10).content_hash})
+    pulled = frozenset({keyframe(10).content_hash})
     garbage = retention.find_garbage(manifests, held, RetentionRules(0, 2**60, pulled=pulled))
     assert garbage.states == frozenset()
     assert garbage.contents == {delta(step, 10).content_hash for step in range(1, 10)}
@@ -332,7 +332,7 @@ def test_an_anchor_that_a_peer_downloads_is_kept_with_the_deltas_since() -> None
 
 
 def test_a_peer_that_downloads_old_deltas_displaces_no_anchor() -> None:
-    ways = [(delta(step, 10), *([anchor(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
+    ways = [(delta(step, 10), *([keyframe(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
     held = held_of({step: STATE_BYTES for step in (20, 30, 35)}, [way[0] for way in ways])
     needs = RetentionRules(0, 2 * STATE_BYTES + 200, pulled=frozenset({delta(5, 10).content_hash}))
     garbage = retention.find_garbage(chain_of(*ways), held, needs)
@@ -341,7 +341,7 @@ def test_a_peer_that_downloads_old_deltas_displaces_no_anchor() -> None:
 
 
 def test_downloading_the_delta_of_a_version_does_not_keep_its_anchor() -> None:
-    ways = [(delta(step, 10), *([anchor(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
+    ways = [(delta(step, 10), *([keyframe(step)] if step % 10 == 0 else [])) for step in range(1, 36)]
     held = held_of({step: STATE_BYTES for step in (20, 30, 35)}, [way[0] for way in ways])
     needs = RetentionRules(0, 2 * STATE_BYTES + 200, pulled=frozenset({delta(20, 10).content_hash}))
     assert retention.find_garbage(chain_of(*ways), held, needs).states == {version(20).hash}
@@ -355,16 +355,16 @@ def test_downloading_the_delta_of_a_version_does_not_keep_its_anchor() -> None:
 def test_a_peer_that_downloads_old_anchors_for_ever_leaves_one_to_newcomers(
     every: int, num_bytes: int, budget: int, oldest: int
 ) -> None:
-    """`oldest` -12: all anchors of the last 12 versions, in turn."""
+    """`oldest` -12: all keyframes of the last 12 versions, in turn."""
     manifests: list[Manifest] = []
     states, contents, names = {}, {}, {}
     for step in range(1, 100):
-        ways = (delta(step, num_bytes), *([anchor(step)] if step % every == 1 else []))
+        ways = (delta(step, num_bytes), *([keyframe(step)] if step % every == 1 else []))
         manifests.insert(0, factories.manifest(step, contents=ways))
         states[version(step).hash], contents[ways[0].content_hash] = STATE_BYTES, num_bytes
         names |= {version(step).hash: ways[1].content_hash} if len(ways) > 1 else {}
         taken = [1] if oldest == 1 else range(max(1, step + oldest), step)
-        pulled = frozenset(anchor(each).content_hash for each in taken)
+        pulled = frozenset(keyframe(each).content_hash for each in taken)
         garbage = retention.find_garbage(
             manifests, DiskUsage(states, contents), RetentionRules(2, budget, pulled=pulled)
         )
@@ -379,7 +379,7 @@ def test_a_peer_that_downloads_old_anchors_for_ever_leaves_one_to_newcomers(
 
 
 def test_peers_can_not_make_us_keep_all_anchors() -> None:
-    ways = [(delta(step, 10), anchor(step)) for step in range(1, 31)]
+    ways = [(delta(step, 10), keyframe(step)) for step in range(1, 31)]
     held = held_of(dict.fromkeys(range(1, 31), STATE_BYTES), [])
     pulled = frozenset(way[1].content_hash for way in ways)
     kept = (
@@ -390,15 +390,15 @@ def test_peers_can_not_make_us_keep_all_anchors() -> None:
 
 
 def test_a_partial_download_of_a_better_version_outlives_old_ones() -> None:
-    manifests = chain_of((delta(1, 10), anchor(1)), (delta(2, 10),))
-    beside = [factories.manifest(3, contents=(anchor(3),))]
+    manifests = chain_of((delta(1, 10), keyframe(1)), (delta(2, 10),))
+    beside = [factories.manifest(3, contents=(keyframe(3),))]
     states = held_of({1: STATE_BYTES, 2: STATE_BYTES}, [])
-    parts = {anchor(3).content_hash: 600, anchor(9).content_hash: 500}
+    parts = {keyframe(3).content_hash: 600, keyframe(9).content_hash: 500}
     held = DiskUsage(states.states, {}, parts)
     wide = retention.find_garbage(manifests, held, EVERYTHING, beside)
-    assert wide == Garbage(frozenset(), frozenset(), frozenset({anchor(9).content_hash}))
+    assert wide == Garbage(frozenset(), frozenset(), frozenset({keyframe(9).content_hash}))
     tight = retention.find_garbage(manifests, held, RetentionRules(0, STATE_BYTES + 700), beside)
-    assert tight.states == {version(1).hash} and tight.parts == {anchor(9).content_hash}
+    assert tight.states == {version(1).hash} and tight.parts == {keyframe(9).content_hash}
 
 
 def test_states_rebuilt_for_an_audit_do_not_displace_the_deltas_that_later_audits_need() -> None:

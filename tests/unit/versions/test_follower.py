@@ -114,7 +114,7 @@ async def test_reading_what_came_before_is_no_standstill(swarm: Swarm, monkeypat
 
 
 async def test_a_newcomer_takes_manifests_and_weights_and_tidies_up(swarm: Swarm) -> None:
-    swarm.grow(20, anchors=[9], since={16: 9})
+    swarm.grow(20, keyframes=[9], since={16: 9})
     node = swarm.node(1)
     await swarm.connect(node)
     swarm.teach(node)  # no election here, so no mandates
@@ -160,7 +160,7 @@ def test_a_disk_that_fills_while_a_head_comes_stops_it_until_there_is_room(memor
 
 
 async def test_a_way_of_many_states_is_not_begun(swarm: Swarm) -> None:
-    """Deltas as large as states: no learner publishes so many without an anchor, and they fill a disk."""
+    """Deltas as large as states: no learner publishes so many without a keyframe, and they fill a disk."""
 
     def huge(step: int, parent: Version, version: Version, contents: list[Content]) -> list[Content]:
         lie = content_of(data_of(40_000, step))

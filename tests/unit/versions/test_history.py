@@ -44,7 +44,7 @@ def test_a_thinned_chain_and_its_credit_outlive_a_restart(memory_path: Path, is_
         swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
         node, home = swarm.learner, swarm.learner.context.home
         await lengthen(node, 20)
-        await lengthen(node, LENGTH, maker="another peer")
+        await lengthen(node, LENGTH, worker="another peer")
         assert old_steps(node) == MILESTONES
         assert len(list(Journal(home.own_manifests).rows())) == 20 - 5, "its own, but for the milestones"
         assert len(list(Journal(home.database.with_suffix(".manifests")).rows())) < 200
@@ -67,15 +67,15 @@ def test_a_thinned_chain_and_its_credit_outlive_a_restart(memory_path: Path, is_
 def test_a_maker_that_was_away_for_long_keeps_its_credit(memory_path: Path) -> None:
     async def program() -> None:
         swarm = Swarm(memory_path / "swarm", LoopClock(), max_age=16)
-        maker = swarm.node(1)
-        await swarm.connect(maker)
-        await lengthen(swarm.learner, 50, maker=maker.context.me)
-        await until_it_follows(maker, swarm.learner)
+        worker = swarm.node(1)
+        await swarm.connect(worker)
+        await lengthen(swarm.learner, 50, worker=worker.context.me)
+        await until_it_follows(worker, swarm.learner)
         swarm.learner.versions.uploads = RecentUploads()
         await lengthen(swarm.learner, LENGTH)
-        await until_it_follows(maker, swarm.learner)
-        await maker.follower.history.thin()
-        assert old_steps(maker) == MILESTONES and credit(maker) == Credit(100, 2 * LENGTH, 50, 800)
+        await until_it_follows(worker, swarm.learner)
+        await worker.follower.history.thin()
+        assert old_steps(worker) == MILESTONES and credit(worker) == Credit(100, 2 * LENGTH, 50, 800)
         swarm.close()
 
     virtual(program)

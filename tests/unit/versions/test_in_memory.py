@@ -14,7 +14,7 @@ from p2prl.planning.resources import COPY_EVERY_S, MAX_DELTAS
 from p2prl.records import Content
 from p2prl.runtime.memory_files import MemoryFiles
 from p2prl.versions.chain.download_plan import WeightSource
-from p2prl.versions.chain.recovery import ANCHOR_WAIT_S, Recovery, is_copy_urgent, next_copy
+from p2prl.versions.chain.recovery import KEYFRAME_WAIT_S, Recovery, is_copy_urgent, next_copy
 from p2prl.versions.deltas import delta
 from p2prl.versions.sync import copies
 from p2prl.versions.sync.weights import WeightsFetcher
@@ -58,7 +58,7 @@ async def follow_each(swarm, node, until):
 
 
 async def test_a_worker_holds_one_copy_in_memory_and_writes_only_deltas(swarm, start):
-    swarm.grow(20, anchors=[5, 10, 15])
+    swarm.grow(20, keyframes=[5, 10, 15])
     node = await start()
     await follow(swarm, node, 1)
     path = node.versions.state_path(node.versions.head)
@@ -101,7 +101,7 @@ async def test_after_a_crash_the_head_is_rebuilt_from_the_disk_alone(swarm, star
     learner = swarm.recipe.learner.model_copy(update={"max_age": 2})
     swarm.recipe = swarm.recipe.model_copy(update={"learner": learner})
     swarm.learner = swarm.node(0)
-    swarm.grow(20, anchors=[5, 10, 15])
+    swarm.grow(20, keyframes=[5, 10, 15])
     await follow_each(swarm, await start(), 20)
     node = await start()
     await swarm.learner.context.transport.stop()
@@ -125,7 +125,7 @@ async def test_a_damaged_delta_costs_a_lone_node_only_the_versions_after_it(swar
 
 
 async def test_a_damaged_copy_is_replaced_from_the_one_before_it(swarm, start):
-    swarm.grow(30, anchors=[10, 20, 25, 28])
+    swarm.grow(30, keyframes=[10, 20, 25, 28])
     node = await start()
     for step in (3, 5, 26):
         await follow_each(swarm, node, step)
@@ -162,8 +162,8 @@ async def test_a_stop_in_the_middle_of_a_patch_still_writes_a_copy(swarm, start,
 @pytest.mark.parametrize("has_crashed", [False, True])
 async def test_a_newcomer_gets_an_anchor_from_a_leader_that_has_restarted(swarm, start, monkeypatch, has_crashed):
     monkeypatch.setattr(WeightsFetcher, "keeps_history", True)
-    monkeypatch.setattr(copies, "ANCHOR_POLL_S", 0.0)
-    swarm.grow(12, anchors=[10])
+    monkeypatch.setattr(copies, "KEYFRAME_POLL_S", 0.0)
+    swarm.grow(12, keyframes=[10])
     node = await start()
     await follow_each(swarm, node, 12)
     if not has_crashed:
@@ -180,15 +180,15 @@ async def test_a_newcomer_gets_an_anchor_from_a_leader_that_has_restarted(swarm,
             is_rebuilt.set()
 
         node.fetcher.rebuild = watched
-        restoring = asyncio.create_task(node.follower.copies.restore_anchors())
+        restoring = asyncio.create_task(node.follower.copies.restore_keyframes())
         await asyncio.wait_for(is_rebuilt.wait(), 30)
         await end_tasks([restoring])
     newcomer = swarm.node(2)
     await newcomer.context.transport.start()
     await newcomer.context.transport.join(node.context.transport.addresses())
     swarm.teach(newcomer)
-    anchor = WeightSource(swarm.version(10), swarm.content(10, "anchor"), node.context.me)
-    await newcomer.fetcher._fetch([anchor], lambda: (node.context.me,))
+    keyframe = WeightSource(swarm.version(10), swarm.content(10, "anchor"), node.context.me)
+    await newcomer.fetcher._fetch([keyframe], lambda: (node.context.me,))
     assert swarm.content(10, "anchor").content_hash in newcomer.contents()
 
 
@@ -247,12 +247,12 @@ async def test_a_stopped_home_exports_any_version_and_keeps_what_the_head_needs(
 def test_a_copy_is_due_hourly_at_an_anchor_or_when_it_is_urgent():
     head, best = factories.version(9), factories.version(4)
 
-    def due(since_s, is_anchor=False, is_urgent=False, lasting=()):
-        return next_copy(head, is_anchor=is_anchor, is_urgent=is_urgent, since_copy_s=since_s, lasting=lasting)
+    def due(since_s, is_keyframe=False, is_urgent=False, lasting=()):
+        return next_copy(head, is_keyframe=is_keyframe, is_urgent=is_urgent, since_copy_s=since_s, lasting=lasting)
 
-    assert due(COPY_EVERY_S - 1, is_anchor=True, lasting=[best]) is None
+    assert due(COPY_EVERY_S - 1, is_keyframe=True, lasting=[best]) is None
     assert due(COPY_EVERY_S) is None
-    assert due(COPY_EVERY_S, is_anchor=True) == due(COPY_EVERY_S + ANCHOR_WAIT_S) == due(0, is_urgent=True) == head
+    assert due(COPY_EVERY_S, is_keyframe=True) == due(COPY_EVERY_S + KEYFRAME_WAIT_S) == due(0, is_urgent=True) == head
     assert due(COPY_EVERY_S, lasting=[best]) == due(0, is_urgent=True, lasting=[best]) == best
 
 

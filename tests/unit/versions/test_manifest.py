@@ -13,7 +13,7 @@ from tests import factories
 
 
 def test_a_manifest_has_the_finite_metrics_of_its_step() -> None:
-    report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, {}, 1, 1, 1.0, ())
+    report = StepReport(Version(1, 1, b"v" * 32), "", (factories.keyframe(1),), 1.0, {}, 1, 1, 1.0, ())
     report.metrics.update(loss=0.5, kl=math.nan, ratio=math.inf)
     parent = Parent(Version(0, 0, bytes(32)), bytes(32), 3)
     made = make_manifest(report, parent, "me", [TrainedGroup(b"g" * 32, 0.5, 8, "you")], (), factories.NOW)
@@ -31,7 +31,7 @@ def test_a_manifest_has_the_finite_metrics_of_its_step() -> None:
     ids=["quick", "among friends", "slow", "a committee"],
 )
 def test_ids_are_short_only_in_quick_versions_of_a_founders_swarm(roster: int, wait_s: float, parts, is_short) -> None:
-    report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, {"wait_s": wait_s}, 1, 1, 1.0, ())
+    report = StepReport(Version(1, 1, b"v" * 32), "", (factories.keyframe(1),), 1.0, {"wait_s": wait_s}, 1, 1, 1.0, ())
     parent, groups = Parent(Version(0, 0, bytes(32)), bytes(32), 3), [TrainedGroup(b"g" * 32, 0.5, 8, "you")]
     made = make_manifest(report, parent, "me", groups, (), factories.NOW, roster, parts)
     assert is_quick(made) == is_short and made.group_ids == (b"g" * 8 + (b"\0" if is_short else b"g") * 24,)
@@ -42,6 +42,6 @@ def test_too_many_metrics_never_displace_those_on_which_nodes_act() -> None:
     needed |= {*quota.METRICS, *RECOVERY_METRICS, rewards.PROVISIONAL, rewards.MIN_WIDTH}
     needed |= {ABSOLUTE_FUNCTIONS, COMPARING_FUNCTIONS}
     metrics = dict.fromkeys([*needed, *(f"a_{number}" for number in range(200))], 1.0)
-    report = StepReport(Version(1, 1, b"v" * 32), "", (factories.anchor(1),), 1.0, metrics, 1, 1, 1.0, ())
+    report = StepReport(Version(1, 1, b"v" * 32), "", (factories.keyframe(1),), 1.0, metrics, 1, 1, 1.0, ())
     made = make_manifest(report, Parent(Version(0, 0, bytes(32)), bytes(32), 3), "me", [], (), factories.NOW)
     assert needed < made.metrics.keys() and len(made.metrics) == MAX_MANIFEST_METRICS

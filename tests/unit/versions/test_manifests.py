@@ -27,17 +27,17 @@ from tests.sim.scripted_ports import write_version
 from tests.unit.conftest import MakeStores
 
 
-def grow(stores: Stores, num: int, *, parent: bytes = bytes(32), salt: str = "", anchors: range = range(0)):
+def grow(stores: Stores, num: int, *, parent: bytes = bytes(32), salt: str = "", keyframes: range = range(0)):
     """A branch of the chain, in memory and on disk; the ids."""
     versions, ids = stores.versions, []
     for _ in range(num):
         before = versions.tree.link(parent)
         step = before.version.step + 1
         digest = codec.content_hash(f"{salt} {step}".encode())
-        plain = factories.manifest(step, group_ids=(digest,), group_rewards=(0.5,), group_answers=(2,))
+        plain = factories.manifest(step, group_ids=(digest,), group_rewards=(0.5,), group_sizes=(2,))
         version = Version(1, step, digest)
         contents = (factories.content(digest, 10, before.version),)
-        contents += (factories.anchor(step),) if step in anchors else ()
+        contents += (factories.keyframe(step),) if step in keyframes else ()
         made = msgspec.structs.replace(
             plain, version=version, parent=before.version, parent_id=parent, contents=contents, num_groups=step
         )
@@ -67,7 +67,7 @@ def stores(open_node_stores: MakeStores) -> Stores:
 
 
 def test_the_newest_of_the_chain_are_in_memory_and_all_of_it_in_the_store(stores: Stores) -> None:
-    ids = grow(stores, 300, anchors=range(250, 300, 20))
+    ids = grow(stores, 300, keyframes=range(250, 300, 20))
     stores.versions.head_id = ids[-1]
     stores.versions.prune()
     kept = 8 + SETTLED + 1
@@ -82,7 +82,7 @@ def test_the_newest_of_the_chain_are_in_memory_and_all_of_it_in_the_store(stores
 
 def test_what_peers_take_stays_in_memory_with_all_since(stores: Stores) -> None:
     """Otherwise its pieces could not be served, and the deltas since would be deleted."""
-    ids = grow(stores, 300, anchors=range(250, 300, 20))
+    ids = grow(stores, 300, keyframes=range(250, 300, 20))
     stores.versions.head_id = ids[-1]
     taken = stores.versions.known[ids[150]].manifest.contents[0].content_hash
     stores.versions.uploads.sent(taken, stores.context.now())
@@ -118,7 +118,7 @@ def test_a_content_is_bounded_by_what_the_recipe_makes_of_the_base(
 def test_memory_goes_back_to_the_anchors_but_never_without_bound(
     stores: Stores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids = grow(stores, 300, anchors=range(100, 300, 1000))
+    ids = grow(stores, 300, keyframes=range(100, 300, 1000))
     stores.versions.head_id = ids[-1]
     sizes = [len(stores.versions.known[manifest_id].signed) for manifest_id in reversed(ids)]
     monkeypatch.setattr(store, "MAX_CHAIN_BYTES", sum(sizes[:250]))
@@ -128,10 +128,10 @@ def test_memory_goes_back_to_the_anchors_but_never_without_bound(
 
 def test_an_anchor_that_somebody_takes_slowly_stays_however_many_versions_come(stores: Stores) -> None:
     """A joiner that took longer than 1024 versions lost what it had begun with."""
-    ids = grow(stores, 1300, anchors=range(50, 1300, 40))
+    ids = grow(stores, 1300, keyframes=range(50, 1300, 40))
     stores.versions.head_id = ids[-1]
-    anchor = stores.versions.known[ids[49]].manifest.contents[-1].content_hash
-    stores.versions.uploads.sent(anchor, stores.context.now())
+    keyframe = stores.versions.known[ids[49]].manifest.contents[-1].content_hash
+    stores.versions.uploads.sent(keyframe, stores.context.now())
     stores.versions.prune()
     assert steps(stores.versions) == list(range(50, 1301))
 
@@ -181,7 +181,7 @@ def stranger(stores: Stores, num: int, salt: str = "", **over: object) -> list[b
         manifest = factories.manifest(
             step, version=Version(1, step, digest), parent=before, parent_id=parent, learner=2,
             contents=(factories.content(digest, 10, before),), group_ids=(digest,), group_rewards=(0.5,),
-            group_answers=(2,), num_groups=step, votes=(vote,),
+            group_sizes=(2,), num_groups=step, votes=(vote,),
         )  # fmt: skip
         made.append(codec.sign_record(msgspec.structs.replace(manifest, **over), key, stores.context.swarm))
         before, parent = manifest.version, codec.signed_id(made[-1])
@@ -281,7 +281,7 @@ async def served(exchange: ManifestExchange, head: bytes, known: tuple[bytes, ..
 
 async def test_a_late_joiner_gets_also_what_is_only_in_the_store(stores: Stores) -> None:
     exchange = ManifestExchange(stores.context, stores.versions, frozenset)
-    ids = grow(stores, 120, anchors=range(100, 120, 5))
+    ids = grow(stores, 120, keyframes=range(100, 120, 5))
     stores.versions.head_id = ids[-1]
     stores.versions.prune()
     assert ids[0] not in stores.versions.known
@@ -373,7 +373,7 @@ def test_a_manifest_trains_on_no_more_groups_than_the_recipe_says(stores: Stores
     num = stores.context.recipe.learner.groups_per_step + 1
     ids = tuple(bytes([number]) * 32 for number in range(num))
     manifest = factories.manifest(
-        parent=stores.versions.base, group_ids=ids, group_rewards=(0.5,) * num, group_answers=(2,) * num, num_groups=num
+        parent=stores.versions.base, group_ids=ids, group_rewards=(0.5,) * num, group_sizes=(2,) * num, num_groups=num
     )
     with pytest.raises(BadRecord, match=f"lists {num} groups, not 1 to {num - 1}"):
         stores.versions.tree.add(b"\x07" * 32, manifest)
@@ -404,7 +404,7 @@ def test_metrics_that_do_not_fit_a_manifest_are_named_once(stores: Stores, told)
     me = stores.context.me
     vote = stores.context.sign_record(Vote(1, me, me, (me,)))
     for digest in (b"a" * 32, b"b" * 32):
-        report = StepReport(Version(1, 1, digest), "", (factories.anchor(1),), 1.0, dict(metrics), 1, 1, 1.0, ())
+        report = StepReport(Version(1, 1, digest), "", (factories.keyframe(1),), 1.0, dict(metrics), 1, 1, 1.0, ())
         manifest_id = stores.versions.sign(report, [TrainedGroup(digest, 0.5, 8, me)], (vote,))
         published = stores.versions.manifest(manifest_id).metrics
     (left_out,) = [values["left_out"] for level, _, values in told if level == "warning"]

@@ -1,4 +1,4 @@
-"""Nodes that are far behind, in a swarm whose deltas are so small that old ones cost less than an anchor."""
+"""Nodes that are far behind, in a swarm whose deltas are so small that old ones cost less than a keyframe."""
 
 import asyncio
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.unit.version_nodes import Node, Swarm, holds
 from tests.unit.versions.long_chain import lengthen
 from tests.unit.versions.transfer.transfers import now, virtual
 
-ANCHORS = (5, 10)
+KEYFRAMES = (5, 10)
 NEWEST = 12
 MAX_S = 10.0
 MAX_MANIFESTS = 200  # of a chain of any length
@@ -44,7 +44,7 @@ def test_a_node_far_behind_follows_at_once(memory_path: Path, held: int) -> None
             await node.fetcher.obtain(swarm.version(held), lambda: (swarm.learner.context.me,))
             node.versions.adopt(swarm.manifests[held - 1][0])
             await asyncio.sleep(300.0)  # it is away, and nobody keeps deltas for it any more
-        swarm.grow(NEWEST - held, anchors=ANCHORS)
+        swarm.grow(NEWEST - held, keyframes=KEYFRAMES)
         swarm.teach(node)
         await swarm.learner.fetcher.collect()
         await until_it_follows(node, swarm.learner)

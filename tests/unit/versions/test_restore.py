@@ -98,7 +98,7 @@ def to_older_folders(home: Home) -> None:
 
 
 async def test_a_home_that_runs_another_recipe_keeps_what_the_first_one_trained(swarm: Swarm) -> None:
-    swarm.grow(3, anchors=[3])
+    swarm.grow(3, keyframes=[3])
     rate, contents = swarm.recipe.learner.learning_rate, swarm.learner.contents()
     swarm.learner.stores.leadership._save_voted_term(7)
     header = swarm.learner.stores.groups.add_own(factories.group(0, 1, versions=(swarm.base,)))
@@ -114,7 +114,7 @@ async def test_a_home_that_runs_another_recipe_keeps_what_the_first_one_trained(
 
 
 async def test_what_another_release_trained_is_kept_and_said(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    swarm.grow(3, anchors=[3])
+    swarm.grow(3, keyframes=[3])
     rate, held = swarm.recipe.learner.learning_rate, swarm.learner.versions.files.held
     states, contents = held.states, held.contents
     monkeypatch.setattr(codec, "SIGNATURE_CONTEXT", b"/3\0")
@@ -133,7 +133,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Weights in one folder for all recipes, manifests and groups of another schema."""
-    swarm.grow(3, anchors=[3])
+    swarm.grow(3, keyframes=[3])
     home, rate = swarm.learner.context.home, swarm.recipe.learner.learning_rate
     groups = swarm.learner.stores.groups
     for counter in (1, 2):
@@ -151,7 +151,7 @@ async def test_a_home_of_an_older_release_starts_and_says_what_it_can_not_read(
 
 async def test_weights_of_a_home_of_an_older_release_move_to_their_swarm(swarm: Swarm) -> None:
     """Older releases had one folder for all recipes. Files of unknown versions stay there."""
-    swarm.grow(3, anchors=[3])
+    swarm.grow(3, keyframes=[3])
     home = swarm.learner.context.home
     above = home.of(b"")
     to_older_folders(home)

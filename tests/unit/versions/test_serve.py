@@ -85,8 +85,8 @@ async def test_a_delta_that_rotted_is_dropped_told_of_and_got_again(swarm: Swarm
 
 
 async def test_a_state_that_rotted_stays_for_its_readers_until_it_is_made_again(swarm: Swarm) -> None:
-    """As an anchor it is served, as the head it is in use."""
-    swarm.grow(2, anchors=[2], tell=lambda step, parent, version, contents: contents[-1:] if step == 2 else contents)
+    """As a keyframe it is served, as the head it is in use."""
+    swarm.grow(2, keyframes=[2], tell=lambda step, parent, version, contents: contents[-1:] if step == 2 else contents)
     holder, wanting = await pair(swarm, 2)
     told, name, path = listen(holder), swarm.version(2).hash, holder.versions.state_path(swarm.version(2))
     assert holder.fetcher.served.find(swarm.content(2, "anchor").content_hash) == path
@@ -114,26 +114,26 @@ async def test_what_nobody_gives_any_more_is_asked_for_again_later(swarm: Swarm)
 
 async def test_what_a_complaint_finds_whole_stays(swarm: Swarm) -> None:
     """A piece was misread once, or the file was replaced meanwhile."""
-    swarm.grow(2, anchors=[2])
+    swarm.grow(2, keyframes=[2])
     holder, _ = await pair(swarm, 2)
-    served, name, anchor = (
+    served, name, keyframe = (
         holder.fetcher.served,
         swarm.content(2).content_hash,
         swarm.content(2, "anchor").content_hash,
     )
-    path = served.find(anchor)
-    for each in (name, anchor):
+    path = served.find(keyframe)
+    for each in (name, keyframe):
         await served._on_damage(each)
     assert (
         holder.versions.files.has_content(name) and holder.versions.has_state(swarm.version(2)) and served.lost == set()
     )
-    assert served.find(anchor) == path
+    assert served.find(keyframe) == path
 
 
 async def test_a_state_is_read_once_for_all_the_anchors_that_manifests_name_of_it(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    swarm.grow(2, anchors=[2])
+    swarm.grow(2, keyframes=[2])
     holder, _ = await pair(swarm, 2)
     served, read = holder.fetcher.served, []
     monkeypatch.setattr("p2prl.versions.sync.serve.hash_file", lambda path: read.append(path) or hash_file(path))
@@ -151,7 +151,7 @@ async def test_a_state_is_read_once_for_all_the_anchors_that_manifests_name_of_i
 
 
 async def test_our_own_state_is_not_read_for_its_anchor(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    swarm.grow(1, anchors=[1])
+    swarm.grow(1, keyframes=[1])
     learner, manifest = swarm.learner, swarm.manifests[0][2]
     with learner.fetcher.publishing(StepReport(manifest.version, "", manifest.contents, 1.0, {}, 1, 1, 1.0, ())):
         pass
@@ -163,7 +163,7 @@ async def test_our_own_state_is_not_read_for_its_anchor(swarm: Swarm, monkeypatc
 async def test_while_a_large_file_is_read_nobody_waits_for_another(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    swarm.grow(2, anchors=[1, 2])
+    swarm.grow(2, keyframes=[1, 2])
     holder, _ = await pair(swarm, 2)
     served, begun, go_on = holder.fetcher.served, threading.Event(), threading.Event()
     first, second = (swarm.content(step, "anchor").content_hash for step in (1, 2))

@@ -35,9 +35,9 @@ def manifest(
         "contents": (),
         "group_ids": tuple(groups),
         "group_rewards": (0.5,) * len(groups),
-        "group_answers": (8,) * len(groups),
+        "group_sizes": (8,) * len(groups),
         "num_groups": parent.num_groups + len(groups),
-        "rho_on": 0.0,
+        "on_policy_ess": 0.0,
         "votes": (),
         "metrics": {},
         "published_at": 0.0,
@@ -76,11 +76,11 @@ def fork() -> tuple[VersionTree, dict[str, bytes]]:
         ({"version": Version(0, 1, bytes(32)), "parent": Version(0, 0, h("x"))}, "names parent"),
         ({"num_groups": 3}, "counts its groups"),
         ({"group_rewards": (0.5,)}, "one reward"),
-        ({"group_answers": (8, 8, 8)}, "one reward"),
+        ({"group_sizes": (8, 8, 8)}, "one reward"),
         ({"group_rewards": (0.5, float("nan"))}, "finite"),
-        ({"group_answers": (8, 0)}, "without completions"),
+        ({"group_sizes": (8, 0)}, "without completions"),
         ({"group_ids": (h("x"), h("x"))}, "twice"),
-        ({"group_ids": (), "group_rewards": (), "group_answers": (), "num_groups": 0}, "not 1 to 4"),
+        ({"group_ids": (), "group_rewards": (), "group_sizes": (), "num_groups": 0}, "not 1 to 4"),
     ],
 )
 def test_what_breaks_a_rule_is_refused(over, fault):
@@ -176,9 +176,9 @@ def test_rollback_gives_back_what_the_winner_did_not_train_on():
 def test_first_and_last_rewards_count_answers():
     chain = VersionTree(BASE)
     assert chain.first_last_rewards(BASE_ID) is None
-    one = grow(chain, BASE_ID, groups("g1"), group_rewards=(0.0, 1.0), group_answers=(8, 4))
+    one = grow(chain, BASE_ID, groups("g1"), group_rewards=(0.0, 1.0), group_sizes=(8, 4))
     assert chain.first_last_rewards(one, 8) == (0.0, 4 / 6)
-    two = grow(chain, one, groups("g2"), group_rewards=(1.0, 0.5), group_answers=(8, 8))
+    two = grow(chain, one, groups("g2"), group_rewards=(1.0, 0.5), group_sizes=(8, 8))
     assert chain.first_last_rewards(two, 10) == (0.2, (0.5 * 8 + 1.0 * 2) / 10)
     assert chain.first_last_rewards(two, 10_000) == (6 / 14, 10 / 14)
     assert chain.first_last_rewards(one, 4) == (0.0, 1.0)

@@ -104,9 +104,9 @@ def damaged(store: WeightStore) -> set[Path]:
 def learner_and_follower(home: Path) -> None:
     """Publish two versions; make the second one from its delta elsewhere, and delete the first one there."""
     one, other = folders_of(home / "learner"), store_of(home / "follower")
-    first = store_version(lambda path: write_words(path, {"w": PARENT}), one, (), anchor=False)
+    first = store_version(lambda path: write_words(path, {"w": PARENT}), one, (), keyframe=False)
     base = DeltaBase(Version(1, 1, first.hash), str(first.path))
-    second = store_version(lambda path: write_words(path, {"w": CHILD}), one, (base,), anchor=True)
+    second = store_version(lambda path: write_words(path, {"w": CHILD}), one, (base,), keyframe=True)
     staged = other.staged_state()
     write_words(staged, {"w": PARENT})
     other.add_state(staged, first.hash)
@@ -175,9 +175,9 @@ def test_a_disk_that_refuses_gives_a_clear_error_and_leaves_nothing(
 
 def test_files_of_other_processes_are_found_and_deleted_ones_are_gone(tmp_path: Path) -> None:
     store, folders = store_of(tmp_path), folders_of(tmp_path)
-    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
+    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=False)
     base = DeltaBase(Version(1, 1, first.hash), str(first.path))
-    second = store_version(lambda path: write_words(path, {"w": CHILD}), folders, (base,), anchor=False)
+    second = store_version(lambda path: write_words(path, {"w": CHILD}), folders, (base,), keyframe=False)
     (way,) = second.contents
     assert store.held.states == {} and store.held.contents == {}
     for name in (first.hash, second.hash, bytes(32)):
@@ -198,9 +198,9 @@ def test_files_of_other_processes_are_found_and_deleted_ones_are_gone(tmp_path: 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "gone", "empty"])
 def test_damaged_files_are_told_from_whole_ones(tmp_path: Path, damage: str) -> None:
     folders = folders_of(tmp_path)
-    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
+    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=False)
     base = DeltaBase(Version(1, 1, first.hash), str(first.path))
-    second = store_version(lambda path: write_words(path, {"w": CHILD}), folders, (base,), anchor=False)
+    second = store_version(lambda path: write_words(path, {"w": CHILD}), folders, (base,), keyframe=False)
     store = store_of(tmp_path)
     change = path_of(folders.blobs, second.contents[0].content_hash)
     for path in (second.path, change):
@@ -242,10 +242,10 @@ def test_half_written_files_are_deleted_at_the_start_and_no_others(tmp_path: Pat
 
 def test_the_whole_state_is_published_when_the_delta_is_not_smaller(tmp_path: Path) -> None:
     folders, source = folders_of(tmp_path), np.random.default_rng(0)
-    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
+    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=False)
     base = DeltaBase(Version(1, 1, first.hash), str(first.path))
     other = source.integers(0, 2**16, 3000, dtype="<u2")
-    second = store_version(lambda path: write_words(path, {"w": other}), folders, (base,), anchor=False)
+    second = store_version(lambda path: write_words(path, {"w": other}), folders, (base,), keyframe=False)
     assert [way.kind for way in second.contents] == ["anchor"]
     assert second.metrics["delta_fraction"] > 0.9
     assert second.contents == (content_of(second.path, "anchor", None),)
@@ -254,12 +254,12 @@ def test_the_whole_state_is_published_when_the_delta_is_not_smaller(tmp_path: Pa
 
 def test_the_whole_state_is_published_when_the_tensors_changed(tmp_path: Path) -> None:
     folders = folders_of(tmp_path)
-    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
+    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=False)
     bases = (
         DeltaBase(Version(0, 0, first.hash), str(first.path)),
         DeltaBase(Version(0, 0, bytes(32)), str(tmp_path / "gone")),
     )
-    second = store_version(lambda path: write_words(path, {"lora_a": CHILD}), folders, bases, anchor=False)
+    second = store_version(lambda path: write_words(path, {"lora_a": CHILD}), folders, bases, keyframe=False)
     assert [way.kind for way in second.contents] == ["anchor"]
     assert len(second.notes) == 2 and all("no delta from 0.0" in note for note in second.notes)
 
@@ -267,9 +267,9 @@ def test_the_whole_state_is_published_when_the_tensors_changed(tmp_path: Path) -
 def test_bases_of_one_state_give_one_delta(tmp_path: Path) -> None:
     """Peers would refuse a manifest that lists a content twice."""
     folders = folders_of(tmp_path)
-    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
+    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=False)
     bases = [DeltaBase(Version(1, step, first.hash), str(first.path)) for step in (16, 0)]
-    second = store_version(lambda path: write_words(path, {"w": CHILD}), folders, bases, anchor=True)
+    second = store_version(lambda path: write_words(path, {"w": CHILD}), folders, bases, keyframe=True)
     assert [(way.kind, way.base) for way in second.contents] == [("delta", bases[0].version), ("anchor", None)]
     assert len({way.content_hash for way in second.contents}) == 2
 
@@ -277,11 +277,11 @@ def test_bases_of_one_state_give_one_delta(tmp_path: Path) -> None:
 def test_several_deltas_come_in_the_order_of_their_bases(tmp_path: Path) -> None:
     folders = folders_of(tmp_path)
     words = stepped(PARENT, 0, 1e-5)
-    made = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
+    made = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=False)
     bases = (DeltaBase(Version(1, 1, made.hash), str(made.path)),)
     for step in range(2, 4):
         made = store_version(
-            lambda path, words=words: write_words(path, {"w": words}), folders, bases, anchor=step == 3
+            lambda path, words=words: write_words(path, {"w": words}), folders, bases, keyframe=step == 3
         )
         bases = (DeltaBase(Version(1, step, made.hash), str(made.path)), *bases)
         words = stepped(words, step, 1e-5)
@@ -303,11 +303,11 @@ def test_a_publication_that_fails_leaves_no_new_delta(
 ) -> None:
     """The disk is full at the second delta. A file that was there before is kept."""
     folders = folders_of(tmp_path)
-    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=False)
-    other = store_version(lambda path: write_words(path, {"w": stepped(PARENT, 3, 1e-5)}), folders, (), anchor=False)
+    first = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=False)
+    other = store_version(lambda path: write_words(path, {"w": stepped(PARENT, 3, 1e-5)}), folders, (), keyframe=False)
     bases = tuple(DeltaBase(Version(1, 1, made.hash), str(made.path)) for made in (first, other))
     child = store_version(
-        lambda path: write_words(path, {"w": CHILD}), folders, () if delta_is_new else bases[:1], anchor=False
+        lambda path: write_words(path, {"w": CHILD}), folders, () if delta_is_new else bases[:1], keyframe=False
     )
     before, real, num = files(tmp_path), delta.encode, 0
 
@@ -320,15 +320,15 @@ def test_a_publication_that_fails_leaves_no_new_delta(
 
     monkeypatch.setattr(delta, "encode", full)
     with pytest.raises(StoreError, match="no space left"):
-        write_contents(child.path, child.hash, folders.blobs, bases, anchor=False)
+        write_contents(child.path, child.hash, folders.blobs, bases, keyframe=False)
     assert num == 2 and files(tmp_path) == before
 
 
 def test_files_that_a_dead_process_had_finished_are_found(tmp_path: Path) -> None:
     store, folders = store_of(tmp_path), folders_of(tmp_path)
-    made = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), anchor=True)
+    made = store_version(lambda path: write_words(path, {"w": PARENT}), folders, (), keyframe=True)
     bases = (DeltaBase(Version(1, 1, made.hash), str(made.path)),)
-    child = store_version(lambda path: write_words(path, {"w": CHILD}), folders, bases, anchor=False)
+    child = store_version(lambda path: write_words(path, {"w": CHILD}), folders, bases, keyframe=False)
     assert not store.has_state(child.hash)
     store.sweep(os.getpid())
     assert store.held.states.keys() == {made.hash, child.hash}

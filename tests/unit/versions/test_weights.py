@@ -25,7 +25,7 @@ from tests.unit.version_nodes import NUM_WORDS, Swarm, holds, obtain, words
 
 
 async def test_a_follower_fetches_deltas_alone_and_a_newcomer_what_is_cheapest(swarm: Swarm) -> None:
-    swarm.grow(20, anchors=[10], since={16: 10})
+    swarm.grow(20, keyframes=[10], since={16: 10})
     follower, newcomer = swarm.node(1), swarm.node(2)
     await swarm.connect(follower, newcomer)
     for node in (follower, newcomer):
@@ -50,7 +50,7 @@ async def test_a_newcomer_may_start_at_an_anchor_and_serves_it_then(swarm: Swarm
     def strangers(step: int, parent: Version, version: Version, contents: list[Content]) -> list[Content]:
         return contents if step > 1 else contents[1:]  # nothing leads from the base
 
-    swarm.grow(4, anchors=[1, 3], tell=strangers)
+    swarm.grow(4, keyframes=[1, 3], tell=strangers)
     one, other = swarm.node(1), swarm.node(2)
     await swarm.connect(one, other)
     swarm.teach(one)
@@ -64,7 +64,7 @@ async def test_a_newcomer_may_start_at_an_anchor_and_serves_it_then(swarm: Swarm
 
 
 async def test_an_anchor_made_of_deltas_is_served_too(swarm: Swarm) -> None:
-    swarm.grow(3, anchors=[3])
+    swarm.grow(3, keyframes=[3])
     one, other = swarm.node(1), swarm.node(2)
     await swarm.connect(one, other)
     swarm.teach(one)
@@ -88,7 +88,7 @@ async def test_an_anchor_of_other_bytes_than_ours_is_not_served_for_it(swarm: Sw
         assert state_hash(swarm.folder / "wide") == version.hash
         return [contents[0], content_of(swarm.folder / "wide", "anchor", None)]
 
-    swarm.grow(1, anchors=[1], tell=another)
+    swarm.grow(1, keyframes=[1], tell=another)
     node = await swarm.newcomer(1)
     await obtain(swarm, node, 1)
     assert node.fetcher.served.find(swarm.content(1, "anchor").content_hash) is None
@@ -123,7 +123,7 @@ async def test_a_delta_that_gives_another_result_is_its_learners_fault(swarm: Sw
         made.rename(path_of(blobs, content.content_hash))
         return [content, *contents[1:]]
 
-    swarm.grow(3, anchors=[3], tell=lying)
+    swarm.grow(3, keyframes=[3], tell=lying)
     swarm.grow(1)
     node = await swarm.newcomer(1)
     await obtain(swarm, node, 4)
@@ -176,7 +176,7 @@ async def test_a_good_delta_under_a_false_name_stays_good_under_its_own(swarm: S
 
 
 async def test_a_content_that_nobody_has_is_walked_around(swarm: Swarm) -> None:
-    swarm.grow(3, anchors=[2])
+    swarm.grow(3, keyframes=[2])
     node = await swarm.newcomer(1)
     swarm.learner.versions.files.drop_content(swarm.content(1).content_hash)
     await obtain(swarm, node, 3)
@@ -280,7 +280,7 @@ async def test_a_node_that_starts_makes_its_newest_version_again_of_what_is_here
 async def test_old_versions_go_and_what_is_read_or_may_be_followed_stays(swarm: Swarm) -> None:
     swarm.recipe = swarm.recipe.model_copy(update={"learner": swarm.recipe.learner.model_copy(update={"max_age": 4})})
     swarm.learner = swarm.node(0)
-    swarm.grow(12, anchors=[3, 6, 9])
+    swarm.grow(12, keyframes=[3, 6, 9])
     node = swarm.learner
     part, listed = part_paths(node.context.home.blobs, bytes(32))
     part.parent.mkdir()
@@ -308,7 +308,7 @@ async def test_a_newcomer_keeps_what_it_has_of_a_version_on_its_way(swarm: Swarm
 
 
 async def test_the_budget_leaves_the_head_alone(swarm: Swarm) -> None:
-    swarm.grow(6, anchors=[2, 4])
+    swarm.grow(6, keyframes=[2, 4])
     small = NodeConfig(storage=StorageSection(cache=1000))
     node = swarm.node(0, small)
     await node.fetcher.collect()
@@ -321,7 +321,7 @@ async def test_a_discarded_step_leaves_no_file(swarm: Swarm) -> None:
     node, folders = swarm.learner, Folders(swarm.learner.context.home.states, swarm.learner.context.home.blobs)
     bases = [DeltaBase(node.versions.head, str(node.versions.state_path(node.versions.head)))]
     before = (node.versions.files.held, sorted(node.context.home.weights.rglob("*/*/*/*")))
-    made = store_version(lambda path: write_version(path, words(7)), folders, bases, anchor=True)
+    made = store_version(lambda path: write_version(path, words(7)), folders, bases, keyframe=True)
     report = StepReport(Version(1, 3, made.hash), str(made.path), made.contents, 1.0, {}, 1, 1, 1.0, ())
     node.fetcher.discard(report)
     assert (node.versions.files.held, sorted(p for p in node.context.home.weights.rglob("*/*/*/*"))) == before

@@ -147,12 +147,12 @@ class Node:
         ]
 
     def weights(self) -> s.WeightsReport:
-        """Return two anchors and the deltas between them, as a node keeps them."""
+        """Return two keyframes and the deltas between them, as a node keeps them."""
         rows = []
         for step in range(42, 29, -1):
-            anchor = s.WayRow(kind="anchor", num_bytes=269_060_520, held=True)
+            keyframe = s.WayRow(kind="anchor", num_bytes=269_060_520, held=True)
             ways = [s.WayRow(kind="delta", base_step=step - 1, num_bytes=1_010_000 + 3000 * step, held=step > 31)]
-            ways += [anchor] if step in (32, 40) else []
+            ways += [keyframe] if step in (32, 40) else []
             has_state = step in (32, 40, 42)
             rows.append(
                 s.VersionRow(

@@ -60,9 +60,9 @@ def test_any_other_number_of_pieces_is_refused(num_pieces):
 
 def test_only_deltas_may_have_small_pieces_and_only_where_the_recipe_allows_them():
     delta = factories.manifest(contents=(replace(listing(MIB, 4), base=factories.version(0)),))
-    anchor = factories.manifest(contents=(replace(listing(MIB, 4), kind="anchor"),))
+    keyframe = factories.manifest(contents=(replace(listing(MIB, 4), kind="anchor"),))
     publish_plan.check(delta, allows_small_pieces=True)
-    for manifest, allows in ((delta, False), (anchor, True)):
+    for manifest, allows in ((delta, False), (keyframe, True)):
         with pytest.raises(BadRecord, match="in 4 pieces"):
             publish_plan.check(manifest, allows_small_pieces=allows)
 

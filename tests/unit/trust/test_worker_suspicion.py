@@ -15,16 +15,18 @@ Ratios = Sequence[float]
 
 
 def play(num_steps: int, true: Callable[[int], Ratios], tell: Callable[[Ratios], Ratios]) -> tuple[list[int], int]:
-    """Return the steps, of one group each, after which the maker was blamed, and how many the leader scored."""
+    """Return the steps, of one group each, after which the worker was blamed, and how many the leader scored."""
     test, blamed, num_scored, number = LogprobCheck(), [], 0, 0
 
-    def check_logprobs(maker: str, group_id: bytes, ratios: Ratios) -> None:
-        if test.is_implausible(maker, ratios):
+    def check_logprobs(worker: str, group_id: bytes, ratios: Ratios) -> None:
+        if test.is_implausible(worker, ratios):
             blamed.append(number)
 
     suspicion = WorkerSuspicion("leader", test, check_logprobs)
     for number in range(num_steps):
-        step: Any = SimpleNamespace(groups=(SimpleNamespace(maker="maker"),), group_ids=(number.to_bytes(32),), kept={})
+        step: Any = SimpleNamespace(
+            groups=(SimpleNamespace(worker="maker"),), group_ids=(number.to_bytes(32),), kept={}
+        )
         told = tell(ratios := true(number))
         suspicion.begin()
         if suspicion.must_recompute(step, [told]):
