@@ -164,7 +164,7 @@ def recipe_of(scenario: Scenario, base_hash: bytes) -> Recipe:
         invite_only=scenario.is_invite_only,
         model=ModelSection(source="builtin:addition", hash=base_hash.hex()),
         environment=EnvironmentSection(name="addition", max_turns=numbers.tool_turns or 1),
-        tools=ToolsSection(functions=("tool",) if numbers.tool_turns else (), revision=TOOL_REVISION),
+        tools=ToolsSection(functions=("tool",), revision=TOOL_REVISION) if numbers.tool_turns else ToolsSection(),
         reward=RewardSection(file="rewards.py", hash="0" * 64, functions=("f",))
         if numbers.scorers
         else RewardSection(),

@@ -33,7 +33,8 @@ def join_or_found(
     if config.swarm.join and (is_new or (ran_alone and key)):
         applicant = Applicant(peer_id=identity.peer_id, recipe=recipe, secret=secret, waits=is_new)
         if ticket := asyncio.run(_ask(applicant, config, reporter)):
-            if ran_alone and (step := versions_of(home, recipe, "").head.step):
+            is_other_run = ran_alone and ticket.owner != identity.peer_id
+            if is_other_run and (step := versions_of(home, recipe, "").head.step):
                 reporter.warn(
                     f"This home has trained {recipe.name} by itself, up to version {step}. Of that run and the swarm's, the "
                     "one with more groups replaces the other, for all members. To keep both, join with another --home."
