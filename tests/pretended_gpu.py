@@ -30,6 +30,7 @@ COPIES = (aten._to_copy.default, aten.copy_.default)
 LOOKUPS = (aten.index.Tensor, aten.index_put.default, aten.index_put_.default, aten._index_put_impl_.default)
 
 copies: Counter[str] = Counter()  # "module:line" -> bytes
+uploads: Counter[str] = Counter()  # The same, for copies from the CPU.
 operations: set[str] = set()  # all that ran on the device, as "add.Tensor"; and "float64" if any had such a tensor
 _gpu_generators: set[int] = set()  # their addresses: torch hands an operation another Python object
 _libraries = []  # torch forgets what it was given when these go
@@ -104,6 +105,8 @@ def compute(operation: Any, *args: Any, **kwargs: Any) -> Any:
     plain_args, plain_kwargs = pytree.tree_unflatten(list(map(_on_cpu, flat)), spec)
     result = operation(*plain_args, **plain_kwargs)
     if on_gpu:
+        if operation in COPIES and not isinstance(source := args[operation is COPIES[1]], GpuTensor):
+            uploads[_place()] += getattr(source, "nbytes", 8)
         operations.add(operation.__name__.removesuffix(".default"))
         if any(getattr(value, "dtype", None) == torch.float64 for value in pytree.tree_leaves(result)):
             operations.add("float64")

@@ -33,6 +33,8 @@ from p2prl.recipe import Recipe
 SMALL_BYTES = 32 * 10**6  # The plan leaves out tokens, attention masks, log-probs and the float32 of vectors.
 MAX_EXCESS = 4 / 3  # A card's plan, without its reserve for CUDA, may be so many times the counted peak.
 PROCESSES = {"full": ("engine", "trainer"), "rollout": ("engine",), "learner": ("trainer",), "relay": ()}
+# These are the stages of a warm start. It fills the card beyond the plan if there is room, and empties it at its end.
+FIRST_IMITATION, IMITATION, WARM_START = SUPERVISED = ("first supervised step", "supervised step", "warm start")
 
 
 class Stage(NamedTuple):
@@ -133,10 +135,15 @@ def _beside_plan(cell: Cell, process: str, stages: Sequence[Stage]) -> dict[str,
         for stage in stages
         if stage.name in planned
     }
+    moved |= {f"moved in {IMITATION}": (each.moved_bytes, planned["step"]) for each in stages if each.name == IMITATION}
     return {
-        "card": (max(stage.card_bytes for stage in stages), card_bytes),
+        "card": (_planned_peak(stages), card_bytes),
         "RAM": (max(stage.ram_bytes for stage in stages), ram_bytes),
     } | moved
+
+
+def _planned_peak(stages: Sequence[Stage]) -> int:
+    return max(stage.card_bytes for stage in stages if stage.name not in SUPERVISED)
 
 
 def faults(cell: Cell, process: str, stages: Sequence[Stage]) -> Iterator[str]:
@@ -145,15 +152,16 @@ def faults(cell: Cell, process: str, stages: Sequence[Stage]) -> Iterator[str]:
     for stage in stages:
         if (planned := cell.planned_transfers().get(stage.name)) and stage.moved_bytes > planned + SMALL_BYTES:
             yield f"{stage.name} moves {stage.moved_bytes / 1e9:.2f} GB, not {planned / 1e9:.2f}"
-        if stage.card_bytes > card_bytes:
-            yield f"{stage.name} takes {stage.card_bytes / 1e9:.2f} GB of the card, not {card_bytes / 1e9:.2f}"
+        room_bytes = cell.hardware.machine.free_bytes if stage.name in SUPERVISED else card_bytes
+        if stage.card_bytes > room_bytes:
+            yield f"{stage.name} takes {stage.card_bytes / 1e9:.2f} GB of the card, not {room_bytes / 1e9:.2f}"
         if stage.ram_bytes > ram_bytes:
             yield f"{stage.name} takes {stage.ram_bytes / 1e9:.2f} GB of RAM, not {ram_bytes / 1e9:.2f}"
         ends_turn = stage.name == "sleep" or (process == "trainer" and cell.plan.role == "full")
-        if ends_turn and stage.left_bytes > 1.001 * kept_bytes:
+        if ends_turn and stage.name not in (FIRST_IMITATION, IMITATION) and stage.left_bytes > 1.001 * kept_bytes:
             yield f"{stage.name} leaves {stage.left_bytes} bytes on the card"
-    peak_bytes = max(stage.card_bytes for stage in stages)
-    if stages[-1].name in ("update", "checkpoint") and card_bytes - GPU_OVERHEAD > MAX_EXCESS * peak_bytes:
+    peak_bytes = _planned_peak(stages)
+    if stages[-1].name in ("update", WARM_START) and card_bytes - GPU_OVERHEAD > MAX_EXCESS * peak_bytes:
         yield f"it takes only {peak_bytes / 1e9:.2f} GB of the card, not {card_bytes / 1e9:.2f}"
 
 

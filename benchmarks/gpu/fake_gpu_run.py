@@ -6,7 +6,7 @@ import random
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from unittest import mock
 
@@ -14,7 +14,7 @@ import torch
 
 from benchmarks.gpu import fake_files
 from benchmarks.gpu.fake_cuda import FakeCuda
-from benchmarks.gpu.fake_gpu import Cell, Stage
+from benchmarks.gpu.fake_gpu import FIRST_IMITATION, IMITATION, WARM_START, Cell, Stage
 from p2prl.errors import EngineError
 from p2prl.models.attention import keep_attention_fused
 from p2prl.models.load import ROUNDED, ModelFiles
@@ -27,7 +27,7 @@ from p2prl.rollout.decoding.padded import PaddedDecoder
 from p2prl.rollout.messages import Setup
 from p2prl.rollout.transformers_engine import open_engine
 from p2prl.rollout.vllm import weights as vllm_weights
-from p2prl.step_records import StepInput
+from p2prl.step_records import DeltaBase, Episode, StepInput
 from p2prl.trainer import protocol
 from p2prl.trainer.model import adapters, lm_head
 from p2prl.trainer.model.policy import Policy
@@ -161,12 +161,14 @@ def vllm_stages(cell: Cell, base: Path) -> Iterator[str]:
 def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
     plan = cell.plan
     folder = base.parent
+    others_bytes = device().now["cuda"]  # Earlier runs have left these.
     model = cell.recipe.model.model_copy(update={"source": ROUNDED * cell.shape.is_quantised, "hash": "01" * 32})
     recipe = cell.recipe.model_copy(update={"model": model})
     with device().without_values():
         policy = Policy.load(recipe, folder, "cuda", offloads=plan.role == "full")
         assert all("sharing of prompts" in note for note in policy.notes), policy.notes
         trainer = Trainer(recipe, policy, folder / "checkpoints", pass_tokens=plan.pass_limit)
+    first = policy.version
     yield "load"
     end_turn = protocol.EndTurn(0, keeps_base=bool(plan.kept_bytes))
     if end_turn.keeps_base:
@@ -174,9 +176,7 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
             pass
         trainer.handle(end_turn)
         yield "first turn"
-    with device().without_values():  # the optimiser's state, as every step but the first finds it
-        optimiser = policy.optimiser
-        optimiser._averages = {name: (optimiser._zeros(name), optimiser._zeros(name)) for name in optimiser._residuals}
+    fill_state_of(policy.optimiser)
     # The first group fills a micro-batch. The second has a long prompt, and needs two.
     size = plan.pass_tokens
     groups = (
@@ -199,6 +199,34 @@ def trainer_stages(cell: Cell, base: Path) -> Iterator[str]:
     with device().without_values():
         trainer.handle(protocol.Checkpoint(1))
     yield "checkpoint"
+    step = StepInput((group(8, 8, policy.version),), (b"d" * 32,), ((0,),), policy.version, 1, 1.0)
+    with mock.patch.object(policy, "follow", device().without_values()(policy.follow)):
+        trainer.handle(protocol.Train(0, step, snapshot=str(snapshot), restored=DeltaBase(first, str(base))))
+    trainer.handle(end_turn)
+    yield "recovery"
+    free_bytes = cell.hardware.machine.free_bytes - cell.plan.engine.base_bytes
+    imitate = partial(
+        protocol.Imitate, 0, policy.version, 1, episodes=(Episode(tokens(30), (tokens(30),)),) * 8, rate=1e-3
+    )
+
+    def memory_left() -> tuple[int, int]:
+        return free_bytes - device().now["cuda"] + others_bytes, free_bytes
+
+    with mock.patch.object(torch.cuda, "mem_get_info", memory_left):
+        trainer.handle(imitate(0))
+        fill_state_of(policy.optimiser)
+        yield FIRST_IMITATION
+        trainer.handle(imitate(1))
+        yield IMITATION
+        trainer.handle(imitate(2, snapshot=str(snapshot)))
+    trainer.handle(end_turn)
+    yield WARM_START
+
+
+def fill_state_of(optimiser: Optimiser) -> None:
+    """Give the optimiser its whole state, as every step but the first finds it."""
+    with device().without_values():
+        optimiser._averages = {name: (optimiser._zeros(name), optimiser._zeros(name)) for name in optimiser._residuals}
 
 
 def version_file(cell: Cell, base: Path) -> Path:

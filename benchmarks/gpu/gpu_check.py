@@ -44,7 +44,7 @@ COLUMNS = {
     "publish_s": ("publishing", 1), "end_turn_s": ("frees the card, s", 1), "sleep_s": ("sleeps, s", 1),
     "wake_planned_s": ("waking's plan, s", 1), "wake_s": ("took", 1), "kept_bytes": ("resident, GiB", GIB),
     "draw_planned_s": ("generation's plan, s", 1), "draw_s": ("took", 1),
-    "log_ratio": ("log-probs differ", 1),
+    "supervised_s": ("supervised step, s", 1), "log_ratio": ("log-probs differ", 1),
 }  # fmt: skip
 
 

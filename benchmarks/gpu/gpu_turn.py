@@ -4,6 +4,7 @@ In: a model's folder, a `Case`. Out: times, and planned and used memory. Raises 
 
 The engine draws groups, sleeps in mid-answer while the learner makes a step and publishes, and goes on with the new weights.
 A second step trains on these answers, which shows whether the engine woke with the learner's weights.
+A recovery and a warm start follow, neither of which may leave more on the card than a step does.
 """
 
 import asyncio
@@ -34,7 +35,7 @@ from p2prl.rollout import messages
 from p2prl.rollout.engine_client import GpuEngines, child_environ, engine_child
 from p2prl.runtime.accelerator import gpus
 from p2prl.runtime.children import Child
-from p2prl.step_records import DeltaBase, StepInput, StepReport
+from p2prl.step_records import DeltaBase, Episode, StepInput, StepReport
 from p2prl.trainer import protocol as learning
 from p2prl.versions.chain.publish_plan import DELTA
 from p2prl.versions.deltas import delta
@@ -44,6 +45,8 @@ from p2prl.versions.transfer.partial import content_path
 GROUPS, GROUP_SIZE, PROMPT_TOKENS, PASS_TOKENS = 8, 8, 64, 2048
 START_S, STEP_S = 600.0, 900.0
 MAX_LOG_RATIO = 0.05  # of a token in the mean, between learner and engine
+SUPERVISED_STEPS = 4
+MAX_LEFT_BYTES = 256 * 2**20  # Kernels that are loaded late take some memory too.
 MAKER = "12D3KooW" + "A" * 44
 
 SMALL = "small card"  # the engine in int8, the learner's base in 4 bits
@@ -102,6 +105,8 @@ class Turn:
             async with watched(before, found, "learner_used"):
                 second = await self._step(kept, 1, DeltaBase(first.version, first.path))
             found["wake_s"], _ = await timed(self._load(Path(second.path), second.version))
+            await self._engine.request(messages.Sleep, timeout_s=STEP_S)
+            await self._recover_and_imitate(kept, second.version, DeltaBase(first.version, first.path))
         finally:
             await asyncio.gather(self._engine.stop(), self._learner.stop())
         return found | self._of_step(second) | {"versions_in_answers": len(kept.versions)}
@@ -180,8 +185,7 @@ class Turn:
         )
         if not isinstance(reply, learning.Trained):
             raise Wrong(f"the step failed: {reply.message}")
-        end_turn = partial(learning.EndTurn, keeps_base=bool(self._engine_plan.base_bytes))
-        self._found["end_turn_s"], _ = await timed(self._learner.request(end_turn, timeout_s=STEP_S))
+        self._found["end_turn_s"], _ = await timed(self._end_turn())
         check_step(reply.report, self._recipe.max_completion_tokens)
         written = await asyncio.to_thread(
             write_contents, snapshot, reply.report.version.hash, self._folder / "blobs", bases, False, self._threads
@@ -193,6 +197,43 @@ class Turn:
                     delta.apply, Path(parent.path), [path], again, expected=reply.report.version.hash
                 )
         return reply.report
+
+    async def _recover_and_imitate(self, drawn: messages.Generated, version: Version, earlier: DeltaBase) -> None:
+        """A step follows each of the two, since a new optimiser takes its memory only then."""
+        groups = groups_of(drawn, 1, self._recipe)[:1]
+        before = used_bytes()
+
+        async def train(parent: Version, restored: DeltaBase | None = None) -> Version:
+            ages = (tuple(parent.step - each.step for each in drawn.versions),)
+            given = StepInput(groups, (bytes(32),), ages, parent, 1, 1.0)
+            snapshot = str(self._folder / f"snapshot{parent.step + 1}")
+            request = partial(learning.Train, step=given, snapshot=snapshot, restored=restored)
+            reply = await self._learner.request(request, timeout_s=STEP_S)
+            if not isinstance(reply, learning.Trained):
+                raise Wrong(f"the step failed: {reply.message}")
+            await self._end_turn()
+            Path(snapshot).unlink(missing_ok=True)
+            if any(used > before[gpu] + MAX_LEFT_BYTES for gpu, used in used_bytes().items()):
+                raise Wrong("the trainer leaves more on the card after a recovery or a warm start")
+            return reply.report.version
+
+        restored = await train(version, earlier)
+        if restored.hash != earlier.version.hash:
+            raise Wrong("a recovery gave other weights than the earlier ones")
+        parent = await train(restored)
+        episodes = tuple(Episode(prompt[:32], (prompt[32:],)) for prompt in prompts_of(2))
+        imitate = partial(learning.Imitate, parent=parent, term=1, episodes=episodes, rate=1e-5)
+        for number in range(SUPERVISED_STEPS - 1):  # The time is that of a step in the middle.
+            asked = self._learner.request(partial(imitate, number=number), timeout_s=STEP_S)
+            self._found["supervised_s"], _ = await timed(asked)
+        last = partial(imitate, number=SUPERVISED_STEPS - 1, snapshot=str(self._folder / "imitated"))
+        imitated = await self._learner.request(last, timeout_s=STEP_S)
+        await self._end_turn()
+        await train(imitated.version)
+
+    async def _end_turn(self) -> None:
+        end_turn = partial(learning.EndTurn, keeps_base=bool(self._engine_plan.base_bytes))
+        await self._learner.request(end_turn, timeout_s=STEP_S)
 
     def _of_step(self, report: StepReport) -> dict[str, Any]:
         passes = MicroBatchSize(self._folder / "checkpoints", self._found["learner_device"], self.plan.pass_tokens)

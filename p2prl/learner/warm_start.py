@@ -4,13 +4,16 @@ The supervised steps stay on the leader's machine, and only their result is publ
 deposed leaves nothing behind, and the next one starts over. No worker's data takes part, so a failure blames nobody.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from p2prl.core.context import NodeContext
 from p2prl.core.ports import EnvironmentPort
-from p2prl.errors import LearnerError, P2prlError
+from p2prl.errors import LearnerError, OutOfMemory, P2prlError
 from p2prl.leadership.store import Leadership
 from p2prl.learner.demonstrations import encode_demonstrations, left_out
 from p2prl.learner.trainer_client import TrainerClient
@@ -43,6 +46,48 @@ def imitation_requests(
     ]
 
 
+def length_of(episode: Episode) -> int:
+    return len(episode.prompt_ids) + sum(map(len, episode.parts))
+
+
+class FittingSteps:
+    """Leaves out the demonstrations that are too long for the trainer's memory, since each attempt would end at them.
+
+    The trainer shrinks its micro-batches to single sequences, so a step's longest one decides whether it fits.
+    """
+
+    def __init__(self, episodes: Sequence[Episode], trainer: TrainerClient) -> None:
+        self._episodes = episodes
+        self._trainer = trainer
+        self._longest_fitted = 0
+        self._too_long = math.inf
+
+    @property
+    def num_left_out(self) -> int:
+        return sum(length_of(each) >= self._too_long for each in self._episodes)
+
+    async def step(self, request: Callable[[int], protocol.Imitate]) -> protocol.Reply:
+        """Raises OutOfMemory where a few long demonstrations are not the cause."""
+        while True:
+            fitting = self._without_long(request(0))
+            longest = max(map(length_of, fitting.episodes))
+            try:
+                reply = await self._trainer.request(lambda number, fitting=fitting: replace(fitting, id=number))
+            except OutOfMemory:
+                self._too_long = longest
+                if longest <= self._longest_fitted or 2 * self.num_left_out > len(self._episodes):
+                    raise
+            else:
+                self._longest_fitted = max(self._longest_fitted, longest)
+                return reply
+
+    def _without_long(self, request: protocol.Imitate) -> protocol.Imitate:
+        if kept := tuple(each for each in request.episodes if length_of(each) < self._too_long):
+            return replace(request, episodes=kept)
+        # The trainer counts its steps, and the last one writes the weights. So this one is made, at a rate of 0.
+        return replace(request, episodes=(min(self._episodes, key=length_of),), rate=0.0)
+
+
 class WarmStart:
     def __init__(
         self, context: NodeContext, leadership: Leadership, environment: EnvironmentPort, trainer: TrainerClient
@@ -72,13 +117,14 @@ class WarmStart:
         requests = imitation_requests(context.recipe, episodes, parent, term, snapshot)
         context.log.info("the warm start begins", demonstrations=len(episodes), steps=len(requests))
         losses: list[float] = []
+        fitting = FittingSteps(episodes, self._trainer)
         progress = WarmStartProgress(num_steps=len(requests))
         for number, request in enumerate(requests):
             context.measures.warm_start = progress
             if not self._may_go_on(term):
                 context.log.info("the warm start is interrupted, and will begin anew")
                 return None
-            reply = await self._trainer.request(request)
+            reply = await fitting.step(request)
             assert isinstance(reply, protocol.Imitated)
             losses.append(reply.loss)
             progress = _progress(losses, len(requests), context.now() - began)
@@ -88,8 +134,11 @@ class WarmStart:
                     "warm start", step=f"{number + 1} of {len(requests)}", loss=round(progress.loss or 0, 3)
                 )
             if reply.version is not None:
+                if fitting.num_left_out:
+                    why = f"{fitting.num_left_out:,} of {len(episodes):,} are too long for this node's memory"
+                    context.log.warning("demonstrations are left out", why=why)
                 metrics = {
-                    DEMONSTRATIONS: len(episodes),
+                    DEMONSTRATIONS: len(episodes) - fitting.num_left_out,
                     "warm_start_first_loss": losses[0],
                     "warm_start_loss": progress.loss or 0.0,
                     "warm_start_s": context.now() - began,

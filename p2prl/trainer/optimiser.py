@@ -84,6 +84,15 @@ class Optimiser:
             part.copy_(tile[: len(part)] * (weights.isfinite() & (weights != 0)).to(self._device))
         return residual
 
+    def move_to(self, device: torch.device) -> None:
+        """Keep the state on another device from now on."""
+        self._device = device
+        residuals = vars(self).get("_residuals", {})
+        for name, residual in residuals.items():
+            residuals[name] = residual.to(device)
+        for name, (mean, square) in self._averages.items():
+            self._averages[name] = (mean.to(device), square.to(device))
+
     def _offset(self, name: str) -> int:
         """Return where this optimiser's values of a parameter begin in the whole parameter."""
         return 0

@@ -95,6 +95,7 @@ class Imitate(msgspec.Struct, frozen=True, tag=True):
     """Make supervised step `number` of a warm start. Step 0 begins at the loaded version, which must be `parent`.
 
     The last step names a `snapshot` for the new weights, and leaves a new optimiser. Until then the trainer holds no version.
+    A step whose gradient does not fit into memory changes nothing, and may be repeated with other episodes.
     """
 
     id: int

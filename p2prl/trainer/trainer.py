@@ -151,6 +151,7 @@ class Trainer(RequestServer):
 
     def _load_version(self, path: Path, version: Version, recovery_step: int) -> list[Note]:
         """Load a version and return notes for the log."""
+        self._policy.leave()  # A warm start may have been interrupted.
         loaded = self._policy.version
         if loaded == version:
             return []
@@ -322,14 +323,16 @@ class Trainer(RequestServer):
     def _imitate(self, request: protocol.Imitate) -> protocol.Imitated:
         policy = self._policy
         rows = warm_start.collate_episodes(request.episodes)
-        self._before_change()
-        policy.version = Version(request.term, request.parent.step + 1, ZERO_HASH)
-        if not request.number:
-            self._parents.clear()
-            self._window = divergence.Window()
-            policy.reset_optimiser(**warm_start.OPTIMISER)
         with policy.on_compute_device():
+            # This comes before any change, so that a step whose rows don't fit can be repeated with others.
             loss, gradient = self._retry_on_oom(partial(self._within_limit, warm_start.likelihood_gradient, rows))
+            self._before_change()
+            policy.version = Version(request.term, request.parent.step + 1, ZERO_HASH)
+            if not request.number:
+                self._parents.clear()
+                self._window = divergence.Window()
+                policy.reset_optimiser(**warm_start.OPTIMISER)
+                policy.stay()
             warm_start.apply_clipped(policy, gradient, request.rate)
             if not request.snapshot:
                 return protocol.Imitated(request.id, loss)
@@ -339,6 +342,7 @@ class Trainer(RequestServer):
                 with self.ranks.sharing_errors():
                     self._reserve(snapshot)
                 policy.version = Version(request.term, request.parent.step + 1, self._write_snapshot(snapshot))
+        policy.leave()
         return protocol.Imitated(request.id, loss, policy.version)
 
     def _open_snapshot(self, path: str, stack: contextlib.ExitStack) -> Path:
@@ -417,6 +421,8 @@ class Trainer(RequestServer):
                     is_of_library = is_device_error(error) and not is_fatal
                     if not (is_out_of_memory(error) or is_of_library):
                         raise
+                    if not (is_fatal or is_of_library) and self._policy.make_room():
+                        continue
                     if not self.micro_batch_size.halve():
                         self.micro_batch_size.restore(tokens_before)  # The size was not the cause.
                         raise

@@ -1,11 +1,13 @@
 """Engine and learner on a GPU, pretended where there is none: one device, few copies, the results of the CPU."""
 
+import math
 import re
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -22,11 +24,11 @@ from p2prl.models.lora import find_targets
 from p2prl.models.lora_rule import lora_of
 from p2prl.models.tensors import write_tensors
 from p2prl.recipe.sections import LoraSection
-from p2prl.records import Sampling, Trajectory, Version
+from p2prl.records import Completion, Sampling, Segment, Trajectory, Version
 from p2prl.rollout.module_weights import ModuleWeights
 from p2prl.rollout.transformers_engine import TransformersEngine
-from p2prl.step_records import DeltaBase, StepInput
-from p2prl.trainer import protocol
+from p2prl.step_records import DeltaBase, Episode, StepInput
+from p2prl.trainer import protocol, warm_start
 from p2prl.trainer.model.policy import Policy
 from p2prl.trainer.trainer import Trainer
 from p2prl.versions.deltas import delta
@@ -136,6 +138,89 @@ def test_a_learner_that_shares_the_gpu_leaves_it_between_steps(
     expected_answers, expected, _ = cycle("cpu", changes)
     assert answers == expected_answers
     assert metrics["grad_norm"] == pytest.approx(expected["grad_norm"], rel=1e-3)
+
+
+def sharing_trainer(device: str, training: str, folder: Path) -> tuple[Policy, Trainer]:
+    torch.set_num_threads(1)
+    recipe = plain_recipe("addition")[0]
+    recipe = recipe.model_copy(update={"learner": recipe.learner.model_copy(update=CHANGES[training].get("learner"))})
+    policy = Policy.load(recipe, folder, device, offloads=True)
+    return policy, Trainer(recipe, policy, folder / "checkpoints")
+
+
+def take_turn(trainer: Trainer, snapshot: Path, restored: DeltaBase | None = None) -> None:
+    completions = (Completion((3 + number, 4), bytes(8), (Segment(0, 2),), "stop") for number in range(2))
+    trajectories = tuple(Trajectory(each, float(number)) for number, each in enumerate(completions))
+    group = factories.group(prompt_ids=(5, 6, 7), versions=(trainer.version,), trajectories=trajectories)
+    snapshot.touch()
+    step = StepInput((group,), (b"a" * 32,), ((0,),), trainer.version, 1, 1.0)
+    trainer.handle(protocol.Train(0, step, snapshot=str(snapshot), restored=restored))
+    trainer.handle(protocol.EndTurn(0))
+
+
+def devices_of(policy: Policy) -> set[str]:
+    moments = [value for state in policy.optimiser.moments.values() for value in state.values()]
+    bases = [adapter.base for adapter in policy.adapters.values() if isinstance(adapter.base, torch.Tensor)]
+    return {value.device.type for value in (*moments, *bases, *policy.trained, *policy.module.parameters())}
+
+
+def imitate(device: str, training: str, card: str, folder: Path) -> tuple[list[float], int, set[str]]:
+    """Return a warm start's losses, the bytes that its third step moves, and the devices that are used afterwards."""
+    folder.mkdir()
+    policy, trainer = sharing_trainer(device, training, folder)
+    parent = policy.version
+    (folder / "warm").touch()
+    gradient = warm_start.likelihood_gradient
+    losses = []
+    moved = []
+
+    def crowded_gradient(*arguments: Any) -> Any:
+        if card == "crowded" and len(losses) == 1 and policy.optimiser.moments[0]["exp_avg"].device.type != "cpu":
+            raise torch.OutOfMemoryError("out of memory")
+        return gradient(*arguments)
+
+    with (
+        mock.patch("p2prl.trainer.model.policy.free_bytes", return_value=0 if card == "small" else math.inf),
+        mock.patch.object(warm_start, "likelihood_gradient", crowded_gradient),
+    ):
+        for number in range(3 if card == "interrupted" else 4):
+            pretended_gpu.copies.clear()
+            pretended_gpu.uploads.clear()
+            snapshot = str(folder / "warm") if number == 3 else ""
+            reply = trainer.handle(
+                protocol.Imitate(0, parent, 1, number, (Episode((5, 6, 7), ((3, 4),)),), 1e-3, snapshot)
+            )
+            assert isinstance(reply, protocol.Imitated)
+            losses.append(reply.loss)
+            moved.append(pretended_gpu.copies.total() + pretended_gpu.uploads.total())
+    trainer.handle(protocol.EndTurn(0))
+    if card != "interrupted":
+        take_turn(trainer, folder / "next")
+    return losses, moved[2], devices_of(policy)
+
+
+@pytest.mark.parametrize("training", ["full", "lora"])
+@pytest.mark.parametrize("card", ["large", "small", "crowded", "interrupted"])
+def test_a_warm_start_stays_on_the_card_where_it_fits_and_then_leaves_it(
+    gpu: ProcessPoolExecutor, training: str, card: str, tmp_path: Path
+) -> None:
+    losses, moved_bytes, devices = gpu.submit(imitate, pretended_gpu.NAME, training, card, tmp_path / "gpu").result()
+    assert losses == pytest.approx(imitate("cpu", training, card, tmp_path / "cpu")[0], rel=1e-2)
+    assert (moved_bytes < SMALL_BYTES) == (card in ("large", "interrupted")), moved_bytes
+    assert devices == {"cpu"}
+
+
+def recover(training: str, folder: Path) -> set[str]:
+    policy, trainer = sharing_trainer(pretended_gpu.NAME, training, folder)
+    take_turn(trainer, folder / "restored", DeltaBase(policy.version, str(WEIGHTS)))
+    take_turn(trainer, folder / "next")
+    assert policy.optimiser.num_steps == 1
+    return devices_of(policy)
+
+
+@pytest.mark.parametrize("training", ["full", "lora"])
+def test_a_recovery_leaves_the_optimiser_in_ram(gpu: ProcessPoolExecutor, training: str, tmp_path: Path) -> None:
+    assert gpu.submit(recover, training, tmp_path).result() == {"cpu"}
 
 
 def sleep_within_answers(device: str) -> list[Any]:

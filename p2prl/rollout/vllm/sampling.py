@@ -22,6 +22,7 @@ from vllm.v1.worker.gpu.sample.logits_processor import (  # pyright: ignore[repo
 from p2prl.groups.prompt_assignment import Numbers
 from p2prl.models import inverse_cdf
 from p2prl.records import Sampling
+from p2prl.rollout.decoding.decoder import to_device
 from p2prl.rollout.decoding.sampling import filtered_logprobs
 from p2prl.rollout.vllm.internals import follow_rows, older_processor
 
@@ -97,8 +98,10 @@ def sample_rows(logits: Tensor, rows: Iterable[tuple[int, SamplingState, int]]) 
     for sampling, entries in by_sampling.items():
         for first in range(0, len(entries), MAX_ROWS):
             row_indices, numbers = zip(*entries[first : first + MAX_ROWS], strict=True)
-            picked = torch.tensor(row_indices, device=logits.device)
+            picked = to_device(row_indices, logits.device)
             logprobs = filtered_logprobs(logits[picked], sampling)
-            tokens = inverse_cdf.sample(logprobs, torch.tensor(numbers, device=logits.device))
+            # A blocking copy would wait for the GPU, and keep vLLM from preparing its next step meanwhile.
+            uniform = torch.tensor(numbers).to(logits.device, non_blocking=logits.is_cuda)
+            tokens = inverse_cdf.sample(logprobs, uniform)
             token_logprobs = logprobs.gather(1, tokens)
             logits[picked] = logprobs.fill_(float("-inf")).scatter_(1, tokens, token_logprobs)

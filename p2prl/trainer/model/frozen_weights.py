@@ -45,9 +45,18 @@ class FrozenWeights:
 
         self._replace(at_rest)
         torch.cuda.empty_cache()  # A copy that lay within a freed block would keep all of that block reserved.
+        self.place_bases(on_device=keeps_base)
+
+    @property
+    def absent_base_bytes(self) -> int:
+        """The size of the base matrices that each merge has to upload."""
+        bases = (self._adapters[name].base for name in self._bases)
+        return sum(base.nbytes for base in bases if isinstance(base, Tensor) and base.device.type != self._device.type)
+
+    def place_bases(self, *, on_device: bool) -> None:
         for name, base in self._bases.items():
             adapter = self._adapters[name]
-            adapter.base = adapter.base.to(self._device) if keeps_base else base
+            adapter.base = adapter.base.to(self._device) if on_device else base
 
     def _tensors(self) -> dict[str, Tensor]:
         """Return the tensors that never change. Other buffers are small, and the model may update them."""

@@ -51,12 +51,20 @@ from p2prl.trainer.shared_prompt import distinct_prompts, distinct_rows, run_pro
 Gradient = list[Tensor]
 MIN_REMEMBERED_STEPS = 9  # Adam's second moments give a usable gradient norm after this many steps.
 BYTES_PER_PARAMETER = 10  # Full training on a GPU takes 6 bytes for weight and gradient, and some for activations.
+SPARE_BYTES = 2 * 10**9  # What a warm start keeps on a GPU leaves this much free, for activations and workspaces.
 
 
 def fastest_dtype(device: torch.device) -> str:
     if device.type == "cuda":
         return "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else "float32"
     return "bfloat16" if "bfloat16" in cpu_dtypes() else "float32"
+
+
+def free_bytes(device: torch.device) -> float:
+    if device.type != "cuda":
+        return math.inf
+    torch.cuda.empty_cache()
+    return torch.cuda.mem_get_info()[0]
 
 
 class Policy:
@@ -129,6 +137,9 @@ class Policy:
         if self.ranks.count > 1:
             module.to(home or "cpu")
             self._move(torch.device(home or "cpu"))
+        self._home = self.device  # The weights and the optimiser's state lie there between steps.
+        self._stays = False
+        self._has_filled_device = False
         # Whether the weights wait in the host's memory, while an engine uses the GPU.
         self.is_offloaded = self.device.type != self.work_device.type
         self._frozen = None
@@ -252,7 +263,6 @@ class Policy:
 
         Frozen weights follow at the first forward pass, and stay until `end_turn`.
         """
-        home = self.device
         try:
             if self.is_offloaded:
                 self._move(self.work_device)
@@ -263,11 +273,45 @@ class Policy:
             raise
         finally:
             self.shards.release()
-            if self.is_offloaded:
-                self._move(home)
+            if self.is_offloaded and not self._stays:
+                self._move(self._home)
+
+    def stay(self) -> None:
+        """Leave the trained weights on the compute device until `leave`, for many small steps in a row.
+
+        LoRA's base model, or else the optimiser's state, stays too where it fits. Call this while a gradient is alive, so
+        that its memory counts as taken. Several ranks can't recover from a lack of memory, so they keep only the weights.
+        """
+        self._stays = True
+        state_bytes = self.is_offloaded * OPTIMISER_BYTES * self._num_trained
+        needed_bytes = state_bytes + (self._frozen.absent_base_bytes if self._frozen else 0)
+        if not needed_bytes or self.ranks.count > 1 or free_bytes(self.work_device) < needed_bytes + SPARE_BYTES:
+            return
+        self._has_filled_device = True
+        self.optimiser.move_to(self.work_device)
+        if self._frozen is not None:
+            self._frozen.place_bases(on_device=True)
+
+    def make_room(self) -> bool:
+        """Take off the compute device what `stay` has put there beside the weights. Return whether there was anything."""
+        if not self._has_filled_device:
+            return False
+        self._has_filled_device = False
+        self.optimiser.move_to(self._home)
+        if self._frozen is not None:
+            self._frozen.place_bases(on_device=False)
+        return True
+
+    def leave(self) -> None:
+        """Undo `stay`."""
+        self.make_room()
+        if self._stays and self.is_offloaded:
+            self._move(self._home)
+        self._stays = False
 
     def end_turn(self, *, keeps_base: bool) -> None:
         """Take the frozen weights off a shared GPU. `keeps_base`: leave a copy of the base model on the GPU."""
+        self.leave()
         if self._frozen is not None:
             self._is_merge_due |= self.is_offloaded
             self._frozen.release(keeps_base=keeps_base)
@@ -418,5 +462,5 @@ class Policy:
     def _new_optimiser(self, version: Version, **settings: object) -> Optimiser:
         learner = self._learner.model_copy(update=settings)
         # With one seed for all versions, every restart would favour the same weights.
-        arguments = self._trained, learner, self.device, version.step
+        arguments = self._trained, learner, self._home, version.step
         return SharedOptimiser(self.ranks, *arguments) if self.ranks.count > 1 else Optimiser(*arguments)

@@ -54,7 +54,7 @@ def test_a_cell_stays_within_its_plan(stages_of, name):
                 assert stage.card_bytes > 0.7 * (cell.limits(process)[0] - GPU_OVERHEAD)
                 assert stage.uses_tensor_cores == ("T4" not in name)
         if process == "trainer" and cell.plan.training == "full":  # A frozen base model only maps its file.
-            assert stages[-1].ram_bytes > 0.9 * cell.plan.resting.total
+            assert max(stage.ram_bytes for stage in stages) > 0.9 * cell.plan.resting.total
 
 
 @pytest.mark.timeout(900)
