@@ -44,6 +44,12 @@ class HubUnreachable(P2prlError):
     exit_code = 75
 
 
+class TrafficUsedUp(P2prlError):
+    """The owner's limits on traffic have no room for a download now, but will have on a later day."""
+
+    exit_code = 75
+
+
 class EngineError(P2prlError):
     """Generation failed: out of memory, a hang, bad weights."""
 

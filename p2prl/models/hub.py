@@ -43,7 +43,7 @@ _PART = r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,94}[A-Za-z0-9_])?"
 _REPOSITORY = re.compile(rf"(?:{_PART}/)?{_PART}")
 _REVISION = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,99}")
 _ETAG = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # of a git blob, or sha256 of a large file
-_COMMIT = re.compile(r"[0-9a-f]{40}")
+_COMMIT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # A repository has SHA-1 or SHA-256.
 
 
 class Repository(msgspec.Struct, frozen=True):
@@ -107,13 +107,27 @@ def fetch(
             _link(_fetch_file(repository, name), folder / name)
     check_config(folder)
     weights = {name: sizes[name] for name in _weight_names(repository, folder / INDEX, sizes)}
-    missing = sum(size for name, size in weights.items() if not _is_cached(repository, name))
+    missing = _left_to_fetch(repository, weights)
     room([(Path(HF_HUB_CACHE), missing), (folder, sum(weights.values()))])
     if missing:
         progress(f"downloading {repository.name} from the hub: {missing / 1e6:,.0f} MB")
     for name in sorted(weights):
         _fetch_blob(repository, name)
         _link(_fetch_file(repository, name), folder / name)
+
+
+def missing_bytes(target: str) -> int:
+    """Return what `fetch` has yet to download, without downloading anything. Shards with unusual names are left out."""
+    repository = parse_repository(target)
+    sizes = _list_files(repository)
+    weights = SINGLE if SINGLE in sizes else "model-"
+    wanted = {name: size for name, size in sizes.items() if name.startswith(weights) or not _WEIGHTS.fullmatch(name)}
+    return _left_to_fetch(repository, wanted)
+
+
+def _left_to_fetch(repository: Repository, sizes: dict[str, int]) -> int:
+    begun = sum(part.stat().st_size for part in cache_of(repository).glob("blobs/*.p2prl"))
+    return max(0, sum(size for name, size in sizes.items() if not _is_cached(repository, name)) - begun)
 
 
 def is_adapter(names: Collection[str]) -> bool:
@@ -165,10 +179,10 @@ def cached_folder(target: str) -> Path | None:
 
 def has_partial_file(target: str) -> bool:
     """Whether a download of the model's weights into the cache of huggingface_hub was interrupted."""
-    return any(_cache_of(parse_repository(target)).glob("blobs/*.p2prl"))
+    return any(cache_of(parse_repository(target)).glob("blobs/*.p2prl"))
 
 
-def _cache_of(repository: Repository) -> Path:
+def cache_of(repository: Repository) -> Path:
     from huggingface_hub.constants import HF_HUB_CACHE
     from huggingface_hub.file_download import repo_folder_name
 
@@ -183,7 +197,7 @@ def _file_sizes(repository: Repository) -> dict[str, int]:
     import huggingface_hub.errors
     from huggingface_hub.hf_api import HfApi, RepoFile
 
-    folder = _cache_of(repository)
+    folder = cache_of(repository)
     listing = folder / f"{repository.revision}.p2prl"
     try:
         with _explained(repository):  # mirrors know the tree of a commit, and not always the commit itself
@@ -321,6 +335,8 @@ def _explained(repository: Repository) -> Iterator[None]:
         reason = " ".join(str(getattr(cause, "server_message", "") or cause).split())[:200] or type(cause).__name__
         remedies = {
             401: login,
+            402: "your account's download allowance is used up, so wait until it is renewed, or join by an invite while "
+            "a member who has the model is online",
             403: f"check at {hub}/settings/tokens that your token may read it",
             429: f"wait for the rate limit to end, or {login}",
         }

@@ -57,6 +57,10 @@ class Traffic(msgspec.Struct, frozen=True):
     sent: dict[str, int]
     received: dict[str, int]
 
+    @property
+    def total(self) -> int:
+        return sum(self.sent.values()) + sum(self.received.values())
+
     def by_kind(self) -> "Traffic":
         """The same bytes summed up by the kinds of `KIND_OF`."""
         return Traffic(_by_kind(self.sent), _by_kind(self.received))

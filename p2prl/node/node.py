@@ -16,12 +16,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from time import thread_time
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 from filelock import FileLock, Timeout
 
 from p2prl import __version__
 from p2prl.config import NodeConfig, SwarmSection
+from p2prl.core.allowance import Allowance, bytes_in
 from p2prl.core.context import NodeContext, make_context
 from p2prl.core.gate import Gate
 from p2prl.core.lineage import Lineage
@@ -34,6 +35,7 @@ from p2prl.errors import ConfigError, HomeLocked, P2prlError, PeerError, SwarmUn
 from p2prl.founder_code.client import RewardClient
 from p2prl.founder_code.consent import may_score
 from p2prl.founder_code.environment import EnvironmentWithCode
+from p2prl.founder_code.models import fetch_models
 from p2prl.groups.admission import REASONS
 from p2prl.models.shape import find_shape
 from p2prl.network.addresses import is_public, tcp_endpoint
@@ -96,6 +98,9 @@ from p2prl.web.app import AccessSettings, make_app
 from p2prl.web.logins import ensure_token
 from p2prl.web.server import Server, listen, port_of, url_of
 
+if TYPE_CHECKING:
+    from p2prl.network.libp2p.transport import Libp2pTransport
+
 DRAIN_S = 30.0
 TRIM_S = 30.0
 UNPLANNED_SHARE = 0.1  # of the RAM, for the versions of a model whose shape the plan does not know
@@ -153,6 +158,7 @@ class Node:
         plan: MachinePlan | None,
         logs: Logs,
         launcher: Launcher,
+        process_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         """`plan`: this machine's roles and memory budget; None for a model of an unusual shape."""
         self.stores = stores
@@ -185,7 +191,7 @@ class Node:
         )
         self._status = StatusLoop(stores, self.loops, plan)
         self._storage = StorageKeeper(stores.context, stores.versions)
-        self._sensors = Sensors(stores.context)
+        self._sensors = Sensors(stores.context, process_bytes)
         self.control = Control(
             stores,
             self.loops,
@@ -371,17 +377,13 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: La
             __version__, torch=installed_version("torch"), environment=recipe.environment.name, refusals=tuple(REASONS)
         )
         metrics.start_timestamp.set(clock.unix())
+        is_first = not config.swarm.join and not _is_guest(home, recipe)
+        network = make_transport(identity, key_file, config, recipe.swarm_id, is_first=is_first)
 
         def connect(log: NodeLog, pause: Pause) -> Transport:
-            return make_transport(
-                identity,
-                key_file,
-                config,
-                recipe.swarm_id,
-                lambda peer, error: log.blame(error, peer),
-                lambda: pause.draining,
-                is_first=not config.swarm.join and not _is_guest(home, recipe),
-            )
+            network.on_fault(lambda peer, error: log.blame(error, peer))
+            network.stops_while(lambda: pause.draining)
+            return network
 
         events = EventBuffer(first_id=int(clock.unix() * 1000))
         context = make_context(
@@ -402,7 +404,18 @@ async def open_node(home: Home, config: NodeConfig, recipe: Recipe, launcher: La
         on_failure.callback(logs.close)
         if plan and (warning := await asyncio.to_thread(_rate_warning, recipe, home)):
             context.log.warning(warning)
-        node = Node(stores, model.vocab_size, database, lock, web_socket, open_log(home), plan, logs, launcher)
+        node = Node(
+            stores,
+            model.vocab_size,
+            database,
+            lock,
+            web_socket,
+            open_log(home),
+            plan,
+            logs,
+            launcher,
+            network.process_bytes,
+        )
         serve_data(context.transport, recipe, home)
         # Serve the base model and the start weights to newcomers, if their files have the hashes that the recipe names.
         hash_by_folder = {
@@ -420,8 +433,15 @@ async def _prepare_files(home: Home, config: NodeConfig, recipe: Recipe, known: 
     learns = config.node.role in ("full", "learner") and not recipe.is_outdated
     await _gather_files(home, config, recipe, known)
     if recipe.has_reward_code and may_score(recipe, home) and learns:
+        await asyncio.to_thread(_fetch_reward_models, recipe, home)
         await try_reward_code(recipe, home, config)
     return await prepare_base(recipe, home, learns=learns, runs=True)
+
+
+def _fetch_reward_models(recipe: Recipe, home: Home) -> None:
+    allowance = Allowance(home)
+    with allowance.counting(partial(bytes_in, home.reward_models)):
+        fetch_models(recipe.reward.models, home.reward_models, allowance.require)
 
 
 async def _gather_files(home: Home, config: NodeConfig, recipe: Recipe, known: Sequence[str]) -> None:
@@ -519,14 +539,12 @@ def make_transport(
     identity_file: Path,
     config: NodeConfig,
     swarm: bytes,
-    on_fault: Callable[[str, PeerError], None] | None = None,
-    is_stopping: Callable[[], bool] | None = None,
     *,
     is_first: bool = False,
-) -> Transport:
+) -> "Libp2pTransport":
     from p2prl.network.libp2p.transport import Libp2pTransport  # imports hivemind: seconds
 
-    transport = Libp2pTransport(
+    return Libp2pTransport(
         identity,
         identity_file,
         host=config.swarm.host,
@@ -536,11 +554,6 @@ def make_transport(
         relay=config.swarm.relay,
         is_first=is_first,
     )
-    if on_fault is not None:
-        transport.on_fault(on_fault)
-    if is_stopping is not None:
-        transport.stops_while(is_stopping)
-    return transport
 
 
 def take_lock(home: Home) -> FileLock:

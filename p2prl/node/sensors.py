@@ -12,21 +12,18 @@ import shutil
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Collection
-from datetime import date
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
 import psutil
 
 from p2prl.config.limits import Limits, SensorReadings
+from p2prl.core.allowance import Allowance
 from p2prl.core.context import NodeContext
-from p2prl.errors import StoreError
 from p2prl.node.storage import disk
 from p2prl.planning.footprint import DAY_S
 from p2prl.runtime.accelerator import nvidia_smi
-from p2prl.runtime.paths import replace_file
 from p2prl.runtime.wsl import wsl_version
 
 POLL_S = 1.0
@@ -35,9 +32,10 @@ BUSY_CPU = 0.25
 BUSY_GPU = 0.2  # share that other programs use
 COOL_S = 120.0  # a temperature reading counts for this long, so that the node does not start and stop all the time
 SAVE_S = 60.0
-KEPT_DAYS = 62
+CARD_REST_S = 30.0  # Each question keeps a card awake, so one that can sleep is left alone for this long.
 THERMOMETERS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "amdgpu")
 POWER_SUPPLIES = Path("/sys/class/power_supply")
+NVIDIA_CARDS = Path("/sys/bus/pci/drivers/nvidia")
 
 
 class CpuTimes(NamedTuple):
@@ -53,15 +51,19 @@ class CpuTimes(NamedTuple):
 
 
 class Sensors:
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, process_bytes: Callable[[], int] = lambda: 0) -> None:
+        """`process_bytes` returns all that the network process has read and written so far."""
         self._context = context
+        self._process_bytes = process_bytes
         self._used_at = -math.inf
         self._used_by = ""
+        self._asks_cards = True
+        self._asked_cards_at = -math.inf
         self._cpu_at = context.now()
         self._cpu = measure_cpu()
         self._temperatures: deque[tuple[float, float]] = deque()
-        self._bytes_by_day = _read_days(context)
-        self._counted_bytes = 0  # of this run, already in `_bytes_by_day`
+        self._allowance = Allowance(context.home, context.unix)
+        self._counted_bytes = 0  # of this run, already in `_allowance`
         self._saved_at = context.now()
 
     async def run(self) -> None:
@@ -77,6 +79,9 @@ class Sensors:
     def read(self, limits: Limits) -> SensorReadings:
         """Read what these limits need. May take a second."""
         now = self._context.now()
+        self._asks_cards = not _may_cards_sleep() or now - self._asked_cards_at >= CARD_REST_S
+        if self._asks_cards:
+            self._asked_cards_at = now
         sees_input = self._detect_use(now) if limits.idle else None
         day, month_bytes = self._count_traffic()
         return SensorReadings(
@@ -90,6 +95,9 @@ class Sensors:
             free_disk_bytes=disk.free_bytes(self._context.home) if limits.free_disk else None,
         )
 
+    def _ask_cards(self, *arguments: str) -> str:
+        return output_of("nvidia-smi", *arguments) if self._asks_cards else ""
+
     # -- use by others ----------------------------------------------------------------------------------------------
 
     def _detect_use(self, now: float) -> bool:
@@ -101,7 +109,7 @@ class Sensors:
             if others_share(before, self._cpu) > BUSY_CPU:
                 self._used_at = now
                 self._used_by = "other programs use the processor"
-        table = output_of("nvidia-smi", "pmon", "-c", "1", "-s", "u")
+        table = self._ask_cards("pmon", "-c", "1", "-s", "u")
         if table and (name := busy_on_gpu(table, self._cpu.ours | measure_cpu().ours)) is not None:
             self._used_at = now
             self._used_by = f"{name} uses the GPU"
@@ -122,7 +130,7 @@ class Sensors:
         """Return the highest temperature of processors and GPUs in the last COOL_S."""
         readings = [
             float(line)
-            for line in output_of("nvidia-smi", "--query-gpu=temperature.gpu", "--format=csv,noheader").split()
+            for line in self._ask_cards("--query-gpu=temperature.gpu", "--format=csv,noheader").split()
             if line.isdigit()
         ]
         if sys.platform == "linux":
@@ -136,32 +144,23 @@ class Sensors:
 
     def _count_traffic(self) -> tuple[int, int]:
         """Add new traffic to today's; return the bytes of today and of this month."""
-        traffic = self._context.transport.traffic()
-        today = date.fromtimestamp(self._context.unix()).isoformat()
-        total = sum(traffic.sent.values()) + sum(traffic.received.values())
-        self._bytes_by_day[today] = self._bytes_by_day.get(today, 0) + total - self._counted_bytes
+        own = self._context.transport.traffic().total
+        # Only the network process sees what it relays, the gossip that it passes on, and the protocols' overhead. It
+        # handles our own bytes twice, once on the network and once on its socket to this process.
+        total = max(self._counted_bytes, own, self._process_bytes() - own)
+        self._allowance.add(total - self._counted_bytes)
         self._counted_bytes = total
         if self._context.now() - self._saved_at >= SAVE_S:
             self.save()
-        return self._bytes_by_day[today], sum(
-            count
-            for day, count in self._bytes_by_day.items()
-            if day[:7] == today[:7]  # same YYYY-MM
-        )
+        return self._allowance.day_bytes(), self._allowance.month_bytes()
 
     def daily_traffic(self) -> int:
-        """Return the bytes of today or of yesterday, whichever are more."""
-        days = (date.fromtimestamp(self._context.unix() - ago_s).isoformat() for ago_s in (0, DAY_S))
-        return max(self._bytes_by_day.get(day, 0) for day in days)
+        """Return the bytes of today or of yesterday, whichever are more, without the downloads before the start."""
+        return min(self._counted_bytes, max(self._allowance.day_bytes(), self._allowance.day_bytes(DAY_S)))
 
     def save(self) -> None:
         self._saved_at = self._context.now()
-        file = self._context.home.traffic_file
-        self._bytes_by_day = dict(sorted(self._bytes_by_day.items())[-KEPT_DAYS:])
-        try:
-            replace_file(file, msgspec.json.encode(self._bytes_by_day))
-        except StoreError as error:  # a full disk, which is reported elsewhere
-            self._context.log.debug("the traffic of today was not saved", why=str(error)[:200])
+        self._allowance.save()
 
 
 def is_on_battery() -> bool | None:
@@ -180,9 +179,9 @@ def is_on_battery() -> bool | None:
     return not is_plugged_in and any(_attribute(battery, "status") == "Discharging" for battery in batteries)
 
 
-def _attribute(supply: Path, name: str) -> str:
+def _attribute(device: Path, name: str) -> str:
     try:
-        return (supply / name).read_text(errors="replace").strip()
+        return (device / name).read_text(errors="replace").strip()
     except OSError:
         return ""
 
@@ -209,15 +208,22 @@ def others_share(before: CpuTimes, after: CpuTimes) -> float:
     return (after.busy - before.busy - ours) / max(after.whole - before.whole, 1e-3)
 
 
-def _read_days(context: NodeContext) -> dict[str, int]:
-    try:
-        return msgspec.json.decode(context.home.traffic_file.read_bytes(), type=dict[str, int])
-    except (OSError, msgspec.MsgspecError):  # none yet, or damaged: counted anew
-        return {}
+def _may_cards_sleep() -> bool:
+    """Whether an NVIDIA card has ever been switched off since the system started. A desktop's card never is."""
+    times = (_attribute(card, "power/runtime_suspended_time") for card in NVIDIA_CARDS.glob("*:*"))
+    return any(time not in ("", "0") for time in times)
+
+
+def _are_cards_asleep() -> bool:
+    """Whether the system has switched all NVIDIA cards off, as a laptop does with one that no program uses."""
+    states = {_attribute(card, "power/runtime_status") for card in NVIDIA_CARDS.glob("*:*")}
+    return states == {"suspended"}
 
 
 def output_of(*command: str) -> str:
-    """Return the output of a system command; "" where it is missing or fails."""
+    """Return the output of a system command; "" where it is missing or fails, or would wake a graphics card."""
+    if command[0] == "nvidia-smi" and _are_cards_asleep():
+        return ""
     program = nvidia_smi() if command[0] == "nvidia-smi" else shutil.which(command[0])
     if program is None:
         return ""

@@ -34,7 +34,7 @@ Name = Annotated[str, Field(max_length=64)]
 HexHash = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]
 Identifier = Annotated[str, Field(max_length=64, pattern=r"^[^\W\d]\w*$")]
 CodeName = Annotated[str, Field(max_length=256, pattern=r"^(([^\x00-\x1f\x7f:]+\.py:)?[^\W\d]\w*)?$")]
-PinnedModel = Annotated[str, Field(max_length=256, pattern=r"^[\w.-]+/[\w.-]+@[0-9a-f]{40}$")]
+PinnedModel = Annotated[str, Field(max_length=256, pattern=r"^[\w.-]+/[\w.-]+@([0-9a-f]{40}|[0-9a-f]{64})$")]
 Option = Annotated[int, Field(ge=-(2**53), le=2**53)] | float | Name | bool
 
 

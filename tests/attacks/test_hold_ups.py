@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from blake3 import blake3
 
+from p2prl.core.allowance import Allowance
 from p2prl.core.supervisor import end_tasks
 from p2prl.errors import BadRecord, OverQuota, PeerError, Stale
 from p2prl.learner.audits import DelegatedAudits
@@ -91,7 +92,9 @@ def test_47_a_peer_that_sends_a_data_file_drop_by_drop_keeps_no_newcomer_out(mem
         guest.set_rates(None, rate)
         cheat.serve_stream(peer_files.METHOD, drip)
         peer_files.serve_data(honest, recipe, founder)
-        taking = peer_files.download_data(recipe, home, guest, ["cheat", "honest"], lambda error: None, print)
+        taking = peer_files.download_data(
+            recipe, home, guest, ["cheat", "honest"], lambda error: None, print, Allowance(home)
+        )
         await asyncio.wait_for(taking, 120)
         assert not peer_files.missing_data_files(recipe, home)
 

@@ -6,11 +6,14 @@ Handlers are kept here and registered again with each new p2pd (the libp2p daemo
 # pyright: reportAttributeAccessIssue=false, reportOptionalMemberAccess=false
 
 import asyncio
+import contextlib
 import logging
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 from hivemind.dht.storage import DHTLocalStorage
 
 from p2prl.errors import PeerError, PreflightFailed, Unreachable
@@ -71,6 +74,8 @@ class Libp2pTransport:
         self._settings = Settings(identity, identity_file, host, port, own, address == "relay", relay, is_first)
         self._may_change_port = port == 0
         self._session: Session | None = None
+        self._bytes_by_pid: dict[int, int] = {}
+        self._unrelated_bytes = 0
         self._announced: tuple[str, ...] = ()
         self._confirmed = ""  # the address at which a peer has reached this node
         self._own_host = ""  # this machine's address in its network when p2pd started
@@ -141,6 +146,20 @@ class Libp2pTransport:
             return tuple(dict.fromkeys((*self._relays.addresses(self.peer_id), *self._announced)))
         further = (self._confirmed,) if self._confirmed else self._relays.public_addresses(self.peer_id)
         return tuple(dict.fromkeys((*self._announced, *further)))
+
+    def process_bytes(self) -> int:
+        """Return the bytes that all runs of p2pd have read and written, which only Linux tells. p2pd reports none itself."""
+        self._read_process_bytes()
+        return sum(self._bytes_by_pid.values()) - self._unrelated_bytes
+
+    def _read_process_bytes(self) -> int:
+        session = self._session
+        if session is not None and sys.platform == "linux":
+            with contextlib.suppress(psutil.Error, OSError, ValueError, RuntimeError):  # It has just ended.
+                counts = psutil.Process(session.pid).io_counters()
+                self._bytes_by_pid[session.pid] = counts.read_chars + counts.write_chars
+                return self._bytes_by_pid[session.pid]
+        return 0
 
     def confirm(self, address: str) -> None:
         self._confirmed = "" if self._settings.address else address
@@ -323,6 +342,7 @@ class Libp2pTransport:
             session.node.protocol.storage = self._stored  # other peers' records outlive p2pd
         self._stored = session.node.protocol.storage
         self._session = session
+        self._unrelated_bytes += self._read_process_bytes()  # Its launcher has read megabytes of Python's files.
         self._announced = session.announced
         return session
 

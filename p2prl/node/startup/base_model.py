@@ -40,7 +40,8 @@ async def prepare_base(
     """Raise ConfigError when the model can't be prepared or is not the recipe's.
 
     `learns`: this node may train, so the recipe's objective is tried too. `runs`: a node will run, so the disk must have
-    room for trained versions too. `progress`: a file descriptor for the child's stderr.
+    room for trained versions too, and a download is subject to the limits on traffic.
+    `progress`: a file descriptor for the child's stderr.
     """
     objective = recipe.objective
     wanted = recipe.model
@@ -51,7 +52,8 @@ async def prepare_base(
         is_default or (objective.name in _BUILTIN_OBJECTIVES and not objective.options)
     ) and objective.prox == "none"
     recipe_to_check = "" if is_known_to_work or not learns else recipe.model_dump_json(by_alias=True)
-    model = await prepare_model(wanted.source, home, progress, recipe_to_check, "runs" if runs else "")
+    purpose = ("runs", str(home.config), str(home.state), str(home.cache)) if runs else ()
+    model = await prepare_model(wanted.source, home, progress, recipe_to_check, *purpose)
     if model.source != wanted.source:
         raise ConfigError(f'the recipe {recipe.name} names no commit of its model: write source = "{model.source}"')
     if model.hash != wanted.hash:

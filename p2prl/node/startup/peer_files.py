@@ -4,9 +4,12 @@ These are data, demonstrations and reward files, the base model, and the initial
 
 Invariants: a file is kept only when its content has the recipe's hash. The user's own files are never changed, even one
 with the same name. No peer can stall a download by sending slowly while another one has the file.
+Every download counts against the limits on traffic, and one of a known size begins only if they have room for it.
 """
 
 import asyncio
+import contextlib
+import math
 import os
 import re
 import shutil
@@ -20,6 +23,7 @@ from typing import TypeVar
 
 from blake3 import blake3
 
+from p2prl.core.allowance import Allowance, bytes_in
 from p2prl.core.supervisor import end_tasks
 from p2prl.data import demonstrations
 from p2prl.data.rows import DATA_ENDINGS, data_hash, find_data
@@ -30,6 +34,8 @@ from p2prl.errors import (
     PeerError,
     PreflightFailed,
     SwarmUnreachable,
+    TooLarge,
+    TrafficUsedUp,
     Unreachable,
 )
 from p2prl.founder_code.consent import stored_file
@@ -53,7 +59,8 @@ from p2prl.recipe import Recipe, data_folders
 from p2prl.runtime.backoff import backoff_s
 from p2prl.runtime.paths import Home
 from p2prl.runtime.text import escape, quote
-from p2prl.versions.sync.model_files import fetch_files, fetch_list
+from p2prl.versions.sync.model_files import ModelList, fetch_files, fetch_list
+from p2prl.versions.transfer.partial import content_path, part_bytes
 from p2prl.versions.transfer.transfer import DownloadContext
 from p2prl.versions.weight_files import why_state_invalid
 
@@ -126,6 +133,7 @@ async def download_data(
     peers: Sequence[str],
     blame: Callable[[PeerError], None],
     say: Callable[[str], None],
+    allowance: Allowance,
 ) -> None:
     """Download what is missing from the first peer that has it. `blame` reports a peer's failure.
 
@@ -137,9 +145,11 @@ async def download_data(
         untried = deque((peer, FAST_BYTES_PER_S) for peer in peers)
         while untried:
             peer, min_rate = untried.popleft()
+            max_bytes = min(budget_bytes, MAX_FILE_BYTES)
+            left_bytes = allowance.left_bytes()
             try:
                 num_bytes = await _download_file(
-                    transport, peer, expected_hash, folder / name, min_rate, min(budget_bytes, MAX_FILE_BYTES)
+                    transport, peer, expected_hash, folder / name, min_rate, int(min(max_bytes, left_bytes))
                 )
                 budget_bytes -= num_bytes
                 say(f"the data file {name} came from a peer ({num_bytes / 1e3:,.0f} kB)")
@@ -149,6 +159,13 @@ async def download_data(
                 if min_rate == FAST_BYTES_PER_S:  # this machine's own connection may be slow
                     untried.append((peer, SLOW_BYTES_PER_S))
             except PeerError as error:
+                if isinstance(error, TooLarge) and left_bytes < max_bytes:  # A recipe has no sizes of its files.
+                    # Waiting for little more room would waste each day's traffic on the same attempt.
+                    refusal = TrafficUsedUp if 2 * left_bytes < allowance.max_bytes() else ConfigError
+                    raise refusal(
+                        f"the data file {quote(name)} is larger than the {left_bytes / 1e6:,.1f} MB that your limits on "
+                        f"traffic leave. To get it now, raise them: {home.command} limits"
+                    ) from None
                 error.peer = error.peer or peer
                 blame(error)
             except OSError as error:
@@ -215,12 +232,19 @@ async def outlast_outages(recipe: Recipe, home: Home, download: Callable[[], Awa
     """Repeat a newcomer's `download` while it is interrupted. One that has not begun may have a wrong address, so it fails.
 
     A member that has the base model does not wait, since it can go back to the recipe before a successor.
+    Everybody waits for a download that the limits on traffic allow later.
     """
     is_newcomer = lacks_model(recipe, home) or not recipe.is_successor
     num_failures = 0
     while True:
         try:
             return await download()
+        except TrafficUsedUp as error:
+            allowance = Allowance(home)
+            terms = allowance.terms()
+            say(f"the node waits for another day, or for other limits: {error}")
+            while allowance.terms() == terms:  # noqa: ASYNC110  Another process changes the limits.
+                await asyncio.sleep(RETRY_S)
         except (HubUnreachable, SwarmUnreachable) as error:
             if not is_newcomer or not _has_partial_model(recipe, home):
                 raise
@@ -255,23 +279,26 @@ async def download_from_peers(
 
     deadline = time.monotonic() + (SWITCH_S if recipe.is_successor else 0.0)
     has_model = False
+    allowance = Allowance(home)
+    from_hub = _model_parts(recipe, home) / "hub"
     await transport.start()
-    try:
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(allowance.counting(lambda: transport.traffic().total))
+        stack.enter_context(allowance.counting(partial(bytes_in, from_hub)))
+        stack.push_async_callback(transport.stop)
         while True:
             reports = await join_or_meet(transport, addresses)
             dialled = [report.peer for report in reports if report.peer]
             peers = list(dict.fromkeys([*dialled, *sorted(await transport.peers())]))
-            await download_data(recipe, home, transport, peers, blame, say)
+            await download_data(recipe, home, transport, peers, blame, say, allowance)
             if with_model and lacks_initial_weights(recipe, home):
-                await _download_initial_weights(recipe, home, transport, peers, blame, say)
+                await _download_initial_weights(recipe, home, transport, peers, blame, say, allowance)
             is_waiting = missing_data_files(recipe, home) or (with_model and lacks_initial_weights(recipe, home))
             if not is_waiting or time.monotonic() >= deadline:
                 break
             await asyncio.sleep(RETRY_S)
         if with_model and lacks_model(recipe, home):
-            has_model = await _download_model(recipe, home, transport, peers, blame, say, may_use_hub)
-    finally:
-        await transport.stop()
+            has_model = await _download_model(recipe, home, transport, peers, blame, say, allowance, may_use_hub)
     return has_model
 
 
@@ -282,6 +309,7 @@ async def _download_model(
     peers: Sequence[str],
     blame: Blame,
     say: Say,
+    allowance: Allowance,
     may_use_hub: bool,
 ) -> bool:
     parts = _model_parts(recipe, home)
@@ -290,6 +318,7 @@ async def _download_model(
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.model.files), blame)
         size = files.num_bytes
         require_disk_space([(home.models, size), space_for_versions(home.weights, size)])
+        allowance.require("the model", _missing_bytes(files, parts))
         say(f"downloading the model {recipe.model.source} from peers: {size / 1e6:,.0f} MB")
         downloads = DownloadContext(blame=blame, progress=_progress(say))
         from_peers = partial(fetch_files, transport, files, peers, parts, downloads)
@@ -312,11 +341,17 @@ async def _download_model(
         if parts.exists() and is_pinned_folder(source) and not source_folder(source, home.models).is_dir():
             raise SwarmUnreachable(f"{why}, and only they have it") from None
         say(f"{why}; trying its source")
-        if not from_hub.exists():
+        if not from_hub.exists() or allowance.left_bytes() < math.inf:  # The other way checks the size first.
             return False
         paths = await fetch_from_hub(recipe, from_hub)
     await asyncio.to_thread(_install_model, recipe, home, paths, parts)
     return True
+
+
+def _missing_bytes(files: ModelList, folder: Path) -> int:
+    """Return what earlier attempts have left to download."""
+    contents = (file.content for file in files.files if not content_path(folder, file.content.content_hash).exists())
+    return sum(content.content_bytes - part_bytes(folder, content.content_hash) for content in contents)
 
 
 def lacks_initial_weights(recipe: Recipe, home: Home) -> bool:
@@ -325,13 +360,20 @@ def lacks_initial_weights(recipe: Recipe, home: Home) -> bool:
 
 
 async def _download_initial_weights(
-    recipe: Recipe, home: Home, transport: MeteredTransport, peers: Sequence[str], blame: Blame, say: Say
+    recipe: Recipe,
+    home: Home,
+    transport: MeteredTransport,
+    peers: Sequence[str],
+    blame: Blame,
+    say: Say,
+    allowance: Allowance,
 ) -> None:
     target = home.of(recipe.swarm_id).start
     parts = _start_parts(recipe, home)
     try:
         files = await fetch_list(transport, peers, bytes.fromhex(recipe.parent.files), lambda error: None)
         require_disk_space([(home.weights, files.num_bytes)])
+        allowance.require(f"version {recipe.start.step}", _missing_bytes(files, parts))
         say(f"downloading version {recipe.start.step}, where this recipe starts: {files.num_bytes / 1e6:,.0f} MB")
         paths = await fetch_files(transport, files, peers, parts, DownloadContext(blame=blame, progress=_progress(say)))
     except PeerError as error:

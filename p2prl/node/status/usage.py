@@ -12,7 +12,11 @@ from p2prl.telemetry.status import GpuUsage, Usage
 
 MIN_WINDOW_S = 0.5
 MAX_WINDOW_S = 15.0
-GPU_QUERY = ("--query-gpu=name,utilization.gpu,memory.used,memory.total,power.draw", "--format=csv,noheader,nounits")
+GPU_QUERY = (
+    "--query-gpu=name,utilization.gpu,memory.used,memory.total,power.draw,enforced.power.limit",
+    "--format=csv,noheader,nounits",
+)
+POWER_SLACK = 1.25  # A busy card exceeds its power limit a little, for moments.
 
 
 class UsageMeter:
@@ -47,14 +51,20 @@ class UsageMeter:
 
 def parse_gpus(table: str) -> tuple[GpuUsage, ...]:
     """Read the reply to GPU_QUERY, which has "[N/A]" for what a GPU does not report."""
-    rows = ([cell.strip() for cell in line.rsplit(",", 4)] for line in table.splitlines() if line.count(",") >= 4)
+    rows = ([cell.strip() for cell in line.rsplit(",", 5)] for line in table.splitlines() if line.count(",") >= 5)
     return tuple(
         GpuUsage(
             name=name,
             busy_share=int(percent) / 100 if percent.isdigit() else None,
             memory_bytes=int(used_mib) * 2**20 if used_mib.isdigit() else None,
             total_memory_bytes=int(total_mib) * 2**20 if total_mib.isdigit() else None,
-            watts=float(watts) if watts.replace(".", "", 1).isdigit() else None,
+            watts=_watts(watts, limit),
         )
-        for name, percent, used_mib, total_mib, watts in rows
+        for name, percent, used_mib, total_mib, watts, limit in rows
     )
+
+
+def _watts(draw: str, limit: str) -> float | None:
+    """Return a card's power, unless it is impossible: some laptops' cards report 593 W while they are idle."""
+    watts, max_watts = (float(text) if text.replace(".", "", 1).isdigit() else None for text in (draw, limit))
+    return None if watts and max_watts and watts > POWER_SLACK * max_watts else watts

@@ -17,8 +17,9 @@ from p2prl.errors import ConfigError, HubUnreachable, PreflightFailed
 from p2prl.models.export.card import Training
 from p2prl.models.export.export import Request, export, licence_of
 from p2prl.models.hub import SMALL_FILES, parse_repository, pin
-from p2prl.models.load import load_module, load_tokenizer, prepare
+from p2prl.models.load import load_module, load_tokenizer, parse_source, prepare
 from p2prl.models.state import state_hash
+from p2prl.recipe.sections import RewardSection
 from tests import families
 from tests.hub_server import COMMIT, NAME, Hub, make, serving
 
@@ -263,3 +264,15 @@ def test_a_hostile_name_ends_in_a_plain_sentence(target: str, tmp_path: Path) ->
 def test_a_recipe_must_name_the_commit(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="names no commit"):
         prepare(f"hf:{NAME}", tmp_path, silent)
+
+
+def test_a_commit_of_64_digits_pins_a_model() -> None:
+    target = f"{NAME}@{'ab' * 32}"
+    assert parse_source(f"hf:{target}") == ("hf", target)
+    assert RewardSection(models=(target,)).models == (target,)
+
+
+def test_a_used_up_download_allowance_is_no_broken_connection(hub: Hub, tmp_path: Path) -> None:
+    hub.refusal = lambda method, path: (402, "Egress limit reached") if "/resolve/" in path else None
+    with pytest.raises(HubUnreachable, match=r"allowance.*wait.*invite"):
+        prepare(SOURCE, tmp_path / "models", silent)

@@ -4,7 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from p2prl.config.limits import Limits
+from p2prl.core.allowance import Allowance
+from p2prl.core.pause import save_limits
 from p2prl.data.rows import data_hash
+from p2prl.errors import ConfigError
 from p2prl.network.metered_transport import MeteredTransport
 from p2prl.node.startup import peer_files
 from p2prl.node.startup.peer_files import download_from_peers, missing_data_files, serve_data
@@ -91,3 +95,18 @@ async def test_a_recipe_cannot_fill_the_disk(swarm: Swarm, tmp_path: Path, monke
     serve_data(swarm.learner.context.transport, recipe, founder)
     assert "over the limit" in (await join(swarm, recipe, guest))[-1]
     assert [*missing_data_files(recipe, guest)] == ["more.jsonl"]
+
+
+async def test_data_counts_against_the_limit_on_traffic(swarm: Swarm, tmp_path: Path) -> None:
+    host = home_with(tmp_path / "host", TEXT * 20_000)
+    recipe = recipe_for(swarm, data_hash(host.datasets / "capitals.jsonl"))
+    await swarm.learner.context.transport.start()
+    serve_data(swarm.learner.context.transport, recipe, host)
+    home = home_with(tmp_path / "guest")
+    save_limits(home.limits_file, Limits(daily_traffic="0.2MB"))
+    with pytest.raises(ConfigError, match=r"capitals\.jsonl.*traffic"):
+        await join(swarm, recipe, home)
+    assert missing_data_files(recipe, home) and Allowance(home).day_bytes() <= 201_000
+    save_limits(home.limits_file, Limits(daily_traffic="2MB"))
+    await join(swarm, recipe, home)
+    assert not missing_data_files(recipe, home) and Allowance(home).day_bytes() > len(TEXT) * 20_000

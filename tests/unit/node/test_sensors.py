@@ -61,7 +61,8 @@ def test_traffic_is_counted_by_day_and_kept(stores: Stores, monkeypatch: pytest.
     sensors.save()
     traffic.sent["group"], traffic.received["weights"] = 0, 5  # a new run
     again = Sensors(stores.context)
-    assert again.read(Limits()).day_bytes == again.daily_traffic() == 1005
+    assert again.read(Limits()).day_bytes == 1005
+    assert again.daily_traffic() == 5, "a first download is no reason to warn of the daily traffic"
 
 
 def test_the_processor_time_of_our_own_processes_is_no_use_by_others() -> None:
@@ -101,3 +102,39 @@ def test_a_failing_thermometer_leaves_the_other_limits_working(stores, monkeypat
     monkeypatch.setattr("p2prl.node.sensors.output_of", lambda *command: "")
     facts = Sensors(stores.context).read(Limits(temperature="80", free_disk="1GB"))
     assert facts.celsius is None and facts.free_disk_bytes
+
+
+def test_what_the_network_process_passes_on_counts_against_the_limit(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    traffic = stores.context.transport.traffic()
+    traffic.received["weights"] = own = 500_000
+    monkeypatch.setattr(stores.context.transport, "traffic", lambda: traffic)
+    relayed = 2_000_000
+    stores.context.pause.limit({"daily_traffic": "2MB"})
+    stores.context.pause.update_readings(Sensors(stores.context, lambda: 2 * own + relayed).read(Limits()))
+    assert stores.context.pause.facts.day_bytes == own + relayed
+    assert stores.context.pause.reason == "traffic"
+
+
+def test_a_laptops_card_is_not_woken_and_gets_time_to_fall_asleep(
+    stores: Stores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = tmp_path / "calls"
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho asked >> {calls}\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr("p2prl.node.sensors.NVIDIA_CARDS", tmp_path)
+    power = tmp_path / "0000:01:00.0" / "power"
+    power.mkdir(parents=True)
+
+    def num_calls(status: str, suspended_ms: int) -> int:
+        (power / "runtime_status").write_text(f"{status}\n")
+        (power / "runtime_suspended_time").write_text(f"{suspended_ms}\n")
+        calls.write_text("")
+        sensors = Sensors(stores.context)
+        for _ in range(3):
+            sensors.read(Limits(idle="10m", temperature="80"))
+        return len(calls.read_text().split())
+
+    assert [num_calls("suspended", 900), num_calls("active", 900), num_calls("active", 0)] == [0, 2, 6]

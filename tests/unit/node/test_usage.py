@@ -21,7 +21,9 @@ def test_the_meter_sees_this_process():
 
 
 def test_what_a_gpu_does_not_report_stays_unknown():
-    assert parse_gpus("RTX 3060, 97, 1024, 12288, 163.52\nGB10, [N/A], [N/A], [N/A], [N/A]\nNo devices were found") == (
+    assert parse_gpus(
+        "RTX 3060, 97, 1024, 12288, 163.52, 170.00\nGB10, [N/A], [N/A], [N/A], [N/A], [N/A]\nNo devices were found"
+    ) == (
         GpuUsage(name="RTX 3060", busy_share=0.97, memory_bytes=2**30, total_memory_bytes=12 * 2**30, watts=163.52),
         GpuUsage(name="GB10"),
     )
@@ -55,3 +57,8 @@ def test_only_the_demos_sums_are_turned_around_and_their_tokens_stay():
     assert answer.turns == (Turn("14"),)
     other = demo.model_copy(update={"environment": demo.environment.model_copy(update={"name": "dataset:sums.jsonl"})})
     assert readable(shown, other) == shown
+
+
+def test_watts_far_above_the_power_limit_are_dropped():
+    idle, busy = parse_gpus("RTX 4060 Laptop, 0, 1, 8188, 593.51, 80.00\nRTX 4090, 100, 1, 24564, 452.10, 450.00")
+    assert (idle.watts, busy.watts) == (None, 452.1)
