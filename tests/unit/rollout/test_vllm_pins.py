@@ -9,7 +9,7 @@ CONFIGS = Path(__file__).parents[3] / "configs"
 def pins(name: str) -> dict[str, str]:
     lines = [line for line in (CONFIGS / name).read_text().splitlines() if line and not line.startswith("#")]
     assert all("==" in line for line in lines)
-    return {re.sub(r"[-_.]+", "-", line.split("==")[0]).lower(): line.split("==")[1] for line in lines}
+    return {re.sub(r"[-_.]+", "-", line.split("==")[0]).lower(): line.split("==")[1].split()[0] for line in lines}
 
 
 def test_no_pin_contradicts_another() -> None:
